@@ -143,7 +143,7 @@ impl Proxy {
         };
         let (proxy, requester) = (self.clone(), request.requester.clone());
         let handling = Box::pin(async move { proxy.respond(request, body).await });
-        Box::pin(queue_redirect::redirect_while_queued(location, move || requester.is_queued(), handling))
+        Box::pin(queue_redirect::redirect_while_queued(location, move || requester.is_held_back(), handling))
     }
 
     async fn respond(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {

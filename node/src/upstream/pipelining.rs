@@ -175,6 +175,7 @@ impl Pipeline {
             let body = Box::new(PipelinedBody { reader, remaining, read_max, to_next_request });
             return Ok(Exchange { response: head.map(|()| BodySource::Pipelined(body)), hop, tickets: Vec::new() });
         }
+        let _buffered = requester.count_buffered();
         let response = reader.read_small_body(head, ticket).await?;
         let is_error = response.status().as_u16() >= 400;
         let is_expected_file = response.status() == StatusCode::OK && identity.matches(response.body());

@@ -61,6 +61,8 @@ struct WorkProgress {
     queued: usize,
     /// The unanswered requests that are waiting for earlier responses on their connection.
     pipelined: usize,
+    /// The unanswered requests whose bodies are arriving, but must be complete before they can be identified.
+    buffered: usize,
     /// The running tasks in which the node processes a response.
     local_tasks: usize,
 }
@@ -159,6 +161,11 @@ impl Requester {
         self.interest.lock().works.iter().any(|work| work.progress.borrow().are_all_queued())
     }
 
+    /// Returns whether the node keeps the client waiting, because the work is queued or its response is being buffered.
+    pub fn is_held_back(&self) -> bool {
+        self.is_queued() || self.interest.lock().works.iter().any(|work| work.progress.borrow().buffered > 0)
+    }
+
     /// Awaits `work`. Returns `None` if upstream is silent for `limit`, or if the client is about to give up. Time in a
     /// queue or in a local task is not silence.
     pub async fn unless_silent_for<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
@@ -244,6 +251,11 @@ impl Requester {
     /// Counts an unanswered request as waiting in a pipeline until the result is dropped.
     pub(super) fn count_pipelined(&self) -> CountedRequest<'_> {
         CountedRequest::new(&self.work, |progress| &mut progress.pipelined)
+    }
+
+    /// Counts the response to an unanswered request as being buffered until the result is dropped.
+    pub(super) fn count_buffered(&self) -> CountedRequest<'_> {
+        CountedRequest::new(&self.work, |progress| &mut progress.buffered)
     }
 
     /// Counts an unanswered request as queued until the result is dropped.

@@ -179,3 +179,17 @@ async fn large_file_streams_in_a_pipeline_only_if_its_length_matches() {
         assert_eq!(read_body(client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     }
 }
+
+#[tokio::test]
+async fn response_that_is_being_buffered_is_held_back_but_not_queued() {
+    let incomplete = Respond("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\non");
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE), incomplete, Respond("")]]).await;
+    let client = prepared_client(None, origin.url("/")).await;
+    let checksum = Some(ExpectedChecksum { digest: digest_of(Algorithm::Sha256, b"one").unwrap(), size: Some(3) });
+    let request = Request { checksum, ..get_request(origin.url("/one")) };
+    let requester = request.requester.clone();
+    let mut response = std::pin::pin!(client.fetch(request));
+    while requester.is_queued() || !requester.is_held_back() {
+        assert!(tokio::time::timeout(limiter::TICK, &mut response).await.is_err(), "the request was never held back");
+    }
+}
