@@ -337,12 +337,14 @@ impl PackageFixture {
         serde_json::from_slice(&site_info.stdout).unwrap()
     }
 
-    /// Joins the machine to the first node's site, as root.
-    fn join(&self) {
+    /// Joins the machine to the first node's site, as root. `node_option` replaces the documented `--node` option.
+    fn join(&self, node_option: &str) {
         let site_info = self.first_node_site_info();
         let [line] = documented_commands::<1>("A second node");
-        assert!(line.contains("im1…"));
-        let output = self.machine.shell(&line.replace("im1…", site_info["token"].as_str().unwrap()));
+        let placeholders = "im1… --node ADDRESS:3142";
+        assert!(line.contains(placeholders), "{line}");
+        let arguments = format!("{} {node_option}", site_info["token"].as_str().unwrap());
+        let output = self.machine.shell(&line.replace(placeholders, &arguments));
         assert!(output.contains(site_info["id"].as_str().unwrap()), "{output}");
         assert_eq!(self.machine.shell("stat -c '%U:%G %a' /var/lib/imirror/token"), "imirror:imirror 600\n");
         self.wait_until_joined();
@@ -495,7 +497,7 @@ impl PackageFixture {
         self.assert_install_commands_refuse_a_packaged_node();
         self.assert_requires_root();
         self.download_test_package();
-        self.join();
+        self.join(&format!("--node {}:3142", self.first_host().address()));
         let before = self.status();
 
         let (key, untrusted_key) = (SigningKey::new(), SigningKey::new());
@@ -566,7 +568,8 @@ fn deb_restarts_an_installed_node_and_upgrades_when_chown_fails() {
 fn installed_node_is_reachable_through_firewalls() {
     let fixture = PackageFixture::new(debian_family());
     fixture.install("0.1.0", "");
-    fixture.join();
+    // Without an address, the nodes also need multicast to get through the firewall.
+    fixture.join("");
     fixture.assert_reachable_through_firewalls();
 }
 
