@@ -94,8 +94,8 @@ impl SiteCallbacks for ClusterCallbacks {
         }
     }
 
-    fn bytes_sent_to_clients(&self) -> u64 {
-        self.proxy.components().telemetry.traffic_since_start().bytes_to_clients
+    fn bytes_sent_to_remote_clients(&self) -> u64 {
+        self.proxy.components().telemetry.bytes_sent_to_remote_clients()
     }
 
     fn share_upstream_bandwidth_limit(&self, nodes: usize) -> bool {

@@ -167,7 +167,11 @@ impl ResponseRecorder {
             Outcome::Pass => Some(ByteSource::Upstream),
             _ => None,
         };
-        self.client.service.telemetry.count_bytes_sent_to_client(self.content_kind, origin, bytes);
+        let telemetry = &self.client.service.telemetry;
+        telemetry.count_bytes_sent_to_client(self.content_kind, origin, bytes);
+        if !self.client.address.is_loopback() {
+            telemetry.count_bytes_sent_to_remote_client(bytes);
+        }
     }
 
     /// Returns how the list of recent errors names this request, which has failed with `fault`.

@@ -20,6 +20,7 @@ pub mod text;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use access_log::AccessLog;
@@ -126,6 +127,8 @@ pub struct Telemetry {
     faults: SingleLabelCounter,
     icp_responses: SingleLabelCounter,
     icp_refused: SingleLabelCounter,
+    /// The part of `bytes_to_clients` that has left this machine. It is not exported.
+    bytes_to_remote_clients: AtomicU64,
     savings: UsageStatistics,
     recent_failures: RecentFailures,
     recent_requests: RecentRequests,
@@ -183,6 +186,7 @@ impl Telemetry {
                 "reason",
                 &INVALID_ICP_QUERY_LABELS,
             ),
+            bytes_to_remote_clients: AtomicU64::new(0),
             savings: UsageStatistics::default(),
             recent_failures: RecentFailures::default(),
             recent_requests: RecentRequests::default(),
@@ -205,6 +209,7 @@ impl Telemetry {
             faults,
             icp_responses,
             icp_refused,
+            bytes_to_remote_clients: _,
             savings: _,
             recent_failures: _,
             recent_requests: _,
@@ -387,6 +392,16 @@ impl Telemetry {
         if let Some(source) = source {
             self.bytes_from.add_to_series(source as usize, bytes);
         }
+    }
+
+    /// Records that `bytes` of those in [`Self::count_bytes_sent_to_client`] went to a client on another machine.
+    pub fn count_bytes_sent_to_remote_client(&self, bytes: u64) {
+        self.bytes_to_remote_clients.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the number of body bytes that clients on other machines have received since the node started.
+    pub fn bytes_sent_to_remote_clients(&self) -> u64 {
+        self.bytes_to_remote_clients.load(Ordering::Relaxed)
     }
 
     /// Counts body bytes received from upstream, regardless of who requested them.

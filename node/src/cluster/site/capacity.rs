@@ -19,8 +19,8 @@ const CLIENT_TRAFFIC_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The network interface's speed is read again after this many samples of the client traffic.
 const SAMPLES_PER_INTERFACE_SPEED_CHECK: u64 = 60;
 
-/// The kernel's statistics for client sockets are read only if the node has written at least this many bytes to clients
-/// since the last sample, or if data was still unsent at that sample.
+/// Reading the kernel's statistics for client sockets takes milliseconds. They are read only if the node has written at
+/// least this many bytes to other machines since the last sample, or if data was still unsent at that sample.
 const SAMPLED_CLIENT_TRAFFIC_BYTES_MIN: u64 = 64 * 1024;
 
 impl Site {
@@ -36,7 +36,7 @@ impl Site {
             if sample.is_multiple_of(SAMPLES_PER_INTERFACE_SPEED_CHECK) {
                 self.0.feed_state_machine(Input::Interface(describe_interface(listen)));
             }
-            let before = std::mem::replace(&mut written, callbacks.bytes_sent_to_clients());
+            let before = std::mem::replace(&mut written, callbacks.bytes_sent_to_remote_clients());
             let earlier = previous.take();
             let has_backlog = earlier.iter().flat_map(|(_, senders)| senders).any(|sender| sender.has_unsent_data);
             if self.has_no_peers() || written.saturating_sub(before) < SAMPLED_CLIENT_TRAFFIC_BYTES_MIN && !has_backlog
@@ -44,7 +44,10 @@ impl Site {
                 continue;
             }
             let sampled = tasks::run_blocking("sample client sockets", move || {
-                (Instant::now(), tcp_send_stats_on_port(listen.port()))
+                let mut senders = tcp_send_stats_on_port(listen.port());
+                // A client on this machine does not use the network interface.
+                senders.retain(|sender| !sender.remote.is_loopback());
+                (Instant::now(), senders)
             });
             previous = sampled.await.ok();
             if let (Some((since, earlier)), Some((now, current))) = (earlier, &previous) {
@@ -82,7 +85,7 @@ mod tests {
     fn slow_reading_clients_are_not_counted_as_delayed_by_the_network() {
         let sender = |cookie, client, bytes_acknowledged, limited_ms| TcpSendStats {
             cookie,
-            remote: [client; 16],
+            remote: [192, 0, 2, client].into(),
             bytes_acknowledged,
             has_unsent_data: true,
             limited_by_receiver: Duration::from_millis(limited_ms),

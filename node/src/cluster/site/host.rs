@@ -22,8 +22,8 @@ pub trait SiteCallbacks: Send + Sync + 'static {
     fn purge(&self, purge_request: PeerPurgeRequest) -> BoxFuture<'static, Option<u64>>;
     /// Returns this node's current load and cache usage.
     fn load(&self) -> LoadAndCacheUsage;
-    /// Returns the total number of bytes that this node has written to client connections.
-    fn bytes_sent_to_clients(&self) -> u64 {
+    /// Returns the total number of bytes that this node has written to clients on other machines.
+    fn bytes_sent_to_remote_clients(&self) -> u64 {
         0
     }
     /// Divides the configured bandwidth limit for upstream downloads by `nodes`, the number of nodes that share the

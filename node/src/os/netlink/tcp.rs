@@ -1,6 +1,7 @@
 //! Queries sock_diag(7) for the state of the TCP connections on a local port, without touching the sockets themselves.
 
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
@@ -21,8 +22,8 @@ const DIAG_MESSAGE_LEN: usize = 72;
 pub struct TcpSendStats {
     /// The kernel's socket cookie, which identifies the socket uniquely until the machine restarts.
     pub cookie: u64,
-    /// The remote IPv6 address, or the IPv4 address followed by zeros.
-    pub remote: [u8; 16],
+    /// The remote address, which is never an IPv4-mapped IPv6 address.
+    pub remote: IpAddr,
     pub bytes_acknowledged: u64,
     /// Whether the socket holds data that it has not been able to send yet.
     pub has_unsent_data: bool,
@@ -31,7 +32,7 @@ pub struct TcpSendStats {
 }
 
 /// Returns the established connections on the local `port`. Returns an empty list if the kernel does not support the
-/// query. Blocks for a time that grows with the number of sockets on the machine.
+/// query. Blocks while the kernel walks its whole table of sockets, whose size grows with the machine's memory.
 pub fn tcp_send_stats_on_port(port: u16) -> Vec<TcpSendStats> {
     [libc::AF_INET, libc::AF_INET6]
         .into_iter()
@@ -81,9 +82,13 @@ fn parse_send_stats(message: &[u8]) -> Option<TcpSendStats> {
         }
         attributes = rest;
     };
+    let remote = match i32::from(*message.first()?) {
+        libc::AF_INET => IpAddr::from(bytes_at::<4>(message, 24)?),
+        _ => IpAddr::from(bytes_at::<16>(message, 24)?).to_canonical(),
+    };
     Some(TcpSendStats {
         cookie: u64::from_ne_bytes(bytes_at(message, 44)?),
-        remote: bytes_at(message, 24)?,
+        remote,
         bytes_acknowledged: u64::from_ne_bytes(bytes_at(info, 120)?),
         has_unsent_data: u32::from_ne_bytes(bytes_at(info, 144)?) > 0,
         limited_by_receiver: Duration::from_micros(u64::from_ne_bytes(bytes_at(info, 176)?)),
@@ -110,7 +115,7 @@ mod tests {
         server.set_nonblocking(true).unwrap();
         while server.write(&[0; 64 * 1024]).is_ok() {}
         let [sender] = tcp_send_stats_on_port(address.port())[..] else { panic!("expected exactly one connection") };
-        assert_eq!(sender.remote[..4], [127, 0, 0, 1]);
+        assert_eq!(sender.remote, address.ip());
         assert!(sender.has_unsent_data && sender.bytes_acknowledged > 0, "{sender:?}");
     }
 }
