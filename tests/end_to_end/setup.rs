@@ -433,7 +433,7 @@ fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_continues_with_another_node_when_its_node_stops() {
-    for system in ClientDistribution::BOTH {
+    for (system, is_killed) in ClientDistribution::BOTH.into_iter().flat_map(|it| [(it, true), (it, false)]) {
         let mut lab = AptFixture::with_distribution(system);
         let second = Node::start(&[lab.origin.address()], "");
         let nodes = format!("{} {}", lab.node.address(), second.address());
@@ -447,7 +447,12 @@ fn apt_continues_with_another_node_when_its_node_stops() {
             // The first signal closes the node's port, so that apt cannot connect again while the process is exiting.
             lab.node.signal("-TERM");
             lab.node.wait_for(|| TcpStream::connect(lab.node.address()).is_err());
-            lab.node.kill();
+            // A paused node keeps apt's connection open, as it does while it finishes its responses.
+            if is_killed {
+                lab.node.kill();
+            } else {
+                lab.node.signal("-STOP");
+            }
             let output = download.join().unwrap();
             assert!(output.contains(&lab.digest), "{system:?}: {output}");
         });

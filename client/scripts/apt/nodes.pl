@@ -65,8 +65,7 @@ sub is_node_up {
 # Returns another node, or else the present one as soon as it has restarted. Returns an empty string if that takes longer
 # than a probe may.
 sub choose_next_node {
-  my ($uri) = @_;
-  return run_probe(sub { choose_node($uri) // wait_for_restart() });
+  return run_probe(sub { choose_node($first_uri) // wait_for_restart() });
 }
 
 sub wait_for_restart {

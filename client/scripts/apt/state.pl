@@ -37,6 +37,9 @@ my ($apt, $node_transport, $upstream_transport);
 # apt's configuration, as the raw message and as a hash keyed by lower-case name.
 my ($configuration, %setting);
 
+# The URL of apt's first request, which names the server that this transport is responsible for.
+my $first_uri;
+
 # The fixed list of nodes, and the chosen node as HOST:PORT, which is undefined if no node responded.
 my (@listed_nodes, $node);
 

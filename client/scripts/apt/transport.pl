@@ -25,12 +25,12 @@ sub start_session {
   $configuration = receive_message($apt) // end_session();
   parse_configuration();
   my $request = receive_message($apt) // end_session();
-  my $uri = field($request, 'URI');
+  $first_uri = field($request, 'URI');
   @listed_nodes = split q{ }, read_file("$HERE/nodes");
   @exclusions = split q{ }, read_file("$HERE/exclusions");
-  $node = choose_node($uri);
+  $node = choose_node($first_uri);
   if (defined $node) {
-    queue_message($node_transport, node_configuration($uri));
+    queue_message($node_transport, node_configuration($first_uri));
   } else {
     stop_transport($node_transport);
     undef $node_transport;
@@ -56,9 +56,16 @@ sub relay_messages {
       return if !$node_transport || $peer != $node_transport;
       abandon_node('the apt HTTP transport for the node exited');
     }
-    next if !%pending || time - $last_node_message < $SILENCE_TIMEOUT;
-    if (is_node_up() || is_node_up()) { $last_node_message = time } else { abandon_node('the node stopped responding') }
+    check_silent_node() if %pending && time - $last_node_message >= $SILENCE_TIMEOUT;
   }
+}
+
+# Leaves a silent node unless it is only waiting for upstream. A node that is shutting down refuses the probe, although
+# it keeps its connections open for some seconds.
+sub check_silent_node {
+  my $next = is_node_up() ? $node : choose_next_node();
+  return $last_node_message = time if $next eq $node;
+  return replace_node($next, 'the node stopped responding');
 }
 
 sub start_node_transport {
@@ -104,7 +111,7 @@ sub handle_node_message {
     : $status eq '400' ? field($message, 'Message') || 'the request failed'
     : $status eq '103' ? 'the node responded with a redirect'
     : return queue_message($apt, with_uri($message, $uri));
-  return replace_node($uri, $why) if field($message, 'FailReason') eq 'ConnectionRefused' && $node_changes_left-- > 0;
+  return replace_node(choose_next_node(), $why) if field($message, 'FailReason') eq 'ConnectionRefused';
   delete $pending{$node_url};
   return handle_metadata($node_url, $request, with_uri($message, $uri)) if !$why && is_mutable_metadata($request);
   my $hides_error = $why && is_hidden_error($uri, $node_url, $message);
@@ -161,11 +168,11 @@ sub discard_unverified_part {
   return;
 }
 
-# Moves the pending requests from a node that has stopped to another node, or to the same one after its restart.
-# Otherwise every client of that node would download the rest of its upgrade over the uplink.
+# Moves the pending requests from a node that has stopped to the next node, if there is one. Otherwise every client of
+# the stopped node would download the rest of its upgrade over the uplink.
 sub replace_node {
-  my ($uri, $why) = @_;
-  my $next = choose_next_node($uri) or return abandon_node($why);
+  my ($next, $why) = @_;
+  return abandon_node($why) if !$next || $node_changes_left-- <= 0;
   debug("Continuing with $next: $why");
   # apt's transport never tries an address again once that has refused a connection.
   stop_transport($node_transport);
@@ -173,7 +180,7 @@ sub replace_node {
   my @requests = delete @pending{sort keys %pending};
   $node = $next;
   receive_message(start_node_transport()) // die "$TRANSPORTS/http did not start\n";
-  queue_message($node_transport, node_configuration($uri));
+  queue_message($node_transport, node_configuration($first_uri));
   handle_apt_message($_) for @requests;
   return;
 }
