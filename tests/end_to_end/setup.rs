@@ -447,7 +447,7 @@ fn apt_continues_with_another_node_when_its_node_stops() {
             // The first signal closes the node's port, so that apt cannot connect again while the process is exiting.
             lab.node.signal("-TERM");
             lab.node.wait_for(|| TcpStream::connect(lab.node.address()).is_err());
-            // A paused node keeps apt's connection open, as it does while it finishes its responses.
+            // SIGSTOP imitates a slow shutdown, in which the port is closed but apt's connection stays open.
             if is_killed {
                 lab.node.kill();
             } else {

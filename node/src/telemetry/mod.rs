@@ -127,7 +127,7 @@ pub struct Telemetry {
     faults: SingleLabelCounter,
     icp_responses: SingleLabelCounter,
     icp_refused: SingleLabelCounter,
-    /// The part of `bytes_to_clients` that has left this machine. It is not exported.
+    /// The body bytes that were sent to clients on other machines. This counter is not a Prometheus metric.
     bytes_to_remote_clients: AtomicU64,
     savings: UsageStatistics,
     recent_failures: RecentFailures,
@@ -394,7 +394,7 @@ impl Telemetry {
         }
     }
 
-    /// Records that `bytes` of those in [`Self::count_bytes_sent_to_client`] went to a client on another machine.
+    /// Counts body bytes for a client on another machine. Call this in addition to [`Self::count_bytes_sent_to_client`].
     pub fn count_bytes_sent_to_remote_client(&self, bytes: u64) {
         self.bytes_to_remote_clients.fetch_add(bytes, Ordering::Relaxed);
     }

@@ -568,7 +568,7 @@ fn deb_restarts_an_installed_node_and_upgrades_when_chown_fails() {
 fn installed_node_is_reachable_through_firewalls() {
     let fixture = PackageFixture::new(debian_family());
     fixture.install("0.1.0", "");
-    // Without an address, the nodes also need multicast to get through the firewall.
+    // The node joins without `--node`, so that the test also proves that the firewall lets mDNS through.
     fixture.join("");
     fixture.assert_reachable_through_firewalls();
 }

@@ -1,4 +1,4 @@
-//! Checks the list of apt's patches, and the reader that applies one.
+//! Checks the parser for `Packages.diff/Index`, and the reader that applies a patch (pdiff) to a package index.
 #![cfg_attr(fuzzing, no_main)]
 
 use std::io::{BufReader, Read};
@@ -31,7 +31,7 @@ fn apply(index: impl Read, patch: &[u8]) -> Option<Vec<u8>> {
     Some(patched)
 }
 
-/// Carries out one command after the other on all lines in memory.
+/// Applies the patch's ed commands in order to a list of lines. This is the reference for the streaming reader.
 fn apply_as_ed_does(index: &[u8], patch: &[u8]) -> Option<Vec<u8>> {
     let split_lines = |text| <[u8]>::split_inclusive(text, |byte| *byte == b'\n');
     let (mut lines, mut patch): (Vec<_>, _) = (split_lines(index).collect(), split_lines(patch));
