@@ -28,7 +28,7 @@ mkdir "$box"
 mount -t tmpfs -o mode=755 tmpfs "$box"
 mkdir "$box/upper" "$box/work" "$root" "$box/groups"
 mount -t overlay -o "lowerdir=$4,upperdir=$box/upper,workdir=$box/work" overlay "$root"
-for folder in dev etc mnt proc run sys tmp; do mkdir -p "$root/$folder"; done
+for folder in dev etc mnt proc run sys tmp var/tmp; do mkdir -p "$root/$folder"; done
 mount -t tmpfs tmpfs "$root/run"
 mount -t tmpfs -o mode=1777 tmpfs "$root/tmp"
 mount -t tmpfs -o mode=755 tmpfs "$root/dev"
@@ -43,6 +43,7 @@ ln -s /proc/self/fd "$root/dev/fd"
 mount --bind "$1/shared" "$root/mnt"
 [ -z "$5" ] || { mkdir -p "$root$5"; mount --bind -o ro "$5" "$root$5"; }
 rm -f "$root/usr/sbin/policy-rc.d" "$root/var/lib/man-db/auto-update"
+mount -t tmpfs -o mode=1777 tmpfs "$root/var/tmp"
 rm -rf "$root/var/lib/imirror" "$root/var/cache/imirror"
 grep -ls path-exclude "$root"/etc/dpkg/dpkg.cfg.d/* | xargs -r rm
 echo "$3" > "$root/etc/hostname"
