@@ -12,7 +12,7 @@ pub(crate) const LANE_REQUESTS_MAX: usize = 32;
 
 /// Maximum total size of the files in a shared lane, for a client that would have sent each request on its next free
 /// connection.
-const SHARING_BYTES_MAX: u64 = 2 * SMALL_FILE_BYTES_MAX;
+const SHARING_BYTES_MAX: u64 = 3 * SMALL_FILE_BYTES_MAX;
 
 /// A lane counts the bytes that it has received in the current period of this length and in the previous one.
 const RATE_PERIOD: Duration = Duration::from_secs(1);

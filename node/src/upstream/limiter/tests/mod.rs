@@ -55,6 +55,14 @@ fn single_client_keeps_its_raised_concurrency_without_further_connections() {
 }
 
 #[test]
+fn three_connections_carry_all_of_dnfs_requests_for_typical_packages() {
+    let mirror = Mirror { bytes_per_milli: 1_000_000, ..MIRROR };
+    let outcome = run_with_node(&mirror, &[plan(DNF, 0, &[File { bytes: 150_000, ..TINY }; 300])]);
+    assert!(outcome.clients[0].ended_at <= mirror.round_trip * (300 / 15 + 4), "{outcome:?}");
+    assert_eq!(outcome.peak_connections, DNF.direct_connections());
+}
+
+#[test]
 fn queued_request_starts_when_an_idle_client_joins_and_keeps_its_lane_when_it_leaves() {
     let limiter = &mut HostLimiter::new(1);
     send(limiter, RequestProfile::default(), &[waiter(1)]);
