@@ -32,8 +32,7 @@ sub start_session {
   if (defined $node) {
     queue_message($node_transport, node_configuration($first_uri));
   } else {
-    stop_transport($node_transport);
-    undef $node_transport;
+    stop_node_transport();
   }
   # Start the upstream transport before dropping privileges. A transport opens apt's password files at startup, and only
   # root can read them.
@@ -63,14 +62,19 @@ sub relay_messages {
 # Leaves a silent node unless it is only waiting for upstream. A node that is shutting down refuses the probe, although
 # it keeps its connections open for some seconds.
 sub check_silent_node {
-  my $next = is_node_up() ? $node : choose_next_node();
-  return $last_node_message = time if $next eq $node;
-  return replace_node($next, 'the node stopped responding');
+  return $last_node_message = time if is_node_up();
+  return replace_node('the node stopped responding');
 }
 
 sub start_node_transport {
   delete local @ENV{grep { /_proxy\z/i } keys %ENV};
   return $node_transport = start_transport('http');
+}
+
+sub stop_node_transport {
+  stop_transport($node_transport) if $node_transport;
+  undef $node_transport;
+  return;
 }
 
 # Returns the upstream transport, and starts it if necessary.
@@ -111,7 +115,7 @@ sub handle_node_message {
     : $status eq '400' ? field($message, 'Message') || 'the request failed'
     : $status eq '103' ? 'the node responded with a redirect'
     : return queue_message($apt, with_uri($message, $uri));
-  return replace_node(choose_next_node(), $why) if field($message, 'FailReason') eq 'ConnectionRefused';
+  return replace_node($why) if field($message, 'FailReason') eq 'ConnectionRefused';
   delete $pending{$node_url};
   return handle_metadata($node_url, $request, with_uri($message, $uri)) if !$why && is_mutable_metadata($request);
   my $hides_error = $why && is_hidden_error($uri, $node_url, $message);
@@ -171,11 +175,12 @@ sub discard_unverified_part {
 # Moves the pending requests from a node that has stopped to the next node, if there is one. Otherwise every client of
 # the stopped node would download the rest of its upgrade over the uplink.
 sub replace_node {
-  my ($next, $why) = @_;
-  return abandon_node($why) if !$next || $node_changes_left-- <= 0;
+  my ($why) = @_;
+  # The transport's connection would delay the node's restart. Nor does apt's transport try an address again once that
+  # has refused a connection.
+  stop_node_transport();
+  my $next = $node_changes_left-- > 0 && choose_next_node() or return abandon_node($why);
   debug("Continuing with $next: $why");
-  # apt's transport never tries an address again once that has refused a connection.
-  stop_transport($node_transport);
   discard_unverified_part($_, $pending{$_}) for keys %pending;
   my @requests = delete @pending{sort keys %pending};
   $node = $next;
@@ -195,8 +200,7 @@ sub abandon_node {
 sub stop_using_node {
   my ($why) = @_;
   debug("Skipping $node for the rest of this run: $why");
-  stop_transport($node_transport);
-  undef $node_transport;
+  stop_node_transport();
   retry_upstream($_, delete $pending{$_}) for sort keys %pending;
   return;
 }
