@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::discovery::is_on_link;
 use super::identity::{TLS_SERVER_NAME, node_id_from_certificate};
-use super::traffic::LinkTraffic;
+use super::liveness::PeerLiveness;
 
 /// The first byte of a control stream, which is the QUIC stream that carries a node's protocol messages to a peer.
 const CONTROL_STREAM_TAG: u8 = 1;
@@ -78,7 +78,7 @@ pub struct LinkByteCounts {
 }
 
 /// A reference count that every user of a connection holds, so that the connection stays open while it is in use.
-type LinkUseGuard = Arc<LinkTraffic>;
+type LinkUseGuard = Arc<PeerLiveness>;
 
 /// A connection that has just completed its handshake.
 pub(super) struct NewConnection {
@@ -159,7 +159,7 @@ impl NewConnection {
         on_event: impl Fn(LinkEvent) + Sync,
     ) -> (PeerLink, impl Future<Output = ()>) {
         let (frames, queued_frames) = mpsc::channel(QUEUED_FRAMES_PER_PEER_MAX);
-        let in_use = LinkUseGuard::default();
+        let in_use = LinkUseGuard::new(PeerLiveness::of(self.connection.clone()));
         let users = in_use.clone();
         let connection = self.connection.clone();
         let (send, receive) = self.control;
@@ -238,7 +238,7 @@ impl PeerLink {
     /// Fails if the connection has closed or has too many requests in progress.
     pub(super) async fn open_stream(&self, kind: StreamKind) -> io::Result<PeerStream> {
         let (mut send, receive) =
-            self.in_use.timeout_unless_busy(STREAM_START_TIMEOUT, self.connection.open_bi()).await??;
+            self.in_use.timeout_unless_alive(STREAM_START_TIMEOUT, self.connection.open_bi()).await??;
         let tag = match kind {
             StreamKind::Object => OBJECT_REQUEST_STREAM_TAG,
             StreamKind::Report => REPORT_REQUEST_STREAM_TAG,
@@ -304,7 +304,7 @@ async fn wait_until_connection_unused(in_use: &LinkUseGuard) {
 }
 
 /// Accepts the streams that the peer opens. Bidirectional request streams are passed to `on_event`. Unidirectional
-/// streams are dropped, because this imirror version has no use for them.
+/// streams are dropped, because they are only pings (`liveness.rs`).
 async fn accept_request_streams(
     connection: &Connection,
     in_use: &LinkUseGuard,
@@ -331,9 +331,8 @@ pub struct PeerStream {
 }
 
 impl PeerStream {
-    /// Returns the traffic of the connection that carries this stream.
-    pub(super) fn link_traffic(&self) -> LinkTraffic {
-        LinkTraffic::clone(&self.in_use)
+    pub(super) fn liveness(&self) -> PeerLiveness {
+        PeerLiveness::clone(&self.in_use)
     }
 
     /// Reads the stream's first byte, which specifies what the peer requests.
@@ -367,10 +366,7 @@ impl PeerStream {
 
 impl AsyncRead for PeerStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let filled_before = buffer.filled().len();
-        let result = AsyncRead::poll_read(Pin::new(&mut self.receive), cx, buffer);
-        self.in_use.record_received(buffer.filled().len() - filled_before);
-        result
+        AsyncRead::poll_read(Pin::new(&mut self.receive), cx, buffer)
     }
 }
 

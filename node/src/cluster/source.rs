@@ -7,12 +7,10 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use imirror_protocol::download::timeouts;
 use imirror_protocol::transfer::{
-    CompleteObjectInfo, DelegatedDownload, GetRequest, PartialObjectInfo, RequestedByteRange, RequestedPart,
+    CompleteObjectInfo, DelegatedDownload, PartialObjectInfo, RequestedByteRange, RequestedPart,
 };
-use imirror_protocol::wire::{BoundedVec, OptionalTrailingField};
 use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::description::{ObjectMetadata, decode_object_metadata};
 use super::links::PeerStream;
@@ -79,44 +77,6 @@ impl TrackedPeerRequest {
     fn begin(site: &Site, peer: NodeId) -> Self {
         site.record_peer_request_started(peer);
         Self { site: site.clone(), peer, requested_at: Instant::now(), received: 0, outcome: None }
-    }
-
-    /// Returns the next block of a cached object. Such a transfer has no keep-alive messages, so a probe tells a peer
-    /// that waits for its disk from one that is gone. Each response to a probe restarts the timeout for silence.
-    async fn next_block_while_peer_is_alive(
-        &self,
-        transfer: &mut CompleteObjectTransfer<PeerStream>,
-    ) -> Result<Option<(u64, Bytes)>, TransferError> {
-        let started_at = Instant::now();
-        while started_at.elapsed() < timeouts::BUSY_PEER - timeouts::PEER_SILENCE {
-            let probe = async {
-                sleep(timeouts::PEER_SILENCE - timeouts::PEER_RESPONSE).await;
-                Box::pin(self.probe_peer()).await
-            };
-            tokio::select! {
-                biased;
-                block = transfer.next_chunk() => return block,
-                Some(()) = probe => {}
-            }
-        }
-        // On a very slow link the block may still be arriving, so only silence ends the transfer.
-        transfer.next_chunk().await
-    }
-
-    /// Requests the headers of an object that does not exist, and returns once the peer has sent anything.
-    async fn probe_peer(&self) -> Option<()> {
-        let request = GetRequest {
-            key: Key([0; 16]),
-            known_object: None,
-            want: RequestedPart::Head,
-            needs_block_hashes: false,
-            spans: BoundedVec::default(),
-            delegation: OptionalTrailingField(None),
-        };
-        let mut stream = self.site.open_object_request_stream(self.peer).await.ok()?;
-        stream.write_all(&request.encode()).await.ok()?;
-        stream.shutdown().await.ok()?;
-        stream.read_u8().await.ok().map(drop)
     }
 
     fn record_success(&mut self) {
@@ -258,7 +218,7 @@ impl Site {
             let timeouts = TransferTimeouts {
                 first_byte: first_byte_timeout.max(timeout_min),
                 stall: timeouts::PEER_SILENCE.max(timeout_min),
-                traffic: stream.link_traffic(),
+                liveness: stream.liveness(),
             };
             transfer::send_object_request(peer, stream, &request, timeouts).await
         };
@@ -311,9 +271,7 @@ impl PeerDownload {
             }
             let next = async {
                 match &mut self.transfer {
-                    PeerTransfer::Finished(complete) => {
-                        self.tracked_request.next_block_while_peer_is_alive(complete).await
-                    }
+                    PeerTransfer::Finished(complete) => complete.next_chunk().await,
                     PeerTransfer::Partial(partial) => partial.next_chunk().await,
                 }
             };

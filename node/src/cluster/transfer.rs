@@ -21,7 +21,7 @@ use imirror_protocol::wire::{self, BoundedVec, OptionalTrailingField};
 use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::traffic::LinkTraffic;
+use super::liveness::PeerLiveness;
 use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
 use crate::store::{BlockHashes, ObjectId};
 
@@ -61,8 +61,8 @@ pub struct TransferTimeouts {
     pub first_byte: Duration,
     /// Timeout for each read after the response has started.
     pub stall: Duration,
-    /// The traffic of the connection to the peer, which extends both timeouts.
-    pub traffic: LinkTraffic,
+    /// Extends both timeouts while the peer is alive.
+    pub liveness: PeerLiveness,
 }
 
 impl Default for TransferTimeouts {
@@ -70,7 +70,7 @@ impl Default for TransferTimeouts {
         Self {
             first_byte: Duration::from_millis(200),
             stall: Duration::from_millis(200),
-            traffic: LinkTraffic::default(),
+            liveness: PeerLiveness::default(),
         }
     }
 }
@@ -155,8 +155,13 @@ where
         delegation: OptionalTrailingField(request.delegation.clone()),
     };
     debug_assert!(request.spans.len() <= RANGES_PER_REQUEST_MAX, "too many ranges for one request");
-    let mut reader =
-        FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeouts.first_byte, traffic: timeouts.traffic };
+    let mut reader = FrameReader {
+        peer,
+        stream,
+        buffer: BytesMut::new(),
+        timeout: timeouts.first_byte,
+        liveness: timeouts.liveness,
+    };
     reader.send(&get.encode()).await?;
     let response = reader.read_response().await?;
     reader.timeout = timeouts.stall;
@@ -296,7 +301,7 @@ struct FrameReader<S> {
     /// cancel-safe.
     buffer: BytesMut,
     timeout: Duration,
-    traffic: LinkTraffic,
+    liveness: PeerLiveness,
 }
 
 impl<S: AsyncWrite + Unpin> FrameReader<S> {
@@ -321,7 +326,7 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
         while self.buffer.len() < length {
             let missing = (length - self.buffer.len()) as u64;
             let mut stream = (&mut self.stream).take(missing);
-            match self.traffic.timeout_unless_busy(self.timeout, stream.read_buf(&mut self.buffer)).await {
+            match self.liveness.timeout_unless_alive(self.timeout, stream.read_buf(&mut self.buffer)).await {
                 Ok(Ok(1..)) => {}
                 Ok(_) => return Err(self.transfer_error(TransferErrorKind::Broken)),
                 Err(_) => return Err(self.transfer_error(TransferErrorKind::Stalled(self.timeout))),

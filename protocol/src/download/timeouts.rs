@@ -4,7 +4,7 @@
 //! node's own queues is never silence.
 //!
 //! The scheduler applies the timeouts that start a second request. The timeouts that fail a transfer belong to its
-//! connection. For a peer, the node applies them in `cluster/source.rs` and `cluster/traffic.rs`, and extends them if the
+//! connection. For a peer, the node applies them in `cluster/source.rs` and `cluster/liveness.rs`, and extends them if the
 //! peer is far away; `server/peer.rs` sends the keep-alive messages. A mirror's connection fails when apt's or dnf's
 //! would. The node's `fetch/download/reader.rs` applies the timeouts after which one client leaves a shared download.
 
@@ -28,8 +28,8 @@ pub const PEER_SILENCE: Duration = Duration::from_millis(900);
 /// QUIC's retransmissions in a row, each of which waits twice as long as the last.
 pub const CONGESTED_PEER: Duration = Duration::from_secs(3);
 
-/// A transfer fails after this long without data although the peer is alive, because it waits for its disk or is
-/// sending other files.
+/// A transfer fails after this long without data although the peer is alive, because it waits for its disk, is sending
+/// other files, or is behind a congested link.
 pub const BUSY_PEER: Duration = Duration::from_secs(6);
 
 /// The longest time for which the tracker makes a node wait for its new predecessor when it repairs a chain.
@@ -67,7 +67,7 @@ const PACMAN: Duration = Duration::from_secs(10);
 const APT_AND_DNF: Duration = Duration::from_secs(30);
 
 const _: () = {
-    // Two late keep-alive messages cause no timeout, and a silent peer can respond to a probe before it times out.
+    // Two late keep-alive messages cause no timeout, and a silent peer can respond to a ping before it times out.
     assert!(is_ascending(&[PEER_KEEP_ALIVE.saturating_mul(3), PEER_RESPONSE, PEER_SILENCE, CONGESTED_PEER, BUSY_PEER]));
     assert!(is_ascending(&[HOLDER_PAUSE.0, HOLDER_PAUSE.1, PEER_SILENCE]));
     // A repair does not look like silence.
