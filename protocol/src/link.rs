@@ -3,9 +3,9 @@
 /// The assumed speed of an interface that reports none, such as a virtual one, in Mbit/s.
 pub(crate) const ASSUMED_INTERFACE_MBITS: u32 = 1000;
 
-/// The assumed rate of a transfer from a wireless machine, in Mbit/s. It ranks such a machine below a workstation with
-/// Fast Ethernet, and above one with 10 Mbit/s.
-const WIRELESS_SEND_MBITS: u64 = 25;
+/// The assumed rate of a transfer from a wireless machine, in Mbit/s. It ranks such a machine below every wired server,
+/// and above a workstation with 10 Mbit/s.
+const WIRELESS_SEND_MBITS: u64 = 9;
 
 /// The assumed rate of all hops of a wireless chain together, in Mbit/s. Each hop crosses a channel of 100 Mbit/s twice.
 const WIRELESS_CHAIN_MBITS: u64 = 50;
@@ -43,6 +43,19 @@ impl Link {
         Self { send_rate, receive_rate, is_wireless }
     }
 
+    /// Returns whether a transfer between the two nodes crosses a wireless channel twice.
+    pub(crate) fn shares_channel_with(self, other: Self) -> bool {
+        self.is_wireless && other.is_wireless
+    }
+
+    /// Returns the rate by which `reader` ranks this node among holders whose best send rate is `fastest_rate`.
+    ///
+    /// For another laptop, a laptop ranks last. A faster wired holder that looks loaded is probably waiting for the same
+    /// channel, so a second source would only take its airtime.
+    pub(crate) fn rate_as_holder(self, reader: Self, fastest_rate: u64) -> u64 {
+        if self.shares_channel_with(reader) && self.send_rate < fastest_rate { 0 } else { self.send_rate }
+    }
+
     /// Returns the rate at which the node may be able to relay while `crowd` nodes like it do the same.
     pub(crate) fn relay_rate_in_crowd(self, crowd: u64) -> u64 {
         if self.is_wireless { WIRELESS_CHAIN_MBITS * BYTES_PER_MEGABIT / crowd.max(1) } else { self.send_rate }
@@ -52,5 +65,20 @@ impl Link {
 impl Default for Link {
     fn default() -> Self {
         Self::new(NetworkInterface::default(), false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn laptop_ranks_last_only_for_a_laptop_that_has_a_faster_holder() {
+        let laptop = Link::new(NetworkInterface { speed: None, is_wireless: true }, true);
+        let server = Link::new(NetworkInterface { speed: Some(10), is_wireless: false }, false);
+        assert_eq!(laptop.rate_as_holder(laptop, server.send_rate), 0);
+        assert_eq!(laptop.rate_as_holder(laptop, laptop.send_rate), laptop.send_rate);
+        assert_eq!(laptop.rate_as_holder(server, server.send_rate), laptop.send_rate);
+        assert_eq!(server.rate_as_holder(laptop, Link::default().send_rate), server.send_rate);
     }
 }

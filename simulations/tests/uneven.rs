@@ -129,6 +129,12 @@ fn laptops_form_a_chain_if_their_server_is_slow_but_not_if_their_channel_is() {
 }
 
 #[test]
+fn laptops_relay_nothing_beside_a_server_that_is_as_slow_as_their_channel() {
+    let site = Site { servers: &[13], workstations: &[WIRELESS; 5], uplink: 13, shared_link: 13, ..SITE };
+    site.assert(2.3, NEVER, first_holds_the_files);
+}
+
+#[test]
 fn laptops_read_from_a_wired_workstation() {
     let workstations = &[WIRELESS, 1000, WIRELESS, WIRELESS, WIRELESS, WIRELESS];
     Site { workstations, ..SITE }.assert(16.0, ONCE, |crowd| start_in_turn(crowd, |_| true));

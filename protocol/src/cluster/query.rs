@@ -101,14 +101,14 @@ impl Cluster {
     }
 
     fn rank_download_sources(&self, key: Key, holders: Vec<NodeId>) -> Vec<SourcePeer> {
-        let mut sources = self.health.best_download_sources(
-            self.now,
-            key,
-            holders.into_iter().map(|peer| (peer, self.load_as_download_source(peer), self.link_of(peer).send_rate)),
-        );
+        let own_link = self.link_of(self.own);
+        let fastest_rate = holders.iter().map(|peer| self.link_of(*peer).send_rate).max().unwrap_or(0);
+        let rate_of = |peer| self.link_of(peer).rate_as_holder(own_link, fastest_rate);
+        let holders = holders.into_iter().map(|peer| (peer, self.load_as_download_source(peer), rate_of(peer)));
+        let mut sources = self.health.best_download_sources(self.now, key, holders);
         for source in &mut sources {
             source.hedge_after = source.hedge_after.max(self.response_timeout_for(source.peer));
-            source.shares_channel = self.link_of(source.peer).is_wireless && self.link_of(self.own).is_wireless;
+            source.shares_channel = own_link.shares_channel_with(self.link_of(source.peer));
         }
         sources
     }

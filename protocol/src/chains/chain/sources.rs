@@ -52,7 +52,11 @@ impl Chain {
                 bypass.is_allowed()
                     && self.is_better_than_predecessor(*shared, &self.members[index], *predecessor, crowd, relays)
             });
-            self.members[index].bypassed_rate = change.map(|(_, it)| relays.get(it).link.relay_rate_in_crowd(crowd));
+            // A chain is tried only in case the shared source is much slower than its interface.
+            self.members[index].bypassed_rate = change.and_then(|(shared, predecessor)| {
+                Some(relays.get(predecessor).link.relay_rate_in_crowd(crowd))
+                    .filter(|it| *it < shared.rate / crowd.max(1))
+            });
             shared = better_of(shared, node);
             let assignment = match change.map_or(predecessor, |(shared, _)| shared.node) {
                 Some(source) => Assignment::Follow(source),
