@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::reader_requests::ReaderRequest;
 use super::stream::UncachedStream;
-use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure, waiting_relay_timeout};
+use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
@@ -99,7 +99,7 @@ impl DownloadReader {
         let fallback_sources = protections.fallback.zip(urls.first()).map(|(trigger, url)| {
             let timeout = match trigger {
                 FallbackTrigger::SlowServer | FallbackTrigger::SilentServer => timeouts::OTHER_CLIENTS_MIRROR,
-                FallbackTrigger::SilentPeer => waiting_relay_timeout(url),
+                FallbackTrigger::SilentPeer => timeouts::WAITING_RELAY,
             };
             let is_compared = trigger == FallbackTrigger::SlowServer && !download.sources.is_comparable(url);
             if is_compared {
