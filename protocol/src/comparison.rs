@@ -131,6 +131,8 @@ pub struct Trial {
     /// How long to read the body. After this time, the source can no longer win.
     pub time_limit: Duration,
     source: SourceId,
+    /// The rate of the current source before the trial.
+    current_rate: u64,
     rate_to_beat: u64,
     /// Whether the trial competes with the current source for the link that both use.
     shares_link: bool,
@@ -417,6 +419,7 @@ impl SourceComparison {
             response_timeout: response_wait.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX),
             time_limit: time_for(bytes, slowest_winner).min(SAMPLE_TIME),
             source,
+            current_rate: rate,
             rate_to_beat,
             shares_link,
             is_from_reserve: bytes > budget,
@@ -431,10 +434,15 @@ impl SourceComparison {
         let shared = if trial.shares_link { current_bytes.min(bytes.saturating_mul(2)) } else { 0 };
         let rate = rate_of(bytes + shared, time);
         let has_lost = rate <= trial.rate_to_beat;
-        self.update_meter(now, trial.source, |meter| {
-            meter.add_sample(now, rate);
-            (meter.has_lost_trial, meter.last_trial) = (has_lost, Some((now, !has_lost)));
-        });
+        // If both together fell far below the earlier rate, the link has paused, and the source deserves another trial.
+        if has_lost && rate_of(bytes + current_bytes, time) < trial.current_rate / 2 {
+            self.record_silence(now, trial.source);
+        } else {
+            self.update_meter(now, trial.source, |meter| {
+                meter.add_sample(now, rate);
+                (meter.has_lost_trial, meter.last_trial) = (has_lost, Some((now, !has_lost)));
+            });
+        }
         self.challenged = None;
         if has_lost {
             // A trial that has run out of time costs what has arrived, and about as much again that was in flight.

@@ -115,6 +115,19 @@ fn fast_mirror_with_late_headers_wins_only_if_much_time_remains() {
 }
 
 #[test]
+fn trial_during_a_pause_of_the_link_is_repeated() {
+    // The trial begins after the first sample, and the link then nearly stops for a second and a half.
+    let rate = |source, offset| match (source, offset) {
+        (_, 125_000..140_000) => 10_000,
+        (FIRST, _) => 120_000,
+        (SECOND, ..125_000) => 120_000,
+        _ => 10 * MB,
+    };
+    let (seconds, last) = Node::with_link(20 * MB).download(2 * MB, &[FIRST, SECOND], rate);
+    assert!(seconds < 6.0 && last == SECOND, "{seconds}");
+}
+
+#[test]
 fn mirror_that_fades_is_left() {
     let rate = |source, offset| if source == FIRST && offset > 10 * MB { 10_000 } else { 10 * MB };
     let (seconds, last) = Node::with_link(2 * MB).download(20 * MB, &[FIRST, SECOND], rate);
