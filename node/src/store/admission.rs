@@ -42,6 +42,9 @@ pub enum WritePurpose {
     /// Clients or peers read the file while it arrives. It is then deleted, unless [`super::PartialObject::keep`] was
     /// called. Such files may exceed the cache size by a small allowance.
     Temporary,
+    /// A temporary file for bytes from upstream that clients wait for. Without it, each of them would download those
+    /// bytes separately.
+    Staging,
     /// Another node has offered the file because it is popular.
     Replica,
     /// A draining node has offered the site's only copy of the file.
@@ -54,11 +57,15 @@ impl WritePurpose {
     /// Returns the objects that the write may evict, or `None` if it may evict nothing.
     pub(super) fn eviction_scope(self) -> Option<EvictionScope> {
         match self {
-            Self::Needed => Some(EvictionScope::Everything),
+            Self::Needed | Self::Staging => Some(EvictionScope::Everything),
             Self::Handover => Some(EvictionScope::SpareCopies),
             Self::Duplicate | Self::Temporary | Self::Replica => Some(EvictionScope::IdleSpareCopies),
             Self::Import => None,
         }
+    }
+
+    pub(super) fn is_temporary(self) -> bool {
+        matches!(self, Self::Temporary | Self::Staging)
     }
 }
 
@@ -86,15 +93,14 @@ impl Store {
         bytes: u64,
         purpose: WritePurpose,
     ) -> Result<(), Fault> {
-        let scope = purpose.eviction_scope();
-        if scope == Some(EvictionScope::Everything) {
+        if purpose == WritePurpose::Needed {
             return self.evict_to_fit(bytes, EvictionScope::Everything, || self.usage_and_limits());
         }
         // The background eviction removes any excess later, and spares nothing. This write must therefore still fit
         // after all running writes have ended.
         let entry_bytes = metadata.entry_disk_usage();
         let mut limit = self.size_limit_bytes();
-        if purpose == WritePurpose::Temporary {
+        if purpose.is_temporary() {
             limit = limit.saturating_add(self.temporary_file_allowance().saturating_sub(self.reserved_bytes(purpose)));
         }
         let usage = || self.usage_after_running_writes(entry_bytes).map(|usage| UsageAndLimits { limit, ..usage });
@@ -102,7 +108,7 @@ impl Store {
         if purpose == WritePurpose::Import {
             incoming = incoming.saturating_add(limit / 100 * CACHE_PERCENT_LEFT_FREE_BY_IMPORT);
         }
-        let shortfall = usage()?.bytes_to_evict_for(incoming);
+        let (shortfall, scope) = (usage()?.bytes_to_evict_for(incoming), purpose.eviction_scope());
         match shortfall == 0 || scope.is_some_and(|scope| self.evict_to_fit(incoming, scope, usage).is_ok()) {
             true => Ok(()),
             false => Err(Fault::new(Cause::TooLarge { limit: bytes.saturating_sub(shortfall) })),
@@ -240,6 +246,22 @@ mod tests {
         assert!(begin().is_ok());
         cache_content(&store, "http://example.org/needed", &[1; 10_000]).await;
         assert_eq!(store.usage().evictions, 0);
+    }
+
+    #[tokio::test]
+    async fn full_cache_makes_space_for_a_staging_file_beyond_the_allowance() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        store.set_bytes_used_by_other_modules(store.size_limit_bytes() - 200_000);
+        cache_content(&store, "http://example.org/sole", &[0; 150_000]).await;
+        let begin = |excess, purpose| {
+            let total = store.temporary_file_allowance() + excess;
+            store.begin_download(example_metadata("http://example.org/rest", Some(total)), purpose)
+        };
+        assert!(begin(100_000, WritePurpose::Temporary).is_err() && begin(300_000, WritePurpose::Staging).is_err());
+        assert!(store.usage().evictions == 0 && !store.has_disk_problem());
+        assert!(begin(100_000, WritePurpose::Staging).unwrap().is_temporary());
+        assert_eq!(store.usage().evictions, 1);
     }
 
     #[test]

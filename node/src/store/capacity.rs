@@ -96,7 +96,7 @@ impl Store {
         purpose: WritePurpose,
     ) -> Result<Arc<PartialObject>, Fault> {
         match purpose {
-            WritePurpose::Needed => self.make_space_for_large_file(&metadata)?,
+            WritePurpose::Needed | WritePurpose::Staging => self.make_space_for_large_file(&metadata)?,
             WritePurpose::Temporary => self.0.passed_on.insert(metadata.key, ()),
             _ => {}
         }
@@ -173,7 +173,7 @@ impl Store {
     }
 
     fn reservation_counter(&self, purpose: WritePurpose) -> &AtomicU64 {
-        if purpose == WritePurpose::Temporary { &self.0.temporary_bytes } else { &self.0.reserved_bytes }
+        if purpose.is_temporary() { &self.0.temporary_bytes } else { &self.0.reserved_bytes }
     }
 
     /// Remembers that the download for `key`, whose length is unknown, did not fit and needs at least `min_bytes`

@@ -140,7 +140,7 @@ struct StoreInner {
     insertion_count: AtomicU64,
     eviction_lock: Mutex<()>,
     reserved_bytes: AtomicU64,
-    /// Bytes that are reserved for writes with [`WritePurpose::Temporary`].
+    /// Bytes that are reserved for temporary files.
     temporary_bytes: AtomicU64,
     /// Bytes that other parts of imirror store under the cache directory, such as parsed package indexes.
     external_bytes_stored: AtomicU64,

@@ -190,7 +190,7 @@ impl PartialObject {
             verified: Mutex::new(None),
             ended: AtomicBool::new(false),
             is_journal_frozen: AtomicBool::new(false),
-            is_temporary: AtomicBool::new(purpose == WritePurpose::Temporary),
+            is_temporary: AtomicBool::new(purpose.is_temporary()),
             confirmed_at: metadata.confirmed_at.unwrap_or_else(|| store.clock().now()),
             metadata,
             purpose,

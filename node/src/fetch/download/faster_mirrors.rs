@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
+use super::Download;
 use super::stream::UncachedStream;
-use super::{Destination, Download};
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
-use crate::store::{BYTES_PER_WRITE_MAX, NewObjectMetadata, PartialObject, run_blocking};
+use crate::store::{BYTES_PER_WRITE_MAX, NewObjectMetadata, PartialObject, WritePurpose, run_blocking};
 
 impl Download {
     /// Writes the rest of the file from `mirror`, and returns the file's length.
@@ -59,6 +59,6 @@ impl Download {
         let key = KeyHash::of(&[&key.0[..], mirror.as_str().as_bytes()].concat());
         let metadata = NewObjectMetadata::new(url.clone(), key, *class, head.clone(), Some(length));
         let store = self.engine.store.clone();
-        run_blocking("create a temporary file", move || Destination::TemporaryFile.create_file(&store, &metadata)).await
+        run_blocking("create a temporary file", move || store.begin_download(metadata, WritePurpose::Staging)).await
     }
 }
