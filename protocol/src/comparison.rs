@@ -434,7 +434,8 @@ impl SourceComparison {
         let shared = if trial.shares_link { current_bytes.min(bytes.saturating_mul(2)) } else { 0 };
         let rate = rate_of(bytes + shared, time);
         let has_lost = rate <= trial.rate_to_beat;
-        // If both together fell far below the earlier rate, the link has paused, and the source deserves another trial.
+        // If the two sources together delivered less than half of the earlier rate, the link itself has stalled. The
+        // result then says nothing about the tried source, so the trial is repeated later.
         if has_lost && rate_of(bytes + current_bytes, time) < trial.current_rate / 2 {
             self.record_silence(now, trial.source);
         } else {

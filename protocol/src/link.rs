@@ -48,7 +48,8 @@ impl Link {
         self.is_wireless && other.is_wireless
     }
 
-    /// Returns the rate by which `reader` ranks this node among holders whose best send rate is `fastest_rate`.
+    /// Returns the send rate that `reader` assumes for this node when it chooses among the peers that have a file.
+    /// `fastest_rate` is the highest send rate of those peers.
     ///
     /// For another laptop, a laptop ranks last. A faster wired holder that looks loaded is probably waiting for the same
     /// channel, so a second source would only take its airtime.

@@ -1,4 +1,4 @@
-//! Tells a busy peer from one that is gone.
+//! Distinguishes a busy peer from one that has stopped or is unreachable.
 //!
 //! A request can receive nothing for seconds although the peer is alive: it may be sending other files, waiting for its
 //! disk, or recovering lost packets on a congested link. If that counted as a failure, the file would cross the uplink
@@ -20,7 +20,8 @@ use tokio::time::{Instant, timeout};
 /// until this node gets to run, so that its own overload does not count as the peer's silence.
 const TIMEOUT_STEPS: u32 = 10;
 
-/// Checks whether the peer of one connection is alive. The default has no peer, and never extends a timeout.
+/// Checks whether the peer of one connection is alive. `Default` gives a value without a connection,
+/// which never extends a timeout.
 #[derive(Clone)]
 pub struct PeerLiveness {
     /// Sends a ping, and returns the number of packets that have arrived so far.

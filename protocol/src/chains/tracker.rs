@@ -260,7 +260,8 @@ impl Tracker {
             let expected = source_rate.min(source.link.send_rate).min(reader.link.send_rate);
             // A leader stays first even if it is accused, and only a further reader can clear it.
             let is_open = reader.demotion.is_none() && source.demotion.is_none_or(|it| it.is_for_sending());
-            // A laptop that reads from a wired machine holds nobody back, and its channel would wrong that machine.
+            // A slow transfer from a wired node to a wireless one is probably limited by the wireless channel. Counting
+            // it would demote a healthy source.
             let is_open = is_open && (source.link.is_wireless || !reader.link.is_wireless);
             (is_open && is_clearly_faster(expected, rate)).then_some((expected, source_id, reader_id))
         });

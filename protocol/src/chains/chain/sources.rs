@@ -52,7 +52,8 @@ impl Chain {
                 bypass.is_allowed()
                     && self.is_better_than_predecessor(*shared, &self.members[index], *predecessor, crowd, relays)
             });
-            // A chain is tried only in case the shared source is much slower than its interface.
+            // The rate is recorded only if relaying is expected to be slower than the shared source. A change to
+            // relaying is then tried only if that source turns out to be much slower than its interface reports.
             self.members[index].bypassed_rate = change.and_then(|(shared, predecessor)| {
                 Some(relays.get(predecessor).link.relay_rate_in_crowd(crowd))
                     .filter(|it| *it < shared.rate / crowd.max(1))
