@@ -133,6 +133,16 @@ fn leader_keeps_its_place_if_a_change_would_repeat_much_of_the_file() {
 }
 
 #[test]
+fn slow_leader_is_replaced_on_a_long_path_too() {
+    for seed in SEEDS {
+        let mut world = OFFICE.start(seed);
+        world.network.upstream_latency = 600 * MILLISECOND;
+        let outcome = OFFICE.run_in(&mut world, |crowd| slow_down(crowd, 0, RATE / 10, RATE / 10));
+        assert!(outcome.time < 3.0 && outcome.uplink < 1.1, "{outcome:.2?}");
+    }
+}
+
+#[test]
 fn relay_that_fades_is_left_and_remembered_for_the_next_file() {
     let mut world = OFFICE.start(0);
     let first = OFFICE.run_in(&mut world, |crowd| {

@@ -244,7 +244,7 @@ impl Tracker {
         }
         if let Some((source, reader)) = self.first_slow_hop(now) {
             self.repair_hop(now, source, reader);
-        } else if let Some(key) = self.find_untried_leader() {
+        } else if let Some(key) = self.find_untried_leader(now) {
             self.invite_second_node_to_lead(now, key);
         }
     }
@@ -317,13 +317,14 @@ impl Tracker {
     }
 
     /// Returns a long download whose leader may be what limits it, and can be replaced cheaply.
-    fn find_untried_leader(&self) -> Option<Key> {
+    fn find_untried_leader(&self, now: Instant) -> Option<Key> {
         let is_doubtful = |chain: &Chain| {
             let [first, second, ..] = &chain.members[..] else { return false };
             let (leader, successor) = (self.relays.get(first.node), self.relays.get(second.node));
             let Some(rate) = leader.rate.filter(|rate| *rate > 0) else { return false };
             first.leads()
                 && first.progress.source.is_some()
+                && now >= leader.keeps_lead_until
                 && leader.rate_at_leader_swap.is_none_or(|earlier| is_clearly_faster(earlier, rate))
                 && first.remaining_bytes() > bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, rate / leader.downloads.max(1))
                 && successor.demotion.is_none()
@@ -349,6 +350,8 @@ impl Tracker {
         self.relays.update(first.node, |relay| {
             relay.leader_swaps = relay.leader_swaps.saturating_add(1);
             relay.rate_at_leader_swap = rate.filter(|_| relay.leader_swaps >= LEADER_SWAPS_MAX);
+            // The successor declines during slow start, which takes several seconds on a long path.
+            relay.keeps_lead_until = now + SETTLING_TIME * (1 << relay.leader_swaps.min(LEADER_SWAPS_MAX));
         });
         self.unsent.entry(second.node).or_default().invitation = first.progress.source.map(|source| (key, source));
         self.next_repair_at = now + SETTLING_TIME;

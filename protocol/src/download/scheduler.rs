@@ -77,6 +77,7 @@ struct Transfer {
     at: u64,
     /// `None` until the response has begun.
     body: Option<Body>,
+    opened_at: Instant,
     heard_at: Instant,
     is_reported_silent: bool,
     has_delivered: bool,
@@ -470,6 +471,7 @@ impl Scheduler {
             at: range.start,
             range,
             body: None,
+            opened_at: now,
             heard_at: now,
             is_reported_silent: false,
             has_delivered: false,

@@ -3,8 +3,10 @@
 use std::vec::Vec;
 
 use super::*;
-use crate::chains::Assignment;
+use crate::chains::{Assignment, LeaderSource};
+use crate::comparison::SourceComparison;
 use crate::identity::{Key, NodeId};
+use crate::time::Instant;
 
 mod bench;
 
@@ -17,6 +19,26 @@ fn assert_completes_within(bench: &Bench, millis: u64) -> Outcome {
     let outcome = bench.run();
     assert!(outcome.is_complete && outcome.time <= millis, "{outcome:?}");
     outcome
+}
+
+#[test]
+fn follower_takes_the_lead_only_after_the_leaders_slow_start() {
+    for (invited_at, latency, takes_lead) in [(1000, 50, true), (1000, 800, false), (7000, 800, true)] {
+        let (at, comparison) = (|millis: u64| Instant::from_micros(millis * 1000), &mut SourceComparison::new(0));
+        let (key, leader) = (Key([0; 16]), NodeId([1; 16]));
+        let (search, properties) =
+            (SourceSearch::new(key, ChainPlace::Following(leader)), Bench::new(MB, []).properties);
+        let mut scheduler = Scheduler::new(properties, search, Some(Source::Peer(leader)), Some(0..MB));
+        scheduler.add_mirror(key, MirrorRole::Own);
+        scheduler.adopt(at(0), Body::Peer { is_holder: false, is_far: false }, false);
+        let invited = Circumstances { invitation: Some(LeaderSource::Upstream), ..Default::default() };
+        let [Action::Open { transfer, .. }] = scheduler.poll(at(invited_at), &invited, comparison)[..] else {
+            panic!("the follower requests the rest from its mirror")
+        };
+        scheduler.poll(at(invited_at + latency), &Circumstances::default(), comparison);
+        scheduler.handle(at(invited_at + latency), Event::Opened(transfer, 0, Body::Upstream), comparison);
+        assert_eq!(scheduler.source() == Some(Source::Mirror(0)), takes_lead, "{invited_at} ms, {latency} ms");
+    }
 }
 
 fn with_kind(kind: DownloadKind, bench: Bench) -> Bench {

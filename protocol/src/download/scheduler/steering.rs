@@ -28,6 +28,11 @@ const LATE_REPLACEMENT_BYTES_MIN: u64 = 1 << 20;
 /// long or full uplink, a change of the leader would otherwise repeat most of a package.
 const LATE_INVITED_REPLACEMENT_DIVISOR: u64 = 16;
 
+/// TCP's slow start lasts about this many times as long as the wait for a response. Until it has ended, a low rate says
+/// nothing about the leader, and a new leader would only begin it again. An invited replacement must therefore respond
+/// within one part in this many of the time for which the download has followed its predecessor.
+const SLOW_START_RESPONSE_TIMES: u32 = 8;
+
 #[derive(Debug, Default)]
 pub(super) struct Steering {
     /// The source that is being measured, and the bytes that the comparison still expects from it.
@@ -184,10 +189,15 @@ impl Scheduler {
 
     fn request_replacement(&mut self, now: Instant, source: Source, is_invited: bool) {
         let Some(gap) = self.missing.first().cloned() else { return };
-        self.open(now, source, gap, Purpose::Replacement);
+        let followed = self.at_front().next().map_or(Duration::ZERO, |transfer| now.since(transfer.opened_at));
         // Only a source that has proved faster is worth a long wait.
-        self.steering.gives_up_at = now + if is_invited { RESPONSE_TIMEOUT_MIN } else { RESPONSE_TIMEOUT_MAX };
-        self.steering.is_invited = is_invited;
+        let timeout = match is_invited {
+            true => (followed / SLOW_START_RESPONSE_TIMES).min(RESPONSE_TIMEOUT_MIN),
+            false => RESPONSE_TIMEOUT_MAX,
+        };
+        self.open(now, source, gap, Purpose::Replacement);
+        (self.steering.gives_up_at, self.steering.is_invited) = (now + timeout, is_invited);
+        self.poll_again_at(self.steering.gives_up_at);
     }
 
     /// A server that ignores ranges repeats the start of the file. That is worthwhile only early on, or to get away from
