@@ -85,6 +85,20 @@ fn control_messages_get_through_a_saturated_link() {
     assert!((0..READER_COUNT).all(|n| origin.requests(&path(n)).len() == 1));
 }
 
+#[test]
+#[ignore = "needs root, iproute2 and nftables"]
+fn transfer_keeps_the_queue_of_the_senders_interface_short() {
+    let lan = Lan::new(2);
+    let origin = start_origin(&lan);
+    let site = start_site(&lan, 2);
+    let (url, body) = cache_file_on_one_node(&site, &origin, RPM_PATH, 8_000_000, 1);
+    // The queue drops a packet only if the node puts a megabyte into it.
+    lan.shell("tc -n h1 qdisc replace dev eth0 root tbf rate 30mbit burst 32kb limit 1mb", &[]);
+    assert!(site[1].get(&url).body == body);
+    lan.shell("tc -n h1 -s qdisc show dev eth0 | tee /dev/stderr | grep -q 'dropped 0,'", &[]);
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
+}
+
 /// Silently drops packets larger than `mtu` bytes on the link to host `index`.
 fn set_mtu(lan: &Lan, index: usize, mtu: &str) {
     lan.shell("ip link set \"p$1\" mtu \"$2\"", &[&(index + 1).to_string(), mtu]);

@@ -13,6 +13,7 @@ use quinn::{
 
 use super::identity::Identity;
 use super::packet_filter::{ConnectionIds, FilteredSocket, PacketFilter};
+use super::send_queue::SendQueue;
 use crate::os::net;
 
 /// The maximum number of concurrent request streams per peer. Each permitted stream costs memory even while it is
@@ -36,8 +37,8 @@ const CONNECTION_RECEIVE_WINDOW_BYTES: u32 = REQUEST_STREAMS_PER_PEER_MAX * STRE
 /// The maximum amount of unacknowledged data for all streams to one peer together, in bytes.
 const CONNECTION_SEND_WINDOW_BYTES: u64 = 16 << 20;
 
-/// The size of the socket's send and receive buffers. With the kernel's default, 100 nodes that connect at the same
-/// time lose half of their packets.
+/// The size of the socket's receive buffer. With the kernel's default, 100 nodes that connect at the same time lose
+/// half of their packets.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// The largest UDP payload that path MTU discovery tries, in bytes. Networks with a 1,500-byte MTU use smaller packets.
@@ -82,6 +83,7 @@ pub(super) fn open_endpoint_with_keep_alive(
             buffer_size >> 10
         );
     }
+    let send_queue = SendQueue::limit(&socket).context("cannot limit the send buffer of the UDP socket")?;
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX)?;
     let ids = ConnectionIds::for_identity(identity);
@@ -89,7 +91,7 @@ pub(super) fn open_endpoint_with_keep_alive(
     // recognise packets that are not QUIC.
     config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
-    let socket = Arc::new(FilteredSocket { socket, ids, packet_filter: packet_filter.clone() });
+    let socket = Arc::new(FilteredSocket { socket, ids, packet_filter: packet_filter.clone(), send_queue });
     let mut endpoint = Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))?;
     set_identity(&mut endpoint, identity, keep_alive)?;
     Ok(endpoint)

@@ -14,6 +14,7 @@ pub mod liveness;
 mod packet_filter;
 pub(crate) mod queries;
 pub(crate) mod roster;
+mod send_queue;
 pub mod site;
 pub mod site_keys;
 pub mod source;

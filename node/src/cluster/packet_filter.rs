@@ -22,6 +22,7 @@ use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
 
 use super::endpoint::unmap_ipv4_address;
 use super::identity::Identity;
+use super::send_queue::SendQueue;
 use crate::os::entropy;
 
 /// The length of a QUIC connection ID, in bytes. The first `CONNECTION_ID_RANDOM_BYTES` bytes are random.
@@ -127,11 +128,12 @@ impl PacketFilter {
     }
 }
 
-/// A UDP socket that delivers only packets that can come from nodes.
+/// A UDP socket that delivers only packets that can come from nodes, and sends only those that `send_queue` admits.
 pub(super) struct FilteredSocket {
     pub(super) socket: Arc<dyn AsyncUdpSocket>,
     pub(super) ids: ConnectionIds,
     pub(super) packet_filter: Arc<PacketFilter>,
+    pub(super) send_queue: SendQueue,
 }
 
 impl fmt::Debug for FilteredSocket {
@@ -163,7 +165,7 @@ impl AsyncUdpSocket for FilteredSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.socket.try_send(transmit)
+        if self.send_queue.should_drop(transmit) { Ok(()) } else { self.socket.try_send(transmit) }
     }
 
     fn poll_recv(
