@@ -237,8 +237,11 @@ impl PeerLink {
     ///
     /// Fails if the connection has closed or has too many requests in progress.
     pub(super) async fn open_stream(&self, kind: StreamKind) -> io::Result<PeerStream> {
-        let (mut send, receive) =
-            self.in_use.timeout_unless_alive(STREAM_START_TIMEOUT, self.connection.open_bi()).await??;
+        let (mut send, receive) = self
+            .in_use
+            .timeout_unless_alive(STREAM_START_TIMEOUT, self.connection.open_bi())
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)??;
         let tag = match kind {
             StreamKind::Object => OBJECT_REQUEST_STREAM_TAG,
             StreamKind::Report => REPORT_REQUEST_STREAM_TAG,

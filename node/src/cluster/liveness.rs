@@ -13,7 +13,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use imirror_protocol::download::timeouts;
 use quinn::Connection;
-use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 /// The number of steps in the second half of a timeout. Each step sends a ping, because some may be lost. Each also waits
@@ -40,27 +39,29 @@ impl PeerLiveness {
 
     /// Awaits `work` with the timeout `limit`. The timeout starts again if any packet has arrived from the peer in its
     /// second half, until `timeouts::BUSY_PEER` has passed. An ordinary pause ends in the first half, and costs nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns the total waiting time if the timeout has expired.
     pub(super) async fn timeout_unless_alive<T>(
         &self,
         limit: Duration,
         work: impl Future<Output = T>,
-    ) -> Result<T, Elapsed> {
+    ) -> Result<T, Duration> {
         let (mut work, started_at) = (pin!(work), Instant::now());
         loop {
-            let mut result = timeout(limit / 2, &mut work).await;
-            if result.is_ok() {
-                return result;
+            if let Ok(result) = timeout(limit / 2, &mut work).await {
+                return Ok(result);
             }
             let (packets_before, mut is_alive) = ((self.ping)(), false);
             for _ in 0..TIMEOUT_STEPS {
-                result = timeout(limit / 2 / TIMEOUT_STEPS, &mut work).await;
-                if result.is_ok() {
-                    return result;
+                if let Ok(result) = timeout(limit / 2 / TIMEOUT_STEPS, &mut work).await {
+                    return Ok(result);
                 }
                 is_alive = is_alive || (self.ping)() > packets_before;
             }
             if !is_alive || started_at.elapsed() >= timeouts::BUSY_PEER {
-                return result;
+                return Err(started_at.elapsed());
             }
         }
     }
@@ -111,8 +112,8 @@ mod tests {
             // The link loses four of five pings.
             let ping = move || pings.fetch_add((started_at.elapsed() < lifetime).into(), Ordering::Relaxed) / 5;
             let liveness = PeerLiveness { ping: Arc::new(ping) };
-            assert!(liveness.timeout_unless_alive(LIMIT, pending::<()>()).await.is_err());
-            assert_eq!(started_at.elapsed(), expected, "alive for {lifetime:?}");
+            let result = liveness.timeout_unless_alive(LIMIT, pending::<()>()).await;
+            assert_eq!(result, Err(expected), "alive for {lifetime:?}");
         }
     }
 }

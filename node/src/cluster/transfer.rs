@@ -329,7 +329,7 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
             match self.liveness.timeout_unless_alive(self.timeout, stream.read_buf(&mut self.buffer)).await {
                 Ok(Ok(1..)) => {}
                 Ok(_) => return Err(self.transfer_error(TransferErrorKind::Broken)),
-                Err(_) => return Err(self.transfer_error(TransferErrorKind::Stalled(self.timeout))),
+                Err(waited) => return Err(self.transfer_error(TransferErrorKind::Stalled(waited))),
             }
         }
         Ok(())
