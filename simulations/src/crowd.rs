@@ -102,6 +102,11 @@ impl<'a> Crowd<'a> {
         self.machines[node].is_excused = true;
     }
 
+    /// Makes a machine unresponsive for `duration`.
+    pub fn freeze(&mut self, node: usize, duration: Micros) {
+        self.world.freeze_node(node, duration);
+    }
+
     /// Changes the network.
     pub fn change_lan(&mut self, change: impl FnOnce(&mut Lan)) {
         self.world.lan.as_mut().map(change);

@@ -141,6 +141,19 @@ fn laptops_read_from_a_wired_workstation() {
 }
 
 #[test]
+fn laptop_waits_out_a_pause_that_would_end_a_wired_transfer() {
+    let copies_after_pause = |speed| {
+        let (mut world, lan) = Site { workstations: &[100, speed], ..SITE }.start(0);
+        let mut crowd = Crowd::new(&mut world, lan, 10 * MILLISECOND, &[UPDATE_BYTES]);
+        first_holds_the_files(&mut crowd);
+        crowd.run_for(SECOND);
+        crowd.freeze(0, 1500 * MILLISECOND);
+        crowd.finish().uplink
+    };
+    assert!(copies_after_pause(WIRELESS) < NEVER && copies_after_pause(100) > NEVER);
+}
+
+#[test]
 fn slow_majority_holds_nobody_back() {
     let (fast_first, slow_first) = ([100, 10, 10].repeat(4), [10, 10, 100].repeat(4));
     Site { workstations: &fast_first, ..SITE }.assert(28.0, ONCE, |crowd| start_in_turn(crowd, |it| it % 3 == 0));

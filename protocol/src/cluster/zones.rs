@@ -107,9 +107,12 @@ impl Cluster {
         self.membership.response_timeouts().for_peer(peer)
     }
 
-    /// Returns the shortest silence after which a transfer from `peer` may fail. It is zero for an idle peer on the LAN.
+    /// Returns the shortest silence after which a transfer from `peer` may fail. It is zero for an idle peer on a
+    /// wired LAN.
     pub fn transfer_timeout_for(&self, peer: NodeId) -> Duration {
-        let for_congestion = if self.has_busy_link(peer) { timeouts::CONGESTED_PEER } else { Duration::ZERO };
+        let may_be_congested =
+            self.has_busy_link(peer) || self.link_of(peer).is_wireless || self.link_of(self.own).is_wireless;
+        let for_congestion = if may_be_congested { timeouts::CONGESTED_PEER } else { Duration::ZERO };
         for_congestion.max(2 * self.response_timeout_for(peer))
     }
 
