@@ -103,6 +103,15 @@ fn fast_nodes_pass_a_slow_one_that_has_started_first() {
 }
 
 #[test]
+fn fast_workstations_take_the_lead_from_a_slow_one_that_has_a_head_start() {
+    let site = Site { workstations: &[6, 1000, 1000, 1000], files: &[1], ..SITE };
+    site.assert(32.0, ONCE, |crowd| {
+        crowd.machines[0].is_excused = true;
+        crowd.machines[1..].iter_mut().for_each(|machine| machine.delay += 4 * SECOND);
+    });
+}
+
+#[test]
 fn fast_server_serves_all_workstations_directly() {
     Site { servers: &[400], workstations: &[40; 5], ..SITE }.assert(36.0, NEVER, first_holds_the_files);
 }

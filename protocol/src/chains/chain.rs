@@ -21,6 +21,9 @@ const WAIT_FOR_NEWCOMER_MAX: Duration = Duration::from_secs(1);
 /// A lead of this many bytes is negligible for any file, because as much can be in flight between two nodes.
 pub(super) const IN_FLIGHT_BYTES: u64 = 128 * 1024;
 
+/// A leader that downloads faster than it can relay is replaced if that repeats at most one part in this many of the file.
+const OUTPACING_LEAD_DIVISOR: u64 = 8;
+
 /// How long a chain outlasts its last download. Machines that install the same packages request each of them at
 /// slightly different times, and should still pass it on from one to the next.
 const IDLE_CHAIN_TTL: Duration = Duration::from_secs(5);
@@ -96,7 +99,18 @@ impl Member {
             let rate = relay.rate.unwrap_or(0) / relay.downloads.max(1);
             member.progress.received.saturating_add(bytes_in(latest.since(member.reported_at), rate))
         });
-        own.saturating_sub(others) <= IN_FLIGHT_BYTES.max(self.progress.size / TRIAL_SHARE_DIVISOR)
+        let divisor = if self.holds_back(other, relays) { OUTPACING_LEAD_DIVISOR } else { TRIAL_SHARE_DIVISOR };
+        own.saturating_sub(others) <= IN_FLIGHT_BYTES.max(self.progress.size / divisor)
+    }
+
+    /// Returns whether the node receives clearly faster than its link can relay, and `other` is a better relay. The rate
+    /// that is assumed for a wireless link is no evidence.
+    fn holds_back(&self, other: &Self, relays: &Relays) -> bool {
+        let relay = relays.get(self.node);
+        let exceeds_link = |rate| is_clearly_faster(rate, relay.link.send_rate);
+        !relay.link.is_wireless
+            && relay.rate.is_some_and(exceeds_link)
+            && exceeds_link(relays.get(other.node).expected_rate())
     }
 
     /// Returns a sort key that puts the fastest relays first, and failed nodes last.
@@ -259,6 +273,17 @@ impl Chain {
         !leader.has_failed_a_reader
             && !has_better_source
             && (is_fast_enough || !leader.can_hand_lead_to(faster, relays))
+    }
+
+    /// Lets a faster relay lead once the leader's link has turned out to be the limit. That is not yet visible if the
+    /// faster node joins during the leader's slow start.
+    pub(super) fn replace_outpacing_leader(&mut self, relays: &Relays) {
+        if let [first, second, ..] = &self.members[..]
+            && first.holds_back(second, relays)
+            && !self.keeps_lead(first, second, relays)
+        {
+            self.rearrange(Duration::ZERO, relays);
+        }
     }
 
     /// Sorts the nodes again, after their positions or demotions have changed. No healthy node is made to wait for

@@ -155,6 +155,7 @@ impl Tracker {
         }
         self.review_at = Some(now + REPORT_INTERVAL);
         self.count_downloads();
+        self.chains.values_mut().for_each(|chain| chain.replace_outpacing_leader(&self.relays));
         self.review_bypass(now);
         self.find_lagging_readers(now);
         if now >= self.next_repair_at {
