@@ -39,6 +39,12 @@ const RESPONSE_WAIT_DIVISOR: u32 = 8;
 /// A new HTTPS connection takes about this many round trips until the response headers arrive.
 const ROUND_TRIPS_UNTIL_HEADERS: u32 = 4;
 
+/// On a new connection, slow start stretches a trial's body to about this many times the wait for the headers.
+const SLOW_START_HEADER_TIMES: u32 = 4;
+
+/// The longest time for which a trial waits for slow start. It covers a round trip of 600 ms.
+const SLOW_START_TIME_MAX: Duration = Duration::from_secs(3);
+
 /// The pause after a trial in which a source was silent starts at the first value, and doubles up to the second.
 const FAILED_TRIAL_PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(15));
 
@@ -128,7 +134,7 @@ pub struct Trial {
     pub bytes: u64,
     /// How long to wait for the response headers.
     pub response_timeout: Duration,
-    /// How long to read the body. After this time, the source can no longer win.
+    /// After this time for the body, the source can no longer win.
     pub time_limit: Duration,
     source: SourceId,
     /// The rate of the current source before the trial.
@@ -137,11 +143,20 @@ pub struct Trial {
     /// Whether the trial competes with the current source for the link that both use.
     shares_link: bool,
     is_from_reserve: bool,
+    /// Whether the budget allows [`SourceComparison::repeat_trial`].
+    may_repeat: bool,
     /// The number of bytes that the download lacked when the trial began.
     remaining_bytes: u64,
 }
 
 impl Trial {
+    /// Returns how long to read the body, if the response headers have taken `header_time`. A trial that may be repeated
+    /// gets the time to complete in slow start, because its connection would otherwise be closed.
+    pub fn body_timeout(&self, header_time: Duration) -> Duration {
+        let slow_start = header_time.saturating_mul(SLOW_START_HEADER_TIMES).min(SLOW_START_TIME_MAX);
+        if self.may_repeat { self.time_limit.max(slow_start) } else { self.time_limit }
+    }
+
     /// Returns the duration from which the source's rate is computed. `header_time` is the wait for the response headers,
     /// and `body_time` is the time that the body took after them.
     ///
@@ -367,9 +382,24 @@ impl SourceComparison {
             Some((index, self.plan_trial(now, situation, (source, is_promising), (rate, remaining))?))
         });
         let Some((index, trial)) = planned.filter(|_| self.challenged.is_none()) else { return Decision::Stay };
-        self.challenged = Some(situation.current);
-        self.trial_expires_at = now + trial.response_timeout + trial.time_limit;
+        self.begin_trial(now, situation.current, trial);
         Decision::Try(index, trial)
+    }
+
+    fn begin_trial(&mut self, now: Instant, current: SourceId, trial: Trial) {
+        self.challenged = Some(current);
+        self.trial_expires_at = now + trial.response_timeout + trial.body_timeout(trial.response_timeout);
+    }
+
+    /// Returns a trial to run at once in place of [`Self::finish_trial`], if `trial` has delivered all its bytes in
+    /// `time`, which was too long to win. On a long path, a short trial measures only slow start. Its connection then has
+    /// a window for at least half as many bytes, so that a second trial of that size measures the path.
+    pub fn repeat_trial(&mut self, now: Instant, trial: Trial, time: Duration) -> Option<Trial> {
+        let current = self.challenged.filter(|_| trial.may_repeat && time > trial.time_limit)?;
+        let second = Trial { bytes: bytes_of_second_trial(trial.bytes), may_repeat: false, ..trial };
+        self.write_off_trial(now, trial);
+        self.begin_trial(now, current, second);
+        Some(second)
     }
 
     /// Returns whether `source` has won its last trial, or `None` if it has had no recent one.
@@ -423,6 +453,7 @@ impl SourceComparison {
             rate_to_beat,
             shares_link,
             is_from_reserve: bytes > budget,
+            may_repeat: source.is_mirror() && bytes.saturating_add(bytes_of_second_trial(bytes)) <= budget,
             remaining_bytes: situation.remaining_bytes,
         })
     }
@@ -498,6 +529,10 @@ impl Situation<'_> {
             _ => with_margin(current_rate),
         }
     }
+}
+
+fn bytes_of_second_trial(first: u64) -> u64 {
+    (first / 2).max(first.min(TRIAL_BYTES_MIN.1))
 }
 
 /// Returns whether `rate` is so low that a trial from the reserve is certain to reveal a much faster source.

@@ -238,3 +238,24 @@ fn holder_that_was_busy_during_a_trial_is_measured_before_it_is_left() {
     };
     assert_eq!(node.comparison.decide(node.now, situation), Decision::Stay);
 }
+
+#[test]
+fn trial_that_ends_in_slow_start_is_repeated_once_if_the_download_is_long() {
+    for (size, is_repeated) in [(50 * MB, true), (5 * MB, false)] {
+        let (mut comparison, mut now) = (SourceComparison::new(0), Instant::default());
+        let (owner, alternatives) = (SourceOwner::ThisDownload, &[FIRST]);
+        let situation = Situation { current: HOLDER, is_busy: false, owner, alternatives, remaining_bytes: size };
+        comparison.begin_transfer(now, HOLDER, size);
+        let mut decisions = (0..1000).map(|_| {
+            now = now + STEP;
+            comparison.record_bytes(now, HOLDER, bytes_in(STEP, 400_000));
+            comparison.decide(now, situation)
+        });
+        let Some(Decision::Try(_, trial)) = decisions.find(|it| *it != Decision::Stay) else { panic!("no trial") };
+        let (header_time, slow_start) = (Duration::from_millis(800), Duration::from_millis(1200));
+        assert_eq!(trial.body_timeout(header_time) > slow_start, is_repeated);
+        let second = comparison.repeat_trial(now, trial, slow_start);
+        assert_eq!(second.is_some(), is_repeated);
+        assert_eq!(second.and_then(|second| comparison.repeat_trial(now, second, slow_start)), None);
+    }
+}

@@ -51,6 +51,7 @@ pub(super) struct Steering {
 
 #[derive(Clone, Copy, Debug)]
 struct RunningTrial {
+    source: Source,
     plan: Trial,
     rival: SourceId,
     requested_at: Instant,
@@ -137,7 +138,7 @@ impl Scheduler {
         circumstances: &Circumstances,
         comparison: &mut SourceComparison,
     ) -> Option<Source> {
-        let ((current, _), front) = (self.steering.measured?, self.front()?);
+        let (current, _) = self.steering.measured?;
         let is_shared = current == SourceId::Relays && !circumstances.has_turn_to_compare;
         let situation = Situation {
             current,
@@ -149,20 +150,22 @@ impl Scheduler {
         match comparison.decide(now, situation) {
             Decision::Stay => {}
             Decision::Change(index) => return Some(sources[index]),
-            Decision::Try(index, plan) => {
-                self.open(now, sources[index], front..front.saturating_add(plan.bytes), Purpose::Trial);
-                self.steering.trial =
-                    Some(RunningTrial { plan, rival: current, requested_at: now, response: None, bytes: 0 });
-                self.steering.gives_up_at = now + plan.response_timeout;
-            }
+            Decision::Try(index, plan) => self.request_trial(now, sources[index], plan, current),
         }
         None
+    }
+
+    fn request_trial(&mut self, now: Instant, source: Source, plan: Trial, rival: SourceId) {
+        let front = self.front().unwrap_or(0);
+        self.open(now, source, front..front.saturating_add(plan.bytes), Purpose::Trial);
+        self.steering.trial = Some(RunningTrial { source, plan, rival, requested_at: now, response: None, bytes: 0 });
+        self.steering.gives_up_at = now + plan.response_timeout;
     }
 
     pub(super) fn record_trial_response(&mut self, now: Instant, comparison: &SourceComparison) {
         if let Some(trial) = &mut self.steering.trial {
             trial.response = Some((now, comparison.received_from(trial.rival)));
-            self.steering.gives_up_at = now + trial.plan.time_limit;
+            self.steering.gives_up_at = now + trial.plan.body_timeout(now.since(trial.requested_at));
         }
     }
 
@@ -177,13 +180,18 @@ impl Scheduler {
     pub(super) fn end_trial(&mut self, now: Instant, comparison: &mut SourceComparison) {
         self.transfers.retain(|transfer| transfer.purpose != Purpose::Trial);
         self.deadline = now;
-        let Some(RunningTrial { plan, rival, requested_at, response, bytes }) = self.steering.trial.take() else {
+        let Some(RunningTrial { source, plan, rival, requested_at, response, bytes }) = self.steering.trial.take()
+        else {
             return;
         };
         let Some((responded_at, rival_before)) = response.filter(|_| bytes > 0) else {
             return comparison.fail_trial(now, plan);
         };
         let time = plan.transfer_time(responded_at.since(requested_at), now.since(responded_at));
+        let can_repeat = bytes >= plan.bytes && self.remaining_bytes().is_some_and(|rest| rest >= plan.bytes);
+        if let Some(second) = can_repeat.then(|| comparison.repeat_trial(now, plan, time)).flatten() {
+            return self.request_trial(now, source, second, rival);
+        }
         comparison.finish_trial(now, plan, (bytes, comparison.received_from(rival).saturating_sub(rival_before)), time);
     }
 
