@@ -150,8 +150,8 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// Returns how long to read the body, if the response headers have taken `header_time`. A trial that may be repeated
-    /// gets the time to complete in slow start, because its connection would otherwise be closed.
+    /// Returns how long to read the body, if the response headers have taken `header_time`. A trial that may be
+    /// repeated gets the time to complete in slow start, because its connection would otherwise be closed.
     pub fn body_timeout(&self, header_time: Duration) -> Duration {
         let slow_start = header_time.saturating_mul(SLOW_START_HEADER_TIMES).min(SLOW_START_TIME_MAX);
         if self.may_repeat { self.time_limit.max(slow_start) } else { self.time_limit }
@@ -392,8 +392,8 @@ impl SourceComparison {
     }
 
     /// Returns a trial to run at once in place of [`Self::finish_trial`], if `trial` has delivered all its bytes in
-    /// `time`, which was too long to win. On a long path, a short trial measures only slow start. Its connection then has
-    /// a window for at least half as many bytes, so that a second trial of that size measures the path.
+    /// `time`, which was too long to win. On a long path, a short trial measures only slow start. Its connection then
+    /// has a window for at least half as many bytes, so that a second trial of that size measures the path.
     pub fn repeat_trial(&mut self, now: Instant, trial: Trial, time: Duration) -> Option<Trial> {
         let current = self.challenged.filter(|_| trial.may_repeat && time > trial.time_limit)?;
         let second = Trial { bytes: bytes_of_second_trial(trial.bytes), may_repeat: false, ..trial };

@@ -1,9 +1,9 @@
 //! Keeps this node's QUIC packets from piling up in front of its own network interface.
 //!
-//! Linux limits how many bytes of a TCP connection wait there, but has no such limit for UDP. Behind a plain FIFO queue,
-//! Cubic would see no loss until seconds of data are waiting, and each retransmission would then look like a stalled
-//! peer. A small socket buffer is no remedy: while it is full, some connections cannot even send their acknowledgements.
-//! The node therefore drops its own bursts when the queue is long, as a router would.
+//! Linux limits how many bytes of a TCP connection wait there, but has no such limit for UDP. Behind a plain FIFO
+//! queue, Cubic would see no loss until seconds of data are waiting, and each retransmission would then look like a
+//! stalled peer. A small socket buffer is no remedy: while it is full, some connections cannot even send their
+//! acknowledgements. The node therefore drops its own bursts when the queue is long, as a router would.
 
 use std::io;
 use std::net::UdpSocket;

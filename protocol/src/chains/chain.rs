@@ -21,7 +21,8 @@ const WAIT_FOR_NEWCOMER_MAX: Duration = Duration::from_secs(1);
 /// A lead of this many bytes is negligible for any file, because as much can be in flight between two nodes.
 pub(super) const IN_FLIGHT_BYTES: u64 = 128 * 1024;
 
-/// A leader that downloads faster than it can relay is replaced if that repeats at most one part in this many of the file.
+/// A leader that downloads faster than it can relay is replaced if that repeats at most one part in this many of the
+/// file.
 const OUTPACING_LEAD_DIVISOR: u64 = 8;
 
 /// How long a chain outlasts its last download. Machines that install the same packages request each of them at
@@ -103,8 +104,8 @@ impl Member {
         own.saturating_sub(others) <= IN_FLIGHT_BYTES.max(self.progress.size / divisor)
     }
 
-    /// Returns whether the node receives clearly faster than its link can relay, and `other` is a better relay. The rate
-    /// that is assumed for a wireless link is no evidence.
+    /// Returns whether the node receives clearly faster than its link can relay, and `other` is a better relay. The
+    /// rate that is assumed for a wireless link is no evidence.
     fn holds_back(&self, other: &Self, relays: &Relays) -> bool {
         let relay = relays.get(self.node);
         let exceeds_link = |rate| is_clearly_faster(rate, relay.link.send_rate);

@@ -25,8 +25,8 @@ pub const PEER_RESPONSE: Duration = Duration::from_millis(500);
 pub const PEER_SILENCE: Duration = Duration::from_millis(900);
 
 /// Replaces [`PEER_RESPONSE`] and [`PEER_SILENCE`] for a peer whose clients fill its link, and on a wireless channel,
-/// whose load no node knows. A full queue can drop several of QUIC's retransmissions in a row, each of which waits twice
-/// as long as the last.
+/// whose load no node knows. A full queue can drop several of QUIC's retransmissions in a row, each of which waits
+/// twice as long as the last.
 pub const CONGESTED_PEER: Duration = Duration::from_secs(3);
 
 /// A transfer fails after this long without data although the peer is alive, because it waits for its disk, is sending
