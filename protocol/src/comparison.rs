@@ -39,7 +39,7 @@ const RESPONSE_WAIT_DIVISOR: u32 = 8;
 /// A new HTTPS connection takes about this many round trips until the response headers arrive.
 const ROUND_TRIPS_UNTIL_HEADERS: u32 = 4;
 
-/// On a new connection, slow start stretches a trial's body to about this many times the wait for the headers.
+/// During TCP's slow start, a trial's response body takes up to this many times as long as its response headers.
 const SLOW_START_HEADER_TIMES: u32 = 4;
 
 /// The longest time for which a trial waits for slow start. It covers a round trip of 600 ms.
@@ -134,7 +134,7 @@ pub struct Trial {
     pub bytes: u64,
     /// How long to wait for the response headers.
     pub response_timeout: Duration,
-    /// After this time for the body, the source can no longer win.
+    /// The source cannot win the trial if the response body takes longer than this.
     pub time_limit: Duration,
     source: SourceId,
     /// The rate of the current source before the trial.

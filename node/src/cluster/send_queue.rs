@@ -21,11 +21,11 @@ const SEND_QUEUE_BYTES_MAX: usize = 512 << 10;
 pub(super) struct SendQueue(UdpSocket);
 
 impl SendQueue {
-    /// Sets the limit for `socket`. It is lower if the kernel does not grant a buffer of that size.
+    /// Limits the queue of `socket` to `SEND_QUEUE_BYTES_MAX`, or to `net.core.wmem_max` if that is lower.
     ///
     /// # Errors
     ///
-    /// Fails if the process cannot open another file.
+    /// Fails if the buffer size cannot be set, or if the process cannot open another file.
     pub(super) fn limit(socket: &UdpSocket) -> io::Result<Self> {
         set_socket_send_buffer_size(socket, SEND_QUEUE_BYTES_MAX)?;
         socket.try_clone().map(Self)

@@ -49,7 +49,7 @@ pub(super) struct Relay {
     pub(super) rate_at_leader_swap: Option<u64>,
     /// How often the node has been asked to give up the lead.
     pub(super) leader_swaps: u8,
-    /// The node is not asked again before this time.
+    /// The node is not asked to give up the lead again before this time.
     pub(super) keeps_lead_until: Instant,
     /// When the node's last turn to compare its predecessors with upstream ends.
     pub(super) compares_until: Instant,

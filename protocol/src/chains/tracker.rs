@@ -351,7 +351,7 @@ impl Tracker {
         self.relays.update(first.node, |relay| {
             relay.leader_swaps = relay.leader_swaps.saturating_add(1);
             relay.rate_at_leader_swap = rate.filter(|_| relay.leader_swaps >= LEADER_SWAPS_MAX);
-            // The successor declines during slow start, which takes several seconds on a long path.
+            // A node declines to lead during TCP's slow start, so each invitation comes later than the one before.
             relay.keeps_lead_until = now + SETTLING_TIME * (1 << relay.leader_swaps.min(LEADER_SWAPS_MAX));
         });
         self.unsent.entry(second.node).or_default().invitation = first.progress.source.map(|source| (key, source));
