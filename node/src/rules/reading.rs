@@ -53,9 +53,9 @@ pub struct ReaderProtections {
     pub fallback: Option<FallbackTrigger>,
     /// Whether the reader briefly waits for the file to be verified, so that it can use upstream if the file is wrong.
     pub holds_back: bool,
-    /// Whether the reader gets no unverified bytes at all once an untrusted peer has supplied any. Withholding the end of
-    /// the file does not protect a client that reads only a part.
-    pub needs_verified_peer_bytes: bool,
+    /// Whether the client reads only a part of the file, which withholding the file's end does not protect. It gets no
+    /// unverified bytes at all once an untrusted peer has supplied any, or a mirror may have replaced the file.
+    pub reads_only_part: bool,
 }
 
 /// The event that makes a reader leave a shared download.
@@ -95,13 +95,9 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
         }
     });
     // The client gets the whole file instead of ranges if the length is unknown.
-    let needs_verified_peer_bytes =
+    let reads_only_part =
         total.is_some() && reader.range_request.is_some_and(|request| if_range_allows_range(request, &head.headers));
-    Some(ReadPermission {
-        head,
-        total,
-        protections: ReaderProtections { fallback, holds_back, needs_verified_peer_bytes },
-    })
+    Some(ReadPermission { head, total, protections: ReaderProtections { fallback, holds_back, reads_only_part } })
 }
 
 fn should_hold_back(provenance: &Provenance, expected: &ExpectedContent) -> bool {
@@ -166,7 +162,7 @@ mod tests {
             (outdated_ranges, untrusted, Some((Some(SilentPeer), true, false))),
         ] {
             let protections = permit_reading(reader, download).map(|it| it.protections);
-            let found = protections.map(|it| (it.fallback, it.holds_back, it.needs_verified_peer_bytes));
+            let found = protections.map(|it| (it.fallback, it.holds_back, it.reads_only_part));
             assert_eq!(found, expected, "{reader:?}, {download:?}");
         }
         assert_eq!([apt, elsewhere].map(|reader| permit_reading(reader, upstream).unwrap().head.headers.len()), [1, 0]);

@@ -232,6 +232,9 @@ impl Download {
             headers,
             *sent_original_response,
         )?;
+        if *sent_original_response {
+            self.record_validators(headers);
+        }
         Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Provenance::OwnServer, Some(url), position))
     }
 

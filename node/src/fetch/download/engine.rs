@@ -213,10 +213,16 @@ impl DownloadEngine {
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
             has_changed_mirror: AtomicBool::new(false),
+            has_changed_validators: AtomicBool::new(false),
             reader_requests: ReaderRequests::default(),
             unshareable_mirrors: Mutex::default(),
             upstream_supplier: OnceLock::new(),
         };
+        if let DownloadSource::Upstream(rest) = &response.body
+            && position.at > 0
+        {
+            download.record_validators(&rest.headers);
+        }
         Ok((Arc::new(download), response))
     }
 }

@@ -46,6 +46,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use http::HeaderMap;
 use imirror_protocol::NodeId;
 use imirror_protocol::download::HeldLease;
 use parking_lot::Mutex;
@@ -119,6 +120,8 @@ pub struct Download {
     is_too_slow: AtomicBool,
     /// Whether the first mirror's bytes have been discarded, or another mirror has written any.
     has_changed_mirror: AtomicBool,
+    /// Whether the mirror that sent the download's headers has later sent other validators.
+    has_changed_validators: AtomicBool,
     reader_requests: ReaderRequests,
     /// The mirrors of later clients that are much faster than the download, but could not complete its file.
     unshareable_mirrors: Mutex<Vec<Url>>,
@@ -279,6 +282,19 @@ impl Download {
     /// Returns whether the download's file can have bytes from an untrusted peer that have not been verified.
     fn has_unverified_peer_bytes(&self) -> bool {
         self.suppliers.lock().provenance.is_untrusted_peer() && self.committed_cache_entry().is_none()
+    }
+
+    /// Records the `headers` of a further response from the mirror that sent the download's own headers. Other
+    /// validators do not stop a download that has a digest, because each server behind one host name can have its own.
+    fn record_validators(&self, headers: &HeaderMap) {
+        let theirs = FileVersion { headers, total: None, digest: None };
+        self.has_changed_validators
+            .fetch_or(self.content_version().definitely_differs_from(theirs, true), Ordering::Relaxed);
+    }
+
+    /// Returns whether the mirror may have replaced the file during the download, and the digest has not disproved that.
+    fn may_mix_versions(&self) -> bool {
+        self.has_changed_validators.load(Ordering::Relaxed) && self.committed_cache_entry().is_none()
     }
 
     /// Returns the BLAKE3 hash (object ID) that the content must have, if a peer that has the complete file has

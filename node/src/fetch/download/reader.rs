@@ -112,7 +112,7 @@ impl DownloadReader {
             let age = download.engine.clock.now().since(download.started);
             Instant::now() + timeouts::UNTRUSTED_COPY.saturating_sub(age)
         });
-        let urls_for_partial_read = protections.needs_verified_peer_bytes.then(|| urls.to_vec());
+        let urls_for_partial_read = protections.reads_only_part.then(|| urls.to_vec());
         Self {
             download,
             direct_stream,
@@ -124,7 +124,8 @@ impl DownloadReader {
     }
 
     fn must_withhold_all_bytes(&self) -> bool {
-        self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes()
+        self.urls_for_partial_read.is_some()
+            && (self.download.has_unverified_peer_bytes() || self.download.may_mix_versions())
     }
 
     /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server.
@@ -133,11 +134,14 @@ impl DownloadReader {
         if self.download.committed_cache_entry().is_some() {
             return wait_for_bytes_and_read(&self.download, range, needs_memory).await;
         }
+        // The mirror no longer has the version whose headers the client has received.
+        if let Some(Ending::Failed(fault)) = self.download.ending.get().filter(|_| self.download.may_mix_versions()) {
+            return Err(fault.clone());
+        }
         let urls = self.urls_for_partial_read.as_deref().unwrap_or_default();
-        let fault =
-            Fault::internal("a peer's copy of the file could not be verified, and upstream did not send the range");
+        let fault = Fault::internal("the download could not be verified, and upstream did not send the range");
         let mut stream = UncachedStream::from_fallback_urls(&self.download, urls, range.start, fault).await?;
-        // The digest would be computed over the peer's bytes before the range.
+        // The digest would be computed over the unverified bytes before the range.
         stream.skip_digest_check();
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
     }

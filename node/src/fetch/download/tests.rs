@@ -1,17 +1,18 @@
 use std::sync::mpsc;
 
-use http::{HeaderMap, Method, StatusCode};
+use http::{Method, StatusCode};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::engine::{BACKPRESSURE_DOWNLOAD_COUNT, CACHE_COMMIT_THREADS_MAX};
 use super::*;
-use crate::content::Url;
+use crate::content::{Algorithm, Digest, Url};
 use crate::fetch::Fetcher;
 use crate::fetch::tests::components_caching_in;
 use crate::os::clock::Clock;
-use crate::store::{CachedResponseHead, StoreObserver, WritePurpose};
+use crate::rules::reading::ReaderProtections;
+use crate::store::{CachedResponseHead, DigestHasher, StoreObserver, WritePurpose};
 use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
 
 /// A timeout that no passing test reaches.
@@ -170,6 +171,75 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
             .all(|byte| *byte == 1),
         "hashed bytes are never overwritten"
     );
+}
+
+/// Downloads a file with a digest from a mirror that closes the connection halfway, and then has another entity tag and
+/// sends `rest` as each byte. Returns what a client gets of the middle of the file, and whether that part is complete.
+async fn read_middle_across_changed_validators(rest: u8) -> (Vec<u8>, bool) {
+    const TOTAL_BYTES: u64 = 400_000;
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
+    let (cut, is_cut) = tokio::sync::oneshot::channel();
+    tasks::spawn("server", async move {
+        let (mut first, _) = server.accept().await.unwrap();
+        read_range_start(&mut first).await;
+        let head = format!("HTTP/1.1 200 OK\r\nETag: W/\"1\"\r\nContent-Length: {TOTAL_BYTES}\r\n\r\n");
+        first.write_all(&[head.as_bytes(), &vec![1; TOTAL_BYTES as usize / 2]].concat()).await.unwrap();
+        is_cut.await.unwrap();
+        drop(first);
+        loop {
+            let (mut stream, _) = server.accept().await.unwrap();
+            let start = read_range_start(&mut stream).await.unwrap_or(0);
+            let (last, length) = (TOTAL_BYTES - 1, TOTAL_BYTES - start);
+            let range = format!("Content-Range: bytes {start}-{last}/{TOTAL_BYTES}\r\nContent-Length: {length}");
+            let head = format!("HTTP/1.1 206 Partial Content\r\nETag: W/\"2\"\r\n{range}\r\n\r\n");
+            let _ = stream.write_all(&[head.into_bytes(), vec![rest; length as usize]].concat()).await;
+        }
+    });
+    let request = Request::new(Method::GET, url.clone(), HeaderMap::new());
+    let response = fetcher.components().upstreams.fetch(request).await.unwrap();
+    let mut hasher = DigestHasher::new(Algorithm::Sha256);
+    hasher.update(&vec![1; TOTAL_BYTES as usize]);
+    let metadata = NewObjectMetadata {
+        key: url.key_hash(),
+        url: url.clone(),
+        class: ContentClass::Package,
+        head: CachedResponseHead { status: StatusCode::OK, headers: response.headers.clone() },
+        total: Some(TOTAL_BYTES),
+        digest: Digest::new(Algorithm::Sha256, &hasher.finish()),
+        confirmed_at: None,
+    };
+    let source = DownloadSource::Upstream(Box::new(response));
+    let parameters = DownloadParameters::new(metadata, source, vec![url.clone()], HeaderMap::new());
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let protections = ReaderProtections { reads_only_part: true, ..ReaderProtections::default() };
+    let mut reader = DownloadReader::new(download.clone(), protections, &[url]);
+    wait_until(&download, || download.partial.received_byte_count() == TOTAL_BYTES / 2).await;
+
+    let (middle, mut received, mut cut) = (TOTAL_BYTES / 4..TOTAL_BYTES * 3 / 4, Vec::new(), Some(cut));
+    loop {
+        let remaining = middle.start + received.len() as u64..middle.end;
+        if remaining.is_empty() {
+            return (received, true);
+        }
+        let Ok(Some(chunk)) = reader.next_chunk_in_memory(remaining).await else { return (received, false) };
+        received.extend(chunk);
+        let _ = cut.take().map(|cut| cut.send(()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn range_is_cut_short_if_the_mirror_replaces_the_file_with_one_of_the_same_size() {
+    let (received, is_complete) = read_middle_across_changed_validators(2).await;
+    assert!(!is_complete && received.iter().all(|byte| *byte == 1), "the range mixes two versions");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn range_is_completed_if_only_the_mirrors_validators_change() {
+    let (received, is_complete) = read_middle_across_changed_validators(1).await;
+    assert!(is_complete && received.iter().all(|byte| *byte == 1));
 }
 
 async fn wait_until(download: &Download, condition: impl Fn() -> bool) {
