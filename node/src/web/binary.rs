@@ -12,12 +12,13 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use imirror_common::hashing::digest_of;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use tokio::sync::OnceCell;
 
 use super::endpoint::Endpoint;
 use super::response::text_response;
+use crate::content::Algorithm;
 use crate::fault::Fault;
 use crate::os::mapping::FileMapping;
 use crate::os::tasks;
@@ -139,7 +140,7 @@ pub(crate) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
 
 /// Returns the SHA-256 of `content` in hexadecimal.
 pub(crate) fn sha256_hex(content: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(content))
+    digest_of(Algorithm::Sha256, content).map(|digest| digest.hex()).unwrap_or_default()
 }
 
 async fn read_on_blocking_thread<T: Send + 'static>(
