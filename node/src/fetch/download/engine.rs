@@ -213,7 +213,7 @@ impl DownloadEngine {
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
             has_changed_mirror: AtomicBool::new(false),
-            has_changed_validators: AtomicBool::new(false),
+            has_unconfirmed_version: AtomicBool::new(false),
             reader_requests: ReaderRequests::default(),
             unshareable_mirrors: Mutex::default(),
             upstream_supplier: OnceLock::new(),

@@ -74,6 +74,7 @@ use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
+use crate::rules::version::VersionOrder;
 use crate::rules::{FileVersion, Provenance};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::status;
@@ -120,8 +121,8 @@ pub struct Download {
     is_too_slow: AtomicBool,
     /// Whether the first mirror's bytes have been discarded, or another mirror has written any.
     has_changed_mirror: AtomicBool,
-    /// Whether the mirror that sent the download's headers has later sent other validators.
-    has_changed_validators: AtomicBool,
+    /// Whether the mirror that sent the download's headers has later responded without the same validators.
+    has_unconfirmed_version: AtomicBool,
     reader_requests: ReaderRequests,
     /// The mirrors of later clients that are much faster than the download, but could not complete its file.
     unshareable_mirrors: Mutex<Vec<Url>>,
@@ -284,17 +285,20 @@ impl Download {
         self.suppliers.lock().provenance.is_untrusted_peer() && self.committed_cache_entry().is_none()
     }
 
-    /// Records the `headers` of a further response from the mirror that sent the download's own headers. Other
-    /// validators do not stop a download that has a digest, because each server behind one host name can have its own.
+    /// Records the `headers` of a further response from the mirror that sent the download's own headers. Other or
+    /// missing validators do not stop a download that has a digest, because each server behind one host name can have
+    /// its own.
     fn record_validators(&self, headers: &HeaderMap) {
-        let theirs = FileVersion { headers, total: None, digest: None };
-        self.has_changed_validators
-            .fetch_or(self.content_version().definitely_differs_from(theirs, true), Ordering::Relaxed);
+        let ours = FileVersion { digest: None, ..self.content_version() };
+        let is_confirmed = ours.compare(FileVersion { headers, ..ours }, true) == VersionOrder::Same;
+        self.has_unconfirmed_version.fetch_or(!is_confirmed, Ordering::Relaxed);
     }
 
-    /// Returns whether the mirror may have replaced the file during the download, and the digest has not disproved that.
+    /// Returns whether the mirror may have replaced the file during the download, and only the digest can tell.
     fn may_mix_versions(&self) -> bool {
-        self.has_changed_validators.load(Ordering::Relaxed) && self.committed_cache_entry().is_none()
+        self.has_unconfirmed_version.load(Ordering::Relaxed)
+            && self.content_version().digest.is_some()
+            && self.committed_cache_entry().is_none()
     }
 
     /// Returns the BLAKE3 hash (object ID) that the content must have, if a peer that has the complete file has

@@ -173,9 +173,13 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     );
 }
 
-/// Downloads a file with a digest from a mirror that closes the connection halfway, and then has another entity tag and
-/// sends `rest` as each byte. Returns what a client gets of the middle of the file, and whether that part is complete.
-async fn read_middle_across_changed_validators(rest: u8) -> (Vec<u8>, bool) {
+/// The headers of a mirror whose entity tag changes, and of one that has no validator.
+const UNCONFIRMING_HEADERS: [[&str; 2]; 2] = [["ETag: W/\"1\"", "ETag: W/\"2\""], ["Accept-Ranges: bytes"; 2]];
+
+/// Downloads a file with a digest from a mirror that closes the connection halfway, and then sends `rest` as each byte.
+/// `headers` has one header of the first response, and one of the later ones. Returns what a client gets of the middle
+/// of the file, and whether that part is complete.
+async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> (Vec<u8>, bool) {
     const TOTAL_BYTES: u64 = 400_000;
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_caching_in(&dir);
@@ -185,7 +189,7 @@ async fn read_middle_across_changed_validators(rest: u8) -> (Vec<u8>, bool) {
     tasks::spawn("server", async move {
         let (mut first, _) = server.accept().await.unwrap();
         read_range_start(&mut first).await;
-        let head = format!("HTTP/1.1 200 OK\r\nETag: W/\"1\"\r\nContent-Length: {TOTAL_BYTES}\r\n\r\n");
+        let head = format!("HTTP/1.1 200 OK\r\n{}\r\nContent-Length: {TOTAL_BYTES}\r\n\r\n", headers[0]);
         first.write_all(&[head.as_bytes(), &vec![1; TOTAL_BYTES as usize / 2]].concat()).await.unwrap();
         is_cut.await.unwrap();
         drop(first);
@@ -194,7 +198,7 @@ async fn read_middle_across_changed_validators(rest: u8) -> (Vec<u8>, bool) {
             let start = read_range_start(&mut stream).await.unwrap_or(0);
             let (last, length) = (TOTAL_BYTES - 1, TOTAL_BYTES - start);
             let range = format!("Content-Range: bytes {start}-{last}/{TOTAL_BYTES}\r\nContent-Length: {length}");
-            let head = format!("HTTP/1.1 206 Partial Content\r\nETag: W/\"2\"\r\n{range}\r\n\r\n");
+            let head = format!("HTTP/1.1 206 Partial Content\r\n{}\r\n{range}\r\n\r\n", headers[1]);
             let _ = stream.write_all(&[head.into_bytes(), vec![rest; length as usize]].concat()).await;
         }
     });
@@ -232,14 +236,18 @@ async fn read_middle_across_changed_validators(rest: u8) -> (Vec<u8>, bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn range_is_cut_short_if_the_mirror_replaces_the_file_with_one_of_the_same_size() {
-    let (received, is_complete) = read_middle_across_changed_validators(2).await;
-    assert!(!is_complete && received.iter().all(|byte| *byte == 1), "the range mixes two versions");
+    for headers in UNCONFIRMING_HEADERS {
+        let (received, is_complete) = read_middle_across_resumption(headers, 2).await;
+        assert!(!is_complete && received.iter().all(|byte| *byte == 1), "{headers:?}: the range mixes two versions");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn range_is_completed_if_only_the_mirrors_validators_change() {
-    let (received, is_complete) = read_middle_across_changed_validators(1).await;
-    assert!(is_complete && received.iter().all(|byte| *byte == 1));
+async fn range_is_completed_if_the_file_is_unchanged_although_no_validator_confirms_it() {
+    for headers in UNCONFIRMING_HEADERS {
+        let (received, is_complete) = read_middle_across_resumption(headers, 1).await;
+        assert!(is_complete && received.iter().all(|byte| *byte == 1), "{headers:?}");
+    }
 }
 
 async fn wait_until(download: &Download, condition: impl Fn() -> bool) {
