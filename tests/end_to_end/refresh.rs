@@ -115,6 +115,21 @@ fn unrequested_index_is_not_downloaded_and_its_packages_are_revalidated_once() {
 }
 
 #[test]
+fn package_that_arrived_damaged_before_its_index_is_not_revalidated_after_the_next_update() {
+    let (origin, node) = start_on_first_day();
+    let path = pool_path("p1");
+    publish(&origin, 2);
+    assert!(serves_current(&node, &origin, RELEASE_PATH));
+    origin.put(&path, Page { body: b"pX".to_vec().into(), ..origin.page(&path) });
+    assert!(serves_current(&node, &origin, &path), "the node cannot tell damage from a new build yet");
+    assert!(serves_current(&node, &origin, PACKAGES_PATH));
+    node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
+    publish(&origin, 3);
+    assert!(serves_current(&node, &origin, RELEASE_PATH));
+    assert!(serves_current(&node, &origin, &path));
+}
+
+#[test]
 fn update_is_reported_to_a_hook_until_its_client_has_received_it() {
     let (origin, node) = start_on_first_day();
     let path = format!("/-/freshness/{}{RELEASE_PATH}", origin.address());

@@ -78,7 +78,7 @@ impl RepositorySnapshots {
                 if is_package { generations.expected_checksum(url, connection_version).await } else { None };
             if checksum.is_none() && (!is_package || generations.top_level_url_for_file(url).is_none()) {
                 checksum = match generations.unconfirmed_checksum(url) {
-                    Some(unconfirmed) => self.checksum_if_revalidated(url, unconfirmed).await,
+                    Some(unconfirmed) => self.check_cached_copy(url, unconfirmed).await,
                     None => generations.expected_checksum(url, client_version).await,
                 };
             }
@@ -109,12 +109,21 @@ impl RepositorySnapshots {
 
     /// Returns a package's checksum from older metadata if upstream has revalidated a copy with that checksum since the
     /// current metadata arrived.
-    async fn checksum_if_revalidated(&self, url: &Url, unconfirmed: UnconfirmedChecksum) -> Option<ExpectedChecksum> {
-        let UnconfirmedChecksum { checksum, replaced_at, .. } = unconfirmed;
-        let (store, replaced_at) = (&self.components().store, replaced_at?);
-        let entry = store.lookup(url.key_hash()).await.ok()?.filter(|entry| entry.revalidated_at() > replaced_at)?;
+    ///
+    /// Removes a copy that should have had that checksum. A mirror may have damaged it while no checksum applied, and
+    /// would now confirm it with a 304.
+    async fn check_cached_copy(&self, url: &Url, unconfirmed: UnconfirmedChecksum) -> Option<ExpectedChecksum> {
+        let UnconfirmedChecksum { checksum, replaced_at, listed_until, .. } = unconfirmed;
+        let store = &self.components().store;
+        let entry = store.lookup(url.key_hash()).await.ok()??;
+        let is_revalidated = replaced_at.is_some_and(|time| entry.revalidated_at() > time);
+        let must_match = listed_until.is_none_or(|time| entry.revalidated_at() <= time);
         let hashed_entry = store.entry_with_digest(&entry, checksum.digest.algorithm()).await.ok()?;
-        (hashed_entry.digest.as_ref() == Some(&checksum.digest)).then_some(checksum)
+        let matches = hashed_entry.digest.as_ref() == Some(&checksum.digest);
+        if must_match && !matches {
+            let _ = store.remove(url.key_hash()).await;
+        }
+        (is_revalidated && matches).then_some(checksum)
     }
 
     /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.

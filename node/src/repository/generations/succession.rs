@@ -22,6 +22,8 @@ pub struct UnconfirmedChecksum {
     pub top_level: Url,
     /// When the node received the current top-level metadata, or `None` if that has not been parsed either.
     pub replaced_at: Option<Timestamp>,
+    /// When the node received the successor of the metadata with this checksum, or `None` if that has not been parsed.
+    pub listed_until: Option<Timestamp>,
 }
 
 impl MetadataGeneration {
@@ -65,15 +67,17 @@ impl MetadataGenerations {
     pub fn unconfirmed_checksum(&self, url: &Url) -> Option<UnconfirmedChecksum> {
         self.find_in_repositories(url, |top_level_url, top_level, path| {
             let current = top_level.generations.first()?;
-            let (identity, package) = top_level.generations.iter().find_map(|generation| {
+            let (age, identity, package) = top_level.generations.iter().enumerate().find_map(|(age, generation)| {
                 let (index, package) = generation.package_at_path(path)?;
-                Some((generation.package_indexes.get(index)?, package))
+                Some((age, generation.package_indexes.get(index)?, package))
             })?;
             let replaced_at = (!current.is_being_replaced()).then_some(current.since);
             if replaced_at.is_some() && current.has_parsed(identity) {
                 return None;
             }
-            Some(UnconfirmedChecksum { checksum: package.checksum()?, top_level: top_level_url.clone(), replaced_at })
+            let listed_until = top_level.generations[..age].last().map(|successor| successor.since);
+            let (checksum, top_level) = (package.checksum()?, top_level_url.clone());
+            Some(UnconfirmedChecksum { checksum, top_level, replaced_at, listed_until })
         })
     }
 }
