@@ -110,8 +110,8 @@ impl RepositorySnapshots {
     /// Returns a package's checksum from older metadata if upstream has revalidated a copy with that checksum since the
     /// current metadata arrived.
     ///
-    /// Removes a copy that should have had that checksum. A mirror may have damaged it while no checksum applied, and
-    /// would now confirm it with a 304.
+    /// Also removes the cached copy if it differs from the checksum and is older than the metadata that replaced the
+    /// checksum. The mirror may have sent a damaged file before the index was known, and would confirm it with a 304.
     async fn check_cached_copy(&self, url: &Url, unconfirmed: UnconfirmedChecksum) -> Option<ExpectedChecksum> {
         let UnconfirmedChecksum { checksum, replaced_at, listed_until, .. } = unconfirmed;
         let store = &self.components().store;

@@ -121,7 +121,7 @@ pub struct Download {
     is_too_slow: AtomicBool,
     /// Whether the first mirror's bytes have been discarded, or another mirror has written any.
     has_changed_mirror: AtomicBool,
-    /// Whether the mirror that sent the download's headers has later responded without the same validators.
+    /// Whether a later response from the original mirror had another `ETag` or `Last-Modified`, or had neither.
     has_unconfirmed_version: AtomicBool,
     reader_requests: ReaderRequests,
     /// The mirrors of later clients that are much faster than the download, but could not complete its file.
@@ -294,7 +294,7 @@ impl Download {
         self.has_unconfirmed_version.fetch_or(!is_confirmed, Ordering::Relaxed);
     }
 
-    /// Returns whether the mirror may have replaced the file during the download, and only the digest can tell.
+    /// Returns whether the file may contain parts of two versions. That is possible until its digest is verified.
     fn may_mix_versions(&self) -> bool {
         self.has_unconfirmed_version.load(Ordering::Relaxed)
             && self.content_version().digest.is_some()

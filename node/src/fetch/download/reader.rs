@@ -134,14 +134,14 @@ impl DownloadReader {
         if self.download.committed_cache_entry().is_some() {
             return wait_for_bytes_and_read(&self.download, range, needs_memory).await;
         }
-        // The mirror no longer has the version whose headers the client has received.
+        // The mirror may have replaced the file, so a new request could add bytes of another version to the response.
         if let Some(Ending::Failed(fault)) = self.download.ending.get().filter(|_| self.download.may_mix_versions()) {
             return Err(fault.clone());
         }
         let urls = self.urls_for_partial_read.as_deref().unwrap_or_default();
         let fault = Fault::internal("the download could not be verified, and upstream did not send the range");
         let mut stream = UncachedStream::from_fallback_urls(&self.download, urls, range.start, fault).await?;
-        // The digest would be computed over the unverified bytes before the range.
+        // A digest check would include the download's own bytes before the range, which may be wrong.
         stream.skip_digest_check();
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
     }

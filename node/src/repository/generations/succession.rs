@@ -22,7 +22,7 @@ pub struct UnconfirmedChecksum {
     pub top_level: Url,
     /// When the node received the current top-level metadata, or `None` if that has not been parsed either.
     pub replaced_at: Option<Timestamp>,
-    /// When the node received the successor of the metadata with this checksum, or `None` if that has not been parsed.
+    /// When newer metadata replaced the version that lists this checksum. It is `None` until the newer one is parsed.
     pub listed_until: Option<Timestamp>,
 }
 
