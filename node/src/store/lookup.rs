@@ -75,17 +75,17 @@ impl Store {
     }
 
     /// Closes the former file of the object of `entry` under all keys, which frees its disk space. Those keys then
-    /// use `replacement`, which need not be verified again. Blocks on the disk.
+    /// use `replacement`, which need not be verified again.
     pub(super) fn close_replaced_file(&self, entry: &CacheEntry, replacement: Option<&Arc<Blob>>) {
-        // A small object keeps no file open. It can have thousands of keys, and listing them would delay every commit.
+        // A small object keeps no file open. It can have thousands of keys, and a search would delay every commit.
         if entry.size <= IN_MEMORY_OBJECT_BYTES_MAX {
             return;
         }
-        let keys = self.0.files.keys_of_object(&entry.object).unwrap_or_default();
         let _entry_guard = self.lock_entry_changes();
-        for key in keys {
-            let Some(hot) = self.0.hot.peek(&key).filter(|hot| hot.blob.is_file_deleted()) else { continue };
-            match replacement.filter(|_| hot.entry.object == entry.object) {
+        // The `.entry` files may not list every key, because a crash can undo an eviction in the index alone.
+        let open: Vec<_> = self.0.hot.iter().filter(|(_, hot)| hot.entry.object == entry.object).collect();
+        for (key, hot) in open {
+            match replacement {
                 Some(blob) => self.0.hot.insert(key, HotObject::new(hot.entry.clone(), blob.clone())),
                 None => drop(self.0.hot.remove(&key)),
             }

@@ -610,6 +610,16 @@ async fn file_that_a_second_download_has_replaced_does_not_stay_open() {
     assert!(current.try_read_bytes(0..20_000, store.clock().now()).is_some(), "the new file counts as verified");
 }
 
+#[tokio::test]
+async fn replaced_file_is_closed_under_a_key_whose_entry_file_was_lost_in_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open_store_in(&dir);
+    let first = cache_content(&store, URL_A, &[1; 20_000]).await;
+    std::fs::remove_file(store.files().entry_file_path(&first.object, &first.key)).unwrap();
+    cache_content(&store, URL_B, &[1; 20_000]).await;
+    assert!(!store.open_blob(&first).await.unwrap().is_file_deleted());
+}
+
 /// A store observer for which the test sets the objects that other nodes keep.
 struct FakePeers(Vec<KeyHash>);
 
