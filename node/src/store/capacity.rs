@@ -415,10 +415,11 @@ impl Store {
     fn evict_from_full_disk(&self, batch: &[IndexChange], entry_files: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
         let victims: HashSet<_> = entry_files.iter().map(|(object, _)| *object).collect();
         self.0.delete_unreferenced_files(&UnreferencedFiles { entries: entry_files, objects: Vec::new() });
-        // Delete the evicted objects that no other cache key refers to. Every key has an `.entry` file next to its
-        // object, and `remove_orphaned_objects` keeps any object that still has such a file.
+        // Delete the evicted objects that no other cache key refers to, that is, those without an `.entry` file.
         let deleted =
             self.0.files.remove_orphaned_objects(|| self.lock_object_files(), |object| !victims.contains(object));
+        // A key that lost its `.entry` file in a crash may still hold such an object open, and with it the disk space.
+        self.0.hot.retain(|_, hot| !(victims.contains(&hot.entry.object) && hot.blob.is_file_deleted()));
         deleted
             .map_err(|e| Fault::from_disk_error("evicting objects", &e))
             .and_then(|()| self.0.commit_evictions(batch))
@@ -550,5 +551,20 @@ mod tests {
         assert!(store.begin_download(replica, WritePurpose::Replica).is_err());
         assert!(!store.has_disk_problem());
         assert_eq!(candidates.0.load(Ordering::Relaxed), EVICTION_SAMPLES_MAX);
+    }
+
+    #[tokio::test]
+    async fn eviction_from_a_full_disk_closes_the_file_under_a_key_without_an_entry_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        let victim = cache_content(&store, "http://example.org/victim", &[1; 20_000]).await;
+        let other = cache_content(&store, "http://example.org/other", &[1; 20_000]).await;
+        wait_until_indexed(&store);
+        std::fs::remove_file(store.files().entry_file_path(&other.object, &other.key)).unwrap();
+        assert!(store.lookup_open_object(&other.key).is_some());
+        let removal = IndexChange::Remove(victim.key);
+        store.make_change_visible_to_lookups(&removal);
+        store.evict_from_full_disk(&[removal], vec![(victim.object, victim.key)]).unwrap();
+        assert!(store.lookup_open_object(&other.key).is_none());
     }
 }
