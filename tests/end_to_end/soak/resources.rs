@@ -20,8 +20,6 @@ pub(super) struct Usage([u64; MEASURES.len()]);
 
 impl Usage {
     pub(super) fn measure(pid: u32, cache: &Path, cache_mib: u64) -> Self {
-        let links = list(Path::new(&format!("/proc/{pid}/fd"))).filter_map(|link| link.read_link().ok());
-        let open_files: Vec<_> = links.map(|target| target.to_string_lossy().into_owned()).collect();
         // An interrupted download with a journal is not temporary. It can be resumed, and counts towards the cache.
         let is_resumable = |path: &PathBuf| ["", "journal"].iter().all(|it| path.with_extension(it).exists());
         let (resumable, temporary): (Vec<_>, Vec<_>) = list(&cache.join("partial")).partition(is_resumable);
@@ -29,8 +27,8 @@ impl Usage {
         let contents = files.filter(|path| path.extension().is_none()).filter_map(|path| path.metadata().ok());
         Self([
             memory_mib(pid, "RssAnon"),
-            open_files.iter().filter(|name| !name.contains("/objects/")).count() as u64,
-            open_files.iter().filter(|name| name.ends_with(" (deleted)")).count() as u64,
+            open_files(pid).filter(|name| !name.contains("/objects/")).count() as u64,
+            deleted_open_files(pid).len() as u64,
             temporary.len() as u64,
             contents.map(|content| 100 * content.len()).sum::<u64>().div_ceil(cache_mib << 20),
         ])
@@ -54,6 +52,15 @@ impl fmt::Display for Usage {
         let parts: Vec<_> = self.0.iter().zip(MEASURES).map(|(value, name)| format!("{value} {name}")).collect();
         f.write_str(&parts.join(", "))
     }
+}
+
+fn open_files(pid: u32) -> impl Iterator<Item = String> {
+    let targets = list(Path::new(&format!("/proc/{pid}/fd"))).filter_map(|link| link.read_link().ok());
+    targets.map(|target| target.to_string_lossy().into_owned())
+}
+
+pub(super) fn deleted_open_files(pid: u32) -> Vec<String> {
+    open_files(pid).filter(|name| name.ends_with(" (deleted)")).collect()
 }
 
 fn list(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {

@@ -11,7 +11,7 @@ use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::wait::{poll_until, wait_until};
 
-use super::resources::Usage;
+use super::resources::{Usage, deleted_open_files};
 use super::{Random, Upstream};
 use crate::lan_site::SITE_TOKEN;
 
@@ -145,6 +145,8 @@ impl Site {
             leaks = (0..self.nodes.len()).flat_map(leaks_of).collect();
             leaks.is_empty()
         });
+        // A leak can be too rare to reproduce, so its report must identify the file.
+        leaks.extend(self.nodes.iter().flat_map(|node| deleted_open_files(node.pid())));
         leaks
     }
 
