@@ -56,6 +56,7 @@ mod registries;
 mod releases;
 mod repositories;
 mod republished;
+mod resumed_ranges;
 mod server;
 mod service_users;
 mod setup;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use http::HeaderMap;
+use http::header::RANGE;
 
 use super::conditional::if_range_allows_range;
 use super::cross_server::{self, UnverifiedDownload};
@@ -54,8 +55,11 @@ pub struct ReaderProtections {
     /// Whether the reader briefly waits for the file to be verified, so that it can use upstream if the file is wrong.
     pub holds_back: bool,
     /// Whether the client reads only a part of the file, which withholding the file's end does not protect. It gets no
-    /// unverified bytes at all once an untrusted peer has supplied any, or a mirror may have replaced the file.
+    /// unverified bytes at all once an untrusted peer has supplied any.
     pub reads_only_part: bool,
+    /// Whether that part may stop before the end of the file. The response could then be complete before the digest has
+    /// exposed a mixture of two versions, so the client waits for the verification if a mixture is possible.
+    pub may_skip_end: bool,
 }
 
 /// The event that makes a reader leave a shared download.
@@ -97,7 +101,14 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     // The client gets the whole file instead of ranges if the length is unknown.
     let reads_only_part =
         total.is_some() && reader.range_request.is_some_and(|request| if_range_allows_range(request, &head.headers));
-    Some(ReadPermission { head, total, protections: ReaderProtections { fallback, holds_back, reads_only_part } })
+    let may_skip_end = reads_only_part && !reader.range_request.is_some_and(requests_rest_of_file);
+    let protections = ReaderProtections { fallback, holds_back, reads_only_part, may_skip_end };
+    Some(ReadPermission { head, total, protections })
+}
+
+/// Returns whether `request` has a single range with an open end, as when a client resumes its download.
+fn requests_rest_of_file(request: &HeaderMap) -> bool {
+    request.get(RANGE).is_some_and(|range| range.as_bytes().ends_with(b"-") && !range.as_bytes().contains(&b','))
 }
 
 fn should_hold_back(provenance: &Provenance, expected: &ExpectedContent) -> bool {
@@ -164,6 +175,11 @@ mod tests {
             let protections = permit_reading(reader, download).map(|it| it.protections);
             let found = protections.map(|it| (it.fallback, it.holds_back, it.reads_only_part));
             assert_eq!(found, expected, "{reader:?}, {download:?}");
+        }
+        for (range, may_skip_end) in [("bytes=2-", false), ("bytes=2-5", true), ("bytes=2-5,99-", true)] {
+            let request = header_map(&[("range", range)]);
+            let reader = ReaderDescription { range_request: Some(&request), ..apt };
+            assert_eq!(permit_reading(reader, upstream).unwrap().protections.may_skip_end, may_skip_end, "{range}");
         }
         assert_eq!([apt, elsewhere].map(|reader| permit_reading(reader, upstream).unwrap().head.headers.len()), [1, 0]);
     }

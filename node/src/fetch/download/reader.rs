@@ -31,6 +31,8 @@ pub struct DownloadReader {
     /// Set if the client reads only a part of the file, which withholding the file's last bytes does not protect. The
     /// value has the upstream URLs from the client's request.
     urls_for_partial_read: Option<Vec<Url>>,
+    /// See [`ReaderProtections::may_skip_end`].
+    may_skip_end: bool,
 }
 
 /// The upstream URLs from a client's own request. They are tried if the client shares a download from another client's
@@ -120,12 +122,13 @@ impl DownloadReader {
             accepts_mismatch: false,
             held_back_until,
             urls_for_partial_read,
+            may_skip_end: protections.may_skip_end,
         }
     }
 
     fn must_withhold_all_bytes(&self) -> bool {
-        self.urls_for_partial_read.is_some()
-            && (self.download.has_unverified_peer_bytes() || self.download.may_mix_versions())
+        self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes()
+            || self.may_skip_end && self.download.may_mix_versions()
     }
 
     /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server.

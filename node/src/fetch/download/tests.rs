@@ -218,7 +218,7 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
     let source = DownloadSource::Upstream(Box::new(response));
     let parameters = DownloadParameters::new(metadata, source, vec![url.clone()], HeaderMap::new());
     let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
-    let protections = ReaderProtections { reads_only_part: true, ..ReaderProtections::default() };
+    let protections = ReaderProtections { reads_only_part: true, may_skip_end: true, ..ReaderProtections::default() };
     let mut reader = DownloadReader::new(download.clone(), protections, &[url]);
     wait_until(&download, || download.partial.received_byte_count() == TOTAL_BYTES / 2).await;
 
