@@ -2,9 +2,10 @@
 
 use imirror_tests::http::Connection;
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Misbehaviour, Origin};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use super::repositories::{fetch_metadata, pool_path, publish_deb_repository};
+use super::site::start_site;
 
 const PACKAGE_BYTES: usize = 600_000;
 
@@ -38,4 +39,19 @@ fn resuming_client_keeps_receiving_from_a_mirror_without_validators() {
     assert_eq!(client.read(299_999).len(), 299_999, "the range must not wait for the end of the file");
     origin.release_stalled_responses();
     assert!(client.read(200_000) == [1; 200_000]);
+}
+
+#[test]
+fn range_through_a_second_node_is_cut_short_if_the_mirror_replaces_the_file() {
+    let origin = Origin::start();
+    let nodes = start_site(2, &origin);
+    publish_package(&origin, &nodes);
+    let path = pool_path("big");
+    origin.put(&path, origin.page(&path).with_misbehaviour(Misbehaviour::TrickleFrom(200_000)));
+    let _first_client = begin_range(&nodes[0], &origin, "0-");
+    let mut client = begin_range(&nodes[1], &origin, "100000-299999");
+
+    origin.put(&path, Page::new(vec![2; PACKAGE_BYTES]));
+    let rest = client.read(199_999);
+    assert!(rest.len() < 199_999 && rest.iter().all(|byte| *byte == 1), "the range mixes two versions");
 }

@@ -15,7 +15,7 @@ use super::continuation::{check_continuation, is_copy_of};
 use super::sources::Mirror;
 use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
-use crate::content::{KeyHash, Url};
+use crate::content::{KeyHash, Url, is_same_origin};
 use crate::fault::Fault;
 use crate::rules::resume::{self, BodyPositionInFile};
 use crate::rules::{FileVersion, Provenance};
@@ -232,9 +232,8 @@ impl Download {
             headers,
             *sent_original_response,
         )?;
-        if *sent_original_response {
-            self.record_validators(headers);
-        }
+        // A peer passes on the headers that it has received from the same server.
+        self.record_validators(headers, *sent_original_response || is_same_origin(url, &self.object_metadata().url));
         Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Provenance::OwnServer, Some(url), position))
     }
 

@@ -221,7 +221,7 @@ impl DownloadEngine {
         if let DownloadSource::Upstream(rest) = &response.body
             && position.at > 0
         {
-            download.record_validators(&rest.headers);
+            download.record_validators(&rest.headers, true);
         }
         Ok((Arc::new(download), response))
     }

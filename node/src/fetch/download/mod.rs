@@ -70,12 +70,12 @@ pub use throttle::PrefetchThrottle;
 
 use crate::cluster::site::DownloadLease;
 use crate::content::{KeyHash, Url};
-use crate::family::ContentClass;
+use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::rules::version::VersionOrder;
-use crate::rules::{FileVersion, Provenance};
+use crate::rules::{FileVersion, Provenance, resume};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::status;
 use crate::upstream::Requester;
@@ -121,7 +121,7 @@ pub struct Download {
     is_too_slow: AtomicBool,
     /// Whether the first mirror's bytes have been discarded, or another mirror has written any.
     has_changed_mirror: AtomicBool,
-    /// Whether a later response from the original mirror had another `ETag` or `Last-Modified`, or had neither.
+    /// Whether a mirror has continued the download without validators that confirm its version.
     has_unconfirmed_version: AtomicBool,
     reader_requests: ReaderRequests,
     /// The mirrors of later clients that are much faster than the download, but could not complete its file.
@@ -285,12 +285,15 @@ impl Download {
         self.suppliers.lock().provenance.is_untrusted_peer() && self.committed_cache_entry().is_none()
     }
 
-    /// Records the `headers` of a further response from the mirror that sent the download's own headers. Other or
-    /// missing validators do not stop a download that has a digest, because each server behind one host name can have
-    /// its own.
-    fn record_validators(&self, headers: &HeaderMap) {
+    /// Records the `headers` of a further response from a mirror. `is_same_server` says whether the download's own
+    /// headers come from that mirror too. Other or missing validators do not stop a download that has a digest, because
+    /// each server behind one host name can have its own.
+    fn record_validators(&self, headers: &HeaderMap, is_same_server: bool) {
         let ours = FileVersion { digest: None, ..self.content_version() };
-        let is_confirmed = ours.compare(FileVersion { headers, ..ours }, true) == VersionOrder::Same;
+        // No mirror replaces a file whose URL contains its digest.
+        let is_confirmed = classify_url(&self.object_metadata().url).digest.is_some()
+            || resume::strong_validator(ours.headers).is_some()
+                && ours.compare(FileVersion { headers, ..ours }, is_same_server) == VersionOrder::Same;
         self.has_unconfirmed_version.fetch_or(!is_confirmed, Ordering::Relaxed);
     }
 

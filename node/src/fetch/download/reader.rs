@@ -249,9 +249,9 @@ impl DownloadReader {
             false => {
                 stream_directly_after_failure(download, self.fallback_sources.as_ref(), range.start, fault).await?
             }
-            // A client may get mismatching bytes only from the mirror that it requested, so stream the file from the
-            // first mirror again.
-            true if download.has_changed_mirror.load(Ordering::Relaxed) => {
+            // A client may get mismatching bytes only if they are one version from the mirror that it requested, so
+            // stream the file from the first mirror again.
+            true if download.has_changed_mirror.load(Ordering::Relaxed) || download.may_mix_versions() => {
                 stream_without_digest_check(download, range.start, fault).await?
             }
             true => {

@@ -173,8 +173,9 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     );
 }
 
-/// The headers of a mirror whose entity tag changes, and of one that has no validator.
-const UNCONFIRMING_HEADERS: [[&str; 2]; 2] = [["ETag: W/\"1\"", "ETag: W/\"2\""], ["Accept-Ranges: bytes"; 2]];
+/// The headers of mirrors whose entity tag changes, is weak or is missing.
+const UNCONFIRMING_HEADERS: [[&str; 2]; 3] =
+    [["ETag: \"1\"", "ETag: \"2\""], ["ETag: W/\"1\""; 2], ["Accept-Ranges: bytes"; 2]];
 
 /// Downloads a file with a digest from a mirror that closes the connection halfway, and then sends `rest` as each byte.
 /// `headers` has one header of the first response, and one of the later ones. Returns what a client gets of the middle
