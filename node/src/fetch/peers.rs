@@ -159,8 +159,12 @@ impl Fetcher {
                 candidate.delegation = fetch.to_delegation_message(false);
             }
             fetch.requester.record_source();
+            let requested_at = self.components().clock.now();
             let response = search.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
             let Some((body, mut offer)) = response.flatten() else { continue };
+            if self.is_peer_copy_ruled_out(fetch, &offer, requested_at) {
+                continue;
+            }
             if self.peer_copy_needs_revalidation(fetch, &offer) {
                 let copy = FileVersion { headers: &offer.head.headers, total: offer.total, digest: None };
                 match self.revalidate_peer_copy(fetch, sources, copy).await {

@@ -108,21 +108,17 @@ impl RepositorySnapshots {
     }
 
     /// Returns a package's checksum from older metadata if upstream has revalidated a copy with that checksum since the
-    /// current metadata arrived.
-    ///
-    /// Also removes the cached copy if it differs from the checksum and is older than the metadata that replaced the
-    /// checksum. The mirror may have sent a damaged file before the index was known, and would confirm it with a 304.
+    /// current metadata arrived. Removes the cached copy if the checksum rules it out.
     async fn check_cached_copy(&self, url: &Url, unconfirmed: UnconfirmedChecksum) -> Option<ExpectedChecksum> {
-        let UnconfirmedChecksum { checksum, replaced_at, listed_until, .. } = unconfirmed;
         let store = &self.components().store;
         let entry = store.lookup(url.key_hash()).await.ok()??;
-        let is_revalidated = replaced_at.is_some_and(|time| entry.revalidated_at() > time);
-        let must_match = listed_until.is_none_or(|time| entry.revalidated_at() <= time);
-        let hashed_entry = store.entry_with_digest(&entry, checksum.digest.algorithm()).await.ok()?;
-        let matches = hashed_entry.digest.as_ref() == Some(&checksum.digest);
-        if must_match && !matches {
+        let hashed_entry = store.entry_with_digest(&entry, unconfirmed.checksum.digest.algorithm()).await.ok()?;
+        if unconfirmed.rules_out_copy(hashed_entry.digest.as_ref(), entry.revalidated_at()) {
             let _ = store.remove(url.key_hash()).await;
         }
+        let UnconfirmedChecksum { checksum, replaced_at, .. } = unconfirmed;
+        let is_revalidated = replaced_at.is_some_and(|time| entry.revalidated_at() > time);
+        let matches = hashed_entry.digest.as_ref() == Some(&checksum.digest);
         (is_revalidated && matches).then_some(checksum)
     }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use super::state::MetadataGeneration;
 use super::{ContentId, MetadataGenerations};
-use crate::content::Url;
+use crate::content::{Digest, Url};
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 
@@ -23,7 +23,16 @@ pub struct UnconfirmedChecksum {
     /// When the node received the current top-level metadata, or `None` if that has not been parsed either.
     pub replaced_at: Option<Timestamp>,
     /// When newer metadata replaced the version that lists this checksum. It is `None` until the newer one is parsed.
-    pub listed_until: Option<Timestamp>,
+    listed_until: Option<Timestamp>,
+}
+
+impl UnconfirmedChecksum {
+    /// Returns whether a copy with `digest`, last confirmed by upstream at `revalidated_at`, must not be used. It is
+    /// older than the metadata that replaced the checksum, and is not known to match it. The mirror may have sent a
+    /// damaged file before the index was known, and would confirm it with a 304.
+    pub fn rules_out_copy(&self, digest: Option<&Digest>, revalidated_at: Timestamp) -> bool {
+        digest != Some(&self.checksum.digest) && self.listed_until.is_none_or(|time| revalidated_at <= time)
+    }
 }
 
 impl MetadataGeneration {
