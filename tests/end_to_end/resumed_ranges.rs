@@ -54,4 +54,7 @@ fn range_through_a_second_node_is_cut_short_if_the_mirror_replaces_the_file() {
     origin.put(&path, Page::new(vec![2; PACKAGE_BYTES]));
     let rest = client.read(199_999);
     assert!(rest.len() < 199_999 && rest.iter().all(|byte| *byte == 1), "the range mixes two versions");
+    // Without `If-Range`, the second node would relay the new version's bytes to a third one.
+    let mut resumptions = origin.requests(&path).into_iter().filter(|request| request.headers.contains_key("range"));
+    assert!(resumptions.all(|request| request.headers.contains_key("if-range")));
 }

@@ -214,7 +214,11 @@ impl Download {
     ) -> Result<OpenResponse, Fault> {
         let (Mirror { url, sent_original_response, .. }, version) = (mirror, self.content_version());
         let end = version.total.filter(|total| range.end < *total).map(|_| range.end);
-        let range_request = resume::build_resume_request(version, range.start, end, *sent_original_response);
+        // Headers from a peer have validators only if the peer got them from the same server. A download with a digest
+        // repeats no bytes for comparison, so it needs `If-Range` to notice a new version before it relays any of that.
+        let is_same_server =
+            *sent_original_response || version.digest.is_some() && is_same_origin(url, &self.object_metadata().url);
+        let range_request = resume::build_resume_request(version, range.start, end, is_same_server);
         let version =
             FileVersion { total: check.total, digest: version.digest.filter(|_| check.relies_on_digest), ..version };
         let requester =
@@ -224,16 +228,9 @@ impl Download {
         let request = Request { requester, ..Request::new(Method::GET, url.clone(), headers) };
         let response = self.engine.upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
         let (status, headers) = (response.status, &response.headers);
-        let position = resume::locate_response_body_in_file(
-            version,
-            &range_request,
-            url.host(),
-            status,
-            headers,
-            *sent_original_response,
-        )?;
-        // A peer passes on the headers that it has received from the same server.
-        self.record_validators(headers, *sent_original_response || is_same_origin(url, &self.object_metadata().url));
+        let position =
+            resume::locate_response_body_in_file(version, &range_request, url.host(), status, headers, is_same_server)?;
+        self.record_validators(headers, is_same_server);
         Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Provenance::OwnServer, Some(url), position))
     }
 
