@@ -13,8 +13,9 @@ use super::{
     verdict,
 };
 
-/// The number of damaged requests in one run.
-const MUTATED_REQUEST_COUNT: usize = 12_000;
+/// The number of damaged requests in one test, which take about eleven CPU seconds. The requests are divided among
+/// several tests, because a test that needs much more CPU time would count as hung on a busy machine.
+const MUTATED_REQUEST_COUNT: usize = 4_000;
 
 /// The number of pipelined request sequences in one run.
 const PIPELINED_SEQUENCE_COUNT: usize = 200;
@@ -125,19 +126,35 @@ fn pipelined_requests_get_their_responses_in_order() {
     });
 }
 
-/// Every damaged request must get a response. The origin must receive no ambiguous request, and the next client must be
-/// unaffected.
 #[test]
 #[ignore = "needs root and iproute2"]
-fn damaged_requests_get_a_response_and_affect_no_other_client() {
-    run_in_isolated_network(|| {
+fn first_batch_of_damaged_requests_gets_a_response_and_affects_no_other_client() {
+    send_damaged_requests(0);
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn second_batch_of_damaged_requests_gets_a_response_and_affects_no_other_client() {
+    send_damaged_requests(1);
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn third_batch_of_damaged_requests_gets_a_response_and_affects_no_other_client() {
+    send_damaged_requests(2);
+}
+
+/// Every damaged request must get a response. The origin must receive no ambiguous request, and the next client must be
+/// unaffected. Each `batch` has different requests.
+fn send_damaged_requests(batch: usize) {
+    run_in_isolated_network(move || {
         let (origin, mut node) = start_origin_and_node("");
         let address = node.address();
         // Leave out HEAD requests: once the method is damaged, it is unclear whether the response has a body.
         let mut valid = valid_requests(&origin, "damaged");
         valid.retain(|request| !request.starts_with(b"HEAD"));
         run_checks_in_parallel(MUTATED_REQUEST_COUNT, |index| {
-            let mut random = Random::new(RANDOM_SEED, index);
+            let mut random = Random::new(RANDOM_SEED, batch * MUTATED_REQUEST_COUNT + index);
             let damaged = mutated_request(&valid, &mut random);
             let (first, second) = damaged.split_at(random.below(damaged.len() + 1));
             let steps = [Step::Send(first.to_vec()), Step::Send(second.to_vec()), Step::Finish];
