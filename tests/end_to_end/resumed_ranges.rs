@@ -9,7 +9,7 @@ use super::site::start_site;
 
 const PACKAGE_BYTES: usize = 600_000;
 
-/// Publishes a package that consists of ones, and waits until `nodes` know its checksum.
+/// Publishes a package in which every byte is 1, and waits until `nodes` know its checksum.
 fn publish_package(origin: &Origin, nodes: &[Node]) {
     publish_deb_repository(origin, 1, &[("big", &vec![1; PACKAGE_BYTES])]);
     for node in nodes {

@@ -29,8 +29,11 @@ pub(super) enum PeerCopyRevalidation {
 }
 
 impl Fetcher {
-    /// Returns whether a package's last known checksum forbids using a peer's copy, which no checksum would verify now.
-    /// The copy's age counts from `requested_at`, so that a slow response cannot make the copy look newer than it is.
+    /// Returns whether a peer's copy of a package may be damaged, judging by the checksum in the previous package
+    /// index. This matters only while the current index is missing, because the transfer is verified otherwise.
+    ///
+    /// `requested_at` is when this node sent its request. The age that the peer reports is subtracted from that time,
+    /// so that a slow response cannot make the copy look newer than it is.
     pub(super) fn is_peer_copy_ruled_out(
         &self,
         fetch: &FetchRequest,

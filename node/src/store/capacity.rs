@@ -418,7 +418,8 @@ impl Store {
         // Delete the evicted objects that no other cache key refers to, that is, those without an `.entry` file.
         let deleted =
             self.0.files.remove_orphaned_objects(|| self.lock_object_files(), |object| !victims.contains(object));
-        // A key that lost its `.entry` file in a crash may still hold such an object open, and with it the disk space.
+        // The disk space is free only once the deleted files are closed. After a crash, a file can still be open under
+        // a cache key that has no `.entry` file.
         self.0.hot.retain(|_, hot| !(victims.contains(&hot.entry.object) && hot.blob.is_file_deleted()));
         deleted
             .map_err(|e| Fault::from_disk_error("evicting objects", &e))

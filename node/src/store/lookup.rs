@@ -82,7 +82,8 @@ impl Store {
             return;
         }
         let _entry_guard = self.lock_entry_changes();
-        // The `.entry` files may not list every key, because a crash can undo an eviction in the index alone.
+        // Search the open objects, because a key can lack its `.entry` file. After a crash, the index may still have a
+        // key whose files an eviction has deleted.
         let open: Vec<_> = self.0.hot.iter().filter(|(_, hot)| hot.entry.object == entry.object).collect();
         for (key, hot) in open {
             match replacement {

@@ -214,8 +214,9 @@ impl Download {
     ) -> Result<OpenResponse, Fault> {
         let (Mirror { url, sent_original_response, .. }, version) = (mirror, self.content_version());
         let end = version.total.filter(|total| range.end < *total).map(|_| range.end);
-        // Headers from a peer have validators only if the peer got them from the same server. A download with a digest
-        // repeats no bytes for comparison, so it needs `If-Range` to notice a new version before it relays any of that.
+        // A download that began at a peer sends `If-Range` too, because it would otherwise relay a replaced file's
+        // bytes to other nodes. The peer's `ETag` and `Last-Modified` are kept only if they come from this URL's
+        // server. Without a digest, the download compares overlapping bytes instead.
         let is_same_server =
             *sent_original_response || version.digest.is_some() && is_same_origin(url, &self.object_metadata().url);
         let range_request = resume::build_resume_request(version, range.start, end, is_same_server);

@@ -121,7 +121,7 @@ pub struct Download {
     is_too_slow: AtomicBool,
     /// Whether the first mirror's bytes have been discarded, or another mirror has written any.
     has_changed_mirror: AtomicBool,
-    /// Whether a mirror has continued the download without validators that confirm its version.
+    /// Whether the download has been resumed, and no `ETag` or `Last-Modified` has shown that the file is unchanged.
     has_unconfirmed_version: AtomicBool,
     reader_requests: ReaderRequests,
     /// The mirrors of later clients that are much faster than the download, but could not complete its file.

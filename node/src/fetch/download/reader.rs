@@ -31,7 +31,8 @@ pub struct DownloadReader {
     /// Set if the client reads only a part of the file, which withholding the file's last bytes does not protect. The
     /// value has the upstream URLs from the client's request.
     urls_for_partial_read: Option<Vec<Url>>,
-    /// See [`ReaderProtections::may_skip_end`].
+    /// Whether the client's range may stop before the end of the file. Such a client waits for the digest check if the
+    /// mirror may have replaced the file.
     may_skip_end: bool,
 }
 
@@ -249,8 +250,8 @@ impl DownloadReader {
             false => {
                 stream_directly_after_failure(download, self.fallback_sources.as_ref(), range.start, fault).await?
             }
-            // A client may get mismatching bytes only if they are one version from the mirror that it requested, so
-            // stream the file from the first mirror again.
+            // A client may get a file with the wrong digest only as its own mirror has it. This download may combine
+            // two mirrors or two versions, so stream the file from the first mirror again.
             true if download.has_changed_mirror.load(Ordering::Relaxed) || download.may_mix_versions() => {
                 stream_without_digest_check(download, range.start, fault).await?
             }

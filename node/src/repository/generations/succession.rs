@@ -27,9 +27,10 @@ pub struct UnconfirmedChecksum {
 }
 
 impl UnconfirmedChecksum {
-    /// Returns whether a copy with `digest`, last confirmed by upstream at `revalidated_at`, must not be used. It is
-    /// older than the metadata that replaced the checksum, and is not known to match it. The mirror may have sent a
-    /// damaged file before the index was known, and would confirm it with a 304.
+    /// Returns whether a copy with `digest`, which upstream last confirmed at `revalidated_at`, must not be used.
+    ///
+    /// A copy from before the newer metadata must have this checksum. If its digest differs or is unknown, the mirror
+    /// may have sent a damaged file before the index arrived, and a 304 would not reveal that.
     pub fn rules_out_copy(&self, digest: Option<&Digest>, revalidated_at: Timestamp) -> bool {
         digest != Some(&self.checksum.digest) && self.listed_until.is_none_or(|time| revalidated_at <= time)
     }
