@@ -88,6 +88,7 @@ mod system_images;
 mod top;
 mod unreachable_nodes;
 mod unstored;
+mod unverified_copies;
 mod updates;
 mod uplink;
 mod visitors;

@@ -6,7 +6,6 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
 use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository};
-use super::site::start_site;
 
 fn rebuilt_package(day: u8) -> Vec<u8> {
     pseudo_random_bytes(day.into(), 5000)
@@ -113,31 +112,6 @@ fn unrequested_index_is_not_downloaded_and_its_packages_are_revalidated_once() {
         assert_eq!(origin.requests(&pool_path("p1")).len(), usize::from(day));
     }
     assert_eq!(origin.body_bytes_sent(PACKAGES_PATH), index_bytes);
-}
-
-#[test]
-fn package_that_arrived_damaged_before_its_index_is_not_revalidated_after_the_next_update() {
-    // The last request goes to the node with the damaged copy, or to its peer.
-    for last_node in 0..2 {
-        let origin = Origin::start();
-        let (site, path) = (start_site(2, &origin), pool_path("p1"));
-        let request_release = || site.iter().for_each(|node| assert!(serves_current(node, &origin, RELEASE_PATH)));
-        let request_index = || {
-            site.iter().for_each(|node| assert!(serves_current(node, &origin, PACKAGES_PATH)));
-            site.iter().for_each(|node| node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1));
-        };
-        publish(&origin, 1);
-        request_release();
-        request_index();
-        publish(&origin, 2);
-        request_release();
-        origin.put(&path, Page { body: b"pX".to_vec().into(), ..origin.page(&path) });
-        assert!(serves_current(&site[0], &origin, &path), "the node cannot tell damage from a new build yet");
-        request_index();
-        publish(&origin, 3);
-        request_release();
-        assert!(serves_current(&site[last_node], &origin, &path), "{last_node}");
-    }
 }
 
 #[test]

@@ -92,7 +92,7 @@ pub(crate) fn live_node_count(node: &Node) -> usize {
 }
 
 /// Waits until all nodes know that node `holder` has `objects` objects.
-fn wait_until_all_know_object_count(site: &[Node], holder: usize, objects: u64) {
+pub(crate) fn wait_until_all_know_object_count(site: &[Node], holder: usize, objects: u64) {
     for node in site {
         node.wait_for(|| {
             let status = node.status();

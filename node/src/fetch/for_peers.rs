@@ -77,6 +77,9 @@ impl Fetcher {
         if known_object.is_some_and(|known_object| known_object != entry.object) {
             return Ok(ContentForPeer::Nothing);
         }
+        let Some(entry) = self.components().keep_unless_contradicted(entry).await else {
+            return Ok(ContentForPeer::Nothing);
+        };
         let blob = self.components().store.open_blob(&entry).await?;
         Ok(ContentForPeer::Stored(entry, blob))
     }

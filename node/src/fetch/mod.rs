@@ -27,6 +27,7 @@ mod start;
 mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unverified;
 mod zchunk;
 mod zones;
 

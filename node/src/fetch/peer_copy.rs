@@ -10,7 +10,6 @@ use super::offer::AcceptedOffer;
 use super::response::MirrorResults;
 use super::{FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::family::ContentClass;
-use crate::os::clock::Timestamp;
 use crate::rules::packages::{self, FreshnessState, RequestDirectives};
 use crate::rules::version::{
     VersionOrder, conditional_headers, has_reliable_etag, has_validators, not_modified_confirms_cached_response,
@@ -29,23 +28,6 @@ pub(super) enum PeerCopyRevalidation {
 }
 
 impl Fetcher {
-    /// Returns whether a peer's copy of a package may be damaged, judging by the checksum in the previous package
-    /// index. This matters only while the current index is missing, because the transfer is verified otherwise.
-    ///
-    /// `requested_at` is when this node sent its request. The age that the peer reports is subtracted from that time,
-    /// so that a slow response cannot make the copy look newer than it is.
-    pub(super) fn is_peer_copy_ruled_out(
-        &self,
-        fetch: &FetchRequest,
-        offer: &AcceptedOffer,
-        requested_at: Timestamp,
-    ) -> bool {
-        let Some(age) = offer.confirmed_age.filter(|_| fetch.expected.digest().is_none()) else { return false };
-        let revalidated_at = requested_at.earlier_by(age);
-        let unconfirmed = self.components().options.generations.unconfirmed_checksum(&fetch.url);
-        unconfirmed.is_some_and(|unconfirmed| unconfirmed.rules_out_copy(offer.digest.as_ref(), revalidated_at))
-    }
-
     /// Returns whether a package that a peer offers must be revalidated before it is served.
     pub(super) fn peer_copy_needs_revalidation(&self, fetch: &FetchRequest, offer: &AcceptedOffer) -> bool {
         // Content with a known digest needs no revalidation. Neither does a file that is still arriving from
@@ -140,7 +122,7 @@ mod tests {
     use crate::family::classify_url;
     use crate::fetch::offer::check_offer;
     use crate::fetch::tests::components_caching_in;
-    use crate::os::clock::Clock;
+    use crate::os::clock::{Clock, Timestamp};
     use crate::rules::FetchPurpose;
     use crate::store::CachedResponseHead;
 

@@ -159,12 +159,8 @@ impl Fetcher {
                 candidate.delegation = fetch.to_delegation_message(false);
             }
             fetch.requester.record_source();
-            let requested_at = self.components().clock.now();
             let response = search.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
             let Some((body, mut offer)) = response.flatten() else { continue };
-            if self.is_peer_copy_ruled_out(fetch, &offer, requested_at) {
-                continue;
-            }
             if self.peer_copy_needs_revalidation(fetch, &offer) {
                 let copy = FileVersion { headers: &offer.head.headers, total: offer.total, digest: None };
                 match self.revalidate_peer_copy(fetch, sources, copy).await {
@@ -229,8 +225,9 @@ impl Fetcher {
         let candidate = PeerCandidate::new(peer, fetch.key);
         let response = timeout_at(deadline, self.request_file_from_peer(fetch, &candidate)).await.ok()?;
         // A peer that could not store the new version still offers its old one.
-        let response =
-            response.filter(|(_, offer)| version_id_from_validators(&offer.head.headers) == Some(version))?;
+        let response = response.filter(|(_, offer)| {
+            version_id_from_validators(&offer.head.headers) == Some(version) && !offer.must_verify_first
+        })?;
         let download = self.peer_download_parameters(fetch, sources, &candidate, response);
         if self.needs_staged_metadata_update(fetch).await {
             let (from, lease) = (MetadataSource::Peer(peer), UpstreamAccessLeases::default());
@@ -367,7 +364,9 @@ impl Fetcher {
                 site.request_object_from_peer(*peer, peer_key, KnownContentHashes::Nothing, 0..u64::MAX, *timeout).await
             }
         };
-        response.and_then(|(body, offer)| Some((body, self.accept_offer(fetch, peer_key, &offer)?)))
+        let (body, offer) = response?;
+        let offer = self.accept_offer(fetch, peer_key, &offer)?;
+        Some((body, offer.check_against(&self.components().listed_builds_for(fetch))?))
     }
 
     /// Returns the claims that count in a peer's offer, or `None` if the offer is refused. A copy of a purged file is

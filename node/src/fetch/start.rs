@@ -124,6 +124,7 @@ impl Fetcher {
             headers: fetch.request_headers(&self.components().hops),
             requester: fetch.requester.clone(),
             listed_size: fetch.expected.size(),
+            listed_builds: self.components().listed_builds_for(fetch),
             detects_truncation: fetch.plan.detects_truncation,
             withhold_tail: fetch.plan.withholds_tail,
             on_complete: Some(self.download_completion_callback(fetch)),

@@ -30,7 +30,7 @@ impl SharedComponents {
     pub(crate) async fn find_cached_entry(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
         let store = &self.store;
         let by_url = store.lookup(url.key_hash()).await.unwrap_or_default();
-        let Some(digest) = expected.digest() else { return by_url };
+        let Some(digest) = expected.digest() else { return self.keep_unless_contradicted(by_url?).await };
         if let Some(entry) = by_url {
             let entry = store.entry_with_digest(&entry, digest.algorithm()).await.ok();
             if let Some(entry) = entry.filter(|entry| matches_digest(entry, expected)) {
@@ -155,6 +155,9 @@ impl Fetcher {
             }
             if let Some(previous) = previous.as_ref().filter(|previous| previous.object == entry.object) {
                 merge_etags_and_mark_revalidated(&fetcher.components().store, entry, &previous.head);
+            }
+            if expected.digest().is_none() {
+                fetcher.check_new_copy_in_background(entry);
             }
             let parse_job = fetcher.components().options.generations.parse_job_for_cached_metadata(
                 &entry.url,

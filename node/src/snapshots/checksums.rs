@@ -78,7 +78,7 @@ impl RepositorySnapshots {
                 if is_package { generations.expected_checksum(url, connection_version).await } else { None };
             if checksum.is_none() && (!is_package || generations.top_level_url_for_file(url).is_none()) {
                 checksum = match generations.unconfirmed_checksum(url) {
-                    Some(unconfirmed) => self.check_cached_copy(url, unconfirmed).await,
+                    Some(unconfirmed) => self.checksum_of_revalidated_copy(url, unconfirmed).await,
                     None => generations.expected_checksum(url, client_version).await,
                 };
             }
@@ -108,18 +108,20 @@ impl RepositorySnapshots {
     }
 
     /// Returns a package's checksum from older metadata if upstream has revalidated a copy with that checksum since the
-    /// current metadata arrived. Removes the cached copy if the checksum rules it out.
-    async fn check_cached_copy(&self, url: &Url, unconfirmed: UnconfirmedChecksum) -> Option<ExpectedChecksum> {
-        let store = &self.components().store;
-        let entry = store.lookup(url.key_hash()).await.ok()??;
-        let hashed_entry = store.entry_with_digest(&entry, unconfirmed.checksum.digest.algorithm()).await.ok()?;
-        if unconfirmed.rules_out_copy(hashed_entry.digest.as_ref(), entry.revalidated_at()) {
-            let _ = store.remove(url.key_hash()).await;
-        }
+    /// current metadata arrived.
+    async fn checksum_of_revalidated_copy(
+        &self,
+        url: &Url,
+        unconfirmed: UnconfirmedChecksum,
+    ) -> Option<ExpectedChecksum> {
         let UnconfirmedChecksum { checksum, replaced_at, .. } = unconfirmed;
-        let is_revalidated = replaced_at.is_some_and(|time| entry.revalidated_at() > time);
-        let matches = hashed_entry.digest.as_ref() == Some(&checksum.digest);
-        (is_revalidated && matches).then_some(checksum)
+        let store = &self.components().store;
+        let entry = self.components().keep_unless_contradicted(store.lookup(url.key_hash()).await.ok()??).await?;
+        if entry.revalidated_at() <= replaced_at? {
+            return None;
+        }
+        let hashed_entry = store.entry_with_digest(&entry, checksum.digest.algorithm()).await.ok()?;
+        (hashed_entry.digest.as_ref() == Some(&checksum.digest)).then_some(checksum)
     }
 
     /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.

@@ -11,7 +11,7 @@ use imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
 use tokio::time::Instant;
 
 use super::Download;
-use super::continuation::{check_continuation, is_copy_of};
+use super::continuation::{check_continuation, is_copy_of, is_unproven_copy};
 use super::sources::Mirror;
 use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
@@ -183,6 +183,7 @@ impl Download {
         let (body, offer) = response.ok_or_else(|| peer_unavailable_error(peer))?;
         let (url, version) = (&self.object_metadata().url, self.content_version());
         let provenance = check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
+            .filter(|_| version.digest.is_some() || !is_unproven_copy(&self.options.listed_builds, &offer))
             .filter(|provenance| self.may_add_bytes_from(provenance))
             .ok_or_else(|| peer_unavailable_error(peer))?;
         Ok(OpenResponse::new(

@@ -2,6 +2,7 @@
 
 use crate::cluster::source::PeerObjectInfo;
 use crate::content::Url;
+use crate::repository::ListedBuilds;
 use crate::rules::version::VersionOrder;
 use crate::rules::{FileVersion, Provenance};
 use crate::store::ObjectId;
@@ -25,6 +26,12 @@ pub(super) fn check_continuation(
     };
     // Without a length, an untrusted peer could fill the cache with an endless body.
     (is_same_version && (trusts_peer || version.total.is_some())).then(|| provenance_of(offer, url, trusts_peer))
+}
+
+/// Returns whether the offered copy may be damaged, judging by `builds`. Only a download with a digest would notice that.
+pub(super) fn is_unproven_copy(builds: &ListedBuilds, offer: &PeerObjectInfo) -> bool {
+    !offer.is_arriving_from_upstream()
+        && builds.digest_to_prove(&offer.metadata.head.headers, offer.total, offer.metadata.digest.as_ref()).is_some()
 }
 
 /// Returns whether the peer has cached exactly `object`, so that any range of it can be verified as it arrives.

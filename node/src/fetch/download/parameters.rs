@@ -7,6 +7,7 @@ use http::HeaderMap;
 use super::{Destination, DownloadSource, PrefetchThrottle, Sources};
 use crate::content::Url;
 use crate::fault::Fault;
+use crate::repository::ListedBuilds;
 use crate::rules::Provenance;
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, WritePurpose};
 use crate::upstream::Requester;
@@ -39,6 +40,8 @@ pub struct DownloadOptions {
     pub requester: Requester,
     /// The size that the repository's metadata lists for the file, if any.
     pub listed_size: Option<u64>,
+    /// For a package without an expected digest, the builds that decide whether a peer's copy may continue the download.
+    pub listed_builds: ListedBuilds,
     /// Whether a later check reveals a truncated body, so that the end of the connection may end the body.
     pub detects_truncation: bool,
     /// Whether clients get the last bytes of the file only after it has been committed to the cache. The last bytes are

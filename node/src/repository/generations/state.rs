@@ -514,7 +514,7 @@ impl MetadataGeneration {
     }
 
     /// Returns the package at `path` from every parsed index that lists it, with the name of that index.
-    fn packages_at_path(&self, path: &str) -> impl Iterator<Item = (&str, Package)> {
+    pub(super) fn packages_at_path(&self, path: &str) -> impl Iterator<Item = (&str, Package)> {
         self.parsed_indexes
             .iter()
             .filter_map(move |(name, catalogue)| Some((&**name, catalogue.find_package_by_path(path)?)))

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use super::state::MetadataGeneration;
 use super::{ContentId, MetadataGenerations};
-use crate::content::{Digest, Url};
+use crate::content::Url;
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 
@@ -22,18 +22,6 @@ pub struct UnconfirmedChecksum {
     pub top_level: Url,
     /// When the node received the current top-level metadata, or `None` if that has not been parsed either.
     pub replaced_at: Option<Timestamp>,
-    /// When newer metadata replaced the version that lists this checksum. It is `None` until the newer one is parsed.
-    listed_until: Option<Timestamp>,
-}
-
-impl UnconfirmedChecksum {
-    /// Returns whether a copy with `digest`, which upstream last confirmed at `revalidated_at`, must not be used.
-    ///
-    /// A copy from before the newer metadata must have this checksum. If its digest differs or is unknown, the mirror
-    /// may have sent a damaged file before the index arrived, and a 304 would not reveal that.
-    pub fn rules_out_copy(&self, digest: Option<&Digest>, revalidated_at: Timestamp) -> bool {
-        digest != Some(&self.checksum.digest) && self.listed_until.is_none_or(|time| revalidated_at <= time)
-    }
 }
 
 impl MetadataGeneration {
@@ -77,17 +65,15 @@ impl MetadataGenerations {
     pub fn unconfirmed_checksum(&self, url: &Url) -> Option<UnconfirmedChecksum> {
         self.find_in_repositories(url, |top_level_url, top_level, path| {
             let current = top_level.generations.first()?;
-            let (age, identity, package) = top_level.generations.iter().enumerate().find_map(|(age, generation)| {
+            let (identity, package) = top_level.generations.iter().find_map(|generation| {
                 let (index, package) = generation.package_at_path(path)?;
-                Some((age, generation.package_indexes.get(index)?, package))
+                Some((generation.package_indexes.get(index)?, package))
             })?;
             let replaced_at = (!current.is_being_replaced()).then_some(current.since);
             if replaced_at.is_some() && current.has_parsed(identity) {
                 return None;
             }
-            let listed_until = top_level.generations[..age].last().map(|successor| successor.since);
-            let (checksum, top_level) = (package.checksum()?, top_level_url.clone());
-            Some(UnconfirmedChecksum { checksum, top_level, replaced_at, listed_until })
+            Some(UnconfirmedChecksum { checksum: package.checksum()?, top_level: top_level_url.clone(), replaced_at })
         })
     }
 }

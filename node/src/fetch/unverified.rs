@@ -1,0 +1,55 @@
+//! Removes packages that were damaged while no checksum applied to their download. [`ListedBuilds`] has the rule.
+
+use std::sync::Arc;
+
+use super::{FetchRequest, Fetcher, SharedComponents};
+use crate::content::Algorithm;
+use crate::family::ContentClass;
+use crate::os::tasks;
+use crate::repository::ListedBuilds;
+use crate::store::CacheEntry;
+
+impl SharedComponents {
+    /// Returns the builds against which `fetch` must check peers' copies. There are none if it expects a digest.
+    pub(super) fn listed_builds_for(&self, fetch: &FetchRequest) -> ListedBuilds {
+        match fetch.expected.class == ContentClass::Package && fetch.expected.digest().is_none() {
+            true => self.options.generations.listed_builds(&fetch.url),
+            false => ListedBuilds::default(),
+        }
+    }
+
+    /// Returns `entry`, unless it is a package that was found by its URL and contradicts the retained package indexes.
+    /// Such a package is removed from the cache. The check hashes a package at most once.
+    pub(crate) async fn keep_unless_contradicted(&self, entry: Arc<CacheEntry>) -> Option<Arc<CacheEntry>> {
+        let Some(algorithm) = self.algorithm_of_missing_proof(&entry) else { return Some(entry) };
+        let entry = self.store.entry_with_digest(&entry, algorithm).await.ok()?;
+        if self.algorithm_of_missing_proof(&entry).is_none() {
+            return Some(entry);
+        }
+        if let Ok(true) = self.store.remove(entry.key).await {
+            tracing::info!(url = %entry.url, "removed a package that contradicts its last known checksum");
+        }
+        None
+    }
+
+    /// Returns the algorithm of the digest that `entry` must prove to have, or `None` if it needs no proof.
+    fn algorithm_of_missing_proof(&self, entry: &CacheEntry) -> Option<Algorithm> {
+        if entry.class != ContentClass::Package || entry.key != entry.url.key_hash() {
+            return None;
+        }
+        let builds = self.options.generations.listed_builds(&entry.url);
+        Some(builds.digest_to_prove(&entry.head.headers, Some(entry.size), entry.digest.as_ref())?.algorithm())
+    }
+}
+
+impl Fetcher {
+    /// Checks a newly cached package now, because the index that lists it may be gone by the time of the next request.
+    pub(super) fn check_new_copy_in_background(&self, entry: &Arc<CacheEntry>) {
+        if self.components().algorithm_of_missing_proof(entry).is_some() {
+            let (fetcher, entry) = (self.clone(), entry.clone());
+            tasks::spawn("check an unverified package", async move {
+                fetcher.components().keep_unless_contradicted(entry).await;
+            });
+        }
+    }
+}

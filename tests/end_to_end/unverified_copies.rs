@@ -1,0 +1,136 @@
+//! Tests packages that a node has cached while no checksum applied. The mirror has damaged such a copy without changing
+//! its validators, so a revalidation would confirm it.
+
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+
+use super::repositories::{RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+use super::site::{start_site, wait_until_all_know_object_count};
+
+const INTACT: &[u8] = b"a package";
+const DAMAGED: &[u8] = b"a packagX";
+
+const HOLDER: usize = 0;
+const PEER: usize = 1;
+
+/// Two nodes, and a repository in which the package `hello` stays the same while the index changes every day.
+struct Scenario {
+    origin: Origin,
+    site: Vec<Node>,
+    path: String,
+}
+
+impl Scenario {
+    fn start() -> Self {
+        let origin = Origin::start();
+        let scenario = Self { site: start_site(2, &origin), origin, path: pool_path("hello") };
+        scenario.publish(1);
+        scenario
+    }
+
+    fn publish(&self, day: u8) {
+        // A node would download a small index together with the top-level metadata.
+        let names: Vec<_> = (0..700 + u16::from(day)).map(|n| format!("p{n}")).collect();
+        let others = names.iter().map(|name| (name.as_str(), name.as_bytes()));
+        publish_deb_repository(&self.origin, day, &others.chain([("hello", INTACT)]).collect::<Vec<_>>());
+    }
+
+    fn read_index(&self, node: usize) {
+        let node = &self.site[node];
+        fetch_metadata(node, &self.origin);
+        node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
+    }
+
+    /// Gives `node` the first day's index, and then the second day's top-level metadata without its index.
+    fn outdate_index(&self, node: usize) {
+        self.read_index(node);
+        self.publish(2);
+        self.read_only_release(node);
+    }
+
+    fn read_only_release(&self, node: usize) {
+        assert_eq!(self.site[node].get(&self.origin.url(RELEASE_PATH)).body, *self.origin.page(RELEASE_PATH).body);
+        assert_eq!(self.site[node].status()["repos"][0]["roots"][0]["lists"], 0);
+    }
+
+    fn get(&self, node: usize) -> Vec<u8> {
+        self.site[node].get(&self.origin.url(&self.path)).body
+    }
+
+    fn receive_damaged_copy(&self) {
+        let page = self.origin.page(&self.path);
+        self.origin.put(&self.path, Page { body: DAMAGED.to_vec().into(), ..page.clone() });
+        assert_eq!(self.get(HOLDER), DAMAGED, "the node has no checksum that applies");
+        self.origin.put(&self.path, page);
+    }
+
+    /// Starts with a damaged copy from before any metadata, of which both nodes know.
+    fn with_damaged_copy() -> Self {
+        let scenario = Self::start();
+        scenario.receive_damaged_copy();
+        wait_until_all_know_object_count(&scenario.site, HOLDER, 1);
+        scenario
+    }
+}
+
+#[test]
+fn outdated_index_rules_out_a_damaged_copy_of_the_node_or_of_its_peer() {
+    for node in [HOLDER, PEER] {
+        let scenario = Scenario::with_damaged_copy();
+        scenario.outdate_index(node);
+        assert_eq!(scenario.get(node), INTACT, "node {node}");
+    }
+}
+
+#[test]
+fn interrupted_download_does_not_continue_from_a_damaged_copy() {
+    let scenario = Scenario::with_damaged_copy();
+    scenario.outdate_index(PEER);
+    let Scenario { origin, path, .. } = &scenario;
+    origin.put(path, origin.page(path).with_misbehaviour(Misbehaviour::CutAt(4, 2)));
+    assert_eq!(scenario.get(PEER), INTACT);
+}
+
+#[test]
+fn holder_with_an_index_offers_no_damaged_copy_to_a_peer_without_one() {
+    for prepare in [Scenario::read_index, Scenario::outdate_index] {
+        let scenario = Scenario::with_damaged_copy();
+        prepare(&scenario, HOLDER);
+        assert_eq!(scenario.get(PEER), INTACT);
+    }
+}
+
+#[test]
+fn copy_that_contradicts_the_outdated_index_does_not_stay_in_the_cache() {
+    let scenario = Scenario::start();
+    scenario.outdate_index(HOLDER);
+    scenario.receive_damaged_copy();
+    scenario.site[HOLDER].wait_for_log("removed a package that contradicts");
+    assert_eq!(scenario.get(HOLDER), INTACT);
+}
+
+#[test]
+fn intact_copy_of_a_peer_without_an_index_is_not_downloaded_again() {
+    let scenario = Scenario::start();
+    assert_eq!(scenario.get(HOLDER), INTACT);
+    wait_until_all_know_object_count(&scenario.site, HOLDER, 1);
+    scenario.outdate_index(PEER);
+    assert_eq!(scenario.get(PEER), INTACT);
+    assert_eq!(scenario.origin.body_bytes_sent(&scenario.path), INTACT.len());
+}
+
+#[test]
+fn new_build_with_another_size_or_a_later_date_is_downloaded_once() {
+    let same_size = Page::new(b"a rebuild".into()).with_last_modified("Fri, 01 Jan 2100 00:00:00 GMT");
+    for page in [same_size, Page::new(b"a longer rebuild".into())] {
+        let scenario = Scenario::start();
+        scenario.read_index(PEER);
+        scenario.outdate_index(HOLDER);
+        scenario.read_only_release(PEER);
+        scenario.origin.put(&scenario.path, page.clone());
+        for node in [HOLDER, HOLDER, PEER, PEER] {
+            assert_eq!(scenario.get(node), *page.body);
+        }
+        assert_eq!(scenario.origin.body_bytes_sent(&scenario.path), page.body.len());
+    }
+}
