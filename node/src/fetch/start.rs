@@ -108,7 +108,7 @@ impl Fetcher {
             resumed: None,
             object: offer.object,
             provenance: offer.provenance,
-            options: self.download_options(fetch),
+            options: DownloadOptions { must_verify_first: offer.must_verify_first, ..self.download_options(fetch) },
         }
     }
 
@@ -127,6 +127,7 @@ impl Fetcher {
             listed_builds: self.components().listed_builds_for(fetch),
             detects_truncation: fetch.plan.detects_truncation,
             withhold_tail: fetch.plan.withholds_tail,
+            must_verify_first: false,
             on_complete: Some(self.download_completion_callback(fetch)),
             on_wrong_content: self.wrong_content_callback(fetch),
             throttle: fetch.prefetch.as_ref().map(|prefetch| prefetch.throttle.clone()),

@@ -67,10 +67,10 @@ impl ActiveDownloads {
     }
 
     /// Returns the running download for `key`, if a new request may share it. If the download already has all its
-    /// bytes, waits until it is committed to the cache and returns `None`.
+    /// bytes, or must be verified first, waits until it has ended and returns `None`.
     pub async fn join_or_wait_for_commit(&self, key: &KeyHash) -> Option<Arc<Download>> {
         let download = self.find_joinable(key)?;
-        if !download.has_all_bytes() {
+        if !download.has_all_bytes() && !download.options.must_verify_first {
             return Some(download);
         }
         download.wait_for_completion().await;

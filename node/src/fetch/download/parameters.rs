@@ -47,6 +47,8 @@ pub struct DownloadOptions {
     /// Whether clients get the last bytes of the file only after it has been committed to the cache. The last bytes are
     /// always withheld if a digest must be verified.
     pub withhold_tail: bool,
+    /// Whether the source may well have other content, so that further requests wait until the file is verified.
+    pub must_verify_first: bool,
     /// Called when a download into the cache ends, before readers are notified or get the withheld bytes.
     pub on_complete: Option<CompletionCallback>,
     /// Called with the upstream URL that has delivered the whole content with a wrong digest.

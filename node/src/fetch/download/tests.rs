@@ -1,5 +1,6 @@
 use std::sync::mpsc;
 
+use futures_util::FutureExt;
 use http::{Method, StatusCode};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -373,4 +374,30 @@ async fn reader_that_arrives_after_a_replica_has_given_up_gets_the_file() {
     let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
     assert!(download.wait_until_stored().await.is_none());
     assert_eq!(download.unprotected_reader().next_chunk(0..4).await.unwrap().unwrap(), "file");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_waits_for_a_download_that_must_be_verified_first_instead_of_joining_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (fetcher, server) = (fetcher_caching_in(&dir), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
+    let send_first_byte = async {
+        let (mut stream, _) = server.accept().await.unwrap();
+        read_range_start(&mut stream).await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\na").await.unwrap();
+        stream
+    };
+    let request = Request::new(Method::GET, url.clone(), HeaderMap::new());
+    let (response, mut stream) = tokio::join!(fetcher.components().upstreams.fetch(request), send_first_byte);
+    let (key, head) = (url.key_hash(), CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() });
+    let metadata = NewObjectMetadata::new(url.clone(), key, ContentClass::Package, head, Some(2));
+    let source = DownloadSource::Upstream(Box::new(response.unwrap()));
+    let mut parameters = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new());
+    parameters.options.must_verify_first = true;
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+
+    let mut joining = std::pin::pin!(fetcher.components().downloads.join_or_wait_for_commit(&key));
+    assert!(joining.as_mut().now_or_never().is_none());
+    stream.write_all(b"b").await.unwrap();
+    assert!(joining.await.is_none() && download.committed_cache_entry().is_some());
 }
