@@ -134,3 +134,20 @@ fn new_build_with_another_size_or_a_later_date_is_downloaded_once() {
         assert_eq!(scenario.origin.body_bytes_sent(&scenario.path), page.body.len());
     }
 }
+
+#[test]
+fn content_that_upstream_sends_twice_is_shared_until_the_current_index_contradicts_it() {
+    let scenario = Scenario::start();
+    scenario.read_index(PEER);
+    scenario.outdate_index(HOLDER);
+    scenario.read_only_release(PEER);
+    scenario.receive_damaged_copy();
+    scenario.site[HOLDER].wait_for_log("removed a package that contradicts");
+    scenario.receive_damaged_copy();
+    for node in [HOLDER, HOLDER, PEER] {
+        assert_eq!(scenario.get(node), DAMAGED, "a rebuild with the same size and date would look the same");
+    }
+    assert_eq!(scenario.origin.body_bytes_sent(&scenario.path), 2 * DAMAGED.len());
+    scenario.read_index(HOLDER);
+    assert_eq!(scenario.get(HOLDER), INTACT);
+}

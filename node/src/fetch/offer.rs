@@ -10,7 +10,6 @@ use super::download::provenance_of;
 use crate::cluster::source::PeerObjectInfo;
 use crate::content::{Digest, KeyHash};
 use crate::family::ContentClass;
-use crate::repository::ListedBuilds;
 use crate::rules::{CachedResponseHead, Provenance, cross_server};
 use crate::store::ObjectId;
 
@@ -39,14 +38,10 @@ pub(crate) struct AcceptedOffer {
 }
 
 impl AcceptedOffer {
-    /// Makes the download verify a cached copy that must prove one of the digests in `builds`. Returns `None` if the
-    /// copy is known to fail that check, or is too large to verify before it is served.
-    pub(super) fn check_against(self, builds: &ListedBuilds) -> Option<Self> {
-        let required = builds.digest_to_prove(&self.head.headers, self.total, self.digest.as_ref());
-        let Some(required) = required.filter(|_| self.confirmed_age.is_some()) else { return Some(self) };
-        let may_match = self.digest.as_ref().is_none_or(|known| known.algorithm() != required.algorithm());
-        (may_match && self.total? <= VERIFY_BEFORE_SERVING_BYTES_MAX).then(|| Self {
-            digest: Some(required.clone()),
+    /// Makes the download verify the copy against `digest` before serving it. Returns `None` if that would take too long.
+    pub(super) fn verifying_first(self, digest: &Digest) -> Option<Self> {
+        (self.total? <= VERIFY_BEFORE_SERVING_BYTES_MAX).then(|| Self {
+            digest: Some(digest.clone()),
             must_verify_first: true,
             ..self
         })

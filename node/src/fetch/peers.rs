@@ -15,7 +15,7 @@ use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::download::{PeerCandidate, PeerScope};
+use super::download::{PeerCandidate, PeerScope, digest_to_prove_for_offer};
 use super::offer::{AcceptedOffer, check_offer};
 use super::peer_copy::PeerCopyRevalidation;
 use super::silence::SILENCE_LIMIT_MIN;
@@ -365,8 +365,11 @@ impl Fetcher {
             }
         };
         let (body, offer) = response?;
-        let offer = self.accept_offer(fetch, peer_key, &offer)?;
-        Some((body, offer.check_against(&self.components().listed_builds_for(fetch))?))
+        let accepted = self.accept_offer(fetch, peer_key, &offer)?;
+        match digest_to_prove_for_offer(&self.components().listed_builds_for(fetch), &offer) {
+            Some(digest) => Some((body, accepted.verifying_first(digest)?)),
+            None => Some((body, accepted)),
+        }
     }
 
     /// Returns the claims that count in a peer's offer, or `None` if the offer is refused. A copy of a purged file is

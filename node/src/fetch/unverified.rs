@@ -23,13 +23,20 @@ impl SharedComponents {
     pub(crate) async fn keep_unless_contradicted(&self, entry: Arc<CacheEntry>) -> Option<Arc<CacheEntry>> {
         let Some(algorithm) = self.algorithm_of_missing_proof(&entry) else { return Some(entry) };
         let entry = self.store.entry_with_digest(&entry, algorithm).await.ok()?;
-        if self.algorithm_of_missing_proof(&entry).is_none() {
+        if self.algorithm_of_missing_proof(&entry).is_none() || self.is_repeated_by_upstream(&entry) {
             return Some(entry);
         }
         if let Ok(true) = self.store.remove(entry.key).await {
             tracing::info!(url = %entry.url, "removed a package that contradicts its last known checksum");
         }
         None
+    }
+
+    /// Returns whether the package's index is outdated, and a second download has had the same content as `entry`. Damage
+    /// in transit does not repeat, so this is a rebuild, which would otherwise be downloaded for every client.
+    fn is_repeated_by_upstream(&self, entry: &CacheEntry) -> bool {
+        let outdated = self.options.generations.unconfirmed_checksum(&entry.url);
+        outdated.is_some_and(|outdated| self.checksum_mismatches.record_copy(entry, outdated.replaced_at))
     }
 
     /// Returns the algorithm of the digest that `entry` must prove to have, or `None` if it needs no proof.

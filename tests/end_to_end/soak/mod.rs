@@ -57,7 +57,6 @@ fn overlapping_faults_cause_no_wrong_bytes_unexplained_failures_or_leaks() {
         }
     }
     let level = level.unwrap();
-    site.wait_for_newest_metadata(&upstream);
     wait_until_idle(&site);
     total.violations.extend(site.wait_for_leaks_to_end(level));
     total.violations.extend(site.panics());

@@ -107,6 +107,8 @@ impl Round {
             drop(sender);
         });
         site.settle();
+        // Until a node has the current index, it takes a package that arrives twice with the same damage for a rebuild.
+        site.wait_for_newest_metadata(upstream);
         total.into_inner().unwrap()
     }
 

@@ -11,7 +11,7 @@ use imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
 use tokio::time::Instant;
 
 use super::Download;
-use super::continuation::{check_continuation, is_copy_of, is_unproven_copy};
+use super::continuation::{check_continuation, digest_to_prove_for_offer, is_copy_of};
 use super::sources::Mirror;
 use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
@@ -182,8 +182,9 @@ impl Download {
         let response = response.filter(|(_, offer)| may_be_relay || is_copy_of(self.expected_object_id(), offer));
         let (body, offer) = response.ok_or_else(|| peer_unavailable_error(peer))?;
         let (url, version) = (&self.object_metadata().url, self.content_version());
+        let needs_proof = digest_to_prove_for_offer(&self.options.listed_builds, &offer).is_some();
         let provenance = check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
-            .filter(|_| version.digest.is_some() || !is_unproven_copy(&self.options.listed_builds, &offer))
+            .filter(|_| version.digest.is_some() || !needs_proof)
             .filter(|provenance| self.may_add_bytes_from(provenance))
             .ok_or_else(|| peer_unavailable_error(peer))?;
         Ok(OpenResponse::new(

@@ -1,7 +1,7 @@
 //! Decides whether a peer's offer can continue a running download, whose headers, length and digest are already fixed.
 
 use crate::cluster::source::PeerObjectInfo;
-use crate::content::Url;
+use crate::content::{Digest, Url};
 use crate::repository::ListedBuilds;
 use crate::rules::version::VersionOrder;
 use crate::rules::{FileVersion, Provenance};
@@ -28,10 +28,11 @@ pub(super) fn check_continuation(
     (is_same_version && (trusts_peer || version.total.is_some())).then(|| provenance_of(offer, url, trusts_peer))
 }
 
-/// Returns whether the offered copy may be damaged, judging by `builds`. Only a download with a digest would notice that.
-pub(super) fn is_unproven_copy(builds: &ListedBuilds, offer: &PeerObjectInfo) -> bool {
-    !offer.is_arriving_from_upstream()
-        && builds.digest_to_prove(&offer.metadata.head.headers, offer.total, offer.metadata.digest.as_ref()).is_some()
+/// Returns the digest in `builds` that a peer's cached copy must prove to have. A copy with a digest needs no proof,
+/// because the peer has checked it against its own indexes, which may be newer.
+pub(crate) fn digest_to_prove_for_offer<'a>(builds: &'a ListedBuilds, offer: &PeerObjectInfo) -> Option<&'a Digest> {
+    let is_unchecked = !offer.is_arriving_from_upstream() && offer.metadata.digest.is_none();
+    builds.digest_to_prove(&offer.metadata.head.headers, offer.total, None).filter(|_| is_unchecked)
 }
 
 /// Returns whether the peer has cached exactly `object`, so that any range of it can be verified as it arrives.

@@ -54,7 +54,7 @@ use tokio::sync::Notify;
 
 pub use active::ActiveDownloads;
 pub use connect::DownloadSource;
-pub(crate) use continuation::provenance_of;
+pub(crate) use continuation::{digest_to_prove_for_offer, provenance_of};
 pub use destination::Destination;
 pub(crate) use destination::{PeerCopyFacts, is_caching_failure};
 pub(crate) use engine::{DownloadEngine, EngineOptions, StartFailure};
