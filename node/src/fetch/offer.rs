@@ -38,7 +38,7 @@ pub(crate) struct AcceptedOffer {
 }
 
 impl AcceptedOffer {
-    /// Makes the download verify the copy against `digest` before serving it. Returns `None` if that would take too long.
+    /// Requires the copy to match `digest` before it is served. Returns `None` if the copy is too large.
     pub(super) fn verifying_first(self, digest: &Digest) -> Option<Self> {
         (self.total? <= VERIFY_BEFORE_SERVING_BYTES_MAX).then(|| Self {
             digest: Some(digest.clone()),

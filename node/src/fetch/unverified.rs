@@ -6,7 +6,7 @@ use super::{FetchRequest, Fetcher, SharedComponents};
 use crate::content::Algorithm;
 use crate::family::ContentClass;
 use crate::os::tasks;
-use crate::repository::ListedBuilds;
+use crate::rules::listed_builds::ListedBuilds;
 use crate::store::CacheEntry;
 
 impl SharedComponents {
@@ -32,8 +32,8 @@ impl SharedComponents {
         None
     }
 
-    /// Returns whether the package's index is outdated, and a second download has had the same content as `entry`. Damage
-    /// in transit does not repeat, so this is a rebuild, which would otherwise be downloaded for every client.
+    /// Returns whether the package's index is outdated, and a second download has had the same content as `entry`.
+    /// Damage in transit does not repeat, so this is a rebuild, which would otherwise be downloaded for every client.
     fn is_repeated_by_upstream(&self, entry: &CacheEntry) -> bool {
         let outdated = self.options.generations.unconfirmed_checksum(&entry.url);
         outdated.is_some_and(|outdated| self.checksum_mismatches.record_copy(entry, outdated.replaced_at))

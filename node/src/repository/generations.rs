@@ -15,7 +15,6 @@
 //! read.
 
 mod changes;
-mod listed_builds;
 mod pages;
 mod parsing;
 mod paths;
@@ -36,7 +35,6 @@ use crate::content::{Digest, Url};
 use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::family::{MetadataListing, by_hash_path};
 use crate::telemetry::status;
-pub use listed_builds::ListedBuilds;
 use pages::IndexPageDigests;
 use parsing::ActiveParses;
 pub use parsing::MetadataParseJob;

@@ -20,7 +20,7 @@ pub use crate::family::ExpectedChecksum;
 
 pub use configured::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
 pub use generations::{
-    ContentId, ListedBuilds, ListedFile, MetadataGenerations, MetadataParseJob, PendingReplacement, RepositoryView,
+    ContentId, ListedFile, MetadataGenerations, MetadataParseJob, PendingReplacement, RepositoryView,
     TRACKED_REPOSITORIES_MAX, UnconfirmedChecksum, package_request_url, smallest_indexes_for_arch,
 };
 

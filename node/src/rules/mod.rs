@@ -27,6 +27,7 @@ pub mod conditional;
 pub mod cross_server;
 mod fetch_plan;
 pub mod hops;
+pub mod listed_builds;
 pub mod packages;
 mod provenance;
 pub mod quirks;

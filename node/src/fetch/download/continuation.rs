@@ -2,7 +2,7 @@
 
 use crate::cluster::source::PeerObjectInfo;
 use crate::content::{Digest, Url};
-use crate::repository::ListedBuilds;
+use crate::rules::listed_builds::ListedBuilds;
 use crate::rules::version::VersionOrder;
 use crate::rules::{FileVersion, Provenance};
 use crate::store::ObjectId;

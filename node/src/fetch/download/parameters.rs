@@ -7,8 +7,8 @@ use http::HeaderMap;
 use super::{Destination, DownloadSource, PrefetchThrottle, Sources};
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::repository::ListedBuilds;
 use crate::rules::Provenance;
+use crate::rules::listed_builds::ListedBuilds;
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, WritePurpose};
 use crate::upstream::Requester;
 
@@ -40,7 +40,7 @@ pub struct DownloadOptions {
     pub requester: Requester,
     /// The size that the repository's metadata lists for the file, if any.
     pub listed_size: Option<u64>,
-    /// For a package without an expected digest, the builds that decide whether a peer's copy may continue the download.
+    /// For a package without an expected digest, these builds decide which peers' copies may continue the download.
     pub listed_builds: ListedBuilds,
     /// Whether a later check reveals a truncated body, so that the end of the connection may end the body.
     pub detects_truncation: bool,

@@ -9,6 +9,7 @@ use super::{ContentId, MetadataGenerations};
 use crate::content::Url;
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
+use crate::rules::listed_builds::ListedBuilds;
 
 /// While this value exists, the checksums of a generation apply only to clients that are known to have that generation.
 pub struct PendingReplacement {
@@ -75,5 +76,18 @@ impl MetadataGenerations {
             }
             Some(UnconfirmedChecksum { checksum: package.checksum()?, top_level: top_level_url.clone(), replaced_at })
         })
+    }
+
+    /// Returns the builds of the package at `url` that any retained package index lists.
+    pub fn listed_builds(&self, url: &Url) -> ListedBuilds {
+        let builds = self.find_all_in_repositories(url, |_, top_level, path| {
+            let builds = top_level.generations.iter().flat_map(|generation| {
+                generation
+                    .packages_at_path(path)
+                    .filter_map(|(_, package)| Some((package.checksum()?, generation.since)))
+            });
+            Some(builds.collect::<Vec<_>>()).filter(|builds| !builds.is_empty())
+        });
+        ListedBuilds(builds.unwrap_or_default().concat())
     }
 }

@@ -7,16 +7,15 @@
 use http::HeaderMap;
 use http::header::LAST_MODIFIED;
 
-use super::MetadataGenerations;
-use crate::content::{Digest, Url};
+use super::version::date_header;
+use crate::content::Digest;
+use crate::family::ExpectedChecksum;
 use crate::os::clock::Timestamp;
-use crate::repository::ExpectedChecksum;
-use crate::rules::version::date_header;
 
 /// The checksums that the retained metadata lists for one package, newest first. Each comes with the time at which the
 /// node received that metadata.
 #[derive(Debug, Default)]
-pub struct ListedBuilds(Vec<(ExpectedChecksum, Timestamp)>);
+pub struct ListedBuilds(pub Vec<(ExpectedChecksum, Timestamp)>);
 
 impl ListedBuilds {
     /// Returns the digest that a copy must prove to have before it is used, given its response `headers`, its `size` in
@@ -33,21 +32,6 @@ impl ListedBuilds {
                 && date_header(headers, LAST_MODIFIED).is_none_or(|date| date <= received_at.to_system_time())
         })?;
         Some(&listed.digest)
-    }
-}
-
-impl MetadataGenerations {
-    /// Returns the builds of the package at `url` that any retained package index lists.
-    pub fn listed_builds(&self, url: &Url) -> ListedBuilds {
-        let builds = self.find_all_in_repositories(url, |_, top_level, path| {
-            let builds = top_level.generations.iter().flat_map(|generation| {
-                generation
-                    .packages_at_path(path)
-                    .filter_map(|(_, package)| Some((package.checksum()?, generation.since)))
-            });
-            Some(builds.collect::<Vec<_>>()).filter(|builds| !builds.is_empty())
-        });
-        ListedBuilds(builds.unwrap_or_default().concat())
     }
 }
 
