@@ -1,5 +1,5 @@
-//! Tests packages that a node has cached while no checksum applied. The mirror has damaged such a copy without changing
-//! its validators, so a revalidation would confirm it.
+//! Tests packages that a node has cached without verification. The mirror damages a download without changing its
+//! `ETag`, so a revalidation would confirm the damaged copy.
 
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
@@ -29,7 +29,7 @@ impl Scenario {
     }
 
     fn publish(&self, day: u8) {
-        // A node would download a small index together with the top-level metadata.
+        // The index must be large, because a node downloads a small index without waiting for a client's request.
         let names: Vec<_> = (0..700 + u16::from(day)).map(|n| format!("p{n}")).collect();
         let others = names.iter().map(|name| (name.as_str(), name.as_bytes()));
         publish_deb_repository(&self.origin, day, &others.chain([("hello", INTACT)]).collect::<Vec<_>>());
@@ -64,7 +64,7 @@ impl Scenario {
         self.origin.put(&self.path, page);
     }
 
-    /// Starts with a damaged copy from before any metadata, of which both nodes know.
+    /// Makes the holder cache a damaged package before it has any metadata, and waits until the peer knows of the copy.
     fn with_damaged_copy() -> Self {
         let scenario = Self::start();
         scenario.receive_damaged_copy();

@@ -1,4 +1,5 @@
-//! Removes packages that were damaged while no checksum applied to their download. [`ListedBuilds`] has the rule.
+//! Checks packages that were cached without verification, and removes the damaged ones. [`ListedBuilds`] decides which
+//! copies need the check.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use crate::rules::listed_builds::ListedBuilds;
 use crate::store::CacheEntry;
 
 impl SharedComponents {
-    /// Returns the builds against which `fetch` must check peers' copies. There are none if it expects a digest.
+    /// Returns the known checksums with which to check a peer's copy of the package. The list is empty if `fetch`
+    /// expects a digest, because the download is then verified anyway.
     pub(super) fn listed_builds_for(&self, fetch: &FetchRequest) -> ListedBuilds {
         match fetch.expected.class == ContentClass::Package && fetch.expected.digest().is_none() {
             true => self.options.generations.listed_builds(&fetch.url),
@@ -18,8 +20,8 @@ impl SharedComponents {
         }
     }
 
-    /// Returns `entry`, unless it is a package that was found by its URL and contradicts the retained package indexes.
-    /// Such a package is removed from the cache. The check hashes a package at most once.
+    /// Compares a package that is cached under its URL with the checksums in the node's package indexes, and hashes it
+    /// if necessary. Removes the package if it appears damaged. Returns the entry unless it is removed or unreadable.
     pub(crate) async fn keep_unless_contradicted(&self, entry: Arc<CacheEntry>) -> Option<Arc<CacheEntry>> {
         let Some(algorithm) = self.algorithm_of_missing_proof(&entry) else { return Some(entry) };
         let entry = self.store.entry_with_digest(&entry, algorithm).await.ok()?;
@@ -39,7 +41,7 @@ impl SharedComponents {
         outdated.is_some_and(|outdated| self.checksum_mismatches.record_copy(entry, outdated.replaced_at))
     }
 
-    /// Returns the algorithm of the digest that `entry` must prove to have, or `None` if it needs no proof.
+    /// Returns the hash algorithm with which to verify `entry`, or `None` if the entry needs no verification.
     fn algorithm_of_missing_proof(&self, entry: &CacheEntry) -> Option<Algorithm> {
         if entry.class != ContentClass::Package || entry.key != entry.url.key_hash() {
             return None;

@@ -1,4 +1,4 @@
-//! Decides whether a copy of a package may be used for a request to which no checksum applies.
+//! Decides whether a cached package must be verified before it is served for a request without an expected checksum.
 //!
 //! A node cannot verify a package while it lacks the current package index. If such a download is damaged, its
 //! validators are still right, so upstream would confirm the copy with 304. Any retained index can expose the damage,
@@ -18,11 +18,11 @@ use crate::os::clock::Timestamp;
 pub struct ListedBuilds(pub Vec<(ExpectedChecksum, Timestamp)>);
 
 impl ListedBuilds {
-    /// Returns the digest that a copy must prove to have before it is used, given its response `headers`, its `size` in
+    /// Returns the digest that a cached copy must match before it is used, given its response `headers`, its `size` in
     /// bytes and its known `digest`.
     ///
     /// Returns `None` if the copy already has a listed digest. A copy with another size, or one that was modified after
-    /// the metadata arrived, needs no proof either, because it may be a build that only a newer index lists.
+    /// the metadata arrived, needs no check either, because it may be a build that only a newer index lists.
     pub fn digest_to_prove(&self, headers: &HeaderMap, size: Option<u64>, digest: Option<&Digest>) -> Option<&Digest> {
         if self.0.iter().any(|(listed, _)| Some(&listed.digest) == digest) {
             return None;

@@ -107,7 +107,8 @@ impl Round {
             drop(sender);
         });
         site.settle();
-        // Until a node has the current index, it takes a package that arrives twice with the same damage for a rebuild.
+        // A node treats two downloads with identical damage as a rebuilt package. Only the current index exposes the
+        // damage, so every node must have that index before the next round.
         site.wait_for_newest_metadata(upstream);
         total.into_inner().unwrap()
     }

@@ -28,7 +28,7 @@ pub(super) fn check_continuation(
     (is_same_version && (trusts_peer || version.total.is_some())).then(|| provenance_of(offer, url, trusts_peer))
 }
 
-/// Returns the digest in `builds` that a peer's cached copy must prove to have. A copy with a digest needs no proof,
+/// Returns the digest in `builds` that a peer's cached copy must match. A copy with a known digest needs no check,
 /// because the peer has checked it against its own indexes, which may be newer.
 pub(crate) fn digest_to_prove_for_offer<'a>(builds: &'a ListedBuilds, offer: &PeerObjectInfo) -> Option<&'a Digest> {
     let is_unchecked = !offer.is_arriving_from_upstream() && offer.metadata.digest.is_none();

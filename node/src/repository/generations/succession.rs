@@ -78,7 +78,7 @@ impl MetadataGenerations {
         })
     }
 
-    /// Returns the builds of the package at `url` that any retained package index lists.
+    /// Returns every checksum that the current and earlier package indexes list for the package at `url`.
     pub fn listed_builds(&self, url: &Url) -> ListedBuilds {
         let builds = self.find_all_in_repositories(url, |_, top_level, path| {
             let builds = top_level.generations.iter().flat_map(|generation| {
