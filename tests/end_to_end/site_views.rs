@@ -4,6 +4,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use imirror_tests::browser::Browser;
+use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
@@ -164,6 +165,22 @@ fn site_statistics_add_up_even_while_a_node_is_down() {
     nodes[1].run();
     nodes[0].wait_for(|| live_node_count(&nodes[0]) == 2);
     check_statistics(&nodes[0]);
+}
+
+#[test]
+fn abandoned_request_for_a_page_is_not_client_traffic() {
+    let origin = Origin::start();
+    let nodes = start_site(2, &origin);
+    let (node, address) = (&nodes[0], nodes[0].address());
+    // The chart's data includes the peer's, so the response waits for the paused peer.
+    nodes[1].signal("-STOP");
+    node.wait_for(|| {
+        Connection::open(&address).send(&format!("GET /-/api/history?span=hour HTTP/1.1\r\nHost: {address}\r\n\r\n"));
+        !fetch_page_text(node, "/-/metrics").contains("imirror_client_aborts_total 0")
+    });
+    nodes[1].signal("-CONT");
+    let status = node.status();
+    assert_eq!([&status["traffic"]["requests"], &status["clients"]], [&json!(0), &Value::Null]);
 }
 
 #[test]

@@ -338,7 +338,7 @@ impl ClientConnectionState {
             true => service.route(request, self, &mut recorder).await.unwrap_or_else(|fault| {
                 let response = ProxyResponse::from_fault(&fault, "this request", &service.name);
                 if is_setup_probe {
-                    recorder.set_request_target(RequestTarget::Text("/by-digest/".into()), RequestedContentKind::Own);
+                    recorder.set_own_page("/by-digest/".into());
                     return ProxyResponse { outcome: Outcome::Own, ..response };
                 }
                 service.telemetry.count_and_record_failure(

@@ -111,6 +111,13 @@ impl ResponseRecorder {
         self.content_kind = content_kind;
     }
 
+    /// Records that the request is for one of the node's own pages. Such a request is not client traffic, even if it is
+    /// abandoned before its response, as a browser does when it leaves a page.
+    pub(super) fn set_own_page(&mut self, path: String) {
+        self.set_request_target(RequestTarget::Text(path), RequestedContentKind::Own);
+        self.outcome = Outcome::Own;
+    }
+
     /// Records whether the request has credentials, which keep its URL out of the web UI.
     pub(super) fn set_has_credentials(&mut self, has_credentials: bool) {
         self.has_credentials = has_credentials;

@@ -66,7 +66,7 @@ impl ClientService {
         let is_addressed_to_node = request.uri().authority().is_none() && server.is_none();
         // Bookmarks and scripts that test for apt-cacher-ng request its report page.
         if is_addressed_to_node && request.uri().path() == "/acng-report.html" {
-            recorder.set_request_target(RequestTarget::Text(request.uri().path().into()), RequestedContentKind::Own);
+            recorder.set_own_page(request.uri().path().into());
             let mut response = ProxyResponse::text(StatusCode::FOUND, "See /-/ for the web UI.\n", Outcome::Own);
             response.headers.insert(LOCATION, HeaderValue::from_static("/-/"));
             return Ok(response);
@@ -138,11 +138,11 @@ impl ClientService {
                 self.open_connect_tunnel(request, client.address, &host, port).await
             }
             ParsedTarget::Own { path, .. } if is_auto_apt_proxy_probe(&path, headers) => {
-                recorder.set_request_target(RequestTarget::Text(path), RequestedContentKind::Own);
+                recorder.set_own_page(path);
                 Ok(ProxyResponse::text(StatusCode::NOT_ACCEPTABLE, "This is an apt proxy.\n", Outcome::Own))
             }
             ParsedTarget::Own { path, is_own_host } => {
-                recorder.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
+                recorder.set_own_page(path.clone());
                 let target = EndpointTarget::parse(&path);
                 if !is_own_host && !target.is_some_and(|target| target.endpoint.is_served_under_any_host_name()) {
                     let local = client.local.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()).to_string());
