@@ -136,7 +136,7 @@ fn new_build_with_another_size_or_a_later_date_is_downloaded_once() {
 }
 
 #[test]
-fn content_that_upstream_sends_twice_is_shared_until_the_current_index_contradicts_it() {
+fn content_that_upstream_sends_twice_serves_only_its_node_until_the_current_index_contradicts_it() {
     let scenario = Scenario::start();
     scenario.read_index(PEER);
     scenario.outdate_index(HOLDER);
@@ -144,10 +144,11 @@ fn content_that_upstream_sends_twice_is_shared_until_the_current_index_contradic
     scenario.receive_damaged_copy();
     scenario.site[HOLDER].wait_for_log("removed a package that contradicts");
     scenario.receive_damaged_copy();
-    for node in [HOLDER, HOLDER, PEER] {
-        assert_eq!(scenario.get(node), DAMAGED, "a rebuild with the same size and date would look the same");
+    for _ in 0..2 {
+        assert_eq!(scenario.get(HOLDER), DAMAGED, "a rebuild with the same size and date would look the same");
     }
     assert_eq!(scenario.origin.body_bytes_sent(&scenario.path), 2 * DAMAGED.len());
+    assert_eq!(scenario.get(PEER), INTACT, "the holder has computed a digest, but that is no verification");
     scenario.read_index(HOLDER);
     assert_eq!(scenario.get(HOLDER), INTACT);
 }

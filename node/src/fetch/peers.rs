@@ -379,6 +379,7 @@ impl Fetcher {
             .inspect_err(|reason| tracing::debug!(url = %fetch.url, ?reason, "refused a peer's copy"))
             .ok()
             .filter(|_| !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age))
+            .filter(|_| !self.components().is_offer_contradicted(fetch, offer))
     }
 }
 

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
+use super::download::digest_to_prove_for_offer;
 use super::{FetchRequest, Fetcher, SharedComponents};
+use crate::cluster::source::PeerObjectInfo;
 use crate::content::Algorithm;
 use crate::family::ContentClass;
 use crate::os::tasks;
@@ -18,6 +20,14 @@ impl SharedComponents {
             true => self.options.generations.listed_builds(&fetch.url),
             false => ListedBuilds::default(),
         }
+    }
+
+    /// Returns whether the digest that a peer states already shows that its copy would fail the check.
+    pub(super) fn is_offer_contradicted(&self, fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
+        offer.metadata.digest.as_ref().is_some_and(|theirs| {
+            digest_to_prove_for_offer(&self.listed_builds_for(fetch), offer)
+                .is_some_and(|listed| listed.algorithm() == theirs.algorithm())
+        })
     }
 
     /// Compares a package that is cached under its URL with the checksums in the node's package indexes, and hashes it

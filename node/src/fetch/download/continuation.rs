@@ -28,11 +28,11 @@ pub(super) fn check_continuation(
     (is_same_version && (trusts_peer || version.total.is_some())).then(|| provenance_of(offer, url, trusts_peer))
 }
 
-/// Returns the digest in `builds` that a peer's cached copy must match. A copy with a known digest needs no check,
-/// because the peer has checked it against its own indexes, which may be newer.
+/// Returns the digest in `builds` that a peer's cached copy must match. An unlisted digest proves nothing,
+/// because nodes also compute the digests of copies that they cannot verify.
 pub(crate) fn digest_to_prove_for_offer<'a>(builds: &'a ListedBuilds, offer: &PeerObjectInfo) -> Option<&'a Digest> {
-    let is_unchecked = !offer.is_arriving_from_upstream() && offer.metadata.digest.is_none();
-    builds.digest_to_prove(&offer.metadata.head.headers, offer.total, None).filter(|_| is_unchecked)
+    let digest = builds.digest_to_prove(&offer.metadata.head.headers, offer.total, offer.metadata.digest.as_ref());
+    digest.filter(|_| !offer.is_arriving_from_upstream())
 }
 
 /// Returns whether the peer has cached exactly `object`, so that any range of it can be verified as it arrives.
