@@ -167,3 +167,13 @@ fn outdated_index_rules_out_the_package_of_another_repository_with_the_same_path
     node.wait_for(|| get_other().header("cache-status").is_some_and(|status| status.ends_with("; hit")));
     assert_eq!(scenario.get(HOLDER), INTACT);
 }
+
+#[test]
+fn build_with_an_earlier_date_replaces_the_cached_one_before_its_index_arrives() {
+    let scenario = Scenario::start();
+    assert_eq!(scenario.get(HOLDER), INTACT);
+    scenario.outdate_index(HOLDER);
+    let restored = Page::new(b"a restored build".into()).with_last_modified("Sat, 01 Jan 2000 00:00:00 GMT");
+    scenario.origin.put(&scenario.path, restored.clone());
+    assert_eq!(scenario.get(HOLDER), *restored.body);
+}

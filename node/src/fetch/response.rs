@@ -369,14 +369,16 @@ impl Fetcher {
     }
 
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
-    /// serve the older version for long enough, upstream is assumed to have rolled back.
+    /// serve the older version for long enough, upstream is assumed to have rolled back. A package whose index is
+    /// outdated is replaced at once, because the new index may list the older build.
     pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
-        self.components().delayed_updates.should_delay_update(
-            fetch.key,
-            UpdateDelayReason::Older,
-            entry.revalidated_at(),
-            self.components().clock.now(),
-        )
+        self.components().options.generations.unconfirmed_checksum(&fetch.url).is_none()
+            && self.components().delayed_updates.should_delay_update(
+                fetch.key,
+                UpdateDelayReason::Older,
+                entry.revalidated_at(),
+                self.components().clock.now(),
+            )
     }
 
     /// Returns whether to keep the cached version after receiving a web page or a broken redirect, which may be
