@@ -57,9 +57,10 @@ impl Machine {
             system.root().display()
         );
         machine.namespace.shell(&mount, machine.dir.path());
+        // dnf would parse every file in `/etc/ssl/certs` for each HTTPS connection, so only the bundle stays.
         machine.sh(
             "rm -rf /etc/apt/* /etc/yum.repos.d /etc/dnf/vars /etc/zypp /etc/sysconfig/proxy /etc/pacman* /etc/apk /etc/profile.d /var/lib/apt/lists
-             rm -rf /etc/containers /usr/bin/containerd /usr/*bin/dockerd /var/lib/flatpak /etc/ostree
+             rm -rf /etc/containers /usr/bin/containerd /usr/*bin/dockerd /var/lib/flatpak /etc/ostree /etc/ssl/certs/*.pem /etc/ssl/certs/*.[0-9]
              mkdir -p /etc/apt/apt.conf.d /etc/apt/preferences.d /etc/dnf /etc/zypp /etc/profile.d /var/lib/pacman/local /var/cache/pacman/pkg
              : >/etc/dnf/dnf.conf; : >/var/lib/dpkg/status; [ -e /etc/mtab ] || ln -s /proc/self/mounts /etc/mtab
              [ -e /usr/bin/dnf ] || ln -s dnf5 /usr/bin/dnf",
