@@ -20,7 +20,7 @@ pub mod terminal;
 pub mod tls;
 pub mod wait;
 
-use sha2::Digest;
+use ring::digest::{SHA256, digest};
 
 /// Returns `len` pseudo-random bytes that depend only on `seed`.
 pub fn pseudo_random_bytes(seed: u64, len: usize) -> Vec<u8> {
@@ -37,5 +37,5 @@ pub fn pseudo_random_bytes(seed: u64, len: usize) -> Vec<u8> {
 }
 
 pub fn sha256_hex(bytes: &[u8]) -> String {
-    sha2::Sha256::digest(bytes).iter().map(|b| format!("{b:02x}")).collect()
+    digest(&SHA256, bytes).as_ref().iter().map(|b| format!("{b:02x}")).collect()
 }

@@ -100,7 +100,7 @@ impl Page {
     /// Creates a 200 response with an `ETag` derived from the content and a fixed `Last-Modified`.
     pub fn new(body: Vec<u8>) -> Self {
         Self {
-            etag: Some(format!("\"{}\"", &sha256_hex(&body)[..16])),
+            etag: Some(format!("\"{}\"", &blake3::hash(&body).to_hex()[..16])),
             modified: Some("Mon, 02 Jan 2023 03:04:05 GMT".into()),
             status: 200,
             body: Arc::new(body),

@@ -128,8 +128,7 @@ impl Origin {
 
     /// Returns the requests that contain `marker` in their request line or headers.
     pub(super) fn requests_containing(&self, marker: &str) -> Vec<RecordedRequest> {
-        let has_marker =
-            |request: &&RecordedRequest| request.head.windows(marker.len()).any(|w| w == marker.as_bytes());
+        let has_marker = |request: &&RecordedRequest| memchr::memmem::find(&request.head, marker.as_bytes()).is_some();
         self.requests.lock().unwrap().iter().filter(has_marker).cloned().collect()
     }
 

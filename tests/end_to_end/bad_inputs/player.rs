@@ -81,8 +81,7 @@ impl Response {
     }
 
     pub(super) fn contains_text(&self, text: &str) -> bool {
-        let bytes = script::latin1(text);
-        self.body.windows(bytes.len()).any(|w| w == bytes)
+        memchr::memmem::find(&self.body, &script::latin1(text)).is_some()
     }
 }
 

@@ -305,5 +305,5 @@ fn has_folded_header(bytes: &[u8]) -> bool {
 }
 
 fn contains(bytes: &[u8], text: &[u8]) -> bool {
-    bytes.windows(text.len()).any(|w| w == text)
+    memchr::memmem::find(bytes, text).is_some()
 }
