@@ -172,7 +172,7 @@ fn abandoned_request_for_a_page_is_not_client_traffic() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
     let (node, address) = (&nodes[0], nodes[0].address());
-    // The chart's data includes the peer's, so the response waits for the paused peer.
+    // The node requests the traffic history from its peer, so pausing the peer delays the response.
     nodes[1].signal("-STOP");
     node.wait_for(|| {
         Connection::open(&address).send(&format!("GET /-/api/history?span=hour HTTP/1.1\r\nHost: {address}\r\n\r\n"));

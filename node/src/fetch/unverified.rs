@@ -22,7 +22,7 @@ impl SharedComponents {
         }
     }
 
-    /// Returns whether the digest that a peer states already shows that its copy would fail the check.
+    /// Returns whether a peer's copy appears damaged, because its digest contradicts this node's package indexes.
     pub(super) fn is_offer_contradicted(&self, fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
         offer.metadata.digest.as_ref().is_some_and(|theirs| {
             digest_to_prove_for_offer(&self.listed_builds_for(fetch), offer)

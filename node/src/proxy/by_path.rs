@@ -48,7 +48,7 @@ impl Proxy {
         let client = request.client.filter(|_| lacks_checksum && request.method == Method::GET)?;
         let mut checksums = self.snapshots.checksums_by_path(&request.key, client).into_iter();
         let checksum = checksums.next()?;
-        // The requested mirror's own index counts even if it is outdated, because it may be of another repository.
+        // Two repositories can use one path for different files, so compare this mirror's last known checksum too.
         let own = self.components().options.generations.unconfirmed_checksum(&request.key).map(|own| own.checksum);
         let is_unambiguous = checksums.chain(own).all(|other| other.digest == checksum.digest);
         is_unambiguous.then(|| expected.clone().with_checksum(&checksum))
