@@ -262,7 +262,11 @@ impl Site {
         let _ = self.0.callbacks.set(callbacks.clone());
         tasks::spawn("cluster state machine", self.clone().run_state_machine(jobs, callbacks.clone()));
         if let Some(endpoint) = self.0.endpoint() {
-            let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), options);
+            let (discovery, mut candidates) = Discovery::start(self.0.announcement.clone(), options);
+            // The first request waits for the peers only if the state machine already knows an address.
+            while let Ok(saved) = candidates.try_recv() {
+                self.0.feed_state_machine(Input::Discovered { address: saved.address, peer: saved.peer });
+            }
             if self.0.network.searches_on_demand {
                 tasks::spawn("watch the network", self.clone().watch_network(discovery.watch_own_addresses()));
             }

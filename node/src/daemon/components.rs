@@ -92,7 +92,6 @@ impl Components {
             is_workstation: config.is_workstation(),
             network: role.network,
         };
-        let site = Site::open(&identity, node_settings, &clock);
         let options = store::StoreOptions {
             dir: config.cache_dir.clone(),
             size: config.cache_size,
@@ -105,6 +104,11 @@ impl Components {
         };
         let store = tasks::run_blocking("open the store", move || Store::open(options)).await??;
         let state_lock = lock_state_dir(&config.state_dir)?;
+        let dir = config.cache_dir.join("catalogue");
+        let opened = tasks::run_blocking("open the catalogues", move || MetadataGenerations::open(&dir)).await?;
+        let generations = Arc::new(opened.map_err(|e| Fault::from_disk_error("the repository metadata", &e))?);
+        // Requests wait for the peers only for a moment after this, so the slow steps come first.
+        let site = Site::open(&identity, node_settings, &clock);
         let log = AccessLog::open(config.log.access, &config.state_dir.join("access.log"))?;
         let telemetry = Telemetry::new(log);
         let listen_address =
@@ -126,9 +130,6 @@ impl Components {
         })
         .await?;
         let copy_rate = config.replication.rate_limit;
-        let dir = config.cache_dir.join("catalogue");
-        let opened = tasks::run_blocking("open the catalogues", move || MetadataGenerations::open(&dir)).await?;
-        let generations = Arc::new(opened.map_err(|e| Fault::from_disk_error("the repository metadata", &e))?);
         let options = FetchOptions {
             name: config.name.clone(),
             freshness: config.freshness.clone(),

@@ -68,6 +68,23 @@ pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
     result
 }
 
+/// Starts to connect to the other nodes, and to announce the cached files to them.
+fn join_site(components: &Arc<Components>) {
+    let store = components.proxy.components().store.clone();
+    let (site, generations, drain) =
+        (components.site.clone(), components.generations.clone(), components.drain.clone());
+    store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain }));
+    tasks::run_blocking("reconcile the cache index", move || {
+        if let Err(fault) = store.report_all_entries_to_observer() {
+            tracing::warn!(%fault, "cannot announce all cached files to the other nodes, so they may download some \
+                of these files from upstream");
+        }
+        store.reconcile_index_with_files();
+    });
+    tasks::spawn("twins", twins::resolve_duplicate_identities(components.clone(), components.site.watch_twins()));
+    components.site.start(Arc::new(ClusterCallbacks::new(components)), components.peer_discovery_options());
+}
+
 async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener>) -> anyhow::Result<()> {
     let file_limit = net::raise_open_file_limit();
     let mut signals = Signals::new()?;
@@ -84,6 +101,8 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     }
     let components = Components::assemble(loaded, listen, file_limit).await?;
     let socket = control::bind_control_socket(&components.config.socket)?;
+    // A request that was accepted before this would go upstream without waiting for the peers.
+    join_site(&components);
     let (stop, stopping) = watch::channel(false);
     let client_service = Arc::new(ClientService {
         proxy: components.proxy.clone(),
@@ -117,22 +136,9 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
     }
-    let store = components.proxy.components().store.clone();
-    let (site, generations, drain) =
-        (components.site.clone(), components.generations.clone(), components.drain.clone());
-    store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain }));
-    tasks::run_blocking("reconcile the cache index", move || {
-        if let Err(fault) = store.report_all_entries_to_observer() {
-            tracing::warn!(%fault, "cannot announce all cached files to the other nodes, so they may download some \
-                of these files from upstream");
-        }
-        store.reconcile_index_with_files();
-    });
     if let Err(error) = components.proxy.components().upstreams.load_ca_certificates().await {
         tracing::warn!("downloads over HTTPS will fail: {error}");
     }
-    tasks::spawn("twins", twins::resolve_duplicate_identities(components.clone(), components.site.watch_twins()));
-    components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.peer_discovery_options());
     if components.config.is_workstation() {
         workstation::start_background_tasks(&components);
     } else {

@@ -111,7 +111,8 @@ pub struct Discovery {
 
 impl Discovery {
     /// Starts discovery, and announces this node if `options.mdns` is set. The receiver yields each address of a node
-    /// separately and can yield the same address repeatedly. Requires a Tokio runtime.
+    /// separately and can yield the same address repeatedly. It already contains the addresses that the last run saved.
+    /// Requires a Tokio runtime.
     pub fn start(
         mut announcement: MdnsAnnouncement,
         options: DiscoveryOptions,
@@ -130,7 +131,7 @@ impl Discovery {
             })
             .collect();
         tasks.push(tasks::spawn(
-            "retry remembered peers",
+            "save peer addresses",
             remembered::load_and_save_addresses(options.remembered_file, receiver, discovered.clone()),
         ));
         let events = options.searches_on_demand.then(NetworkEvents::subscribe).and_then(Result::ok);

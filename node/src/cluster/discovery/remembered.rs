@@ -30,24 +30,25 @@ const SAVED_PEER_ADDRESSES_MAX: usize = 64;
 /// The maximum number of bytes read from the file of saved peer addresses. A file with 64 addresses is much smaller.
 const ADDRESS_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Sends the peer addresses that an earlier run saved in `file` to `discovered`. Then keeps the file up to date with
-/// the addresses in `members`, until the sender of `members` is dropped.
-pub(super) async fn load_and_save_addresses(
+/// Sends the peer addresses that an earlier run saved in `file` to `discovered`, as far as that channel has room.
+/// Returns a future that keeps the file up to date with the addresses in `members`, until their sender is dropped.
+pub(super) fn load_and_save_addresses(
     file: PathBuf,
-    mut members: watch::Receiver<MemberAddresses>,
+    members: watch::Receiver<MemberAddresses>,
     discovered: mpsc::Sender<DiscoveredAddress>,
-) {
-    let path = file.clone();
-    let mut saved = tasks::run_blocking("load peers", move || read_address_file(&path)).await.unwrap_or_default();
-    for (address, _) in &saved {
-        if discovered
-            .send(DiscoveredAddress { address: *address, peer: None, method: DiscoveryMethod::Remembered })
-            .await
-            .is_err()
-        {
-            return;
-        }
+) -> impl Future<Output = ()> {
+    let saved = read_address_file(&file);
+    for &(address, _) in &saved {
+        let _ = discovered.try_send(DiscoveredAddress { address, peer: None, method: DiscoveryMethod::Remembered });
     }
+    save_changed_addresses(file, saved, members)
+}
+
+async fn save_changed_addresses(
+    file: PathBuf,
+    mut saved: Vec<SavedAddress>,
+    mut members: watch::Receiver<MemberAddresses>,
+) {
     while members.changed().await.is_ok() {
         let merged = merge_with_saved_addresses(&members.borrow_and_update(), &saved);
         if merged == saved {
@@ -178,7 +179,7 @@ mod tests {
         let _running = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, discovered));
         for address in connected {
             assert_eq!(
-                discovered_receiver.recv().await,
+                discovered_receiver.try_recv().ok(),
                 Some(DiscoveredAddress { address, peer: None, method: DiscoveryMethod::Remembered })
             );
         }

@@ -73,7 +73,10 @@ struct TestNode {
 impl TestNode {
     /// Starts a node that finds peers only through `seeds`.
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        Self::start_in(tempfile::tempdir().unwrap(), token, seeds)
+    }
+
+    fn start_in(dir: TempDir, token: &Token, seeds: &[SocketAddr]) -> Self {
         let address = random_loopback_address();
         let settings = NodeSettings {
             name: "lab".into(),
@@ -219,6 +222,17 @@ async fn nodes_with_the_same_token_join_and_leave() {
     assert!(!with_timeout(a.gets_response_from(&c)).await);
     assert!(with_timeout(a.gets_response_from(&b)).await);
     assert_eq!(a.site.peer_traffic_counters().misbehaved + b.site.peer_traffic_counters().misbehaved, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_download_after_a_restart_waits_only_if_the_node_had_peers() {
+    for peers in [String::new(), random_loopback_address().to_string()] {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("peers"), &peers).unwrap();
+        let node = TestNode::start_in(dir, &example_site_token(1), &[]);
+        let request = node.site.request_download_lease(&KeyHash([1; 16]), None, Default::default());
+        assert_eq!(request.now_or_never().is_some(), peers.is_empty());
+    }
 }
 
 #[tokio::test]
