@@ -153,19 +153,24 @@ fn content_that_upstream_sends_twice_serves_only_its_node_until_the_current_inde
     assert_eq!(scenario.get(HOLDER), INTACT);
 }
 
+/// The outdated index lists another checksum than the other repository, lists the same one, or lacks the package.
 #[test]
 fn outdated_index_rules_out_the_package_of_another_repository_with_the_same_path_size_and_date() {
-    let (origin, other, path) = (Origin::start(), Origin::start(), pool_path("hello"));
-    let node = Node::start(&[origin.address(), other.address()], "");
-    let scenario = Scenario { origin, site: vec![node], path };
-    scenario.publish(1);
-    scenario.outdate_index(HOLDER);
-    publish_deb_repository(&other, 2, &[("hello", b"different")]);
-    let node = &scenario.site[HOLDER];
-    fetch_metadata(node, &other);
-    let get_other = || node.get(&other.url(&scenario.path));
-    node.wait_for(|| get_other().header("cache-status").is_some_and(|status| status.ends_with("; hit")));
-    assert_eq!(scenario.get(HOLDER), INTACT);
+    for (name, foreign) in [("hello", &b"different"[..]), ("hello", INTACT), ("added", INTACT)] {
+        let (origin, other, path) = (Origin::start(), Origin::start(), pool_path(name));
+        let node = Node::start(&[origin.address(), other.address()], "");
+        let scenario = Scenario { origin, site: vec![node], path };
+        scenario.publish(1);
+        scenario.outdate_index(HOLDER);
+        publish_deb_repository(&other, 2, &[(name, foreign)]);
+        let own = Page { body: b"own build".to_vec().into(), ..other.page(&scenario.path) };
+        scenario.origin.put(&scenario.path, own.clone());
+        let node = &scenario.site[HOLDER];
+        fetch_metadata(node, &other);
+        let get_other = || node.get(&other.url(&scenario.path));
+        node.wait_for(|| get_other().header("cache-status").is_some_and(|status| status.ends_with("; hit")));
+        assert_eq!(scenario.get(HOLDER), *own.body, "{name}");
+    }
 }
 
 #[test]

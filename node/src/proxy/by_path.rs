@@ -48,9 +48,9 @@ impl Proxy {
         let client = request.client.filter(|_| lacks_checksum && request.method == Method::GET)?;
         let mut checksums = self.snapshots.checksums_by_path(&request.key, client).into_iter();
         let checksum = checksums.next()?;
-        // Two repositories can use one path for different files, so compare this mirror's last known checksum too.
-        let own = self.components().options.generations.unconfirmed_checksum(&request.key).map(|own| own.checksum);
-        let is_unambiguous = checksums.chain(own).all(|other| other.digest == checksum.digest);
+        // Two repositories can use one path for different files, and a missing index may list such a file.
+        let is_unambiguous = checksums.all(|other| other.digest == checksum.digest)
+            && !self.components().options.generations.has_outdated_index(&request.key);
         is_unambiguous.then(|| expected.clone().with_checksum(&checksum))
     }
 

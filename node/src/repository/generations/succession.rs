@@ -78,6 +78,18 @@ impl MetadataGenerations {
         })
     }
 
+    /// Returns whether a repository that may contain `url` has a package index of which only an earlier version has
+    /// been parsed.
+    pub fn has_outdated_index(&self, url: &Url) -> bool {
+        let outdated = self.find_in_repositories(url, |_, top_level, _| {
+            let (current, earlier) = top_level.generations.split_first()?;
+            let is_outdated =
+                |identity: &str| !current.has_parsed(identity) && earlier.iter().any(|it| it.has_parsed(identity));
+            (current.is_being_replaced() || current.package_indexes.values().any(|it| is_outdated(it))).then_some(())
+        });
+        outdated.is_some()
+    }
+
     /// Returns every checksum that the current and earlier package indexes list for the package at `url`.
     pub fn listed_builds(&self, url: &Url) -> ListedBuilds {
         let builds = self.find_all_in_repositories(url, |_, top_level, path| {
