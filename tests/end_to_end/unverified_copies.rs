@@ -182,3 +182,15 @@ fn build_with_an_earlier_date_replaces_the_cached_one_before_its_index_arrives()
     scenario.origin.put(&scenario.path, restored.clone());
     assert_eq!(scenario.get(HOLDER), *restored.body);
 }
+
+#[test]
+fn parent_cache_must_revalidate_a_package_unless_its_digest_is_known() {
+    let scenario = Scenario::start();
+    scenario.read_index(HOLDER);
+    scenario.get(HOLDER);
+    scenario.outdate_index(HOLDER);
+    scenario.get(HOLDER);
+    let requests = scenario.origin.requests(&scenario.path);
+    let directives: Vec<_> = requests.iter().map(|it| it.headers.get("cache-control").map(String::as_str)).collect();
+    assert_eq!(directives, [None, Some("max-age=0")]);
+}
