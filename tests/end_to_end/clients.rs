@@ -194,6 +194,8 @@ pub(super) fn create_rpm_repository_with_version(root: &Path, version: &str) -> 
     std::fs::write(root.join("SOURCES/data"), pseudo_random_bytes(2, 2_000_000)).unwrap();
     run_command(
         Command::new("rpmbuild")
+            // The package contains only random bytes, so compressing and stripping it would waste time.
+            .args(["--define", "_binary_payload w0.gzdio", "--define", "__os_install_post %{nil}"])
             .args(["-bb", "--quiet", "--define"])
             .arg(format!("_topdir {}", root.display()))
             .arg(root.join("hello.spec")),

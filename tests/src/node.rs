@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use crate::http::{Connection, Response, request_on_connection};
 use crate::namespace::Namespace;
 use crate::netns::Host;
+use crate::tls::CertificateAuthority;
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// How long test nodes wait for a peer to grant a lease. After the normal 50 to 200 ms, a node goes upstream itself, so
@@ -23,6 +24,10 @@ use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 /// only debug builds read the variable.
 const LEASE_TIMEOUT_MS: &str = "2000";
 const LEASE_TIMEOUT_VARIABLE: &str = "TEST_LEASE_TIMEOUT_MS";
+
+/// The file in a node's directory that replaces the machine's trust store, which would take a quarter of the node's
+/// startup time to read.
+const TRUST_STORE_NAME: &str = "trust-store.pem";
 
 /// A node process. Dropping it kills the process and removes its directories.
 pub struct Node {
@@ -76,6 +81,7 @@ impl Node {
         let path = dir.path().display();
         let dirs = format!("state_dir = \"{path}/state\"\ncache_dir = \"{path}/cache\"\ncache_size = \"1GiB\"\n");
         std::fs::write(dir.path().join("imirror.toml"), config(&dirs)).unwrap();
+        std::fs::write(dir.path().join(TRUST_STORE_NAME), CertificateAuthority::default().pem()).unwrap();
         Self {
             dir,
             address,
@@ -163,9 +169,10 @@ impl Node {
         };
         command.args(command_line);
         command.args(arguments).arg("--config").arg(self.dir.path().join("imirror.toml"));
-        for name in ["http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR"] {
+        for name in ["http_proxy", "https_proxy", "no_proxy", "SSL_CERT_DIR"] {
             command.env_remove(name);
         }
+        command.env("SSL_CERT_FILE", self.dir.path().join(TRUST_STORE_NAME));
         command.env("TZ", time_zone_at_noon()).env(LEASE_TIMEOUT_VARIABLE, LEASE_TIMEOUT_MS);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command

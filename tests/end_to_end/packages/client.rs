@@ -116,10 +116,23 @@ fn client_rpm_sets_up_dnf_and_its_removal_reverts_the_setup() {
     );
 }
 
+/// These settings only reduce the CPU time that Ansible needs.
+const ANSIBLE_SETTINGS: &str = "[defaults]
+gathering = explicit
+internal_poll_interval = 0.05
+module_compression = ZIP_STORED
+pipelining = true
+";
+
+fn copy_playbook_to(machine: &Machine) {
+    run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/ansible")).arg(machine.shared_dir()));
+    std::fs::write(machine.shared_dir().join("ansible.cfg"), ANSIBLE_SETTINGS).unwrap();
+}
+
 /// Returns the command that runs the example playbook on the machine itself.
 fn playbook_command(variables: &serde_json::Value, options: &str) -> String {
     format!(
-        "ANSIBLE_GATHERING=explicit ANSIBLE_PIPELINING=true ansible-playbook -i localhost, -c local {options} \\
+        "ANSIBLE_CONFIG=/mnt/ansible.cfg ansible-playbook -i localhost, -c local {options} \\
            -e ansible_become=false -e ansible_python_interpreter=/usr/bin/python3 -e '{variables}' ansible/clients.yml"
     )
 }
@@ -151,7 +164,7 @@ fn fixture_with_apt_and_podman(family: DistributionFamily) -> PackageFixture {
 fn second_run_of_the_ansible_role_changes_nothing() {
     let fixture = fixture_with_apt_and_podman(debian_family());
     let machine = &fixture.machine;
-    run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/ansible")).arg(machine.shared_dir()));
+    copy_playbook_to(machine);
     let before = list_setup_leftovers(machine);
     let mut variables = serde_json::json!({
         "imirror_client_site": [fixture.first.address()],
@@ -182,7 +195,7 @@ fn second_run_of_the_ansible_role_changes_nothing() {
 fn ansible_role_skips_a_dead_node_but_fails_on_a_wrong_checksum() {
     let fixture = fixture_with_apt_and_podman(debian_family());
     let machine = &fixture.machine;
-    run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/ansible")).arg(machine.shared_dir()));
+    copy_playbook_to(machine);
     // The client machine runs no node, so its own node address refuses connections.
     let (dead, alive) = (fixture.node_address(), fixture.first.address());
     let mut variables = serde_json::json!({ "imirror_client_site": [dead] });
@@ -210,7 +223,7 @@ fn ansible_role_installs_an_unsigned_rpm_only_on_request() {
          rm -f /usr/*bin/dockerd /usr/bin/containerd",
     );
     fixture.use_origin_without_proxy();
-    run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/ansible")).arg(machine.shared_dir()));
+    copy_playbook_to(machine);
     let mut variables = serde_json::json!({
         // Ansible would detect apt, because the machine is based on Debian.
         "ansible_facts": { "pkg_mgr": "dnf" },
