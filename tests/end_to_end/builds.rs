@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use imirror_tests::machine::Machine;
+use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::Origin;
@@ -130,7 +130,7 @@ impl BuildFixture {
 
     fn set_up(&self) {
         self.benchmark("before");
-        self.host.shell("sh setup --family builds; systemctl try-restart docker");
+        self.host.shell(&format!("sh setup --binary {LOCAL_BINARY} --family builds; systemctl try-restart docker"));
         self.benchmark("after");
         let status = self.host.shell(&format!("{SETUP} --check --family builds; {SETUP} --status --family builds"));
         let is_cached = |line: &str| line.starts_with("builds: cached by") && line.contains(self.builder);

@@ -3,6 +3,7 @@
 
 use imirror_protocol::token::Token;
 use imirror_tests::http::{Connection, request_on_connection};
+use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::{Node, imirror_binary};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
@@ -79,7 +80,10 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
 
     let mut first = start_node(&lan, 0, SITE_TOKEN, "");
     clones[0].run_in_network_namespace(|| {
-        machine.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", first.address()))
+        machine.sh(&format!(
+            "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family apt",
+            first.address()
+        ))
     });
     let mut added = start_node(&lan, 1, SITE_TOKEN, "");
     [&first, &added].iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
@@ -120,7 +124,10 @@ fn setup_causes_no_errors_and_a_switch_to_a_fixed_list_is_shown_at_once() {
     let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
     let (node, client) = (start_node(&lan, 0, SITE_TOKEN, ""), lan.host(1));
     for (options, follows_site) in [(String::new(), true), (format!("--node {}", node.address()), false)] {
-        let setup = format!("curl -fsS http://{}/-/setup | sh -s -- --family apt {options}", node.address());
+        let setup = format!(
+            "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family apt {options}",
+            node.address()
+        );
         client.run_in_network_namespace(|| machine.sh(&setup));
         node.wait_for(|| client_statistics(&node, client)["follows_site"] == follows_site);
     }

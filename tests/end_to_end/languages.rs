@@ -4,7 +4,7 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use imirror_tests::machine::Machine;
+use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
@@ -80,7 +80,10 @@ fn hf_conda_pixi_and_go_use_the_node_leave_no_trace_and_fall_back_to_upstream() 
         tools.display()
     ));
     let families = "--family conda --family pixi --family go --family huggingface";
-    let output = shell(&format!("curl -fsS http://{}/-/setup | sh -s -- {families} 2>&1", node.address()));
+    let output = shell(&format!(
+        "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} {families} 2>&1",
+        node.address()
+    ));
     assert_eq!(output.matches("from now on:").count(), 4, "{output}");
 
     let names = shell(PRINT_UPSTREAM_HOSTS_SCRIPT);

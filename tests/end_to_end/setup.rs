@@ -5,8 +5,9 @@ use std::cell::Cell;
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
+use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256_hex;
 use imirror_tests::tls::CertificateAuthority;
@@ -53,8 +54,10 @@ impl Machine {
         let mount = format!(
             "mount -t tmpfs tmpfs \"$1\"; cd \"$1\"; mkdir upper work all
             mount -t overlay overlay -o 'lowerdir={},upperdir=upper,workdir=work' all
-            mount --rbind /dev all/dev; mount -t proc proc all/proc",
-            system.root().display()
+            mount --rbind /dev all/dev; mount -t proc proc all/proc
+            touch all{LOCAL_BINARY}; mount --bind -o ro '{}' all{LOCAL_BINARY}",
+            system.root().display(),
+            imirror_binary().display()
         );
         machine.namespace.shell(&mount, machine.dir.path());
         // dnf would parse every file in `/etc/ssl/certs` for each HTTPS connection, so only the bundle stays.
@@ -238,7 +241,10 @@ impl AptFixture {
             &[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)],
         );
         std::fs::copy(tree.path().join("key.gpg"), client.path("/key.gpg")).unwrap();
-        let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
+        let output = client.sh(&format!(
+            "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family apt",
+            node.address()
+        ));
         assert!(output.contains("apt: cached by"), "{output}");
         Self { origin, node, client, digest: sha256_hex(&std::fs::read(package).unwrap()), _tree: tree }
     }

@@ -1,6 +1,7 @@
 //! Tests dnf and its derivatives after client setup. Each run follows the effective dnf settings, and private content
 //! bypasses the cache.
 
+use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::tls::CertificateAuthority;
@@ -45,7 +46,8 @@ impl DnfFixture {
                 ("/key.asc", std::fs::read_to_string(key.export_armoured_public_key()).unwrap()),
             ],
         );
-        let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh", node.address()));
+        let output =
+            client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY}", node.address()));
         assert!(output.contains("from now on: lab1, lab2, lab3, lab4, lab5"), "{output}");
         Self { origin, node, client, _files: files }
     }

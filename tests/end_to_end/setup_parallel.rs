@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::time::Duration;
 
+use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::node::Node;
 use tempfile::TempDir;
 
@@ -131,7 +132,8 @@ impl ConcurrencyFixture {
         let client = Machine::with_distribution(system, &files);
         let real_node = Node::start(&[&mirror.address], "");
         client.sh(&format!(
-            "curl -fsS http://{}/-/setup | sh -s -- --family {family}; cd /usr/local/lib/imirror; rm -f site; echo {} >nodes",
+            "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family {family}
+             cd /usr/local/lib/imirror; rm -f site; echo {} >nodes",
             real_node.address(),
             node.address
         ));

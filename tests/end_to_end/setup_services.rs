@@ -4,7 +4,7 @@
 
 use std::process::Command;
 
-use imirror_tests::machine::Machine;
+use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
@@ -50,9 +50,10 @@ impl PackageServicesFixture {
     }
 
     fn set_up(&self, family: &str) -> String {
-        let output = self
-            .client
-            .shell(&format!("curl -fsS http://{}/-/setup | sh -s -- --family {family}", self.node.address()));
+        let output = self.client.shell(&format!(
+            "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family {family}",
+            self.node.address()
+        ));
         let units = "cd /etc/systemd/system; for unit in imirror-*; do [ ! -e $unit ] || systemd-analyze verify ./$unit 2>&1; done";
         assert_eq!(self.client.shell(units), "");
         output

@@ -4,7 +4,7 @@
 use std::net::TcpListener;
 use std::process::Command;
 
-use imirror_tests::machine::Machine;
+use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
@@ -73,8 +73,10 @@ impl LocalProxyFixture {
     }
 
     fn set_up(&self, options: &str) -> String {
-        self.client
-            .shell(&format!("curl -fsS http://{}/-/setup | sh -s -- {options} 2>&1 || true", self.node.address()))
+        self.client.shell(&format!(
+            "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} {options} 2>&1 || true",
+            self.node.address()
+        ))
     }
 
     /// Returns how many requests for the wheel have not come from the node.

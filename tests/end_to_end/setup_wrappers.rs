@@ -7,6 +7,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, RecordedRequest};
 use imirror_tests::sha256_hex;
@@ -62,8 +63,10 @@ impl WrapperFixture {
             run_command(Command::new("cp").args(["-r", "--parents", tree]).arg(machine.path("/")));
         }
         machine.sh("[ ! -e /usr/sbin/apk ] || chmod 755 /usr/sbin/apk; [ ! -d /etc/pacman.d/gnupg ] || chmod 700 /etc/pacman.d/gnupg");
-        let output =
-            machine.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family {family}", self.node.address()));
+        let output = machine.sh(&format!(
+            "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family {family}",
+            self.node.address()
+        ));
         (machine, output)
     }
 

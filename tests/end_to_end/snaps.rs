@@ -5,7 +5,7 @@ use std::path::Path;
 use std::{fs, thread};
 
 use imirror_tests::local_proxy::LocalProxy;
-use imirror_tests::machine::Machine;
+use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
@@ -122,7 +122,8 @@ fn snapd_uses_the_node_until_it_gets_a_proxy_or_the_setup_is_undone() {
     let install =
         |name: &str| run(&format!("rm -f /var/lib/snapd/cache/*; snap install {name}"), "no matching signatures");
     let uses_proxy = || client.shell_succeeds("grep -q SNAPPY_FORCE /proc/$(systemctl show -P MainPID snapd)/environ");
-    let set_up = format!("curl -fsS http://{}/-/setup | sh -s -- --family snap", node.address());
+    let set_up =
+        format!("curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family snap", node.address());
     let unit = client.shell("systemctl cat snapd");
 
     run(&set_up.replace("--family snap", "--dry-run"), "Not cached: snaps: the default setup leaves them out");

@@ -14,10 +14,16 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::netns::Host;
+use crate::node::imirror_binary;
 use crate::wait::poll_until;
 
+/// The path of the binary under test in every test machine. Downloading and verifying the large debug binary takes
+/// seconds, so a test that is not about that download passes this path to the setup script's `--binary`.
+pub const LOCAL_BINARY: &str = "/run/binary-under-test";
+
 /// The script that sets up and holds the container. `$1` is the test's directory, `$2` the network namespace, `$3` the
-/// host name and `$4` the root file system. `$5` is empty, or a directory that is mounted at its own path.
+/// host name and `$4` the root file system. `$5` is empty, or a directory that is mounted at its own path. The file
+/// `$6` is mounted at `$7`.
 ///
 /// The script removes anything that could interfere with a package test: state from an earlier node, the policy against
 /// starting services, the exclusion and indexing of manual pages, and systemd timers. Because the kernel is shared,
@@ -40,6 +46,8 @@ done
 mount -t devpts -o newinstance,ptmxmode=666 devpts "$root/dev/pts"
 ln -s pts/ptmx "$root/dev/ptmx"
 ln -s /proc/self/fd "$root/dev/fd"
+touch "$root$7"
+mount --bind -o ro "$6" "$root$7"
 mount --bind "$1/shared" "$root/mnt"
 [ -z "$5" ] || { mkdir -p "$root$5"; mount --bind -o ro "$5" "$root$5"; }
 rm -f "$root/usr/sbin/policy-rc.d" "$root/var/lib/man-db/auto-update"
@@ -117,7 +125,7 @@ impl Machine {
         let mut holder = Command::new("unshare")
             .args(["--mount", "--propagation", "private", "sh", "-ec", NAMESPACE_HOLDER_SCRIPT, "sh"])
             .args([dir.path(), host.namespace()])
-            .args([Path::new(name), root, directory])
+            .args([Path::new(name), root, directory, &imirror_binary(), Path::new(LOCAL_BINARY)])
             .env("INIT", INIT_SCRIPT)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
