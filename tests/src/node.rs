@@ -77,7 +77,7 @@ impl Node {
     }
 
     fn with_generated_config(address: SocketAddr, config: impl FnOnce(&str) -> String) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = std::env::var_os("TEST_NODE_DIRECTORY").map_or_else(tempfile::tempdir, tempfile::tempdir_in).unwrap();
         let path = dir.path().display();
         let dirs = format!("state_dir = \"{path}/state\"\ncache_dir = \"{path}/cache\"\ncache_size = \"1GiB\"\n");
         std::fs::write(dir.path().join("imirror.toml"), config(&dirs)).unwrap();
