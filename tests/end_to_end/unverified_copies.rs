@@ -184,9 +184,8 @@ fn build_with_an_earlier_date_replaces_the_cached_one_before_its_index_arrives()
 }
 
 #[test]
-fn parent_cache_must_revalidate_a_package_unless_its_digest_is_known() {
+fn parent_cache_may_supply_a_package_but_must_forward_its_revalidation() {
     let scenario = Scenario::start();
-    scenario.read_index(HOLDER);
     scenario.get(HOLDER);
     scenario.outdate_index(HOLDER);
     scenario.get(HOLDER);

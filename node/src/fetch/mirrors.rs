@@ -277,9 +277,9 @@ impl FetchRequest {
                 (default_request_headers(), Some("no-cache"))
             }
             CachingPolicy::Repository { .. } => {
-                // A parent cache may have an earlier build of a package, which only a digest would reveal.
-                let is_unverifiable = self.expected.class == ContentClass::Package && self.expected.digest().is_none();
-                (default_request_headers(), (self.expected.may_change() || is_unverifiable).then_some("max-age=0"))
+                // A parent cache would otherwise respond to a revalidation from its own, equally old copy.
+                let must_reach_origin = self.expected.may_change() || self.cached.is_some();
+                (default_request_headers(), must_reach_origin.then_some("max-age=0"))
             }
             CachingPolicy::Rfc9111(_) => (HeaderMap::new(), None),
         };
