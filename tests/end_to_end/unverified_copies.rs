@@ -153,7 +153,8 @@ fn content_that_upstream_sends_twice_serves_only_its_node_until_the_current_inde
     assert_eq!(scenario.get(HOLDER), INTACT);
 }
 
-/// The outdated index lists another checksum than the other repository, lists the same one, or lacks the package.
+/// Covers three cases: the two repositories' indexes list different checksums, they list the same checksum, or the
+/// outdated index lacks the package.
 #[test]
 fn outdated_index_rules_out_the_package_of_another_repository_with_the_same_path_size_and_date() {
     for (name, foreign) in [("hello", &b"different"[..]), ("hello", INTACT), ("added", INTACT)] {

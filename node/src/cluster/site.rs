@@ -263,7 +263,7 @@ impl Site {
         tasks::spawn("cluster state machine", self.clone().run_state_machine(jobs, callbacks.clone()));
         if let Some(endpoint) = self.0.endpoint() {
             let (discovery, mut candidates) = Discovery::start(self.0.announcement.clone(), options);
-            // The first request waits for the peers only if the state machine already knows an address.
+            // Report the saved addresses now, because a download does not wait for peers while no address is known.
             while let Ok(saved) = candidates.try_recv() {
                 self.0.feed_state_machine(Input::Discovered { address: saved.address, peer: saved.peer });
             }

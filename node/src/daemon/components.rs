@@ -107,7 +107,7 @@ impl Components {
         let dir = config.cache_dir.join("catalogue");
         let opened = tasks::run_blocking("open the catalogues", move || MetadataGenerations::open(&dir)).await?;
         let generations = Arc::new(opened.map_err(|e| Fault::from_disk_error("the repository metadata", &e))?);
-        // Requests wait for the peers only for a moment after this, so the slow steps come first.
+        // Opening the site starts the timeout for finding peers, so the cache, which can be slow to open, comes first.
         let site = Site::open(&identity, node_settings, &clock);
         let log = AccessLog::open(config.log.access, &config.state_dir.join("access.log"))?;
         let telemetry = Telemetry::new(log);

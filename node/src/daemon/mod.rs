@@ -101,7 +101,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     }
     let components = Components::assemble(loaded, listen, file_limit).await?;
     let socket = control::bind_control_socket(&components.config.socket)?;
-    // A request that was accepted before this would go upstream without waiting for the peers.
+    // Join the site before accepting clients, or the first requests would go upstream for files that peers have.
     join_site(&components);
     let (stop, stopping) = watch::channel(false);
     let client_service = Arc::new(ClientService {

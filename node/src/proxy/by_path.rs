@@ -38,7 +38,7 @@ impl Proxy {
 
     /// Looks up a package in the client's metadata by its path alone, for a mirror from which no metadata has been
     /// fetched. Returns the expected digest and size, or `None` if the metadata lists no digest for the path or several
-    /// different digests.
+    /// different digests, or if the node has an outdated package index of the requested repository.
     pub(super) fn expected_content_by_path(
         &self,
         request: &ClientRequest,
@@ -48,7 +48,7 @@ impl Proxy {
         let client = request.client.filter(|_| lacks_checksum && request.method == Method::GET)?;
         let mut checksums = self.snapshots.checksums_by_path(&request.key, client).into_iter();
         let checksum = checksums.next()?;
-        // Two repositories can use one path for different files, and a missing index may list such a file.
+        // Two repositories can use one path for different files. An outdated package index cannot rule that out.
         let is_unambiguous = checksums.all(|other| other.digest == checksum.digest)
             && !self.components().options.generations.has_outdated_index(&request.key);
         is_unambiguous.then(|| expected.clone().with_checksum(&checksum))
