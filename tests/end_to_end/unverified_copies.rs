@@ -186,11 +186,18 @@ fn build_with_an_earlier_date_replaces_the_cached_one_before_its_index_arrives()
 
 #[test]
 fn parent_cache_may_supply_a_package_but_must_forward_its_revalidation() {
-    let scenario = Scenario::start();
-    scenario.get(HOLDER);
-    scenario.outdate_index(HOLDER);
-    scenario.get(HOLDER);
-    let requests = scenario.origin.requests(&scenario.path);
-    let directives: Vec<_> = requests.iter().map(|it| it.headers.get("cache-control").map(String::as_str)).collect();
-    assert_eq!(directives, [None, Some("max-age=0")]);
+    for node in [HOLDER, PEER] {
+        let scenario = Scenario::start();
+        scenario.read_index(HOLDER);
+        scenario.get(HOLDER);
+        wait_until_all_know_object_count(&scenario.site, HOLDER, 3);
+        if node == HOLDER {
+            scenario.outdate_index(HOLDER);
+        }
+        scenario.get(node);
+        let requests = scenario.origin.requests(&scenario.path);
+        let directives: Vec<_> =
+            requests.iter().map(|it| it.headers.get("cache-control").map(String::as_str)).collect();
+        assert_eq!(directives, [None, Some("max-age=0")], "node {node}");
+    }
 }

@@ -41,6 +41,9 @@ const PASS_THROUGH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the download lease is renewed while a request waits for a connection to its mirror.
 const QUEUED_LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The `Cache-Control` value of a revalidation. Without it, a parent cache would respond from its own old copy.
+pub(super) const REVALIDATE_WITH_ORIGIN: HeaderValue = HeaderValue::from_static("max-age=0");
+
 /// An upstream response to a fetch.
 pub(super) struct MirrorResponse {
     pub(super) response: UpstreamResponse,
@@ -274,19 +277,18 @@ impl FetchRequest {
     pub(crate) fn request_headers(&self, hops: &NodeHeaderIdentity) -> HeaderMap {
         let (mut headers, cache_control) = match self.caching {
             CachingPolicy::Repository { .. } if self.conditions.force_revalidate => {
-                (default_request_headers(), Some("no-cache"))
+                (default_request_headers(), Some(HeaderValue::from_static("no-cache")))
             }
             CachingPolicy::Repository { .. } => {
-                // A parent cache would otherwise respond to a revalidation from its own, equally old copy.
                 let must_reach_origin = self.expected.may_change() || self.cached.is_some();
-                (default_request_headers(), must_reach_origin.then_some("max-age=0"))
+                (default_request_headers(), must_reach_origin.then_some(REVALIDATE_WITH_ORIGIN))
             }
             CachingPolicy::Rfc9111(_) => (HeaderMap::new(), None),
         };
         headers.extend(self.headers.clone());
         hops.add_via_and_cdn_loop(&mut headers);
         if let Some(cache_control) = cache_control {
-            headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
+            headers.insert(CACHE_CONTROL, cache_control);
         }
         headers
     }

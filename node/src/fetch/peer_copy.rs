@@ -3,9 +3,10 @@
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use http::header::CACHE_CONTROL;
 use http::{Method, StatusCode};
 
-use super::mirrors::MirrorResponse;
+use super::mirrors::{MirrorResponse, REVALIDATE_WITH_ORIGIN};
 use super::offer::AcceptedOffer;
 use super::response::MirrorResults;
 use super::{FetchRequest, Fetcher, SourceOutcome, Sources};
@@ -66,6 +67,7 @@ impl Fetcher {
             let can_be_confirmed =
                 fetch.trusts_dates || !fetch.expected.may_change() || has_reliable_etag(copy.headers);
             let mut conditional = fetch.clone();
+            conditional.headers.insert(CACHE_CONTROL, REVALIDATE_WITH_ORIGIN);
             if can_be_confirmed {
                 conditional.headers.extend(conditional_headers(copy.headers));
             }
