@@ -201,3 +201,15 @@ fn parent_cache_may_supply_a_package_but_must_forward_its_revalidation() {
         assert_eq!(directives, [None, Some("max-age=0")], "node {node}");
     }
 }
+
+#[test]
+fn no_cache_replaces_an_old_build_that_matches_the_outdated_index() {
+    let scenario = Scenario::start();
+    scenario.outdate_index(HOLDER);
+    let (node, url) = (&scenario.site[HOLDER], scenario.origin.url(&scenario.path));
+    node.wait_for(|| node.get(&url).header("cache-status").is_some_and(|status| status.ends_with("; hit")));
+    let rebuilt = Page::new(b"a later build".into()).with_last_modified("Mon, 01 Jan 2024 00:00:00 GMT");
+    scenario.origin.put(&scenario.path, rebuilt.clone());
+    assert_eq!(node.get_with_headers(&url, &["Cache-Control: no-cache"]).body, *rebuilt.body);
+    assert_eq!(scenario.get(HOLDER), *rebuilt.body);
+}

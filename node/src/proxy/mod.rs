@@ -198,7 +198,8 @@ impl Proxy {
         let (snapshots, url) = (&self.snapshots, &request.key);
         let inherited = snapshots.checksum_from_previous_node(url, classification, request.client).await;
         let is_inherited = matches!(inherited, PreviousNodeChecksum::Checksum(..));
-        if !is_inherited && !RequestDirectives::from_headers(&request.headers).only_if_cached {
+        let directives = RequestDirectives::from_headers(&request.headers);
+        if !is_inherited && !directives.only_if_cached {
             snapshots.refresh_metadata_for_client(url, classification, request.client, &inherited).await;
             snapshots.follow_patch_request(url);
             snapshots.prepare_imported_package(url, classification).await;
@@ -207,6 +208,9 @@ impl Proxy {
         let epoch = self.components().options.generations.checksum_change_count();
         let expected = match &inherited {
             PreviousNodeChecksum::Checksum(checksum, _) => classification.expected_content().with_checksum(checksum),
+            _ if directives.revalidate && snapshots.has_only_outdated_checksum(url, classification) => {
+                snapshots.content_expected_without_checksum(url, classification, request.client).await
+            }
             _ => snapshots.content_expected_by_client(url, classification, request.client).await,
         };
         // The checksum came from the node that this client used before, and applies only to this client. The response

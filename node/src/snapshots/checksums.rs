@@ -95,7 +95,18 @@ impl RepositorySnapshots {
         {
             return expected.with_checksum(&checksum);
         }
-        let needs_current_version = is_package
+        self.content_expected_without_checksum(url, classification, client).await
+    }
+
+    /// Like [`Self::content_expected_by_client`], if no checksum from repository metadata applies.
+    pub(crate) async fn content_expected_without_checksum(
+        &self,
+        url: &Url,
+        classification: &UrlClassification,
+        client: Option<ClientConnection>,
+    ) -> ExpectedContent {
+        let (expected, generations) = (classification.expected_content(), &self.components().options.generations);
+        let needs_current_version = expected.class == ContentClass::Package
             && classification.digest.is_none()
             && (generations.has_conflicting_checksums(url)
                 || !file_name_has_version(url)
@@ -105,6 +116,15 @@ impl RepositorySnapshots {
         } else {
             expected
         }
+    }
+
+    /// Returns whether the checksum of the package at `url` is known only from an outdated index. Such a checksum must
+    /// not override a client's `no-cache`, because a parent cache or a lagging mirror may have supplied an old build.
+    pub(crate) fn has_only_outdated_checksum(&self, url: &Url, classification: &UrlClassification) -> bool {
+        let generations = &self.components().options.generations;
+        classification.class == ContentClass::Package
+            && generations.top_level_url_for_file(url).is_none()
+            && generations.unconfirmed_checksum(url).is_some()
     }
 
     /// Returns a package's checksum from older metadata if upstream has revalidated a copy with that checksum since the
