@@ -10,12 +10,15 @@ use super::mirrors::{MirrorResponse, REVALIDATE_WITH_ORIGIN};
 use super::offer::AcceptedOffer;
 use super::response::MirrorResults;
 use super::{FetchRequest, Fetcher, SourceOutcome, Sources};
+use crate::content::Url;
 use crate::family::ContentClass;
+use crate::os::tasks;
 use crate::rules::packages::{self, FreshnessState, RequestDirectives};
 use crate::rules::version::{
     VersionOrder, conditional_headers, has_reliable_etag, has_validators, not_modified_confirms_cached_response,
 };
 use crate::rules::{CacheDecision, FileVersion, RequestResponseTimes, cross_server};
+use crate::upstream::UpstreamResponse;
 
 /// The result of revalidating a peer's copy with upstream.
 pub(super) enum PeerCopyRevalidation {
@@ -72,9 +75,9 @@ impl Fetcher {
                 conditional.headers.extend(conditional_headers(copy.headers));
             }
             let requested_at = self.components().clock.now();
-            let request = self.first_mirror_response(&conditional, &Method::GET);
-            let request = fetch.requester.unless_silent_for(self.0.silence_limits.for_file(&fetch.key), request);
-            let Some(Ok((response, source))) = request.await else { return PeerCopyRevalidation::Unconfirmed };
+            let Some((response, source)) = self.mirror_response_unless_silent(conditional).await else {
+                return PeerCopyRevalidation::Unconfirmed;
+            };
             let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
             let is_same = || match has_validators(copy.headers) {
                 true => {
@@ -109,6 +112,20 @@ impl Fetcher {
         }
         .boxed()
     }
+
+    /// Requests `fetch` from its mirrors. Returns `None` if they fail or stay silent. A request to a silent mirror
+    /// continues in the background, because only its timeout can mark the mirror as down, which spares later clients
+    /// the wait.
+    async fn mirror_response_unless_silent(&self, fetch: FetchRequest) -> Option<(UpstreamResponse, Url)> {
+        let (fetcher, requester) = (self.clone(), fetch.requester.clone());
+        let limit = self.0.silence_limits.for_file(&fetch.key);
+        let mut request = async move { fetcher.first_mirror_response(&fetch, &Method::GET).await }.boxed();
+        let result = requester.unless_silent_for(limit, &mut request).await;
+        if result.is_none() && !requester.is_queued() {
+            tasks::spawn("wait for a silent mirror", request.map(drop));
+        }
+        result?.ok()
+    }
 }
 
 #[cfg(test)]
@@ -120,7 +137,6 @@ mod tests {
     use super::*;
     use crate::cluster::description::{decode_object_metadata, encode_object_metadata};
     use crate::cluster::source::PeerObjectInfo;
-    use crate::content::Url;
     use crate::family::classify_url;
     use crate::fetch::offer::check_offer;
     use crate::fetch::tests::components_caching_in;
@@ -146,5 +162,21 @@ mod tests {
         };
         assert!(!needs_revalidation(Duration::ZERO));
         assert!(needs_revalidation(Duration::from_secs(7 * 24 * 60 * 60)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_mirror_is_marked_as_down_although_no_client_waits_for_the_timeout() {
+        let dir = tempfile::tempdir().unwrap();
+        let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::manual(Timestamp(1_000_000_000_000))));
+        let (components, mirror) = (fetcher.components(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let url = |name| Url::parse(&format!("http://{}/{name}_1_all.deb", mirror.local_addr().unwrap())).unwrap();
+        for url in [url("a"), url("b")] {
+            let (resolved, expected) = (components.options.repos.resolve(&url), classify_url(&url).expected_content());
+            let fetch = components.new_fetch(resolved, expected, FetchPurpose::Client);
+            assert!(fetcher.mirror_response_unless_silent(fetch).await.is_none());
+        }
+        assert!(components.upstreams.known_outage_error(&url("c")).is_none());
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(components.upstreams.known_outage_error(&url("c")).unwrap().cause_label(), "no-answer");
     }
 }
