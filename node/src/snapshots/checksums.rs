@@ -128,12 +128,15 @@ impl RepositorySnapshots {
     }
 
     /// Returns a package's checksum from older metadata if upstream has revalidated a copy with that checksum since the
-    /// current metadata arrived.
+    /// current metadata arrived, and no download is replacing that copy.
     async fn checksum_of_revalidated_copy(
         &self,
         url: &Url,
         unconfirmed: UnconfirmedChecksum,
     ) -> Option<ExpectedChecksum> {
+        if self.components().downloads.join_or_wait_for_commit(&url.key_hash()).await.is_some() {
+            return None;
+        }
         let UnconfirmedChecksum { checksum, replaced_at, .. } = unconfirmed;
         let store = &self.components().store;
         let entry = self.components().keep_unless_contradicted(store.lookup(url.key_hash()).await.ok()??).await?;
