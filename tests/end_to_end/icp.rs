@@ -8,6 +8,7 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
 use imirror_tests::squid::Squid;
 
+use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use crate::site::start_site_at_addresses;
 use crate::squid::{
     assert_body, fetch_through_squid, free_loopback_addresses, generated_squid_config, numbered_package_path,
@@ -80,6 +81,19 @@ fn icp_query_is_a_hit_if_any_node_of_the_site_has_the_file() {
     site[1].wait_for(|| icp_opcode(icp_addresses[1], &origin.url(&numbered_package_path(3))) == ICP_OP_HIT);
     site[0].kill();
     site[1].wait_for(|| icp_opcode(icp_addresses[1], &origin.url(&numbered_package_path(3))) == ICP_OP_MISS);
+}
+
+#[test]
+fn icp_query_for_metadata_that_can_change_is_a_miss() {
+    let origin = Origin::start();
+    let (site, icp_addresses) = start_site_with_icp(1, &origin);
+    publish_deb_repository(&origin, 1, &[("hello", b"a package")]);
+    fetch_metadata(&site[0], &origin);
+    assert_eq!(site[0].get(&origin.url(&pool_path("hello"))).status, 200);
+    site[0].wait_for(|| icp_opcode(icp_addresses[0], &origin.url(&pool_path("hello"))) == ICP_OP_HIT);
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
+        assert_eq!(icp_opcode(icp_addresses[0], &origin.url(path)), ICP_OP_MISS, "{path}");
+    }
 }
 
 #[test]

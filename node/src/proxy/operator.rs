@@ -13,7 +13,7 @@ use super::spelling::common_spellings;
 use super::{GeneratedCacheEntryKind, Proxy};
 use crate::config;
 use crate::content::{Digest, Url};
-use crate::family::{ExpectedContent, classify_url};
+use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::fault::Fault;
 use crate::repository::KnownRepositories;
 use crate::rules::CacheDecision;
@@ -63,6 +63,10 @@ impl Proxy {
                 self.rfc9111_cache_decision(key).await.1,
                 CacheDecision::Serve | CacheDecision::ServeAndValidate
             );
+        }
+        // Squid never revalidates what a sibling serves, and the node's top-level metadata may be outdated too.
+        if classification.class == ContentClass::MutableMetadata {
+            return false;
         }
         let expected = self.snapshots.content_expected_by_client(key, &classification, None).await;
         if let Some(entry) = self.components().find_cached_entry(key, &expected).await
