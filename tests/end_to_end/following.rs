@@ -2,15 +2,13 @@
 //! uses another site.
 
 use imirror_protocol::token::Token;
-use imirror_tests::http::{Connection, request_on_connection};
 use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::{Node, imirror_binary};
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use imirror_tests::sha256_hex;
 use tempfile::TempDir;
 
 use crate::lan_site::{SITE_TOKEN, live_node_count, start_node, start_origin};
-use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine, signed_deb_repository};
 
 fn other_site_token() -> String {
@@ -46,18 +44,6 @@ impl<'a> SiteBoundClient<'a> {
         let node = String::from_utf8(output.stdout).unwrap().lines().next().map(str::to_owned);
         assert_eq!((output.status.code(), output.stderr), (Some(if node.is_some() { 0 } else { 3 }), Vec::new()));
         node
-    }
-
-    /// Runs `imirror client choose` with `other` excluded, and asserts that the client chooses `node`.
-    fn assert_switches_to(&self, node: &Node, other: &Node) {
-        assert_eq!(self.choose_node(&["--except", &other.address()]), Some(node.address()));
-    }
-
-    fn get(&self, node: &Node, url: &str, headers: &[&str]) -> Vec<u8> {
-        let connection = Connection::from_stream(self.host.connect(node.address().parse().unwrap()).unwrap());
-        let response = request_on_connection(connection, "GET", url, url.split('/').nth(2).unwrap(), headers);
-        assert_eq!(response.status, 200, "{url}");
-        response.body
     }
 }
 
@@ -187,53 +173,4 @@ fn client_behind_a_stateful_firewall_finds_a_node_by_mdns() {
         let explanation = client.choose_node(&["--explain"]).unwrap();
         assert!(explanation.starts_with("Using lab2 at "), "{explanation}");
     }
-}
-
-#[test]
-#[ignore = "needs root, iproute2 and nftables"]
-fn client_that_switches_nodes_gets_packages_that_match_its_metadata() {
-    let lan = Lan::new(3);
-    let origin = start_origin(&lan);
-    // Let metadata stay fresh for an hour, so that the two nodes can serve different versions of the repository at the
-    // same time.
-    let mut site = [0, 1].map(|index| start_node(&lan, index, SITE_TOKEN, "[freshness]\nmetadata = \"1h\"\n"));
-    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
-    let builds = [1, 2, 3, 4].map(|seed| pseudo_random_bytes(seed, 50_000));
-    let package = origin.url(&pool_path("hello"));
-    let client = SiteBoundClient::bound_to_site_of(&site[0], lan.host(2));
-    let update = |node: &Node| {
-        for path in [RELEASE_PATH, PACKAGES_PATH] {
-            client.get(node, &origin.url(path), &["Cache-Control: max-age=0"]);
-        }
-    };
-    // The package is rebuilt under the same name each day.
-    let rebuild = |day: u8| publish_deb_repository(&origin, day + 1, &[("hello", &builds[usize::from(day)])]);
-    let served_build = |node: &Node| {
-        let body = client.get(node, &package, &[]);
-        builds.iter().position(|build| *build == body)
-    };
-
-    // Cache the first build of the package on the second node, without repository metadata. Three requests also put the
-    // package on that node's shortcut for repeated hits (the fast path).
-    rebuild(0);
-    (0..3).for_each(|_| assert!(site[1].get(&package).body == builds[0]));
-    rebuild(1);
-    client.assert_switches_to(&site[0], &site[1]);
-    update(&site[0]);
-    client.assert_switches_to(&site[1], &site[0]);
-    assert_eq!(served_build(&site[1]), Some(1), "the client has newer metadata than the node");
-
-    rebuild(2);
-    fetch_metadata(&site[1], &origin);
-    assert_eq!(served_build(&site[1]), Some(1), "the client has older metadata than the node");
-    assert!(site[1].get(&package).body == builds[2], "other clients are not affected");
-    update(&site[1]);
-    assert_eq!(served_build(&site[1]), Some(2), "the client has updated through this node");
-
-    rebuild(3);
-    client.assert_switches_to(&site[0], &site[1]);
-    update(&site[0]);
-    site[0].stop();
-    assert_eq!(client.choose_node(&[]), Some(site[1].address()));
-    assert_eq!(served_build(&site[1]), Some(3), "the previous node is down, so this node revalidates its metadata");
 }

@@ -7,8 +7,8 @@
 //! waits for the choice at every run.
 //!
 //! A hook runs this code as `imirror client choose`. The request for `/-/nodes` carries a nonce, and names the node
-//! that the client used last, so that a new node can ask that node which metadata the client has. If no remembered node
-//! is usable, the client sends one mDNS query. The node signs its list in `node/src/server/lists/signed.rs`, and
+//! that the client used last, which only nodes up to 0.11.0 read. If no remembered node is usable, the client sends one
+//! mDNS query. The node signs its list in `node/src/server/lists/signed.rs`, and
 //! `protocol/common/src/node_list.rs` defines the format and verifies the signature.
 
 mod command;

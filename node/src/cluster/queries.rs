@@ -36,8 +36,6 @@ pub(crate) enum PeerQuery {
     MatchingFiles(FileListQuery),
     /// Asks how often and when the peer last served the files with these cache keys, for `imirror list`.
     FileHits(Vec<KeyHash>),
-    /// Requests the checksum that a former client of the peer expects for a package.
-    Checksum(ChecksumQuery),
     /// Requests the next [`ClientStatistics`] of the peer in the order of their addresses, starting after this address.
     Clients(Option<IpAddr>),
     /// Requests the recent requests and errors of a client at the peer.
@@ -66,7 +64,6 @@ impl PeerQuery {
             Self::FileHistory(name, Audience::Visitor) => format!("public-why {name}"),
             Self::MatchingFiles(query) => format!("list {}", json(query)?),
             Self::FileHits(keys) => format!("use {}", json(keys)?),
-            Self::Checksum(query) => format!("checksum {}", json(query)?),
             Self::Clients(after) => format!("clients {}", json(after)?),
             Self::ClientActivity(client) => format!("client {client}"),
             Self::RemoveClient(client) => format!("remove-client {}", json(client)?),
@@ -92,8 +89,6 @@ impl PeerQuery {
             // The request log can contain private URLs.
             Self::FileHistory(name, _) => Some(Self::FileHistory(name, Audience::Visitor)),
             Self::ClientActivity(_) => None,
-            // A checksum query can make the node download metadata.
-            Self::Checksum(_) => None,
             // A workstation's settings would make a server refuse all clients.
             Self::SiteSettings => None,
         }
@@ -113,7 +108,6 @@ impl PeerQuery {
             Some(("public-why", name)) => Some(Self::FileHistory(name.into(), Audience::Visitor)),
             Some(("list", query)) => json(query).ok().map(Self::MatchingFiles),
             Some(("use", keys)) => json(keys).ok().map(Self::FileHits),
-            Some(("checksum", query)) => json(query).ok().map(Self::Checksum),
             Some(("clients", after)) => json(after).ok().map(Self::Clients),
             Some(("client", client)) => client.parse().ok().map(Self::ClientActivity),
             Some(("remove-client", client)) => json(client).ok().map(Self::RemoveClient),
@@ -203,15 +197,6 @@ pub(crate) struct RosterAndStatisticsMessage {
     pub(crate) known: Option<(Timestamp, TrafficTotals)>,
 }
 
-/// The argument of [`PeerQuery::Checksum`].
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ChecksumQuery {
-    pub(crate) url: String,
-    pub(crate) client: IpAddr,
-    /// The number of nodes that have already forwarded the query.
-    pub(crate) forwards: u8,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -231,7 +216,6 @@ mod tests {
             "client 2001:db8::7",
             "public-why vlc",
             "use [[0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15]]",
-            r#"checksum {"url":"http://example.org/a.deb","client":"192.0.2.7","forwards":1}"#,
         ] {
             assert_eq!(PeerQuery::parse(text).unwrap().to_text().unwrap(), text);
         }

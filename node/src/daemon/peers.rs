@@ -114,7 +114,7 @@ impl Components {
         fn json(response: impl Serialize) -> Option<String> {
             serde_json::to_string(&response).ok()
         }
-        let Self { statistics, search, proxy, .. } = self;
+        let Self { statistics, search, .. } = self;
         let query = if self.role.trusts_peers { query } else { query.restrict_for_untrusted_peer()? };
         match query {
             PeerQuery::Status => json(statistics.respond_to_status_query(PeerStatusReport {
@@ -140,7 +140,6 @@ impl Components {
             }
             PeerQuery::PackageRequestCounts => json(self.site.local_package_request_counts()),
             PeerQuery::RequestedPackages(keys) => json(self.site.recently_requested_packages(keys)),
-            PeerQuery::Checksum(query) => json(proxy.snapshots.respond_to_checksum_query(query).await?),
         }
     }
 }

@@ -5,7 +5,6 @@
 //! while the cache holds the same entry.
 
 use std::hash::{self, Hash};
-use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -184,14 +183,11 @@ pub struct FastPathHit {
 }
 
 impl Proxy {
-    /// Looks up the prepared response for a request line. Returns `None` if there is none or it is no longer fresh, or
-    /// if `client` has just switched from another node and may therefore have different repository metadata.
-    pub fn fast_path_hit(&self, line: RequestLineRef<'_>, client: IpAddr, now: Timestamp) -> Option<FastPathHit> {
+    /// Looks up the prepared response for a request line. Returns `None` if there is none or it is no longer fresh.
+    pub fn fast_path_hit(&self, line: RequestLineRef<'_>, now: Timestamp) -> Option<FastPathHit> {
         let entry = self.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.epoch != self.components().options.generations.checksum_change_count()
-            || self.snapshots.has_client_switched_nodes(client, now)
-        {
+        if entry.epoch != self.components().options.generations.checksum_change_count() {
             return None;
         }
         let unconfirmed_for = now.since(hot.entry.revalidated_at());

@@ -55,9 +55,7 @@ use crate::repository::signature::MetadataSignature;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::quirks::is_above_repository_base;
 use crate::rules::{CacheDecision, FetchPurpose, carries_credentials, hops};
-use crate::snapshots::{
-    ChecksumMismatchDecision, PreviousNodeChecksum, RepositorySnapshots, ServedMetadata, SignatureOutcome,
-};
+use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, ServedMetadata, SignatureOutcome};
 use crate::store::{Blob, CacheEntry};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, Requester, package_manager_user_agent};
@@ -196,27 +194,18 @@ impl Proxy {
         classification: &UrlClassification,
     ) -> Result<ProxyResponse, Fault> {
         let (snapshots, url) = (&self.snapshots, &request.key);
-        let inherited = snapshots.checksum_from_previous_node(url, classification, request.client).await;
-        let is_inherited = matches!(inherited, PreviousNodeChecksum::Checksum(..));
         let directives = RequestDirectives::from_headers(&request.headers);
-        if !is_inherited && !directives.only_if_cached {
-            snapshots.refresh_metadata_for_client(url, classification, request.client, &inherited).await;
+        if !directives.only_if_cached {
+            snapshots.refresh_metadata_for_client(url, classification, request.client).await;
             snapshots.follow_patch_request(url);
             snapshots.prepare_imported_package(url, classification).await;
             snapshots.prepare_sharing_with_untrusted_peers(url, classification).await;
         }
         let epoch = self.components().options.generations.checksum_change_count();
-        let expected = match &inherited {
-            PreviousNodeChecksum::Checksum(checksum, _) => classification.expected_content().with_checksum(checksum),
-            _ if directives.revalidate && snapshots.has_only_outdated_checksum(url, classification) => {
-                snapshots.content_expected_without_checksum(url, classification, request.client).await
-            }
-            _ => snapshots.content_expected_by_client(url, classification, request.client).await,
+        let expected = match directives.revalidate && snapshots.has_only_outdated_checksum(url, classification) {
+            true => snapshots.content_expected_without_checksum(url, classification, request.client).await,
+            false => snapshots.content_expected_by_client(url, classification, request.client).await,
         };
-        // The checksum came from the node that this client used before, and applies only to this client. The response
-        // must therefore not be remembered for other clients' requests (the fast path).
-        let without_fast_path = is_inherited.then(|| ClientRequest { line: None, ..request.clone() });
-        let request = without_fast_path.as_ref().unwrap_or(request);
         let mut failed_attempt = None;
         if !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
             let response = self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await;

@@ -178,7 +178,7 @@ impl<'a> FastPathConnection<'a> {
     fn respond(&mut self, cx: &mut Context<'_>, request: &FastPathRequest<'_, '_>) -> FastPathRequestOutcome {
         let service = &self.client.service;
         let now = service.clock.now();
-        let Some(hit) = service.proxy.fast_path_hit(request.line, self.client.address, now) else {
+        let Some(hit) = service.proxy.fast_path_hit(request.line, now) else {
             return FastPathRequestOutcome::NeedsHyper;
         };
         let (blob, len) = (&hit.hot.blob, hit.hot.entry.size);

@@ -179,9 +179,6 @@ impl ClientService {
             if let Some(setup) = list.infer_node_discovery_method(headers) {
                 self.telemetry.record_node_discovery_method(self.clock.now(), client.address, setup);
             }
-            if let Some(node) = list.node_last_used_by_client() {
-                self.proxy.snapshots.record_previous_node(client.address, node);
-            }
             return lists::serve_node_list(list, &requester, self).await.map(into_proxy_response);
         }
         Ok(into_proxy_response(match target.endpoint {

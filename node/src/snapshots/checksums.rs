@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::{ClientConnection, PreviousNodeChecksum, RepositorySnapshots};
+use super::{ClientConnection, RepositorySnapshots};
 use crate::content::{Digest, Url};
 use crate::family::{
     ContentClass, ExpectedContent, UrlClassification, VersionSelector, checksum_file_url, classify_url,
@@ -260,14 +260,12 @@ impl RepositorySnapshots {
 
     /// Revalidates the metadata that lists the requested file. A client that requests a package without having fetched
     /// the metadata on that connection may have newer package indexes from elsewhere. Such revalidations are
-    /// rate-limited per connection. If the client has switched from another node that does not respond, even fresh
-    /// metadata is revalidated.
+    /// rate-limited per connection.
     pub(crate) async fn refresh_metadata_for_client(
         &self,
         url: &Url,
         classification: &UrlClassification,
         client: Option<ClientConnection>,
-        inherited: &PreviousNodeChecksum,
     ) {
         if classification.is_installer {
             return self.refresh_installer_checksums(url, classification).await;
@@ -287,10 +285,9 @@ impl RepositorySnapshots {
         };
         let is_unresponsive = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
         let snapshots = self.clone();
-        let directives =
-            RequestDirectives { revalidate: *inherited == PreviousNodeChecksum::Unavailable, ..Default::default() };
         let revalidation_task = tasks::spawn("revalidate metadata for a client", async move {
-            let mut revalidation = pin!(snapshots.revalidate_top_level_metadata(&top_level, directives));
+            let mut revalidation =
+                pin!(snapshots.revalidate_top_level_metadata(&top_level, RequestDirectives::default()));
             let responded = timeout(METADATA_REVALIDATION_TIMEOUT, &mut revalidation).await;
             snapshots.state.refreshes.record_revalidation_result(
                 &top_level,
@@ -365,7 +362,6 @@ impl RepositorySnapshots {
         let Some(client) = client.filter(|_| root::locate_top_level_metadata(url).is_some()) else { return };
         let now = self.components().clock.now();
         self.components().options.generations.record_metadata_request(url, now);
-        self.state.previous_nodes.record_metadata_update(client.address());
         let record_version = |object| self.state.client_generations.record(client, url, object, now);
         match top_level {
             ServedMetadata::Stored(entry) => {

@@ -35,13 +35,6 @@ impl ClientConnection {
         Self { address, connection: Some(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed)) }
     }
 
-    /// Creates the identity of a client that has switched to another node, which now queries this node for the checksum
-    /// that the client expects. The connection number matches no real connection, so only the records for the IP
-    /// address apply.
-    pub(super) fn for_client_of_other_node(address: IpAddr) -> Self {
-        Self { address, connection: Some(u64::MAX) }
-    }
-
     pub(crate) fn address(self) -> IpAddr {
         self.address
     }
@@ -85,11 +78,6 @@ impl ClientMetadataVersions {
     /// Returns the version of `top_level` that was last served to a client at this IP address.
     pub(super) fn version_for_address(&self, address: IpAddr, top_level: &Url) -> Option<ContentId> {
         self.version_for_connection(ClientConnection { address, connection: None }, top_level)
-    }
-
-    /// Returns when `top_level` was last served to a client at this IP address.
-    pub(super) fn last_served_at(&self, address: IpAddr, top_level: &Url) -> Option<Timestamp> {
-        self.0.get(&(ClientConnection { address, connection: None }, top_level.key_hash())).map(|(_, at)| at)
     }
 
     /// Returns the version of `top_level` that the client last received on this connection, or else on any connection

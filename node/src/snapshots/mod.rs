@@ -12,7 +12,6 @@ mod fallback;
 mod imported;
 mod index_loading;
 mod patches;
-mod previous_node;
 mod rechecks;
 mod signatures;
 mod switch;
@@ -38,13 +37,11 @@ use crate::repository::{KnownRepository, ListedFile, metalink, root};
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{CacheDecision, FetchPurpose};
 use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
-use previous_node::PreviousNodeByClient;
 use signatures::read_metadata_into_memory;
 
 pub(crate) use checksums::{ChecksumMismatchDecision, ServedMetadata};
 pub use client_roots::ClientConnection;
 pub use imported::imported_package_url;
-pub(crate) use previous_node::PreviousNodeChecksum;
 pub(crate) use signatures::SignatureOutcome;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
@@ -70,7 +67,6 @@ pub struct RepositorySnapshots {
 
 struct RepositorySnapshotsInner {
     client_generations: ClientMetadataVersions,
-    previous_nodes: PreviousNodeByClient,
     refreshes: MetadataRevalidationLimiter,
     rechecks: rechecks::RecheckSchedule,
     index_load_attempts: index_loading::IndexLoadAttempts,
@@ -93,7 +89,6 @@ impl RepositorySnapshots {
     pub fn new(fetcher: Fetcher) -> Self {
         let state = Arc::new(RepositorySnapshotsInner {
             client_generations: ClientMetadataVersions::new(),
-            previous_nodes: PreviousNodeByClient::new(),
             refreshes: MetadataRevalidationLimiter::new(),
             rechecks: rechecks::RecheckSchedule::new(),
             index_load_attempts: index_loading::IndexLoadAttempts::default(),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::uri::Uri;
 use http::{HeaderMap, Method, Response, StatusCode};
-use imirror_common::node_list::{self, NodeListRequest};
+use imirror_common::node_list;
 use imirror_protocol::NodeId;
 
 use super::client::ClientService;
@@ -67,13 +67,6 @@ impl<'a> NodeListKind<'a> {
             Endpoint::AptMirrors => Some(Self::AptMirrors(path.strip_suffix(".txt")?.trim_matches('/'))),
             _ => None,
         }
-    }
-
-    /// Returns the ID of the node from which the client last downloaded. A client can include this ID in its request
-    /// for the signed node list.
-    pub(super) fn node_last_used_by_client(self) -> Option<NodeId> {
-        let Self::Signed(query) = self else { return None };
-        NodeId::parse(&NodeListRequest::parse(query)?.last_node?)
     }
 
     /// Infers from a node list request how the client finds its nodes. A client that updates its node list
