@@ -15,7 +15,7 @@ use imirror::content::{KeyHash, Url};
 use imirror::family::{cache_key_url, classify_url};
 use imirror::fetch::{FetchOptions, SharedComponents};
 use imirror::os::clock::Clock;
-use imirror::proxy::{ClientRequest, Proxy, ProxyResponse, RequestLineRef, ResponseContent, range};
+use imirror::proxy::{ClientConnection, ClientRequest, Proxy, ProxyResponse, RequestLineRef, ResponseContent, range};
 use imirror::repository::KnownRepositories;
 use imirror::store::{self, CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use imirror::telemetry::{AccessLog, AccessRecord, Outcome, RequestedContentKind, Telemetry};
@@ -41,6 +41,8 @@ struct BenchNode {
     dir: tempfile::TempDir,
 }
 
+static CLIENT: LazyLock<ClientConnection> =
+    LazyLock::new(|| ClientConnection::for_new_connection([192, 0, 2, 1].into()));
 static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let runtime = Builder::new_multi_thread().worker_threads(1).build().unwrap();
     let temp_dir = tempfile::tempdir().unwrap();
@@ -134,7 +136,7 @@ impl BenchNode {
     fn fast_path_hit(&self, size: u64) -> Option<ProxyResponse> {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers)?;
-        self.proxy.fast_path_hit(line, self.clock.now()).map(|hit| hit.response())
+        self.proxy.fast_path_hit(line, *CLIENT, self.clock.now()).map(|hit| hit.response())
     }
 
     fn key(&self, size: u64) -> KeyHash {
@@ -164,7 +166,7 @@ fn fast_path_lookup_and_response(bencher: Bencher<'_, '_>, size: u64) {
     bencher.bench(|| {
         let line = RequestLineRef::from_request(black_box(&method), &uri, &headers).unwrap();
         let now = node.clock.now();
-        let hit = node.proxy.fast_path_hit(line, now).unwrap();
+        let hit = node.proxy.fast_path_hit(line, *CLIENT, now).unwrap();
         node.proxy.record_hit_statistics(&hit, now);
         let response = hit.response();
         assert!(matches!(response.content, ResponseContent::Stored(..)));
@@ -185,7 +187,7 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
         let headers = request.headers.iter().map(|header| (header.name, header.value));
         let line = RequestLineRef::from_parts(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
         let now = node.clock.now();
-        let hit = node.proxy.fast_path_hit(line, now).unwrap();
+        let hit = node.proxy.fast_path_hit(line, *CLIENT, now).unwrap();
         assert!(hit.hot.blob.locate_verified_bytes(&(0..size), now).is_some());
         node.proxy.record_hit_statistics(&hit, now);
         hit

@@ -385,12 +385,12 @@ fn files_listed_in_metadata_are_fetched_from_any_mirror_that_has_them() {
     assert_eq!((response.status, response.body == body), (200, true));
     // A mirror whose version has a different length is skipped before any of its bytes are served.
     let (one, two) = (pseudo_random_bytes(2, 70_000), pseudo_random_bytes(3, 70_001));
-    publish_deb_repository(&lagging, 2, &[("hello", &one)]);
-    publish_deb_repository(&other, 2, &[("hello", &one)]);
-    lagging.put(&pool_path("hello"), Page::new(two));
+    publish_deb_repository(&lagging, 2, &[("added", &one)]);
+    publish_deb_repository(&other, 2, &[("added", &one)]);
+    lagging.put(&pool_path("added"), Page::new(two));
     fetch_metadata(&node, &lagging);
     fetch_metadata(&node, &other);
-    assert!(get(&node, &lagging, "hello").body == one);
+    assert!(get(&node, &lagging, "added").body == one);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
+const IMMUTABLE_PACKAGES: &str = "[freshness]\npackage = \"immutable\"\n";
 const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
@@ -195,7 +196,8 @@ fn package_cached_on_a_peer_causes_no_upstream_download() {
     assert!(status.starts_with("lab1; hit, lab2; fwd=uri-miss"), "{status}");
     let range = site[2].get_with_headers(&url, &["Range: bytes=2000000-2000999"]);
     assert!(range.status == 206 && range.body == body[2_000_000..2_001_000]);
-    assert_eq!(origin.requests(RPM_PATH).len(), 1, "upstream received one request");
+    assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
+    assert_eq!(origin.requests(RPM_PATH).len(), 3, "a package without a known digest is revalidated");
     assert_eq!(
         (traffic_counter(&site[1], "peer_hits"), traffic_counter(&site[1], "bytes_from_peers")),
         (1, body.len() as u64)
@@ -369,7 +371,7 @@ fn corrupt_peer_data_never_reaches_a_client() {
         let origin = Origin::start();
         origin.put(RPM_PATH, Page::new(body.clone()));
         let url = origin.url(RPM_PATH);
-        let site = start_site(2, &origin);
+        let site = start_site_with_config(2, &origin, IMMUTABLE_PACKAGES);
         let _corrupt_peer =
             CorruptPeer::start(SITE_TOKEN, reserve_loopback_port(), &site[0].address(), &url, &body, at);
         for node in &site {
@@ -447,7 +449,7 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
 #[test]
 fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     let origin = Origin::start();
-    let site = start_site(2, &origin);
+    let site = start_site_with_config(2, &origin, IMMUTABLE_PACKAGES);
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));

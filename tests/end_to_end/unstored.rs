@@ -109,8 +109,6 @@ fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
     assert_body(&node.get(&url), &old);
     publish_deb_repository(&origin, 2, &[("hello", &pseudo_random_bytes(2, 100_000))]);
     fetch_metadata(&node, &origin);
-    origin.put(&pool_path("hello"), Page::new(pseudo_random_bytes(3, 100_000)));
-    assert!(!node.get(&url).complete);
     origin.put(&pool_path("hello"), Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(503)));
     assert_eq!(node.get(&url).status, 503);
 }

@@ -4,7 +4,7 @@
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-use super::repositories::{RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use super::site::{start_site, wait_until_all_know_object_count};
 
 const INTACT: &[u8] = b"a package";
@@ -41,11 +41,12 @@ impl Scenario {
         node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
     }
 
-    /// Gives `node` the first day's index, and then the second day's top-level metadata without its index.
+    /// Gives `node` the first day's index, and then the second day's top-level metadata, whose index the mirror loses.
     fn outdate_index(&self, node: usize) {
         self.read_index(node);
         self.publish(2);
         self.read_only_release(node);
+        self.origin.remove(PACKAGES_PATH);
     }
 
     fn read_only_release(&self, node: usize) {
@@ -101,11 +102,13 @@ fn holder_with_an_index_offers_no_damaged_copy_to_a_peer_without_one() {
 }
 
 #[test]
-fn copy_that_contradicts_the_outdated_index_does_not_stay_in_the_cache() {
+fn copy_that_contradicts_the_outdated_index_is_not_served_again() {
     let scenario = Scenario::start();
     scenario.outdate_index(HOLDER);
-    scenario.receive_damaged_copy();
-    scenario.site[HOLDER].wait_for_log("removed a package that contradicts");
+    for _ in 0..2 {
+        scenario.receive_damaged_copy();
+        scenario.site[HOLDER].wait_for(|| scenario.site[HOLDER].status()["flights"].as_array().unwrap().is_empty());
+    }
     assert_eq!(scenario.get(HOLDER), INTACT);
 }
 
@@ -125,32 +128,16 @@ fn new_build_with_another_size_or_a_later_date_is_downloaded_once() {
     for page in [same_size, Page::new(b"a longer rebuild".into())] {
         let scenario = Scenario::start();
         scenario.read_index(PEER);
-        scenario.outdate_index(HOLDER);
-        scenario.read_only_release(PEER);
+        scenario.read_index(HOLDER);
+        scenario.publish(2);
+        [HOLDER, PEER].into_iter().for_each(|node| scenario.read_only_release(node));
+        scenario.origin.remove(PACKAGES_PATH);
         scenario.origin.put(&scenario.path, page.clone());
         for node in [HOLDER, HOLDER, PEER, PEER] {
             assert_eq!(scenario.get(node), *page.body);
         }
         assert_eq!(scenario.origin.body_bytes_sent(&scenario.path), page.body.len());
     }
-}
-
-#[test]
-fn content_that_upstream_sends_twice_serves_only_its_node_until_the_current_index_contradicts_it() {
-    let scenario = Scenario::start();
-    scenario.read_index(PEER);
-    scenario.outdate_index(HOLDER);
-    scenario.read_only_release(PEER);
-    scenario.receive_damaged_copy();
-    scenario.site[HOLDER].wait_for_log("removed a package that contradicts");
-    scenario.receive_damaged_copy();
-    for _ in 0..2 {
-        assert_eq!(scenario.get(HOLDER), DAMAGED, "a rebuild with the same size and date would look the same");
-    }
-    assert_eq!(scenario.origin.body_bytes_sent(&scenario.path), 2 * DAMAGED.len());
-    assert_eq!(scenario.get(PEER), INTACT, "the holder has computed a digest, but that is no verification");
-    scenario.read_index(HOLDER);
-    assert_eq!(scenario.get(HOLDER), INTACT);
 }
 
 /// Covers three cases: the two repositories' indexes list different checksums, they list the same checksum, or the
@@ -203,13 +190,11 @@ fn parent_cache_may_supply_a_package_but_must_forward_its_revalidation() {
 }
 
 #[test]
-fn no_cache_replaces_an_old_build_that_matches_the_outdated_index() {
+fn old_build_that_matches_the_outdated_index_is_revalidated_for_every_request() {
     let scenario = Scenario::start();
     scenario.outdate_index(HOLDER);
-    let (node, url) = (&scenario.site[HOLDER], scenario.origin.url(&scenario.path));
-    node.wait_for(|| node.get(&url).header("cache-status").is_some_and(|status| status.ends_with("; hit")));
+    (0..3).for_each(|_| assert_eq!(scenario.get(HOLDER), INTACT));
     let rebuilt = Page::new(b"a later build".into()).with_last_modified("Mon, 01 Jan 2024 00:00:00 GMT");
     scenario.origin.put(&scenario.path, rebuilt.clone());
-    assert_eq!(node.get_with_headers(&url, &["Cache-Control: no-cache"]).body, *rebuilt.body);
     assert_eq!(scenario.get(HOLDER), *rebuilt.body);
 }

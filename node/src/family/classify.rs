@@ -67,7 +67,7 @@ pub enum VersionSelector {
     Exact(ExpectedChecksum, DigestOrigin),
     /// Only the current version of the file is acceptable, and only upstream knows which version that is.
     Current,
-    /// Any cached copy is acceptable, because the content at this URL never changes.
+    /// The name identifies the content, unless the file is rebuilt under it.
     Immutable,
 }
 

@@ -23,6 +23,16 @@ pub struct ExpectedChecksum {
     pub size: Option<u64>,
 }
 
+impl ExpectedChecksum {
+    /// Returns whether both checksums could describe the same file. If their algorithms differ, only the sizes count.
+    pub fn agrees_with(&self, other: &Self) -> bool {
+        match self.digest.algorithm() == other.digest.algorithm() {
+            true => self.digest == other.digest,
+            false => self.size == other.size,
+        }
+    }
+}
+
 /// One file in a package index. A source package has an entry for each of its files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Package {

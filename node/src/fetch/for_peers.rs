@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::{Fetcher, PeerReader, SharedFetchKey};
 use crate::content::KeyHash;
+use crate::family::{ContentClass, classify_url};
 use crate::fault::Fault;
+use crate::rules::packages::RequestDirectives;
 use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::upstream::Requester;
 
@@ -77,8 +79,17 @@ impl Fetcher {
         if known_object.is_some_and(|known_object| known_object != entry.object) {
             return Ok(ContentForPeer::Nothing);
         }
-        let Some(entry) = self.components().keep_unless_contradicted(entry).await else {
-            return Ok(ContentForPeer::Nothing);
+        // A peer that requests a package by its URL may lack the index that shows this copy to be damaged or replaced.
+        let (components, expected) = (self.components(), classify_url(&entry.url).expected_content());
+        let entry = match expected.class == ContentClass::Package && *key == entry.url.key_hash() {
+            true => {
+                let needed = components.requirement_for(&entry.url, expected, RequestDirectives::default());
+                let Some(copy) = components.judge_stored(&needed, entry).await else {
+                    return Ok(ContentForPeer::Nothing);
+                };
+                copy.entry
+            }
+            false => entry,
         };
         let blob = self.components().store.open_blob(&entry).await?;
         Ok(ContentForPeer::Stored(entry, blob))

@@ -36,20 +36,25 @@ impl Fetcher {
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
         let running = joined.is_none().then(|| self.components().downloads.find_joinable(&fetch.key)).flatten();
         running.iter().for_each(|download| download.add_waiter(&fetch.requester));
-        let has_joined = joined.is_some() || running.is_some();
-        let (fetcher, request) = (self.clone(), fetch.clone());
+        let (fetcher, request, candidate) = (self.clone(), fetch.clone(), running.clone());
         let work = async move {
-            match running {
-                Some(download) => FetchOutcome::Downloading(download),
-                None if fetcher.was_cached_since_lookup(&request).await => FetchOutcome::AlreadyStored,
-                None => work.await,
+            match candidate {
+                Some(it) if fetcher.join_unless_outdated(&request, &it).await => FetchOutcome::Downloading(it),
+                _ if fetcher.was_cached_since_lookup(&request).await => FetchOutcome::AlreadyStored,
+                _ => work.await,
             }
+        };
+        let has_joined = |outcome: &FetchOutcome| match (outcome, &running) {
+            (FetchOutcome::Downloading(download), Some(running)) => Arc::ptr_eq(download, running),
+            _ => joined.is_some(),
         };
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
         if fetch.cached.is_some() {
             let limit = self.0.silence_limits.for_file(&fetch.key);
             let outcome = fetch.requester.unless_silent_for(limit, outcome).await;
-            return (outcome.unwrap_or_else(|| stale_after_timeout(&fetch.url, limit)), has_joined);
+            let outcome = outcome.unwrap_or_else(|| stale_after_timeout(&fetch.url, limit));
+            let has_joined = has_joined(&outcome);
+            return (outcome, has_joined);
         }
         let (outcome, has_joined) = match &joined {
             Some(joined) if self.has_different_mirror(fetch, joined) => {
@@ -59,7 +64,11 @@ impl Fetcher {
                 outcome if is_valid_for_all_servers(&outcome) => (outcome, true),
                 _ => self.fetch_upstream_without_lease(fetch).await,
             },
-            _ => (outcome.await, has_joined),
+            _ => {
+                let outcome = outcome.await;
+                let has_joined = has_joined(&outcome);
+                (outcome, has_joined)
+            }
         };
         match &outcome {
             FetchOutcome::Downloading(download) if !download.admits(fetch.as_reader()) => {
@@ -83,8 +92,8 @@ impl Fetcher {
         if fetch.cached.is_some() || is_cache_unchanged || fetch.plan.needs_signature_check {
             return false;
         }
-        let found = self.components().find_cached_entry(&fetch.url, &fetch.expected).await;
-        found.is_some_and(|entry| Some(entry.object) != damaged)
+        let found = self.components().find_usable_copy(&fetch.url, &fetch.needed).await;
+        found.is_some_and(|copy| Some(copy.entry.object) != damaged)
     }
 
     /// Returns the running download of the content of `fetch`, if there is one that `fetch` may read.
@@ -110,7 +119,7 @@ impl Fetcher {
         // The other download occupies the digest's key. The file gets that key too once it is verified.
         let fetch = FetchRequest { key: fetch.url.key_hash(), ..fetch.clone() };
         match self.components().downloads.find_joinable(&fetch.key) {
-            Some(own) if own.object_metadata().digest.as_ref() == fetch.expected.digest() => {
+            Some(own) if own.object_metadata().digest.as_ref() == fetch.needed.expected.digest() => {
                 (FetchOutcome::Downloading(own), true)
             }
             _ => self.fetch_upstream_without_lease(&fetch).await,

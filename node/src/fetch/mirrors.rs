@@ -73,8 +73,8 @@ impl Fetcher {
             // Without validators, revalidate with a HEAD request: a package with the same name and length counts as
             // unchanged.
             if let Some(entry) = &fetch.cached
-                && fetch.expected.class == ContentClass::Package
-                && !fetch.expected.may_change()
+                && fetch.needed.expected.class == ContentClass::Package
+                && !fetch.needed.expected.may_change()
                 && cross_server::server_sends_no_validators(&entry.head.headers)
                 && let Some((_, length)) = self.send_head_to_first_mirror(fetch).await
                 && length == entry.size
@@ -161,7 +161,7 @@ impl Fetcher {
                 CachingPolicy::Repository { .. } => self
                     .components()
                     .upstreams
-                    .fetch_with_redirect_policy(request, fetch.expected.digest().is_some())
+                    .fetch_with_redirect_policy(request, fetch.needed.expected.digest().is_some())
                     .boxed(),
                 CachingPolicy::Rfc9111(_) => {
                     // The response may turn out to be uncacheable, and is then passed through.
@@ -173,7 +173,7 @@ impl Fetcher {
         let requested_at = self.components().clock.now();
         let to_mirror_response = |partial, response| {
             let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
-            if fetch.expected.may_change() {
+            if fetch.needed.expected.may_change() {
                 self.0.silence_limits.record_response_time(fetch.key, exchange.responded_at.since(requested_at));
             }
             MirrorResponse { response, partial, exchange }
@@ -200,7 +200,9 @@ impl Fetcher {
         {
             return Ok(to_mirror_response(None, response));
         }
-        let cached = fetch.cached_entry_to_revalidate().filter(|entry| fetch.has_reliable_validators(entry));
+        let cached = fetch
+            .cached_entry_to_revalidate()
+            .filter(|entry| fetch.has_reliable_validators(entry.version_identifiers()));
         let response = send(cached.map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default()).await?;
         let confirms_cached =
             cached.is_some_and(|entry| not_modified_confirms_cached_response(&entry.head.headers, &response.headers));
@@ -268,7 +270,7 @@ impl Fetcher {
 impl FetchRequest {
     /// Builds this fetch's request to `url`.
     pub(crate) fn upstream_request(&self, method: Method, url: &Url, hops: &NodeHeaderIdentity) -> Request {
-        let (requester, checksum) = (self.requester.clone(), self.expected.checksum().cloned());
+        let (requester, checksum) = (self.requester.clone(), self.needed.expected.checksum().cloned());
         Request { requester, checksum, ..Request::new(method, url.clone(), self.request_headers(hops)) }
     }
 
@@ -280,7 +282,7 @@ impl FetchRequest {
                 (default_request_headers(), Some(HeaderValue::from_static("no-cache")))
             }
             CachingPolicy::Repository { .. } => {
-                let must_reach_origin = self.expected.may_change() || self.cached.is_some();
+                let must_reach_origin = self.needed.expected.may_change() || self.cached.is_some();
                 (default_request_headers(), must_reach_origin.then_some(REVALIDATE_WITH_ORIGIN))
             }
             CachingPolicy::Rfc9111(_) => (HeaderMap::new(), None),
@@ -312,7 +314,7 @@ async fn renewing_lease_while_queued<T>(
 
 /// Returns an earlier partial download of this content, if a validator or digest makes it safe to resume.
 pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest) -> ResumablePartial {
-    let (key, digest) = (fetch.key, fetch.expected.digest());
+    let (key, digest) = (fetch.key, fetch.needed.expected.digest());
     if !fetch.plan.may_resume || fetch.cached.is_some() || !store.has_resumable_download(&key) {
         return None;
     }
@@ -336,13 +338,13 @@ impl SharedComponents {
     /// Returns the upstream URLs for `fetch` in the order in which to try them. If the digest is known, they include
     /// other mirrors of the same repository.
     pub(super) fn mirrors_to_try(&self, fetch: &FetchRequest) -> Vec<Url> {
-        let mut mirrors = match fetch.expected.digest() {
+        let mut mirrors = match fetch.needed.expected.digest() {
             Some(_) => self.options.append_known_mirrors(&fetch.url, fetch.sources.clone()),
             None => fetch.sources.clone(),
         };
         // Any client can make its server known as a mirror, so such a server gets no second chance.
         mirrors.retain(|mirror| {
-            fetch.sources.contains(mirror) || !self.has_sent_wrong_content(mirror, fetch.expected.digest())
+            fetch.sources.contains(mirror) || !self.has_sent_wrong_content(mirror, fetch.needed.expected.digest())
         });
         self.order_by_health(mirrors, fetch)
     }
@@ -350,7 +352,7 @@ impl SharedComponents {
     /// Returns the mirrors that are worth trying. Mirrors that have sent wrong bytes come after healthy mirrors, and
     /// mirrors that are known to be down come last.
     fn order_by_health(&self, mut mirrors: Vec<Url>, fetch: &FetchRequest) -> Vec<Url> {
-        let digest = fetch.expected.digest();
+        let digest = fetch.needed.expected.digest();
         mirrors.sort_by_cached_key(|mirror| {
             (self.upstreams.known_outage_error(mirror).is_some(), self.has_sent_wrong_content(mirror, digest))
         });

@@ -1,13 +1,9 @@
 //! Remembers content that did not match its expected digest. Each record affects only requests for the same digest, so
 //! a client that invents a digest cannot harm requests for other files.
 
-use std::convert::Infallible;
-
 use quick_cache::sync::Cache;
 
 use crate::content::{Digest, KeyHash, Url};
-use crate::os::clock::Timestamp;
-use crate::store::{CacheEntry, ObjectId};
 
 /// Maximum number of records of each kind. A forgotten mismatch is detected again by the next download.
 const RECORDS_MAX: usize = 4096;
@@ -26,19 +22,11 @@ pub(crate) struct ChecksumMismatches {
     mirrors: Cache<(KeyHash, Digest), ()>,
     /// The digests for which any server has delivered wrong content.
     digests: Cache<Digest, ()>,
-    /// When content that contradicts an outdated package index was first cached, by the content's hash and the arrival
-    /// time of the current top-level metadata.
-    first_copies: Cache<(ObjectId, Option<Timestamp>), Timestamp>,
 }
 
 impl ChecksumMismatches {
     pub(super) fn new() -> Self {
-        Self {
-            files: Cache::new(RECORDS_MAX),
-            mirrors: Cache::new(RECORDS_MAX),
-            digests: Cache::new(RECORDS_MAX),
-            first_copies: Cache::new(RECORDS_MAX),
-        }
+        Self { files: Cache::new(RECORDS_MAX), mirrors: Cache::new(RECORDS_MAX), digests: Cache::new(RECORDS_MAX) }
     }
 
     /// Returns whether the last attempt to get the file with the cache URL `url` did not match `digest`.
@@ -65,14 +53,6 @@ impl ChecksumMismatches {
 
     pub(crate) fn has_mirror_failed(&self, mirror: &Url, digest: &Digest) -> bool {
         self.mirrors.get(&(mirror.key_hash(), digest.clone())).is_some()
-    }
-
-    /// Records that `entry` contradicts the index of metadata that was replaced at `replaced_at`. Returns whether an
-    /// earlier download has had the same content.
-    pub(super) fn record_copy(&self, entry: &CacheEntry, replaced_at: Option<Timestamp>) -> bool {
-        let key = (entry.object, replaced_at);
-        let Ok(first) = self.first_copies.get_or_insert_with(&key, || Ok::<_, Infallible>(entry.stored_at));
-        first < entry.stored_at
     }
 
     pub(super) fn has_digest_failed(&self, digest: &Digest) -> bool {

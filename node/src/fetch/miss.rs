@@ -44,7 +44,7 @@ impl Fetcher {
 
     /// Returns the peers and mirrors that `fetch` may use.
     pub(super) fn sources_for(&self, fetch: &FetchRequest) -> Sources {
-        let (components, digest) = (self.components(), fetch.expected.digest());
+        let (components, digest) = (self.components(), fetch.needed.expected.digest());
         let mut mirrors = components.mirrors_to_try(fetch);
         // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
         let is_comparable = |mirror: &&Url| {

@@ -5,6 +5,7 @@
 //! This module does not track which metadata version each client has. It returns a new version of top-level metadata
 //! (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`, and the caller decides when to serve it.
 
+mod copies;
 mod delayed_updates;
 mod download;
 mod for_peers;
@@ -14,20 +15,19 @@ mod mismatches;
 mod miss;
 mod offer;
 mod outcome;
-mod peer_copy;
 mod peers;
 mod pending;
 mod prefetch;
 mod purge;
 mod request;
 mod response;
+mod revalidation;
 mod rfc9111;
 mod silence;
 mod start;
 mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
-mod unverified;
 mod zchunk;
 mod zones;
 
@@ -49,6 +49,7 @@ use crate::store::Store;
 use crate::telemetry::Telemetry;
 use crate::upstream::UpstreamClient;
 
+pub(crate) use copies::{UsableCopy, facts_of_entry};
 pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
 pub(crate) use download::is_caching_failure;
 pub use download::{
@@ -59,12 +60,13 @@ pub use for_peers::ContentForPeer;
 pub(crate) use joining::FOREIGN_DOWNLOAD_TIMEOUT;
 pub(crate) use mirrors::{default_request_headers, read_small_response};
 pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};
+pub(crate) use offer::AcceptedOffer;
 pub(crate) use outcome::{BufferedResponse, FetchOutcome, MetadataSource, NewTopLevelMetadata, SourceOutcome};
 pub(crate) use pending::SharedFetchKey;
 pub(crate) use prefetch::{copy_into_cache, write_and_commit};
 pub(crate) use request::{CachingPolicy, FetchRequest};
 pub(crate) use rfc9111::{Rfc9111FetchState, Rfc9111Outcome};
-pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_mark_revalidated};
+pub(crate) use stored::{head_with_merged_etags, matches_digest};
 
 use download::{DownloadEngine, EngineOptions};
 use pending::PendingFetches;

@@ -1,16 +1,16 @@
 //! Decides which of a peer's claims about a file count, before a download starts from that peer. A download that is
 //! already running takes even fewer claims from further peers (`download/continuation.rs`).
 
-use std::time::Duration;
-
 use http::{HeaderMap, StatusCode};
 
 use super::FetchRequest;
-use super::download::provenance_of;
+use super::download::{facts_of_offer, provenance_of};
 use crate::cluster::source::PeerObjectInfo;
 use crate::content::{Digest, KeyHash};
-use crate::family::ContentClass;
-use crate::rules::{CachedResponseHead, Provenance, cross_server};
+use crate::family::{ContentClass, ExpectedContent};
+use crate::os::clock::Timestamp;
+use crate::rules::copies::{CopyFacts, Verdict, judge};
+use crate::rules::{CachedResponseHead, FileVersion, Provenance, cross_server};
 use crate::store::ObjectId;
 
 /// If it is uncertain whether a peer has the right build of a package, the package is copied and verified before the
@@ -31,20 +31,19 @@ pub(crate) struct AcceptedOffer {
     pub(super) digest: Option<Digest>,
     /// The BLAKE3 hash of the peer's cached copy. It reveals damage, but not forgery, because the peer chooses it.
     pub(super) object: Option<ObjectId>,
-    /// The time since the file was last revalidated, or `None` if the file is arriving from upstream now.
-    pub(crate) confirmed_age: Option<Duration>,
+    /// When upstream last sent or confirmed the file.
+    pub(crate) confirmed_at: Timestamp,
+    /// Whether the file is arriving from upstream, or upstream has just confirmed it for this download.
+    pub(super) is_arriving: bool,
     /// Whether the file may be another build with the same name and length, and is verified before it is served.
     pub(super) must_verify_first: bool,
 }
 
 impl AcceptedOffer {
-    /// Requires the copy to match `digest` before it is served. Returns `None` if the copy is too large.
-    pub(super) fn verifying_first(self, digest: &Digest) -> Option<Self> {
-        (self.total? <= VERIFY_BEFORE_SERVING_BYTES_MAX).then(|| Self {
-            digest: Some(digest.clone()),
-            must_verify_first: true,
-            ..self
-        })
+    /// Describes the offered copy, once it has passed any verification.
+    pub(crate) fn facts(&self) -> CopyFacts<'_> {
+        let version = FileVersion { headers: &self.head.headers, total: self.total, digest: self.digest.as_ref() };
+        CopyFacts { version, confirmed_at: self.confirmed_at, is_arriving: self.is_arriving }
     }
 }
 
@@ -66,15 +65,20 @@ pub(super) fn check_offer(
     fetch: &FetchRequest,
     peer_key: &KeyHash,
     offer: &PeerObjectInfo,
+    now: Timestamp,
 ) -> Result<AcceptedOffer, OfferRefusal> {
-    let (theirs, expected, trusts_peer) = (&offer.metadata, &fetch.expected, fetch.plan.trusts_peers);
+    let (theirs, expected, trusts_peer) = (&offer.metadata, &fetch.needed.expected, fetch.plan.trusts_peers);
     if !trusts_peer && !fetch.plan.may_use_peers {
         return Err(OfferRefusal::Unverifiable);
     }
-    let claims_same_content = *peer_key == fetch.key || theirs.digest.as_ref() == expected.digest();
-    if !claims_same_content && !is_worth_verifying(fetch, offer) {
-        return Err(OfferRefusal::OtherContent);
-    }
+    let mut copy = facts_of_offer(offer, now);
+    // A response for the key of the expected digest claims that digest, which earlier releases cannot always state.
+    copy.version.digest = expected.digest().filter(|_| *peer_key == fetch.key).or(copy.version.digest);
+    let unproved_digest = match judge(&fetch.needed, copy) {
+        Verdict::Serve(_) | Verdict::Revalidate => None,
+        Verdict::Verify(digest) if is_worth_verifying(expected, copy) => Some(digest),
+        Verdict::Verify(_) | Verdict::Refuse => return Err(OfferRefusal::OtherContent),
+    };
     let may_share = match (offer.object, expected.digest()) {
         (Some(_), Some(digest)) => cross_server::may_share_verified_file(digest, &theirs.url, &fetch.url),
         (Some(_), None) => true,
@@ -98,34 +102,32 @@ pub(super) fn check_offer(
             false => CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() },
         },
         total: offer.total,
-        digest: expected.digest().or(theirs.digest.as_ref()).cloned(),
+        digest: unproved_digest.or(copy.version.digest).cloned(),
         object: offer.object,
-        confirmed_age: (!offer.is_arriving_from_upstream()).then_some(offer.confirmed_age),
-        must_verify_first: !claims_same_content && !offer.is_arriving_from_upstream(),
+        confirmed_at: copy.confirmed_at,
+        is_arriving: copy.is_arriving,
+        must_verify_first: unproved_digest.is_some() && !copy.is_arriving,
     })
 }
 
-/// Returns whether a peer's copy of a package has the right size and is worth downloading and verifying, although the
-/// digests cannot be compared. A peer that has not parsed the package index has no digest for the package, or a digest
-/// of a different algorithm.
-fn is_worth_verifying(fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
-    let algorithm = |digest: &Digest| digest.algorithm();
-    fetch.expected.class == ContentClass::Package
-        && offer.metadata.digest.as_ref().map(algorithm) != fetch.expected.digest().map(algorithm)
-        && offer.total.is_some_and(|total| {
-            Some(total) == fetch.expected.size()
-                && (total <= VERIFY_BEFORE_SERVING_BYTES_MAX || offer.is_arriving_from_upstream())
-        })
+/// Returns whether a peer's copy is worth downloading to learn its digest. A peer that has not parsed the package index
+/// has no digest for a package, or one of another algorithm.
+fn is_worth_verifying(expected: &ExpectedContent, copy: CopyFacts<'_>) -> bool {
+    expected.class == ContentClass::Package
+        && (expected.digest().is_none() || expected.size().is_some())
+        && copy.version.total.is_some_and(|total| total <= VERIFY_BEFORE_SERVING_BYTES_MAX || copy.is_arriving)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::cluster::description::ObjectMetadata;
     use crate::content::{Algorithm, Url};
     use crate::family::{ExpectedChecksum, classify_url};
     use crate::fetch::tests::components_caching_in;
-    use crate::os::clock::{Clock, Timestamp};
+    use crate::os::clock::Clock;
     use crate::rules::FetchPurpose;
 
     #[tokio::test]
@@ -155,7 +157,7 @@ mod tests {
             let metadata = ObjectMetadata { url: url.clone(), head, class: expected.class, digest: digest.cloned() };
             let (object, confirmed_age) = (Some(ObjectId([0; 32])), Duration::ZERO);
             let offer = PeerObjectInfo { metadata, total: Some(total), object, confirmed_age };
-            let accepted = check_offer(&fetch, &url.key_hash(), &offer);
+            let accepted = check_offer(&fetch, &url.key_hash(), &offer, Timestamp(0));
             assert_eq!(
                 accepted.map(|it| (it.provenance, it.head.headers.len(), it.must_verify_first)),
                 result,

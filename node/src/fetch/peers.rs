@@ -15,9 +15,11 @@ use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::download::{PeerCandidate, PeerScope, digest_to_prove_for_offer};
+use super::download::{PeerCandidate, PeerScope};
+use super::mirrors::MirrorResponse;
 use super::offer::{AcceptedOffer, check_offer};
-use super::peer_copy::PeerCopyRevalidation;
+use super::response::MirrorResults;
+use super::revalidation::Revalidation;
 use super::silence::SILENCE_LIMIT_MIN;
 use super::{
     Destination, Download, DownloadParameters, FetchOutcome, FetchRequest, Fetcher, MetadataSource,
@@ -26,12 +28,11 @@ use super::{
 use crate::cluster::site::{DownloadLease, RevalidationLease, RevalidationQueryOutcome};
 use crate::cluster::source::{PeerDownload, PeerObjectInfo};
 use crate::cluster::transfer::KnownContentHashes;
-use crate::config::FreshnessWindow;
-use crate::content::KeyHash;
+use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::repository::ResolvedUrl;
-use crate::rules::packages::RequestDirectives;
-use crate::rules::{CacheDecision, FetchPurpose, FileVersion};
+use crate::rules::FetchPurpose;
+use crate::rules::copies::{UpstreamResult, Verdict, judge};
 use crate::store::WritePurpose;
 
 /// How long a revalidation may wait for other nodes in total, before this node contacts upstream itself. This is shorter
@@ -113,29 +114,19 @@ impl Fetcher {
         if fetch.cached.is_none() {
             let download = match self.fetch_from_peers(fetch, sources).await {
                 PeerStageResult::Obtained(SourceOutcome::Final(FetchOutcome::Downloading(download)))
-                    if is_possibly_outdated_metadata(fetch, &download) =>
+                    if fetch.needed.expected.class != ContentClass::Package
+                        && judge(&fetch.needed, download.facts()) == Verdict::Revalidate =>
                 {
                     download
                 }
                 result => return result,
             };
-            let Some(entry) = download.wait_until_stored().await else {
-                if !download.could_not_be_cached() {
-                    return PeerStageResult::obtained_or_upstream(None);
-                }
-                return match self.revalidate_peer_copy(fetch, sources, download.content_version()).await {
-                    PeerCopyRevalidation::Current | PeerCopyRevalidation::Unconfirmed => {
-                        PeerStageResult::obtained(FetchOutcome::Downloading(download))
-                    }
-                    PeerCopyRevalidation::Outdated(outcome) => PeerStageResult::obtained_or_upstream(outcome),
+            fetch.cached = download.wait_until_stored().await;
+            if fetch.cached.is_none() && download.could_not_be_cached() {
+                return match self.revalidate_download(fetch, &download).await {
+                    Revalidation::Done(_) => PeerStageResult::obtained(FetchOutcome::Downloading(download)),
+                    Revalidation::Outdated(response) => self.use_newer_response(fetch, sources, response).await,
                 };
-            };
-            let directives =
-                RequestDirectives { revalidate: fetch.conditions.force_revalidate, ..RequestDirectives::default() };
-            let decision = self.components().cache_decision(&fetch.expected, Some(&entry), directives);
-            fetch.cached = Some(entry);
-            if decision == CacheDecision::Serve {
-                return PeerStageResult::obtained(FetchOutcome::Revalidated);
             }
         }
         self.revalidate_via_peers(fetch, sources).await
@@ -148,7 +139,7 @@ impl Fetcher {
         // Other nodes can be told to read from this one as soon as it has joined.
         let mut announcement = fetch.plan.joins_chain.then(announce);
         if fetch.plan.joins_chain {
-            sources.join_chain(site, &fetch.key, fetch.expected.size());
+            sources.join_chain(site, &fetch.key, fetch.needed.expected.size());
         }
         let mut search =
             sources.search(site, PeerScope::Near, fetch.possible_cache_keys()).asking_coordinator(fetch.key);
@@ -161,12 +152,15 @@ impl Fetcher {
             fetch.requester.record_source();
             let response = search.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
             let Some((body, mut offer)) = response.flatten() else { continue };
-            if self.peer_copy_needs_revalidation(fetch, &offer) {
-                let copy = FileVersion { headers: &offer.head.headers, total: offer.total, digest: None };
-                match self.revalidate_peer_copy(fetch, sources, copy).await {
-                    PeerCopyRevalidation::Current => offer.confirmed_age = offer.object.map(|_| Duration::ZERO),
-                    PeerCopyRevalidation::Unconfirmed => {}
-                    PeerCopyRevalidation::Outdated(outcome) => return PeerStageResult::obtained_or_upstream(outcome),
+            // A package can be large, so its client does not wait until it is cached, as it does for metadata.
+            let is_package = fetch.needed.expected.class == ContentClass::Package;
+            if is_package && judge(&fetch.needed, offer.facts()) == Verdict::Revalidate {
+                match self.revalidate_copy(fetch, offer.facts().version).await {
+                    Revalidation::Done(UpstreamResult::Confirmed) => {
+                        (offer.confirmed_at, offer.is_arriving) = (self.components().clock.now(), true);
+                    }
+                    Revalidation::Done(UpstreamResult::Unconfirmed) => offer.is_arriving = false,
+                    Revalidation::Outdated(response) => return self.use_newer_response(fetch, sources, response).await,
                 }
             }
             if let Some(download) = self.start_download_from_peer(fetch, sources, &candidate, (body, offer)).await {
@@ -183,18 +177,28 @@ impl Fetcher {
         })
     }
 
+    /// Continues with the `response` in which upstream has sent another version than a peer's, if there is one.
+    async fn use_newer_response(
+        &self,
+        fetch: &FetchRequest,
+        sources: &Sources,
+        response: Option<Box<(MirrorResponse, Url)>>,
+    ) -> PeerStageResult {
+        let Some((response, mirror)) = response.map(|it| *it) else {
+            return PeerStageResult::obtained_or_upstream(None);
+        };
+        let results = &mut MirrorResults::default();
+        PeerStageResult::obtained_or_upstream(
+            self.evaluate_mirror_response(fetch, sources, &mirror, response, results).await,
+        )
+    }
+
     /// Revalidates the cached version with the result of another node's recent or running revalidation.
     async fn revalidate_via_peers(&self, fetch: &FetchRequest, sources: &Sources) -> PeerStageResult {
         let Some(entry) = fetch.cached.as_ref().filter(|_| !self.components().site.has_no_peers()) else {
             return PeerStageResult::obtained_or_upstream(None);
         };
-        let freshness = &self.components().options.freshness;
-        let window = if fetch.expected.may_change() { freshness.metadata } else { freshness.package };
-        let age = match (&fetch.prefetch, window) {
-            (Some(prefetch), _) => prefetch.age,
-            (None, FreshnessWindow::For(window)) if !fetch.conditions.force_revalidate => window,
-            _ => Duration::ZERO,
-        };
+        let age = fetch.prefetch.as_ref().map_or(fetch.needed.accepted_confirmation_age(), |prefetch| prefetch.age);
         let deadline = Instant::now() + REVALIDATION_VIA_PEERS_TIMEOUT;
         match self.components().site.query_peer_revalidation(&fetch.key, age, deadline).await {
             RevalidationQueryOutcome::Revalidate(revalidation) => PeerStageResult::UseUpstream(UpstreamAccessLeases {
@@ -236,14 +240,17 @@ impl Fetcher {
         self.start_download(download).ok().map(|download| FetchOutcome::Downloading(download).into())
     }
 
-    /// Starts a download from a peer that has the content or is downloading it. Returns `None` instead of going
-    /// upstream.
+    /// Starts a download from a peer whose copy needs no revalidation. Returns `None` instead of going upstream.
     pub(crate) fn fetch_only_from_peers<'a>(&'a self, fetch: &'a FetchRequest) -> BoxFuture<'a, Option<Arc<Download>>> {
         Box::pin(async move {
             let sources = self.sources_for(fetch);
             let mut search = sources.search(&self.components().site, PeerScope::Anywhere, fetch.possible_cache_keys());
             while let Some(candidate) = search.next_peer().await {
-                let started = self.download_from_candidate_peer(fetch, &sources, &candidate).await;
+                let response = self.request_file_from_peer(fetch, &candidate).await;
+                let started = match response.filter(|(_, it)| judge(&fetch.needed, it.facts()).permit().is_some()) {
+                    Some(response) => self.start_download_from_peer(fetch, &sources, &candidate, response).await,
+                    None => None,
+                };
                 let started = started.filter(|download| download.admits(fetch.as_reader()));
                 // Another request may have started the download in the meantime.
                 if let Some(download) = started.or_else(|| self.find_download_to_join(fetch)) {
@@ -269,7 +276,7 @@ impl Fetcher {
             while let Some(candidate) = search.next_peer().await {
                 let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
                 let offer = offer.and_then(|offer| self.accept_offer(fetch, &candidate.key, &offer));
-                if let Some(offer) = offer.filter(|offer| self.may_serve_unverified(fetch, offer)) {
+                if let Some(offer) = offer.filter(|it| !it.must_verify_first && self.may_serve_unverified(fetch, it)) {
                     return Some((candidate.peer, offer));
                 }
             }
@@ -344,7 +351,7 @@ impl Fetcher {
         if must_verify_first && !Box::pin(download.verify()).await {
             // The failed download may have recorded that upstream's file does not match the checksum. Remove that
             // record, because only a peer's copy was checked.
-            if let Some(digest) = fetch.expected.digest() {
+            if let Some(digest) = fetch.needed.expected.digest() {
                 self.components().checksum_mismatches.forget_file(&fetch.url, digest);
             }
             return None;
@@ -365,29 +372,17 @@ impl Fetcher {
             }
         };
         let (body, offer) = response?;
-        let accepted = self.accept_offer(fetch, peer_key, &offer)?;
-        match digest_to_prove_for_offer(&self.components().listed_builds_for(fetch), &offer) {
-            Some(digest) => Some((body, accepted.verifying_first(digest)?)),
-            None => Some((body, accepted)),
-        }
+        Some((body, self.accept_offer(fetch, peer_key, &offer)?))
     }
 
     /// Returns the claims that count in a peer's offer, or `None` if the offer is refused. A copy of a purged file is
     /// refused too, because the purge may not have reached the peer yet.
     fn accept_offer(&self, fetch: &FetchRequest, peer_key: &KeyHash, offer: &PeerObjectInfo) -> Option<AcceptedOffer> {
-        check_offer(fetch, peer_key, offer)
+        check_offer(fetch, peer_key, offer, self.components().clock.now())
             .inspect_err(|reason| tracing::debug!(url = %fetch.url, ?reason, "refused a peer's copy"))
             .ok()
             .filter(|_| !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age))
-            .filter(|_| !self.components().is_offer_contradicted(fetch, offer))
     }
-}
-
-/// Returns whether a download is a peer's stored copy of metadata that may have changed upstream since.
-fn is_possibly_outdated_metadata(fetch: &FetchRequest, download: &Download) -> bool {
-    let may_be_outdated =
-        fetch.expected.may_change() || fetch.conditions.force_revalidate && fetch.expected.digest().is_none();
-    fetch.expected.class != ContentClass::Package && may_be_outdated && download.is_copy_of_cached_file()
 }
 
 /// Derives a version ID from upstream's `ETag` and `Last-Modified`, so that all nodes compute the same ID. Returns

@@ -10,9 +10,11 @@ use super::{PrefetchThrottle, Rfc9111FetchState, SharedComponents, matches_diges
 use crate::content::{KeyHash, Url};
 use crate::family::ExpectedContent;
 use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
+use crate::rules::copies::Requirement;
+use crate::rules::packages::RequestDirectives;
 use crate::rules::reading::ReaderDescription;
 use crate::rules::version::has_reliable_etag;
-use crate::rules::{FetchConditions, FetchPlan, FetchPurpose};
+use crate::rules::{FetchConditions, FetchPlan, FetchPurpose, FileVersion};
 use crate::store::{CacheEntry, ObjectId};
 use crate::upstream::Requester;
 
@@ -24,9 +26,10 @@ pub(crate) struct FetchRequest {
     pub(crate) url: Url,
     /// The upstream URLs that the request or the node's configuration names for the content, in order of preference.
     pub(crate) sources: Vec<Url>,
-    pub(crate) expected: ExpectedContent,
+    pub(crate) needed: Requirement,
+    /// The stored copy to revalidate.
     pub(crate) cached: Option<Arc<CacheEntry>>,
-    /// The inputs of `plan`, apart from `expected`. They change only through this type's methods, which update the
+    /// The inputs of `plan`, apart from `needed`. They change only through this type's methods, which update the
     /// plan.
     pub(crate) conditions: FetchConditions,
     pub(crate) plan: FetchPlan,
@@ -68,17 +71,28 @@ pub(crate) struct PrefetchOptions {
 }
 
 impl SharedComponents {
-    /// Creates a fetch without a cached version or a forced revalidation, and decides what it is allowed to do.
+    /// Like [`Self::new_fetch_for`], for the `expected` content and a request without cache directives.
     pub(crate) fn new_fetch(
         &self,
         resolved: ResolvedUrl,
         expected: ExpectedContent,
         purpose: FetchPurpose,
     ) -> FetchRequest {
-        let ResolvedUrl { key: url, sources } = resolved;
+        let needed = self.requirement_for(&resolved.key, expected, RequestDirectives::default());
+        self.new_fetch_for(resolved, needed, purpose)
+    }
+
+    /// Creates a fetch without a cached version that satisfies `needed`, and decides what it is allowed to do.
+    pub(crate) fn new_fetch_for(
+        &self,
+        resolved: ResolvedUrl,
+        needed: Requirement,
+        purpose: FetchPurpose,
+    ) -> FetchRequest {
+        let (ResolvedUrl { key: url, sources }, expected) = (resolved, &needed.expected);
         let conditions = FetchConditions {
             purpose,
-            force_revalidate: false,
+            force_revalidate: needed.distrusts_parent_caches(),
             may_be_damaged: false,
             is_top_level: root::locate_top_level_metadata(&url).is_some(),
             has_keyring: self.options.keyring_for(&url).is_some(),
@@ -88,9 +102,9 @@ impl SharedComponents {
             key: expected.cache_lookup_key(&url),
             url,
             sources,
-            plan: FetchPlan::new(&expected, conditions),
+            plan: FetchPlan::new(expected, conditions),
             conditions,
-            expected,
+            needed,
             cached: None,
             trusts_dates: true,
             prefetch: None,
@@ -117,30 +131,31 @@ impl SharedComponents {
 impl FetchRequest {
     /// Describes the requester as a reader of the whole file.
     pub(crate) fn as_reader(&self) -> ReaderDescription<'_> {
-        ReaderDescription { url: &self.url, sources: &self.sources, expected: &self.expected, range_request: None }
+        ReaderDescription {
+            url: &self.url,
+            sources: &self.sources,
+            expected: &self.needed.expected,
+            range_request: None,
+        }
     }
 
-    /// Returns this fetch with or without a forced revalidation.
-    pub(crate) fn forcing_revalidation(self, force_revalidate: bool) -> Self {
-        let conditions = FetchConditions { force_revalidate, ..self.conditions };
-        Self { plan: FetchPlan::new(&self.expected, conditions), conditions, ..self }
+    /// Returns this fetch with `no-cache`, so that no parent cache responds from its own copy.
+    pub(crate) fn forcing_revalidation(self) -> Self {
+        let conditions = FetchConditions { force_revalidate: true, ..self.conditions };
+        Self { plan: FetchPlan::new(&self.needed.expected, conditions), conditions, ..self }
     }
 
     /// Returns a fetch that downloads the file from upstream even if the cached version's validators still match.
     pub(crate) fn ignoring_validators(mut self) -> Self {
         self.conditions.may_be_damaged = true;
-        self.forcing_revalidation(true)
+        self.forcing_revalidation()
     }
 
     /// Returns a fetch of the version with `checksum`, which comes from the repository's metadata.
-    pub(crate) fn with_checksum(self, checksum: &ExpectedChecksum) -> Self {
-        let expected = self.expected.clone().with_checksum(checksum);
-        Self {
-            key: expected.cache_lookup_key(&self.url),
-            plan: FetchPlan::new(&expected, self.conditions),
-            expected,
-            ..self
-        }
+    pub(crate) fn with_checksum(mut self, checksum: &ExpectedChecksum) -> Self {
+        self.needed.expected = self.needed.expected.with_checksum(checksum);
+        let expected = &self.needed.expected;
+        Self { key: expected.cache_lookup_key(&self.url), plan: FetchPlan::new(expected, self.conditions), ..self }
     }
 
     /// Returns whether a response to a request for `mirror`, which came from `final_url`, is certainly from the server
@@ -151,13 +166,18 @@ impl FetchRequest {
 
     /// Returns the cached version to revalidate, or `None` if there is none or it does not match the expected digest.
     pub(super) fn cached_entry_to_revalidate(&self) -> Option<&Arc<CacheEntry>> {
-        self.cached.as_ref().filter(|entry| matches_digest(entry, &self.expected))
+        self.cached.as_ref().filter(|entry| matches_digest(entry, &self.needed.expected))
     }
 
-    /// Returns whether the validators of `entry` are reliable enough for a conditional request.
-    pub(super) fn has_reliable_validators(&self, entry: &CacheEntry) -> bool {
+    /// Returns whether the validators of `copy` are reliable enough for a conditional request. A date is enough for a
+    /// copy that has the current digest.
+    pub(super) fn has_reliable_validators(&self, copy: FileVersion<'_>) -> bool {
+        let is_current = self.needed.listed.current.as_ref().is_some_and(|it| Some(&it.digest) == copy.digest);
         !self.conditions.may_be_damaged
-            && (self.trusts_dates || !self.expected.may_change() || has_reliable_etag(&entry.head.headers))
+            && (self.trusts_dates
+                || !self.needed.expected.may_change()
+                || is_current
+                || has_reliable_etag(copy.headers))
     }
 
     /// Returns whether this request must not be served with the response to the pending request `other`. The response
@@ -176,7 +196,7 @@ impl FetchRequest {
 
     /// Returns the keys under which the content may be cached: `key` first, and then the digest's key or the URL's key.
     pub(super) fn possible_cache_keys(&self) -> impl Iterator<Item = KeyHash> + use<> {
-        let (key, by_digest) = (self.key, self.expected.digest().and_then(|digest| digest.content_cache_key()));
+        let (key, by_digest) = (self.key, self.needed.expected.digest().and_then(|digest| digest.content_cache_key()));
         let others = by_digest.into_iter().chain([self.url.key_hash()]).filter(move |other| *other != key);
         std::iter::once(key).chain(others)
     }

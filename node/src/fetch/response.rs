@@ -13,7 +13,7 @@ use super::mirrors::{MirrorResponse, read_small_response};
 use super::peers::UpstreamAccessLeases;
 use super::{
     BufferedResponse, DownloadParameters, FetchOutcome, FetchRequest, Fetcher, FileMismatch, MetadataSource,
-    NewTopLevelMetadata, SourceOutcome, Sources, UpdateDelayReason,
+    NewTopLevelMetadata, SourceOutcome, Sources, UpdateDelayReason, facts_of_entry,
 };
 use crate::content::Url;
 use crate::family::RegistryPath;
@@ -132,7 +132,7 @@ impl Fetcher {
                 None
             }
             // Content of the wrong length cannot match the checksum, so there is no need to download it.
-            StatusCode::OK if response.body.length().zip(fetch.expected.size()).is_some_and(|(a, b)| a != b) => {
+            StatusCode::OK if response.body.length().zip(fetch.needed.expected.size()).is_some_and(|(a, b)| a != b) => {
                 let length = response.body.length().unwrap_or(0);
                 let detail = format!("a file of {length} bytes, but the repository metadata lists a different size");
                 results.record_failure(Fault::malformed_response(source.authority(), detail));
@@ -204,7 +204,7 @@ impl Fetcher {
         let is_same_server = fetch.is_from_only_server(source, &response.url) && !has_multiple_etags;
         let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
         let version = entry.version_identifiers().compare(their_version, is_same_server);
-        if version == VersionOrder::Same && !fetch.has_reliable_validators(entry) {
+        if version == VersionOrder::Same && !fetch.has_reliable_validators(entry.version_identifiers()) {
             return Some(VersionOrder::Newer);
         }
         if version == VersionOrder::Same {
@@ -295,7 +295,7 @@ impl Fetcher {
         mirrors_tried: usize,
         mut results: MirrorResults,
     ) -> FetchOutcome {
-        if let Some(digest) = fetch.expected.digest().filter(|_| results.has_size_mismatch) {
+        if let Some(digest) = fetch.needed.expected.digest().filter(|_| results.has_size_mismatch) {
             self.components().checksum_mismatches.record_file(&fetch.url, digest, FileMismatch::AllMirrorsTried);
         }
         // Even if all mirrors respond with 404 or 410, keep serving a cached file for as long as the repository's
@@ -369,10 +369,9 @@ impl Fetcher {
     }
 
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
-    /// serve the older version for long enough, upstream is assumed to have rolled back. A package whose index is
-    /// outdated is replaced at once, because the new index may list the older build.
+    /// serve the older version for long enough, upstream is assumed to have rolled back.
     pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
-        self.components().options.generations.unconfirmed_checksum(&fetch.url).is_none()
+        fetch.needed.may_prefer_newer(facts_of_entry(entry))
             && self.components().delayed_updates.should_delay_update(
                 fetch.key,
                 UpdateDelayReason::Older,
@@ -391,7 +390,7 @@ impl Fetcher {
         } else {
             UpdateDelayReason::WebPage
         };
-        !fetch.expected.may_change()
+        !fetch.needed.expected.may_change()
             || self.components().delayed_updates.should_delay_update(
                 fetch.key,
                 delay_reason,
@@ -414,7 +413,7 @@ fn is_cacheable_content(fetch: &FetchRequest, response: &UpstreamResponse, is_we
 /// Returns whether the response is a web page instead of the requested file. If the digest is known and the headers do
 /// not indicate a page, detection is left to the digest check.
 async fn is_web_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> bool {
-    let expected = &fetch.expected;
+    let expected = &fetch.needed.expected;
     let digest_check_suffices = expected.digest().is_some() && !packages::has_html_content_type(&response.headers);
     if response.status != StatusCode::OK || !expected.class.is_repository_content() || digest_check_suffices {
         return false;

@@ -84,20 +84,20 @@ impl Fetcher {
         candidate: &PeerCandidate,
         (body, offer): (PeerDownload, AcceptedOffer),
     ) -> DownloadParameters {
-        let (store, now) = (&self.components().store, self.components().clock.now());
+        let store = &self.components().store;
         let must_verify_first = offer.must_verify_first || !self.may_serve_unverified(fetch, &offer);
         let destination = Destination::for_peer_copy(PeerCopyFacts {
-            class: fetch.expected.class,
+            class: fetch.needed.expected.class,
             is_worth_a_copy: candidate.is_worth_a_copy || must_verify_first || sources.has_lease(),
             is_requested_again: store.was_passed_on(&fetch.key),
             percent_of_cache: offer.total.unwrap_or(0).saturating_mul(100) / store.usage().limit_bytes.max(1),
-            has_reliable_size: offer.provenance.has_reliable_length(fetch.expected.size()),
+            has_reliable_size: offer.provenance.has_reliable_length(fetch.needed.expected.size()),
             needs_own_copy: offer.provenance.is_untrusted_peer()
                 || sources.has_lease() && self.components().site.is_in_other_zone(candidate.peer),
         });
-        // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
-        // nodes that join this download.
-        let confirmed_at = offer.confirmed_age.map(|age| now.earlier_by(age));
+        // Content that is arriving from upstream gets no revalidation time, so that the nodes that join this download
+        // take it for upstream's too.
+        let confirmed_at = (!offer.is_arriving).then_some(offer.confirmed_at);
         let metadata =
             NewObjectMetadata { digest: offer.digest, confirmed_at, ..object_metadata(fetch, offer.head, offer.total) };
         DownloadParameters {
@@ -114,17 +114,21 @@ impl Fetcher {
 
     /// Returns whether the client of `fetch` may get the offered bytes, or their length, before they are verified.
     pub(super) fn may_serve_unverified(&self, fetch: &FetchRequest, offer: &AcceptedOffer) -> bool {
-        let download =
-            self.0.engine.describe_unverified(&fetch.url, &offer.provenance, offer.total, fetch.expected.digest());
-        cross_server::may_stream_unverified(download, &fetch.url, &fetch.expected)
+        let download = self.0.engine.describe_unverified(
+            &fetch.url,
+            &offer.provenance,
+            offer.total,
+            fetch.needed.expected.digest(),
+        );
+        cross_server::may_stream_unverified(download, &fetch.url, &fetch.needed.expected)
     }
 
     fn download_options(&self, fetch: &FetchRequest) -> DownloadOptions {
         DownloadOptions {
             headers: fetch.request_headers(&self.components().hops),
             requester: fetch.requester.clone(),
-            listed_size: fetch.expected.size(),
-            listed_builds: self.components().listed_builds_for(fetch),
+            listed_size: fetch.needed.expected.size(),
+            needed: Some(fetch.needed.clone()),
             detects_truncation: fetch.plan.detects_truncation,
             withhold_tail: fetch.plan.withholds_tail,
             must_verify_first: false,
@@ -137,7 +141,7 @@ impl Fetcher {
     /// Returns the callback for a mirror that delivers content with a wrong digest. The mismatch counts against the
     /// mirror's host only if the host has contradicted the metadata of its own repository.
     fn wrong_content_callback(&self, fetch: &FetchRequest) -> Option<WrongContentCallback> {
-        let (fetcher, digest) = (self.clone(), fetch.expected.digest()?.clone());
+        let (fetcher, digest) = (self.clone(), fetch.needed.expected.digest()?.clone());
         let accountable = if fetch.plan.blames_mirror { fetch.sources.clone() } else { Vec::new() };
         Some(Box::new(move |mirror, fault| {
             fetcher.components().checksum_mismatches.record_mirror(mirror, &digest);
@@ -153,6 +157,6 @@ impl Fetcher {
 }
 
 fn object_metadata(fetch: &FetchRequest, head: CachedResponseHead, total: Option<u64>) -> NewObjectMetadata {
-    let metadata = NewObjectMetadata::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, total);
-    NewObjectMetadata { digest: fetch.expected.digest().cloned(), ..metadata }
+    let metadata = NewObjectMetadata::new(fetch.url.clone(), fetch.key, fetch.needed.expected.class, head, total);
+    NewObjectMetadata { digest: fetch.needed.expected.digest().cloned(), ..metadata }
 }

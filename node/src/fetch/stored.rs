@@ -9,15 +9,13 @@ use futures_util::future::BoxFuture;
 use super::download::CompletionCallback;
 use super::{FetchRequest, Fetcher, FileMismatch, SharedComponents};
 use crate::content::{Digest, Url};
-use crate::family::{ContentClass, DigestOrigin, ExpectedContent, classify_url};
+use crate::family::{DigestOrigin, ExpectedContent, classify_url};
 use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::{ListedFile, MetadataParseJob};
-use crate::rules::packages::{self, FreshnessState, RequestDirectives};
 use crate::rules::version::add_etags;
-use crate::rules::{CacheDecision, CachedResponseHead, FetchPurpose, cross_server};
-use crate::store::{Blob, CacheEntry, Store};
+use crate::rules::{CachedResponseHead, FetchPurpose, cross_server};
+use crate::store::{Blob, CacheEntry};
 
 /// Once an object has this many keys, it is not registered under further URLs that only a client's request connects
 /// with its digest. Such URLs are never contacted, so a client could invent any number of them. The object is still
@@ -30,7 +28,7 @@ impl SharedComponents {
     pub(crate) async fn find_cached_entry(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
         let store = &self.store;
         let by_url = store.lookup(url.key_hash()).await.unwrap_or_default();
-        let Some(digest) = expected.digest() else { return self.keep_unless_contradicted(by_url?).await };
+        let Some(digest) = expected.digest() else { return by_url };
         if let Some(entry) = by_url {
             let entry = store.entry_with_digest(&entry, digest.algorithm()).await.ok();
             if let Some(entry) = entry.filter(|entry| matches_digest(entry, expected)) {
@@ -96,18 +94,6 @@ impl SharedComponents {
         expected.digest_origin() == Some(DigestOrigin::Metadata)
             || self.store.count_keys_of_object(entry).await.is_ok_and(|keys| keys < CLAIMED_URLS_PER_OBJECT_MAX)
     }
-
-    /// Decides whether to serve the cached entry, revalidate it, or fetch the content.
-    pub(crate) fn cache_decision(
-        &self,
-        expected: &ExpectedContent,
-        entry: Option<&Arc<CacheEntry>>,
-        directives: RequestDirectives,
-    ) -> CacheDecision {
-        let freshness = entry.map(|entry| freshness_state(expected, entry, self.clock.now()));
-        let class = if expected.may_change() { ContentClass::MutableMetadata } else { expected.class };
-        packages::cache_decision(class, freshness, directives, &self.options.freshness)
-    }
 }
 
 impl Fetcher {
@@ -131,7 +117,7 @@ impl Fetcher {
     /// Returns the callback to run when the download for `fetch` ends.
     pub(super) fn download_completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
         let (fetcher, url, previous) = (self.clone(), fetch.url.clone(), fetch.cached.clone());
-        let expected = fetch.expected.clone();
+        let expected = fetch.needed.expected.clone();
         let links_url_and_digest = fetch.plan.registers_url;
         Box::new(move |completed| {
             let entry = match completed {
@@ -154,10 +140,7 @@ impl Fetcher {
                 fetcher.components().checksum_mismatches.forget_file(&url, digest);
             }
             if let Some(previous) = previous.as_ref().filter(|previous| previous.object == entry.object) {
-                merge_etags_and_mark_revalidated(&fetcher.components().store, entry, &previous.head);
-            }
-            if expected.digest().is_none() {
-                fetcher.check_new_copy_in_background(entry);
+                fetcher.components().store.update_head(entry, Some(head_with_merged_etags(entry, &previous.head)));
             }
             let parse_job = fetcher.components().options.generations.parse_job_for_cached_metadata(
                 &entry.url,
@@ -231,27 +214,16 @@ impl Fetcher {
     }
 }
 
-/// Adds the entity tags from `other` to a cache entry whose unchanged content was downloaded again, and marks the entry
-/// as revalidated. Servers can use different tags for the same content, and would keep resending it unless conditional
-/// requests carry all the tags.
-pub(crate) fn merge_etags_and_mark_revalidated(store: &Store, entry: &Arc<CacheEntry>, other: &CachedResponseHead) {
+/// Returns the headers of a cache entry whose unchanged content was downloaded again, with the entity tags from `other`.
+/// Servers can use different tags for the same content, and would keep resending it unless conditional requests carry all
+/// the tags.
+pub(crate) fn head_with_merged_etags(entry: &CacheEntry, other: &CachedResponseHead) -> CachedResponseHead {
     let mut head = entry.head.clone();
     add_etags(&mut head.headers, &other.headers);
-    store.mark_revalidated(entry, Some(head));
+    head
 }
 
 /// Returns whether the entry has the expected digest, or no digest is expected.
 pub(crate) fn matches_digest(entry: &CacheEntry, expected: &ExpectedContent) -> bool {
     expected.digest().is_none() || entry.digest.as_ref() == expected.digest()
-}
-
-pub(crate) fn freshness_state(expected: &ExpectedContent, entry: &CacheEntry, now: Timestamp) -> FreshnessState {
-    // A cached digest without an expected digest means that this node no longer has the metadata that listed the file.
-    // Newer metadata may list another build, so upstream's freshness lifetime is not trusted.
-    let has_lost_metadata = entry.digest.is_some() && expected.digest().is_none();
-    FreshnessState {
-        unconfirmed_for: now.since(entry.revalidated_at()),
-        immutable: expected.digest().is_some() && entry.digest.as_ref() == expected.digest(),
-        lifetime: packages::remaining_explicit_lifetime(&entry.head.headers).filter(|_| !has_lost_metadata),
-    }
 }

@@ -70,7 +70,11 @@ impl Fetcher {
 
     async fn open_zchunk_predecessor(&self, fetch: &FetchRequest) -> Option<(Arc<Blob>, ZchunkHeader)> {
         // Only the digest shows whether the reused chunks were the right ones.
-        fetch.expected.digest().filter(|digest| !self.components().checksum_mismatches.has_digest_failed(digest))?;
+        fetch
+            .needed
+            .expected
+            .digest()
+            .filter(|digest| !self.components().checksum_mismatches.has_digest_failed(digest))?;
         for file in self.components().options.generations.earlier_versions_of_file(&fetch.url) {
             if let Some(blob) = self.open_file_within_site(&file).await {
                 let reader = blob.clone().reader();

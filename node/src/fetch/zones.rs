@@ -31,7 +31,7 @@ impl FetchRequest {
     /// Returns the cache key of the URL, under which a node that does not know the digest requests this package.
     pub(super) fn alternative_cache_key_by_url(&self) -> Option<KeyHash> {
         let by_url = self.url.key_hash();
-        let is_needed = self.expected.class == ContentClass::Package && by_url != self.key;
+        let is_needed = self.needed.expected.class == ContentClass::Package && by_url != self.key;
         // If the URL contains the digest, every node knows the digest, so no second key is needed.
         (is_needed && classify_url(&self.url).digest.is_none()).then_some(by_url)
     }
@@ -40,7 +40,7 @@ impl FetchRequest {
         LeaseRequestDetails {
             alias: self.alternative_cache_key_by_url().map(|alias| Key(alias.0)),
             // Without a size, the coordinator does not weigh another zone's link against this zone's uplink.
-            size: self.expected.size().filter(|_| self.plan.may_fall_back_to_other_zone),
+            size: self.needed.expected.size().filter(|_| self.plan.may_fall_back_to_other_zone),
             can_delegate: self.plan.may_delegate,
         }
     }
@@ -49,9 +49,14 @@ impl FetchRequest {
     pub(super) fn to_delegation_message(&self, is_direct: bool) -> Option<DelegatedDownload> {
         let head = CachedResponseHead { status: StatusCode::OK, headers: self.headers.clone() };
         Some(DelegatedDownload {
-            description: encode_object_metadata(&self.url, &head, self.expected.class, self.expected.digest())?,
+            description: encode_object_metadata(
+                &self.url,
+                &head,
+                self.needed.expected.class,
+                self.needed.expected.digest(),
+            )?,
             source: BoundedBytes::truncated(self.sources.first()?.as_str().as_bytes()),
-            size: self.expected.size(),
+            size: self.needed.expected.size(),
             is_direct,
         })
     }
@@ -75,7 +80,8 @@ impl Fetcher {
         // apt would pipeline its requests on one connection. The order in which they arrive here is close enough.
         let agent = fetch.headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
         requester.set_early(is_from_workstation && agent.is_some_and(|agent| agent.name == "apt"));
-        let mut entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
+        let find_entry = async || Some(components.find_usable_copy(&fetch.url, &fetch.needed).await?.entry);
+        let mut entry = find_entry().await;
         if entry.is_none() {
             let (outcome, _) = match self.find_download_to_join(&fetch) {
                 Some(download) => (FetchOutcome::Downloading(download), true),
@@ -86,7 +92,7 @@ impl Fetcher {
                 download.add_waiter(requester);
                 return Ok(ContentForPeer::Partial(Box::new(download.open_for_peer())));
             }
-            entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
+            entry = find_entry().await;
         }
         let Some(entry) = entry else { return Ok(ContentForPeer::Nothing) };
         let blob = components.store.open_blob(&entry).await?;

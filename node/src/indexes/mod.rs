@@ -27,6 +27,8 @@ use crate::proxy::privacy::has_credentials;
 use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, StoredContent};
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
+use crate::rules::copies::{Requirement, UpstreamResult};
+use crate::rules::packages::RequestDirectives;
 use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
 use crate::store::{CacheEntry, NewObjectMetadata};
@@ -150,11 +152,14 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
         FetchOutcome::Stale(_) => (cached, Outcome::Stale),
         // Another request found the index server down, and is downloading the page from a peer.
         FetchOutcome::Downloading(download) => {
-            return serve_page_from_peer(proxy, request, &download).await.map(Some);
+            return serve_page_from_peer(proxy, request, &fetch.needed, &download).await.map(Some);
         }
         FetchOutcome::Failed(fault) => {
+            let (expected, directives) = (fetch.needed.expected.clone(), RequestDirectives::ONLY_IF_CACHED);
+            let fetch =
+                FetchRequest { needed: proxy.components().requirement_for(&fetch.url, expected, directives), ..fetch };
             let download = fetcher.fetch_only_from_peers(&fetch).await.ok_or(fault)?;
-            return serve_page_from_peer(proxy, request, &download).await.map(Some);
+            return serve_page_from_peer(proxy, request, &fetch.needed, &download).await.map(Some);
         }
         _ => (None, Outcome::Error),
     };
@@ -168,17 +173,19 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
         let parse = record_digests_of_rewritten_page(proxy, &request.url, page);
         proxy.components().options.generations.parse_index_page_once(entry.object.0, parse).await?;
     }
-    Ok(Some(proxy.respond_from_cache(request, entry, blob, outcome)))
+    let upstream = if outcome == Outcome::Stale { UpstreamResult::Unconfirmed } else { UpstreamResult::Confirmed };
+    Ok(proxy.respond_after_revalidation(request, &fetch.needed, StoredContent { entry, blob }, upstream, outcome))
 }
 
 /// Serves a page that a peer has cached, while the index server is down.
 async fn serve_page_from_peer(
     proxy: &Proxy,
     request: &ClientRequest,
+    needed: &Requirement,
     download: &Arc<Download>,
 ) -> Result<ProxyResponse, Fault> {
     let max = REWRITTEN_PAGE_BYTES_MAX as u64;
-    let mut response = proxy.buffered_response(request, download, Outcome::Stale, max).await?;
+    let mut response = proxy.buffered_response(request, needed, download, max).await?;
     let page = proxy.read_whole_body(&mut response.content, max).await?;
     record_digests_of_rewritten_page(proxy, &request.url, page).await?;
     Ok(response)
@@ -310,7 +317,12 @@ async fn read_page_and_rewrite_links(
 async fn cache_page(proxy: &Proxy, fetch: &FetchRequest, page: &BufferedResponse) -> Option<Arc<CacheEntry>> {
     packages::check_storable(&fetch.url, page.status, &page.headers).ok()?;
     let head = packages::status_and_headers_to_cache(&page.headers, proxy.components().clock.now());
-    let metadata =
-        NewObjectMetadata::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, Some(page.body.len() as u64));
+    let metadata = NewObjectMetadata::new(
+        fetch.url.clone(),
+        fetch.key,
+        fetch.needed.expected.class,
+        head,
+        Some(page.body.len() as u64),
+    );
     copy_into_cache(&proxy.components().store, metadata, page.body.clone()).await.ok()
 }

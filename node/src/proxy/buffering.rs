@@ -10,9 +10,9 @@ use http::header::{
 };
 
 use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent};
-use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
 use crate::fetch::Download;
+use crate::rules::copies::{Requirement, UpstreamResult, after_revalidation};
 use crate::telemetry::Outcome;
 
 impl ClientRequest {
@@ -77,20 +77,21 @@ impl Proxy {
         self.read_whole_body(&mut ResponseContent::Stored(object, segments), max).await
     }
 
-    /// Returns a response with the whole content of a download in memory. This also works if the disk is full.
+    /// Returns a stale response with the whole of a peer's copy in memory. This also works if the disk is full.
     ///
     /// # Errors
     /// See `read_whole_body`.
     pub(crate) async fn buffered_response(
         &self,
         request: &ClientRequest,
+        needed: &Requirement,
         download: &Arc<Download>,
-        outcome: Outcome,
         max: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let expected = classify_url(&request.key).expected_content();
-        let response =
-            self.respond_from_running_download(&request.as_unconditional_get(), &expected, download, outcome);
+        let (request, expected) = (request.as_unconditional_get(), &needed.expected);
+        let response = after_revalidation(needed, download.facts(), UpstreamResult::Unconfirmed).and_then(|permit| {
+            self.respond_from_running_download(&request, expected, download, permit, Outcome::Stale)
+        });
         let mut response =
             response.ok_or_else(|| Fault::internal("the only copy is an unverified download from another server"))?;
         self.buffer_body(&mut response, max).await?;

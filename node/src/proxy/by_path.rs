@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use http::Method;
 
-use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse};
+use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent};
 use crate::content::{Digest, Url};
 use crate::family::{ContentClass, ExpectedContent, VersionSelector};
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
+use crate::rules::copies::{Requirement, UpstreamResult};
 use crate::rules::quirks::urls_in_parent_dirs;
 use crate::telemetry::Outcome;
 
@@ -59,18 +60,19 @@ impl Proxy {
     pub(super) async fn serve_if_mirror_has_same_file(
         &self,
         request: &ClientRequest,
-        expected: &ExpectedContent,
+        needed: &Requirement,
         by_path: &ExpectedContent,
     ) -> Option<ProxyResponse> {
         let entry = self.components().find_cached_entry(&request.key, by_path).await?;
-        let fetch = self.fetch_for(request, expected);
+        let fetch = self.fetch_for(request, needed);
         let is_same =
             tokio::time::timeout(SAME_FILE_CHECK_TIMEOUT, self.fetcher.mirror_has_same_file(&fetch, &entry)).await;
         if !is_same.unwrap_or_default() {
             return None;
         }
         let blob = self.components().store.open_blob(&entry).await.ok()?;
-        Some(self.respond_from_cache(request, entry, blob, Outcome::RefreshUnmodified))
+        let (stored, outcome) = (StoredContent { entry, blob }, Outcome::RefreshUnmodified);
+        self.respond_after_revalidation(request, needed, stored, UpstreamResult::Confirmed, outcome)
     }
 
     /// Computes the digest of a package in the background once it is downloaded, so that it can also be found by

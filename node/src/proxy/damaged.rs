@@ -56,7 +56,7 @@ impl Proxy {
         let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
         // There is no response if another request has stored the content again, or is downloading it from a source that
         // this client must not read.
-        let response = if fetch.expected.class.is_repository_content() {
+        let response = if fetch.needed.expected.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
             match self.snapshots.fetch(fetch.clone()).await.0 {
                 FetchOutcome::Downloading(download) => match open_replacement(&download, &fetch) {

@@ -1,26 +1,30 @@
 //! The fast path for the most common request: an unconditional GET of a fresh cached object whose file is already open.
 //!
 //! After a request has been served normally, its URL, content type and response headers are remembered under its
-//! request line. Freshness is still checked on every request. The fast path skips only work whose result cannot change
-//! while the cache holds the same entry.
+//! request line. The copy is still judged for every request. The fast path skips only work whose result cannot change
+//! while the cache holds the same entry and the repository's metadata is unchanged.
 
 use std::hash::{self, Hash};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::{AGE, DATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use quick_cache::Equivalent;
 
-use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent};
+use super::{
+    ClientConnection, ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent,
+};
 use crate::cluster::site::ObjectRequestCounter;
-use crate::content::{Digest, Url};
-use crate::family::{ContentClass, ExpectedContent, classify_url, package_name_with_arch};
-use crate::fetch::freshness_state;
+use crate::content::{Digest, KeyHash, Url};
+use crate::family::{ContentClass, classify_url, package_name_with_arch};
+use crate::fetch::facts_of_entry;
 use crate::os::clock::Timestamp;
-use crate::rules::packages::{FreshnessState, RequestDirectives, cache_decision};
-use crate::rules::{self, CacheDecision};
+use crate::rules;
+use crate::rules::copies::{Permit, Requirement, judge_at};
+use crate::rules::quirks::is_above_repository_base;
 use crate::store::HotObject;
 use crate::telemetry::Outcome;
 
@@ -157,11 +161,10 @@ pub struct FastPathEntry {
     hot: Weak<HotObject>,
     /// The request counter for this content, used for popularity statistics.
     request_counter: Arc<ObjectRequestCounter>,
-    /// The value of `MetadataGenerations::checksum_change_count` when this entry was created. That counter increases
-    /// whenever the checksum that the metadata lists for any file may have changed, which invalidates this entry.
-    epoch: u64,
-    /// The freshness state of the object. Its age is recomputed for each request.
-    freshness: FreshnessState,
+    /// What every client's request needs, until the metadata changes.
+    needed: Requirement,
+    /// The key of the top-level metadata that must be confirmed for the client's connection, if that lists the package.
+    top_level: Option<KeyHash>,
     /// The age of the response when it was received, in seconds.
     initial_age: u64,
     pub outcome: Outcome,
@@ -180,34 +183,48 @@ pub struct FastPathHit {
     pub hot: Arc<HotObject>,
     /// The value of the `Age` header, in seconds.
     pub age: u64,
+    _permit: Permit,
 }
 
 impl Proxy {
-    /// Looks up the prepared response for a request line. Returns `None` if there is none or it is no longer fresh.
-    pub fn fast_path_hit(&self, line: RequestLineRef<'_>, now: Timestamp) -> Option<FastPathHit> {
+    /// Looks up the prepared response for a request line. Returns `None` if there is none, or if it may not be served to
+    /// `client` without contacting upstream.
+    pub fn fast_path_hit(
+        &self,
+        line: RequestLineRef<'_>,
+        client: ClientConnection,
+        now: Timestamp,
+    ) -> Option<FastPathHit> {
         let entry = self.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.epoch != self.components().options.generations.checksum_change_count() {
-            return None;
-        }
-        let unconfirmed_for = now.since(hot.entry.revalidated_at());
-        let freshness = FreshnessState { unconfirmed_for, ..entry.freshness };
-        if cache_decision(
-            entry.class,
-            Some(freshness),
-            RequestDirectives::default(),
-            &self.components().options.freshness,
-        ) != CacheDecision::Serve
+        if entry.top_level.is_some_and(|top_level| !self.snapshots.is_top_level_confirmed(top_level, client, now))
+            || entry.needed.listed.change_count != self.components().options.generations.checksum_change_count()
         {
             return None;
         }
-        let age = unconfirmed_for.as_secs() + entry.initial_age;
-        Some(FastPathHit { fast_path_entry: entry, hot, age })
+        let _permit = judge_at(&entry.needed, facts_of_entry(&hot.entry), now).permit()?;
+        let age = now.since(hot.entry.revalidated_at()).as_secs() + entry.initial_age;
+        Some(FastPathHit { fast_path_entry: entry, hot, age, _permit })
+    }
+
+    /// Returns the revalidation of top-level metadata for which the prepared response to `line` must wait, if any.
+    pub fn confirm_metadata_for_fast_path(
+        &self,
+        line: RequestLineRef<'_>,
+        client: ClientConnection,
+        now: Timestamp,
+    ) -> Option<BoxFuture<'static, ()>> {
+        let entry = self.fast_path_entries.get(&line)?;
+        if self.snapshots.is_top_level_confirmed(entry.top_level?, client, now) {
+            return None;
+        }
+        let (snapshots, top_level) = (self.snapshots.clone(), entry.needed.listed.top_level.clone()?);
+        Some(Box::pin(async move { snapshots.confirm_top_level_metadata(&top_level, entry.class, Some(client)).await }))
     }
 
     /// Records that a fast path hit is being served, for eviction and popularity statistics.
     pub fn record_hit_statistics(&self, hit: &FastPathHit, now: Timestamp) {
-        let FastPathHit { fast_path_entry: entry, hot, age } = hit;
+        let FastPathHit { fast_path_entry: entry, hot, age, .. } = hit;
         if entry.age_when_last_touched.load(Ordering::Relaxed) != *age {
             // Look the file up once per second to mark it as recently used, so that the cache keeps it open.
             entry.age_when_last_touched.store(*age, Ordering::Relaxed);
@@ -221,24 +238,23 @@ impl Proxy {
     pub(super) fn cache_fast_path_entry(
         &self,
         request: &ClientRequest,
-        expected: &ExpectedContent,
+        needed: &Requirement,
         hot: &Arc<HotObject>,
         response: &ProxyResponse,
-        epoch: u64,
     ) {
         let (ResponseContent::Stored(_, segments), Some(line)) = (&response.content, &request.line) else { return };
         let is_whole_file =
             *segments == RemainingBodySegments::whole(Some(hot.entry.size)) && response.status == StatusCode::OK;
-        // Exclude mutable metadata, whose version depends on the client. Also exclude installer files such as kernels,
-        // because their checksum file is checked for changes on each request.
-        let is_same_for_all_clients = matches!(expected.class, ContentClass::Package | ContentClass::ImmutableMetadata)
+        // The checksum file of an installer file, such as a kernel, is revalidated for each request.
+        let is_same_for_all_clients = needed.is_same_for_all_clients()
             && !classify_url(&request.key).is_installer
-            && !expected.may_change();
+            && !is_above_repository_base(&request.key);
         if !is_whole_file || !is_same_for_all_clients || !matches!(response.outcome, Outcome::Hit | Outcome::MemoryHit)
         {
             return;
         }
-        let now = self.components().clock.now();
+        let (expected, now) = (&needed.expected, self.components().clock.now());
+        let top_level = needed.listed.top_level.as_ref().filter(|_| expected.class == ContentClass::Package);
         // Count requests by the content's digest, whichever URL they use.
         let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
         let entry = FastPathEntry {
@@ -246,8 +262,8 @@ impl Proxy {
             class: expected.class,
             hot: Arc::downgrade(hot),
             request_counter: ObjectRequestCounter::new(&key, package_name_with_arch(&request.url).map(Into::into)),
-            epoch,
-            freshness: freshness_state(expected, &hot.entry, now),
+            needed: needed.clone(),
+            top_level: top_level.map(Url::key_hash),
             initial_age: rules::current_age(&hot.entry.head.headers, now, now).as_secs(),
             outcome: response.outcome,
             is_dated: response.headers.contains_key(DATE),
@@ -262,7 +278,7 @@ impl Proxy {
 impl FastPathHit {
     /// Builds the response for this hit.
     pub fn response(&self) -> ProxyResponse {
-        let Self { fast_path_entry: entry, hot, age } = self;
+        let Self { fast_path_entry: entry, hot, age, .. } = self;
         let segments = RemainingBodySegments::whole(Some(hot.entry.size));
         let content =
             ResponseContent::Stored(StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() }, segments);

@@ -1,8 +1,8 @@
 //! Turns a client request into a response, in these stages:
 //!
 //! 1. Classify the URL.
-//! 2. Determine the expected content.
-//! 3. Look the content up in the cache, and fetch it on a miss.
+//! 2. Determine what the request needs.
+//! 3. Find a copy that satisfies the request, or fetch one (`copies.rs`).
 //! 4. Stream it to the client.
 //!
 //! Connections and sockets are handled by the server, which passes in a request and sends the response.
@@ -10,6 +10,7 @@
 mod buffering;
 mod by_digest;
 mod by_path;
+mod copies;
 mod damaged;
 mod fail_fast;
 mod fast_path;
@@ -28,6 +29,7 @@ mod select;
 pub mod spelling;
 pub mod target;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -45,18 +47,15 @@ use crate::cluster::site::ObjectRequestCounter;
 use crate::config;
 use crate::content::Url;
 use crate::family::{
-    ContentClass, ExpectedContent, Family, UrlClassification, VersionSelector, classify_url, is_libostree,
-    package_name_with_arch,
+    ContentClass, Family, UrlClassification, VersionSelector, classify_url, is_libostree, package_name_with_arch,
 };
 use crate::fault::{Cause, Fault};
-use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedComponents, matches_digest};
+use crate::fetch::{Download, FetchRequest, Fetcher, SharedComponents};
 use crate::repository::ResolvedUrl;
-use crate::repository::signature::MetadataSignature;
+use crate::rules::copies::{Permit, Requirement};
 use crate::rules::packages::RequestDirectives;
-use crate::rules::quirks::is_above_repository_base;
-use crate::rules::{CacheDecision, FetchPurpose, carries_credentials, hops};
-use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, ServedMetadata, SignatureOutcome};
-use crate::store::{Blob, CacheEntry};
+use crate::rules::{FetchPurpose, carries_credentials, hops};
+use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, ServedMetadata};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, Requester, package_manager_user_agent};
 use fail_fast::fail_fast_for_ostree;
@@ -84,12 +83,11 @@ pub struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Returns this request without `Range`, unless it has `If-Range`. Used for content that upstream has not
-    /// revalidated, because a range could then belong to another version than the bytes that the client already has.
-    fn without_unconditional_range(&self) -> Self {
-        let mut request = self.clone();
-        if !request.headers.contains_key(IF_RANGE) {
-            request.headers.remove(RANGE);
+    /// Returns this request without the `Range` that `permit` rules out, if any.
+    fn limited_by(&self, permit: Permit) -> Cow<'_, Self> {
+        let mut request = Cow::Borrowed(self);
+        if permit.is_stale() && self.headers.contains_key(RANGE) && !self.headers.contains_key(IF_RANGE) {
+            request.to_mut().headers.remove(RANGE);
         }
         request
     }
@@ -104,8 +102,6 @@ pub struct Proxy {
     fast_path_entries: Arc<Cache<RequestLine, Arc<FastPathEntry>>>,
 }
 
-type OpenedCacheEntry = Option<(Arc<CacheEntry>, Arc<Blob>)>;
-
 impl Proxy {
     /// Returns the components that handle requests, such as the store and the upstream HTTP client.
     pub fn components(&self) -> &SharedComponents {
@@ -119,7 +115,7 @@ impl Proxy {
     }
 
     /// Builds the fetch for a request for repository content, assuming that nothing is cached.
-    fn fetch_for(&self, request: &ClientRequest, expected: &ExpectedContent) -> FetchRequest {
+    fn fetch_for(&self, request: &ClientRequest, needed: &Requirement) -> FetchRequest {
         let resolved = ResolvedUrl { key: request.key.clone(), sources: request.sources.clone() };
         let mut headers = hops::cdn_loop_headers(&request.headers);
         headers.extend(package_manager_user_agent(&request.headers));
@@ -129,7 +125,7 @@ impl Proxy {
             headers,
             trusts_dates,
             requester,
-            ..self.components().new_fetch(resolved, expected.clone(), FetchPurpose::Client)
+            ..self.components().new_fetch_for(resolved, needed.clone(), FetchPurpose::Client)
         }
     }
 
@@ -195,37 +191,25 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         let (snapshots, url) = (&self.snapshots, &request.key);
         let directives = RequestDirectives::from_headers(&request.headers);
-        if !directives.only_if_cached {
-            snapshots.refresh_metadata_for_client(url, classification, request.client).await;
-            snapshots.follow_patch_request(url);
-            snapshots.prepare_imported_package(url, classification).await;
-            snapshots.prepare_sharing_with_untrusted_peers(url, classification).await;
-        }
-        let epoch = self.components().options.generations.checksum_change_count();
-        let expected = match directives.revalidate && snapshots.has_only_outdated_checksum(url, classification) {
-            true => snapshots.content_expected_without_checksum(url, classification, request.client).await,
-            false => snapshots.content_expected_by_client(url, classification, request.client).await,
-        };
+        let needed = snapshots.prepare_requirement(url, classification, request.client, directives).await;
         let mut failed_attempt = None;
-        if !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
-            let response = self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await;
-            if response.is_ok() || !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
+        if !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {
+            let response = self.serve_from_cache_or_fetch(request, &needed).await;
+            if response.is_ok() || !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {
                 return response;
             }
             failed_attempt = Some(response);
         }
-        let current = snapshots
-            .decide_checksum_after_mismatch(url, &request.sources, request.client, classification, &expected)
-            .await;
-        match (current, failed_attempt) {
-            (ChecksumMismatchDecision::Enforced(current), Some(response)) if current.digest() == expected.digest() => {
+        let decision = snapshots.decide_checksum_after_mismatch(url, &request.sources, classification, &needed);
+        match (Box::pin(decision).await, failed_attempt) {
+            (ChecksumMismatchDecision::Enforced(current), Some(response))
+                if current.expected.digest() == needed.expected.digest() =>
+            {
                 response
             }
-            (ChecksumMismatchDecision::Enforced(current), _) => {
-                self.serve_from_cache_or_fetch(request, current, epoch).await
-            }
+            (ChecksumMismatchDecision::Enforced(current), _) => self.serve_from_cache_or_fetch(request, &current).await,
             (ChecksumMismatchDecision::Disputed(current), _) => {
-                self.serve_despite_checksum_mismatch(request, current, epoch).await
+                self.serve_despite_checksum_mismatch(request, current).await
             }
         }
     }
@@ -235,19 +219,14 @@ impl Proxy {
     async fn serve_despite_checksum_mismatch(
         &self,
         request: &ClientRequest,
-        expected: ExpectedContent,
-        epoch: u64,
+        mut needed: Requirement,
     ) -> Result<ProxyResponse, Fault> {
-        let mut response = match self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await {
+        let mut response = match self.serve_from_cache_or_fetch(request, &needed).await {
             // A response whose length differs from the expected length is rejected before it is downloaded, so request
             // the file again and pass it through.
             Err(fault) if matches!(fault.cause, Cause::Malformed { .. }) => {
-                return self
-                    .fetch_for_client_uncached(
-                        request,
-                        &ExpectedContent { selector: VersionSelector::Current, ..expected },
-                    )
-                    .await;
+                needed.expected.selector = VersionSelector::Current;
+                return self.fetch_for_client_uncached(request, &needed).await;
             }
             response => response?,
         };
@@ -257,277 +236,25 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Serves the content from the cache or a running download, or else fetches it. `epoch` is the value of
-    /// `MetadataGenerations::checksum_change_count` from before `expected` was determined.
+    /// Serves the content from a copy within the site, or else fetches it, and counts the request.
     async fn serve_from_cache_or_fetch(
         &self,
         request: &ClientRequest,
-        expected: ExpectedContent,
-        epoch: u64,
+        needed: &Requirement,
     ) -> Result<ProxyResponse, Fault> {
-        let (site, key) = (&self.components().site, expected.cache_lookup_key(&request.key));
-        let is_package = expected.class == ContentClass::Package;
+        let (site, key) = (&self.components().site, needed.expected.cache_lookup_key(&request.key));
         // The object is counted first, because its count decides whether a peer's copy is cached here too.
         site.count_client_request(&ObjectRequestCounter::new(&key, None));
-        let response = self.respond_from_cache_or_fetch(request, expected, epoch).await?;
+        let response = self.respond_from_copy_or_upstream(request, needed).await?;
         // Only a package that exists is counted, so that invented names cannot displace real ones in the prefetch plan.
         let exists = response.status.is_success() || response.status == StatusCode::NOT_MODIFIED;
-        if is_package
+        if needed.expected.class == ContentClass::Package
             && exists
             && let Some(name) = package_name_with_arch(&request.key)
         {
             site.count_served_package(&Arc::<str>::from(name), &key);
         }
         Ok(response)
-    }
-
-    /// Builds the response for [`Self::serve_from_cache_or_fetch`], without counting the request.
-    async fn respond_from_cache_or_fetch(
-        &self,
-        request: &ClientRequest,
-        expected: ExpectedContent,
-        epoch: u64,
-    ) -> Result<ProxyResponse, Fault> {
-        let directives = RequestDirectives::from_headers(&request.headers);
-        if let Some(response) = self.serve_signature(request, &expected, directives).await {
-            return response;
-        }
-        if directives.only_if_cached
-            && let Some((entry, blob)) = self.open_fallback_metadata(request).await
-        {
-            return Ok(self.respond_from_cache(request, entry, blob, Outcome::Stale));
-        }
-        if let Some(response) = self.serve_open_fresh_object(request, &expected, directives, epoch) {
-            return Ok(response);
-        }
-        let checked_at = self.components().store.entry_insertion_count();
-        let download = self.running_download(request, &expected).await;
-        let cached = self.open_cached_entry(request, &expected).await;
-        let is_get = request.method == Method::GET;
-        match (
-            self.components().cache_decision(&expected, cached.as_ref().map(|(entry, _)| entry), directives),
-            cached,
-            download,
-        ) {
-            (CacheDecision::Serve, Some((entry, blob)), _) => {
-                Ok(self.respond_from_cache(request, entry, blob, Outcome::Hit))
-            }
-            // `only-if-cached` rules out upstream, but a peer may have the content or be downloading it.
-            (CacheDecision::NotCached, _, download) => {
-                let (download, outcome) = match download {
-                    Some(download) => (Some(download), Outcome::Collapsed),
-                    None => (
-                        self.fetcher.fetch_only_from_peers(&self.fetch_for(request, &expected)).await,
-                        Outcome::PeerHit,
-                    ),
-                };
-                let response =
-                    download.and_then(|it| self.respond_from_running_download(request, &expected, &it, outcome));
-                Ok(response.unwrap_or_else(|| ProxyResponse::only_if_cached_miss(request)))
-            }
-            (_, _, Some(download)) if is_get => {
-                self.respond_from_download_or_upstream(request, &expected, &download, Outcome::Collapsed).await
-            }
-            (_, None, _) if !is_get => self.respond_to_head(request, &expected, directives).await,
-            (_, cached, _) => {
-                let by_path = if cached.is_none() { self.expected_content_by_path(request, &expected) } else { None };
-                if let Some(by_path) = &by_path
-                    && let Some(response) = self.serve_if_mirror_has_same_file(request, &expected, by_path).await
-                {
-                    return Ok(response);
-                }
-                let mut fetch = self.fetch_for(request, &expected).forcing_revalidation(directives.revalidate);
-                fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
-
-                fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
-                if let Some((entry, _)) = &cached {
-                    self.components().telemetry.count_revalidation();
-                    if let Some(client) = request.client.filter(|_| request.needs_body_of(entry)) {
-                        fetch = self.snapshots.recheck_if_due(fetch, client);
-                    }
-                }
-                let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
-                if !has_joined && cached.is_none() && expected.digest().is_none() {
-                    self.check_download_against_page(request, &outcome);
-                }
-                let served = self.respond_with_fetch_outcome(request, &expected, cached, outcome, has_joined).await;
-                if let Some(by_path) = by_path {
-                    self.compute_digest_after_download(&request.key, &by_path);
-                }
-                served
-            }
-        }
-    }
-
-    /// Serves the signature that matches the client's top-level metadata, if the request is for a detached signature.
-    async fn serve_signature(
-        &self,
-        request: &ClientRequest,
-        expected: &ExpectedContent,
-        directives: RequestDirectives,
-    ) -> Option<Result<ProxyResponse, Fault>> {
-        let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
-        let fetch = self.fetch_for(request, expected);
-        Some(match self.snapshots.find_signature(&top_level, fetch, request.client, directives).await? {
-            SignatureOutcome::Paired(entry, outcome) => {
-                let blob = self.components().store.open_blob(&entry).await.ok()?;
-                Ok(self.respond_from_cache(request, entry, blob, outcome))
-            }
-            SignatureOutcome::Fetched(outcome, has_joined) => {
-                self.respond_with_fetch_outcome(request, expected, None, outcome, has_joined).await
-            }
-        })
-    }
-
-    /// Serves a cached file that is already open and needs no revalidation, and remembers the response so that repeated
-    /// requests can take the fast path.
-    fn serve_open_fresh_object(
-        &self,
-        request: &ClientRequest,
-        expected: &ExpectedContent,
-        directives: RequestDirectives,
-        epoch: u64,
-    ) -> Option<ProxyResponse> {
-        let hot = self.components().store.lookup_open_object(&request.key.key_hash())?;
-        if self.snapshots.checks_signature_of(&request.key)
-            || !matches_digest(&hot.entry, expected)
-            || self.components().cache_decision(expected, Some(&hot.entry), directives) != CacheDecision::Serve
-        {
-            return None;
-        }
-        let response = self.respond_from_cache(request, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
-        // Do not remember the response for other clients if the right content for this URL depends on which metadata
-        // the client has.
-        if request.line.is_some()
-            && !self.components().options.generations.has_conflicting_checksums(&request.key)
-            && self.components().options.generations.unconfirmed_checksum(&request.key).is_none()
-            && !is_above_repository_base(&request.key)
-        {
-            self.cache_fast_path_entry(request, expected, &hot, &response, epoch);
-        }
-        Some(response)
-    }
-
-    /// Serves `download`, or else bypasses the cache. A download can have changed to a source that this client must not
-    /// read since it was chosen.
-    async fn respond_from_download_or_upstream(
-        &self,
-        request: &ClientRequest,
-        expected: &ExpectedContent,
-        download: &Arc<Download>,
-        outcome: Outcome,
-    ) -> Result<ProxyResponse, Fault> {
-        if let Some(response) = self.respond_from_running_download(request, expected, download, outcome) {
-            return Ok(response);
-        }
-        self.fetch_for_client_uncached(request, expected).await
-    }
-
-    /// Returns the running download of the expected content, if any.
-    async fn running_download(&self, request: &ClientRequest, expected: &ExpectedContent) -> Option<Arc<Download>> {
-        let (key, url_key) = (expected.cache_lookup_key(&request.key), request.key.key_hash());
-        let download = self.components().downloads.join_or_wait_for_commit(&key).await;
-        let download = download.filter(|download| download.admits(request.as_reader(expected)));
-        if download.is_some() || key == url_key {
-            return download;
-        }
-        // A download of the same URL may be for another version of the file, so compare the digests.
-        let download = self.components().downloads.join_or_wait_for_commit(&url_key).await;
-        download.filter(|download| download.object_metadata().digest.as_ref() == expected.digest())
-    }
-
-    /// Looks up and opens the cached object. A cache error counts as a miss.
-    async fn open_cached_entry(&self, request: &ClientRequest, expected: &ExpectedContent) -> OpenedCacheEntry {
-        let entry = self.components().find_cached_and_link_url(&request.key, expected).await?;
-        if !self.snapshots.passes_signature_check(&request.key, &entry).await {
-            return None;
-        }
-        let blob = self.components().store.open_blob(&entry).await.ok()?;
-        Some((entry, blob))
-    }
-
-    /// Builds the response from the outcome of a fetch. `cached` is the version that was cached before the
-    /// fetch.
-    async fn respond_with_fetch_outcome(
-        &self,
-        request: &ClientRequest,
-        expected: &ExpectedContent,
-        cached: OpenedCacheEntry,
-        fetch_outcome: FetchOutcome,
-        has_joined: bool,
-    ) -> Result<ProxyResponse, Fault> {
-        if self.contradicts_client_metadata(request, expected, &fetch_outcome).await {
-            return self.fetch_for_client_uncached(request, expected).await;
-        }
-        let was_cached = cached.is_some();
-        let respond_with_cached = async |request: &ClientRequest, cached: OpenedCacheEntry, outcome| {
-            // If nothing was cached before the fetch, look again. The fetch may have cached the file from a peer, or
-            // together with new repository metadata.
-            let found = if cached.is_some() { cached } else { self.open_cached_entry(request, expected).await };
-            match found {
-                Some((entry, blob)) => Ok(self.respond_from_cache(request, entry, blob, outcome)),
-                // The object has been evicted or purged since the fetch.
-                None => self.fetch_for_client_uncached(request, expected).await,
-            }
-        };
-        match fetch_outcome {
-            FetchOutcome::Downloading(download) => {
-                let outcome = outcome_of_download(&download, has_joined, was_cached);
-                self.respond_from_download_or_upstream(request, expected, &download, outcome).await
-            }
-            FetchOutcome::Revalidated => respond_with_cached(request, cached, Outcome::RefreshUnmodified).await,
-            FetchOutcome::UpstreamOlder => {
-                respond_with_cached(&request.without_unconditional_range(), cached, Outcome::RefreshUnmodified).await
-            }
-            FetchOutcome::Replaced(_) => respond_with_cached(request, None, Outcome::RefreshModified).await,
-            FetchOutcome::AlreadyStored => respond_with_cached(request, None, Outcome::Collapsed).await,
-            FetchOutcome::Stale(fault) => {
-                tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
-                let cached = self.open_fallback_metadata(request).await.or(cached);
-                respond_with_cached(&request.without_unconditional_range(), cached, Outcome::Stale).await
-            }
-            FetchOutcome::SmallResponse(response) => Ok(self.forward_buffered_response(request, &response)),
-            FetchOutcome::Unshared(response, _) => {
-                // The response can be used only if it has the whole content and this client did not request a range.
-                let response = response.lock().take().filter(|response| response.status != StatusCode::PARTIAL_CONTENT);
-                match response.filter(|_| !request.headers.contains_key(RANGE)) {
-                    Some(response) => self.uncached_repository_response(request, expected, *response),
-                    None => self.fetch_for_client_uncached(request, expected).await,
-                }
-            }
-            FetchOutcome::Failed(fault) => Err(fault),
-        }
-    }
-
-    /// Returns whether `outcome` would serve a copy that upstream has not revalidated and whose digest differs from the
-    /// digest in the client's metadata.
-    async fn contradicts_client_metadata(
-        &self,
-        request: &ClientRequest,
-        expected: &ExpectedContent,
-        outcome: &FetchOutcome,
-    ) -> bool {
-        let peer_copy = match outcome {
-            FetchOutcome::Stale(_) | FetchOutcome::UpstreamOlder => None,
-            FetchOutcome::Downloading(download) if download.is_copy_of_cached_file() => Some(download),
-            _ => return false,
-        };
-        let Some(listed_digest) = self.snapshots.advisory_package_digest(&request.key, expected, request.client).await
-        else {
-            return false;
-        };
-        let actual = match (peer_copy, self.components().find_cached_entry(&request.key, expected).await) {
-            (Some(download), _) => download.object_metadata().digest.clone(),
-            (None, Some(entry)) => self
-                .components()
-                .store
-                .entry_with_digest(&entry, listed_digest.algorithm())
-                .await
-                .ok()
-                .and_then(|entry| entry.digest.clone()),
-            (None, None) => None,
-        };
-        actual.is_some_and(|actual| actual.algorithm() == listed_digest.algorithm() && actual != listed_digest)
     }
 
     /// Records the top-level metadata that a client receives, because the client's next requests will refer to that

@@ -15,6 +15,7 @@ use crate::config;
 use crate::content::{Digest, Url};
 use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::fault::Fault;
+use crate::fetch::UsableCopy;
 use crate::repository::KnownRepositories;
 use crate::rules::CacheDecision;
 use crate::rules::FetchPurpose;
@@ -33,11 +34,14 @@ impl Proxy {
         let (entry, decision) = match uses_rfc9111 {
             true => self.rfc9111_cache_decision(key).await,
             false => {
-                expected = self.snapshots.content_expected_by_client(key, &classification, None).await;
-                let entry = self.components().find_cached_entry(key, &expected).await;
-                let decision =
-                    self.components().cache_decision(&expected, entry.as_ref(), RequestDirectives::default());
-                (entry, decision)
+                let needed = self.snapshots.requirement(key, &classification, None, RequestDirectives::default()).await;
+                let copy = self.components().find_usable_copy(key, &needed).await;
+                expected = needed.expected;
+                match copy {
+                    Some(UsableCopy { entry, permit: Some(_) }) => (Some(entry), CacheDecision::Serve),
+                    Some(UsableCopy { entry, permit: None }) => (Some(entry), CacheDecision::Validate),
+                    None => (None, CacheDecision::Fetch),
+                }
             }
         };
         let description = match decision {
@@ -64,22 +68,19 @@ impl Proxy {
                 CacheDecision::Serve | CacheDecision::ServeAndValidate
             );
         }
-        // Squid never revalidates what a sibling serves, and the node's top-level metadata may be outdated too.
-        if classification.class == ContentClass::MutableMetadata {
-            return false;
+        // Squid never revalidates what a sibling serves, although package managers demand that for metadata.
+        let revalidate = classification.class == ContentClass::MutableMetadata;
+        let directives = RequestDirectives { revalidate, ..RequestDirectives::ONLY_IF_CACHED };
+        let needed = self.snapshots.requirement(key, &classification, None, directives).await;
+        if let Some(copy) = self.components().find_usable_copy(key, &needed).await {
+            return copy.permit.is_some();
         }
-        let expected = self.snapshots.content_expected_by_client(key, &classification, None).await;
-        if let Some(entry) = self.components().find_cached_entry(key, &expected).await
-            && self.snapshots.passes_signature_check(key, &entry).await
-        {
-            return true;
-        }
-        let keys = [expected.cache_lookup_key(key), key.key_hash()];
-        let resolved = self.components().options.repos.resolve(key);
-        let may_come_from_peers =
-            self.components().new_fetch(resolved, expected, FetchPurpose::Client).plan.may_use_peers;
-        keys.iter().any(|key| self.components().downloads.is_downloading(key))
-            || may_come_from_peers && keys.iter().any(|key| self.components().site.is_available_from_peers(key))
+        let (downloads, site) = (&self.components().downloads, &self.components().site);
+        let fetch =
+            self.components().new_fetch_for(self.components().options.repos.resolve(key), needed, FetchPurpose::Client);
+        let is_elsewhere =
+            |key| downloads.is_downloading(key) || fetch.plan.may_use_peers && site.is_available_from_peers(key);
+        !revalidate && [fetch.key, key.key_hash()].iter().any(is_elsewhere)
     }
 
     /// Purges a URL in all its common spellings, on all nodes that are up. With `is_prefix`, purges all URLs that start
@@ -128,8 +129,9 @@ impl Proxy {
             .filter_map(|entry| entry.cache_url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
         let url = self.components().options.repos.resolve(url).key;
-        let expected = self.snapshots.content_expected_by_client(&url, &classify_url(&url), None).await;
-        keys.extend([url.key_hash(), expected.cache_lookup_key(&url)]);
+        let needed = self.snapshots.requirement(&url, &classify_url(&url), None, RequestDirectives::default()).await;
+        keys.extend([url.key_hash(), needed.expected.cache_lookup_key(&url)]);
+        keys.extend(needed.listed.current.and_then(|current| current.digest.content_cache_key()));
         keys.extend(self.snapshots.current_signature_cache_key(&url));
         if let Some(entry) = self.components().store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_cache_key));

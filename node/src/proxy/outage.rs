@@ -2,14 +2,14 @@
 
 use http::header::{IF_MODIFIED_SINCE, IF_NONE_MATCH, LAST_MODIFIED};
 
-use super::{ClientRequest, OpenedCacheEntry, Proxy};
+use super::{ClientRequest, Proxy, StoredContent};
 use crate::repository::root;
 use crate::rules::version::date_header;
 
 impl Proxy {
     /// Opens the earlier version of the requested top-level metadata if the current version lacks its indexes. Returns
     /// `None` for a client that may have a newer version, which must not be rolled back.
-    pub(super) async fn open_fallback_metadata(&self, request: &ClientRequest) -> OpenedCacheEntry {
+    pub(super) async fn open_fallback_metadata(&self, request: &ClientRequest) -> Option<StoredContent> {
         if !root::has_separate_package_indexes(&request.key) || request.headers.contains_key(IF_NONE_MATCH) {
             return None;
         }
@@ -18,6 +18,6 @@ impl Proxy {
             return None;
         }
         let blob = self.components().store.open_blob(&entry).await.ok()?;
-        Some((entry, blob))
+        Some(StoredContent { entry, blob })
     }
 }

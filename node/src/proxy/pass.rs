@@ -10,10 +10,12 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::response::{CACHE_STATUS, set_content_length};
 use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent};
-use crate::family::ExpectedContent;
+use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::fetch::BufferedResponse;
+use crate::rules::copies::Requirement;
 use crate::rules::hops::append_via;
+use crate::rules::packages::RequestDirectives;
 use crate::rules::resume::ContentRange;
 use crate::snapshots::ServedMetadata;
 use crate::telemetry::Outcome;
@@ -47,20 +49,27 @@ impl Proxy {
         Ok(self.pass_through_response(self.components().upstreams.send(request).await?))
     }
 
+    /// Like [`Self::fetch_for_client_uncached`], for content of which no repository metadata lists a checksum.
+    pub(crate) async fn forward_without_caching(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+        let expected = classify_url(&request.url).expected_content();
+        let needed = self.components().requirement_for(&request.url, expected, RequestDirectives::default());
+        self.fetch_for_client_uncached(request, &needed).await
+    }
+
     /// Sends an upstream request whose response goes only to this client and is not cached. Used for unshareable
     /// content and for a HEAD request for an uncached file.
-    pub(crate) fn fetch_for_client_uncached<'a>(
+    pub(super) fn fetch_for_client_uncached<'a>(
         &'a self,
         request: &'a ClientRequest,
-        expected: &'a ExpectedContent,
+        needed: &'a Requirement,
     ) -> BoxFuture<'a, Result<ProxyResponse, Fault>> {
         async move {
             let is_condition = |name: &HeaderName| name.as_str().starts_with("if-") || *name == RANGE;
             let conditions = request.headers.iter().filter(|(name, _)| is_condition(name));
-            let mut fetch = self.fetch_for(request, expected);
+            let mut fetch = self.fetch_for(request, needed);
             fetch.headers.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
             let response = self.fetcher.fetch_for_single_client(&fetch, &request.method).await?;
-            self.uncached_repository_response(request, expected, response)
+            self.uncached_repository_response(request, needed, response)
         }
         .boxed()
     }
@@ -74,12 +83,12 @@ impl Proxy {
     pub(super) fn uncached_repository_response(
         &self,
         request: &ClientRequest,
-        expected: &ExpectedContent,
+        needed: &Requirement,
         response: UpstreamResponse,
     ) -> Result<ProxyResponse, Fault> {
         let status = response.status;
         self.record_served_metadata(request, status, ServedMetadata::PassedThrough);
-        if request.method != Method::GET || !status.is_success() || expected.digest().is_none() {
+        if request.method != Method::GET || !status.is_success() || needed.expected.digest().is_none() {
             return Ok(self.pass_through_response(response));
         }
         let is_whole_range = || {
@@ -101,7 +110,7 @@ impl Proxy {
             }
         }
         let (headers, from, length) = (response.headers.clone(), response.via.to_string(), response.body.length());
-        let reader = Box::new(self.fetcher.stream_response_uncached(&self.fetch_for(request, expected), response)?);
+        let reader = Box::new(self.fetcher.stream_response_uncached(&self.fetch_for(request, needed), response)?);
         let content = ResponseContent::Partial(reader, RemainingBodySegments::whole(length));
         Ok(self.build_forwarded_response(status, headers, from, content))
     }

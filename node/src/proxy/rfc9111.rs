@@ -9,7 +9,7 @@ use imirror_protocol::Key;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
 
-use super::{ClientRequest, OpenedCacheEntry, Proxy, ProxyResponse, outcome_of_download};
+use super::{ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
 use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
 use crate::fault::Fault;
@@ -17,15 +17,18 @@ use crate::fetch::{CachingPolicy, Download, FetchRequest, Rfc9111FetchState, Rfc
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::cache_control::Directives;
+use crate::rules::copies::Permit;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{self, CacheDecision, FetchPurpose, FileVersion, RevalidationFailure, StoredResponse, Variants};
-use crate::store::CacheEntry;
+use crate::store::{Blob, CacheEntry};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 
 /// Maximum number of times that a request repeats its cache lookup because a concurrent fetch changed the cache or
 /// fetched another variant. After that, the request bypasses the cache.
 const CACHE_LOOKUP_ATTEMPTS_MAX: usize = 3;
+
+type OpenedCacheEntry = Option<(Arc<CacheEntry>, Arc<Blob>)>;
 
 impl Proxy {
     pub(super) async fn serve_non_repository_content(
@@ -37,6 +40,9 @@ impl Proxy {
             return self.pass_through_and_invalidate(request, body).await;
         }
         let mut fetch = self.non_repository_fetch_for(&request);
+        let Some(permit) = Permit::for_other_content(fetch.needed.expected.class) else {
+            return self.pass_through(request, None).await;
+        };
         for _ in 0..CACHE_LOOKUP_ATTEMPTS_MAX {
             let (cached, download) = self.look_up_non_repository_content(&mut fetch).await;
             let usable = cached.clone().filter(|(entry, _)| may_share_response_with(&request, &entry.head.headers));
@@ -50,11 +56,17 @@ impl Proxy {
             };
             match (decide(usable.as_ref().map(|(entry, _)| as_stored_response(entry))), usable, &download) {
                 (CacheDecision::Serve, Some((entry, blob)), _) => {
-                    return Ok(self.respond_from_cache(&request, entry, blob, Outcome::Hit));
+                    return Ok(self.respond_from_cache(&request, StoredContent { entry, blob }, permit, Outcome::Hit));
                 }
                 // A running download is newer than the cached response.
                 (_, _, Some(download)) if is_fresh(download) => {
-                    match self.respond_from_running_download(&request, &fetch.expected, download, Outcome::Collapsed) {
+                    match self.respond_from_running_download(
+                        &request,
+                        &fetch.needed.expected,
+                        download,
+                        permit,
+                        Outcome::Collapsed,
+                    ) {
                         Some(response) => return Ok(response),
                         None => break,
                     }
@@ -66,7 +78,12 @@ impl Proxy {
                             fetcher.fetch_non_repository_content(&fetch).await
                         });
                     }
-                    return Ok(self.respond_from_cache(&request, entry, blob, Outcome::Stale));
+                    return Ok(self.respond_from_cache(
+                        &request,
+                        StoredContent { entry, blob },
+                        permit,
+                        Outcome::Stale,
+                    ));
                 }
                 (CacheDecision::NotCached, ..) => return Ok(ProxyResponse::only_if_cached_miss(&request)),
                 _ => {}
@@ -94,7 +111,7 @@ impl Proxy {
             if !may_fetch || download.is_some() {
                 break;
             }
-            if let Some(response) = self.fetch_by_rfc9111_and_respond(&request, &mut fetch, cached).await? {
+            if let Some(response) = self.fetch_by_rfc9111_and_respond(&request, &mut fetch, cached, permit).await? {
                 return Ok(response);
             }
         }
@@ -145,6 +162,7 @@ impl Proxy {
         request: &ClientRequest,
         fetch: &mut FetchRequest,
         cached: OpenedCacheEntry,
+        permit: Permit,
     ) -> Result<Option<ProxyResponse>, Fault> {
         let client_headers = match &fetch.caching {
             CachingPolicy::Rfc9111(state) => state.client_headers.clone(),
@@ -166,7 +184,12 @@ impl Proxy {
             )
             .is_some()
         {
-            return Ok(Some(self.respond_from_cache(request, entry.clone(), blob.clone(), Outcome::Stale)));
+            return Ok(Some(self.respond_from_cache(
+                request,
+                StoredContent { entry: entry.clone(), blob: blob.clone() },
+                permit,
+                Outcome::Stale,
+            )));
         }
         let response = match outcome {
             Rfc9111Outcome::StartAgain => return Ok(None),
@@ -175,7 +198,7 @@ impl Proxy {
             Rfc9111Outcome::Revalidated => {
                 // Look the cache entry up again, because revalidation has updated its headers.
                 let Some((entry, blob)) = self.look_up_non_repository_content(fetch).await.0 else { return Ok(None) };
-                self.respond_from_cache(request, entry, blob, Outcome::RefreshUnmodified)
+                self.respond_from_cache(request, StoredContent { entry, blob }, permit, Outcome::RefreshUnmodified)
             }
             Rfc9111Outcome::Downloading(download) => {
                 if has_joined {
@@ -188,7 +211,8 @@ impl Proxy {
                     }
                 }
                 let outcome = outcome_of_download(&download, has_joined, cached.is_some());
-                let response = self.respond_from_running_download(request, &fetch.expected, &download, outcome);
+                let response =
+                    self.respond_from_running_download(request, &fetch.needed.expected, &download, permit, outcome);
                 let Some(response) = response else { return Ok(None) };
                 response
             }
@@ -244,13 +268,14 @@ impl Proxy {
         let shared = rules::shareable_request_headers(&headers);
         let sources = shared.iter().map(|_| request.url.clone()).collect();
         let resolved = ResolvedUrl { key: request.key.clone(), sources };
-        let fetch =
-            self.components().new_fetch(resolved, classify_url(&request.key).expected_content(), FetchPurpose::Client);
+        let (expected, directives) =
+            (classify_url(&request.key).expected_content(), RequestDirectives::from_headers(&request.headers));
+        let needed = self.components().requirement_for(&request.key, expected, directives);
         FetchRequest {
             caching: CachingPolicy::Rfc9111(Rfc9111FetchState::default()),
             headers: shared.unwrap_or(headers),
             requester: request.requester.clone(),
-            ..fetch.forcing_revalidation(RequestDirectives::from_headers(&request.headers).revalidate)
+            ..self.components().new_fetch_for(resolved, needed, FetchPurpose::Client)
         }
     }
 }

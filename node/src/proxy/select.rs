@@ -4,19 +4,20 @@ use std::sync::Arc;
 
 use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_protocol::NodeId;
 
 use super::response::{response_headers_from_cached, set_content_length};
 use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent, range};
 use crate::family::{ContentClass, ExpectedContent};
 use crate::fault::Fault;
-use crate::fetch::{Download, OpenedDownload};
+use crate::fetch::{AcceptedOffer, Download, OpenedDownload};
 use crate::rules::conditional::{self, PreconditionResult};
-use crate::rules::packages::RequestDirectives;
+use crate::rules::copies::{Permit, Requirement, UpstreamResult, after_revalidation, judge};
 use crate::rules::reading::ReaderDescription;
 use crate::rules::resume::ContentRange;
 use crate::rules::{self, cross_server};
 use crate::snapshots::ServedMetadata;
-use crate::store::{Blob, CacheEntry, CachedResponseHead};
+use crate::store::{CacheEntry, CachedResponseHead};
 use crate::telemetry::{Outcome, SquidHierarchy};
 
 /// The status, headers and body segments that were selected for a request.
@@ -58,10 +59,11 @@ impl Proxy {
     pub(crate) fn respond_from_cache(
         &self,
         request: &ClientRequest,
-        entry: Arc<CacheEntry>,
-        blob: Arc<Blob>,
+        StoredContent { entry, blob }: StoredContent,
+        permit: Permit,
         outcome: Outcome,
     ) -> ProxyResponse {
+        let request = &*request.limited_by(permit);
         let outcome = if outcome == Outcome::Hit && blob.is_held_in_memory() { Outcome::MemoryHit } else { outcome };
         let now = self.components().clock.now();
         self.components().store.record_hit(&entry, now);
@@ -89,8 +91,10 @@ impl Proxy {
         request: &ClientRequest,
         expected: &ExpectedContent,
         download: &Arc<Download>,
+        permit: Permit,
         outcome: Outcome,
     ) -> Option<ProxyResponse> {
+        let request = &*request.limited_by(permit);
         let OpenedDownload { head, total, reader } = download.open(request.as_reader(expected))?;
         // Add the time since the download started to upstream's `Age`.
         let age = || rules::current_age(&head.headers, download.started, self.components().clock.now()).as_secs();
@@ -129,45 +133,41 @@ impl Proxy {
     pub(super) async fn respond_to_head(
         &self,
         request: &ClientRequest,
-        expected: &ExpectedContent,
-        directives: RequestDirectives,
+        needed: &Requirement,
     ) -> Result<ProxyResponse, Fault> {
-        // As for GET, a peer's copy of an immutable file needs no revalidation.
-        let is_current = !expected.may_change() && !directives.revalidate;
-        if is_current && let Some(response) = self.head_response_from_peer(request, expected, Outcome::PeerHit).await {
-            return Ok(response);
+        let Some((peer, offer)) = self.fetcher.fetch_headers_from_peers(&self.fetch_for(request, needed)).await else {
+            return self.fetch_for_client_uncached(request, needed).await;
+        };
+        if let Some(permit) = judge(needed, offer.facts()).permit() {
+            return Ok(self.head_response_from_peer(request, peer, &offer, permit));
         }
-        let upstream_result = self.fetch_for_client_uncached(request, expected).await;
-        if upstream_result.is_ok() || is_current {
-            return upstream_result;
-        }
-        // Upstream is unavailable, so fall back to a peer's possibly stale headers.
-        self.head_response_from_peer(request, expected, Outcome::Stale).await.map_or(upstream_result, Ok)
+        self.fetch_for_client_uncached(request, needed).await.or_else(|fault| {
+            let permit = after_revalidation(needed, offer.facts(), UpstreamResult::Unconfirmed).ok_or(fault)?;
+            Ok(self.head_response_from_peer(request, peer, &offer, permit))
+        })
     }
 
     /// Builds the response to a HEAD request from the headers of a peer's copy.
-    async fn head_response_from_peer(
+    fn head_response_from_peer(
         &self,
         request: &ClientRequest,
-        expected: &ExpectedContent,
-        outcome: Outcome,
-    ) -> Option<ProxyResponse> {
-        let (peer, offer) = self.fetcher.fetch_headers_from_peers(&self.fetch_for(request, expected)).await?;
+        peer: NodeId,
+        offer: &AcceptedOffer,
+        permit: Permit,
+    ) -> ProxyResponse {
+        let outcome = if permit.is_stale() { Outcome::Stale } else { Outcome::PeerHit };
         let peer = self.components().site.node_display_name(peer);
         let (head, is_cached) = (&offer.head, offer.provenance.is_cached_copy());
         let cache_status = self.components().hops.cache_status_via_peer(&peer, is_cached, outcome, false);
         let headers = response_headers_from_cached(
             head,
             &self.components().hops.via,
-            Some(offer.confirmed_age.unwrap_or_default().as_secs()),
+            Some(self.components().clock.now().since(offer.confirmed_at).as_secs()),
             cache_status,
         );
         let from = SquidHierarchy::Sibling(&peer).to_string();
-        Some(apply_conditions_and_ranges(request, head, offer.total, headers).into_response(
-            outcome,
-            Some(from),
-            |_| ResponseContent::Empty,
-        ))
+        let selected = apply_conditions_and_ranges(request, head, offer.total, headers);
+        selected.into_response(outcome, Some(from), |_| ResponseContent::Empty)
     }
 }
 

@@ -109,7 +109,8 @@ impl ProxyWithUpstream {
         let url = request.url.clone();
         let mut parsed = self.proxy.components().options.generations.subscribe_to_parsed_metadata();
         let response = self.proxy.handle(request, None).await;
-        let expected = self.proxy.snapshots.content_expected_by_client(&url, &classify_url(&url), None).await;
+        let expected =
+            self.proxy.snapshots.requirement(&url, &classify_url(&url), None, Default::default()).await.expected;
         if let Some(download) = self.proxy.components().downloads.find_joinable(&expected.cache_lookup_key(&url)) {
             download.wait_for_completion().await;
         }

@@ -6,14 +6,13 @@ use http::header::{Entry, LINK};
 use imirror_common::registry::registry_path_on_node;
 
 use crate::content::Url;
-use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
 use crate::upstream::resolve_reference;
 
 /// Returns one page of a registry's list of tags or referrers.
 pub(super) async fn serve_tag_or_referrer_list(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
-    let mut response = proxy.fetch_for_client_uncached(request, &classify_url(&request.url).expected_content()).await?;
+    let mut response = proxy.forward_without_caching(request).await?;
     if let Entry::Occupied(mut links) = response.headers.entry(LINK) {
         for link in links.iter_mut() {
             if let Some(rewritten) = rewrite_link_header(link, &request.url) {

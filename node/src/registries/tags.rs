@@ -11,14 +11,14 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::{CONTENT_DIGEST_HEADER, digest_header, manifest};
 use crate::content::{Digest, Url};
-use crate::family::{ContentClass, ExpectedContent, RegistryPath, VersionSelector, classify_url};
+use crate::family::{ContentClass, ExpectedContent, RegistryPath, VersionSelector};
 use crate::fault::{Cause, Fault};
 use crate::fetch::default_request_headers;
 use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, ResponseContent};
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
+use crate::rules::packages::RequestDirectives;
 use crate::store::{CacheEntry, CachedResponseHead};
-use crate::telemetry::Outcome;
 use crate::upstream::{Request, UpstreamResponse};
 
 /// How long to wait for the registry if the manifest that the tag last resolved to is cached. After the timeout, that
@@ -37,7 +37,7 @@ pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest
             Some(digest) => digest,
             // Some old registries do not send `Docker-Content-Digest`.
             None => {
-                return proxy.fetch_for_client_uncached(request, &classify_url(&request.url).expected_content()).await;
+                return proxy.forward_without_caching(request).await;
             }
         },
         Ok(response) if !is_temporary_failure(response.status) => {
@@ -148,9 +148,10 @@ impl LastKnownTagManifest {
     ) -> Option<(CachedResponseHead, Option<Digest>)> {
         let expected = ExpectedContent { class: ContentClass::ImmutableMetadata, selector: VersionSelector::Immutable };
         let resolved = ResolvedUrl { key: self.0.clone(), sources: Vec::new() };
-        let fetch = proxy.components().new_fetch(resolved, expected, FetchPurpose::Node);
+        let needed = proxy.components().requirement_for(&self.0, expected, RequestDirectives::ONLY_IF_CACHED);
+        let fetch = proxy.components().new_fetch_for(resolved, needed, FetchPurpose::Node);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
-        proxy.buffered_response(request, &download, Outcome::Stale, RegistryPath::MANIFEST_BYTES_MAX).await.ok()?;
+        proxy.buffered_response(request, &fetch.needed, &download, RegistryPath::MANIFEST_BYTES_MAX).await.ok()?;
         Some((download.object_metadata().head.clone(), download.object_metadata().digest.clone()))
     }
 

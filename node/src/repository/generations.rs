@@ -6,15 +6,15 @@
 //! package indexes. Each package index is stored as a [`PackageCatalogue`](super::catalogue::PackageCatalogue) under
 //! its digest, so all mirrors, suites and generations with the same index share one copy.
 //!
-//! Expected checksums come from the generation that the client has. If that generation is unknown, they come from the
-//! newest one, because a checksum from an older generation could make the node reject a correct download. Checksums for
-//! packages are available once the package index has been parsed. Older generations also determine which cached files
-//! must be kept.
+//! `listed.rs` reports what the retained generations list for a file, and `rules/copies.rs` decides which checksum
+//! applies. Checksums for packages are available once the package index has been parsed. Older generations also
+//! determine which cached files must be kept.
 //!
 //! Requests can perform lookups while metadata is being parsed: no lock that a lookup needs is held while a file is
 //! read.
 
 mod changes;
+mod listed;
 mod pages;
 mod parsing;
 mod paths;
@@ -31,10 +31,11 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::ExpectedChecksum;
-use crate::content::{Digest, Url};
+use crate::content::Url;
 use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::family::{MetadataListing, by_hash_path};
 use crate::telemetry::status;
+pub use listed::ClientGeneration;
 use pages::IndexPageDigests;
 use parsing::ActiveParses;
 pub use parsing::MetadataParseJob;
@@ -44,7 +45,7 @@ use paths::{directory_prefixes, percent_decode, percent_encoded_suffix};
 pub use state::TRACKED_REPOSITORIES_MAX;
 use state::{GenerationsState, MetadataGeneration, TopLevelMetadata};
 use storage::MetadataDir;
-pub use succession::{PendingReplacement, UnconfirmedChecksum};
+pub use succession::PendingReplacement;
 pub use view::{RepositoryView, smallest_indexes_for_arch};
 
 /// Maximum number of alternative mirrors returned for one file.
@@ -127,71 +128,17 @@ impl MetadataGenerations {
         self.checksum_changes.load(Ordering::Acquire)
     }
 
-    /// Returns the expected checksum for `url`, preferably from the version of the repository metadata that the client
-    /// received, and otherwise from the current version. `served_top_level` maps the URL of top-level metadata to the
-    /// hash of the client's version. If the checksum is unknown and the repository's metadata is being parsed, this
-    /// function waits briefly.
-    ///
-    /// If several package indexes list the file with different checksums, none of these checksums is used, because only
-    /// upstream can tell which of them is right.
-    pub async fn expected_checksum(
-        &self,
-        url: &Url,
-        served_top_level: impl Fn(&Url) -> Option<ContentId>,
-    ) -> Option<ExpectedChecksum> {
-        let checksum_for_client = || {
-            self.checksum_if_metadata_agrees(url, |top_level_url, top_level| {
-                top_level.generation_with_hash(served_top_level(top_level_url))
-            })
-        };
-        if let Some(checksum) = checksum_for_client() {
-            return Some(checksum);
-        }
-        let after_parsing = match self.wait_limit_for_parsing(url) {
-            Some(_) => {
-                self.wait_for_parsing(url).await;
-                checksum_for_client()
-            }
-            None => None,
-        };
-        let current = || {
-            self.checksum_if_metadata_agrees(url, |_, top_level| {
-                top_level.generations.first().filter(|current| !current.is_being_replaced())
-            })
-        };
-        after_parsing.or_else(current).or_else(|| self.checksum_from_python_index_page(url))
-    }
-
-    /// Returns whether the last few versions of the repository metadata, which the node retains, list different
-    /// checksums for `url`. If so, the correct content depends on which metadata version the client has.
-    pub fn has_conflicting_checksums(&self, url: &Url) -> bool {
-        let collect_checksums = |_: &Url, top_level: &TopLevelMetadata, path: &str| {
-            let checksums =
-                top_level.generations.iter().flat_map(|generation| generation.checksums_for_path(top_level, path));
-            Some(checksums.collect()).filter(|checksums: &Vec<_>| !checksums.is_empty())
-        };
-        self.find_all_in_repositories(url, collect_checksums)
-            .is_some_and(|checksums| !checksums_agree(&checksums.concat()))
-    }
-
     /// Returns the disk space used by parsed package indexes and saved top-level metadata, in bytes.
     pub fn disk_usage_bytes(&self) -> u64 {
         self.read_state().disk_usage_bytes()
     }
 
-    /// Returns the expected checksum for `url` according to the current version of the repository metadata.
+    /// Returns the checksum for `url` in the current version of the repository metadata, unless its indexes disagree.
     pub fn current_checksum(&self, url: &Url) -> Option<ExpectedChecksum> {
-        self.checksum_if_metadata_agrees(url, |_, top_level| top_level.generations.first())
-    }
-
-    /// Returns the checksum that the current metadata lists for the file whose `by-hash` URL is `url`.
-    pub async fn checksum_for_by_hash_url(&self, url: &Url, digest: &Digest) -> Option<ExpectedChecksum> {
-        self.wait_for_parsing(url).await;
-        self.find_in_repositories(url, |_, top_level, path| {
-            let path = path.strip_prefix(&*top_level.relative_path)?;
-            let mut files = top_level.generations.first()?.listing.files.iter();
-            Some(files.find(|(name, listed)| listed.digest == *digest && by_hash_path(name, digest) == path)?.1.clone())
-        })
+        let checksums = self.find_all_in_repositories(url, |_, top_level, path| {
+            Some(top_level.generations.first()?.checksums_for_path(top_level, path)).filter(|it| !it.is_empty())
+        });
+        agreed_checksum(checksums?.iter().flatten())
     }
 
     /// Returns the URL of the top-level metadata whose current version provides a checksum for `url`.
@@ -296,20 +243,6 @@ impl MetadataGenerations {
         self.checksum_changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns the expected checksum for `url` from the metadata versions that `select_generation` selects. Returns
-    /// `None` if they list different checksums.
-    fn checksum_if_metadata_agrees(
-        &self,
-        url: &Url,
-        select_generation: impl for<'r> Fn(&Url, &'r TopLevelMetadata) -> Option<&'r MetadataGeneration>,
-    ) -> Option<ExpectedChecksum> {
-        let checksums = self.find_all_in_repositories(url, |top_level_url, top_level, path| {
-            Some(select_generation(top_level_url, top_level)?.checksums_for_path(top_level, path))
-                .filter(|checksums| !checksums.is_empty())
-        });
-        checksums.map(|checksums| checksums.concat()).filter(|checksums| checksums_agree(checksums))?.into_iter().next()
-    }
-
     /// Calls `visit` on the top-level metadata of the repositories that may contain `url` and returns the first result.
     /// Longer base URLs come first, and within one base URL the newest metadata comes first.
     fn find_in_repositories<T>(
@@ -320,6 +253,25 @@ impl MetadataGenerations {
         self.find_all_in_repositories(url, visit)?.into_iter().next()
     }
 
+    /// See [`GenerationsState::find_all_in_repositories`].
+    fn find_all_in_repositories<T>(
+        &self,
+        url: &Url,
+        visit: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>,
+    ) -> Option<Vec<T>> {
+        self.read_state().find_all_in_repositories(url, visit)
+    }
+
+    fn read_state(&self) -> RwLockReadGuard<'_, GenerationsState> {
+        self.state.read()
+    }
+
+    fn write_state(&self) -> RwLockWriteGuard<'_, GenerationsState> {
+        self.state.write()
+    }
+}
+
+impl GenerationsState {
     /// Calls `visit` on the top-level metadata of the repositories that may contain `url`, longest base URL first.
     /// Returns all results for the first base URL that has any, starting with the newest metadata. The vector is never
     /// empty.
@@ -328,12 +280,11 @@ impl MetadataGenerations {
         url: &Url,
         visit: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>,
     ) -> Option<Vec<T>> {
-        let state = self.read_state();
-        if state.is_empty() || url.as_str().contains('?') {
+        if self.is_empty() || url.as_str().contains('?') {
             return None;
         }
-        let under_base = state.repositories_containing(url).map(|(base, top_levels)| (base, "", top_levels));
-        under_base.chain(state.repositories_listing_url_above_base(url)).find_map(|(dir, from_base, top_levels)| {
+        let under_base = self.repositories_containing(url).map(|(base, top_levels)| (base, "", top_levels));
+        under_base.chain(self.repositories_listing_url_above_base(url)).find_map(|(dir, from_base, top_levels)| {
             let path = format!("{from_base}{}", normalise_path(&percent_decode(&url.as_str()[dir.len()..])?));
             let mut top_levels: Vec<_> = top_levels.iter().collect();
             top_levels.sort_by_key(|(_, top_level)| {
@@ -347,24 +298,12 @@ impl MetadataGenerations {
             Some(results.collect()).filter(|results: &Vec<T>| !results.is_empty())
         })
     }
-
-    fn read_state(&self) -> RwLockReadGuard<'_, GenerationsState> {
-        self.state.read()
-    }
-
-    fn write_state(&self) -> RwLockWriteGuard<'_, GenerationsState> {
-        self.state.write()
-    }
 }
 
-/// Returns whether all checksums could describe the same file. If two checksums use different algorithms, only their
-/// sizes are compared.
-fn checksums_agree(checksums: &[ExpectedChecksum]) -> bool {
-    let agree = |a: &ExpectedChecksum, b: &ExpectedChecksum| match a.digest.algorithm() == b.digest.algorithm() {
-        true => a.digest == b.digest,
-        false => a.size == b.size,
-    };
-    checksums.iter().all(|checksum| agree(checksum, &checksums[0]))
+/// Returns the first of `checksums` if they could all describe the same file.
+fn agreed_checksum<'a>(mut checksums: impl Iterator<Item = &'a ExpectedChecksum>) -> Option<ExpectedChecksum> {
+    let first = checksums.next()?;
+    checksums.all(|other| other.agrees_with(first)).then(|| first.clone())
 }
 
 #[cfg(test)]

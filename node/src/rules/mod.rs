@@ -1,6 +1,6 @@
 //! The rules of a shared HTTP cache (RFC 9110, RFC 9111) as pure functions. Callers pass in the time, and nothing here
-//! accesses the store or the network. [`packages`] has the exceptions for repository content, and [`quirks`] has
-//! workarounds for particular servers and distributions.
+//! accesses the store or the network. For repository content, [`copies`] decides which copy a client gets, and
+//! [`packages`] has the other exceptions. [`quirks`] has workarounds for particular servers and distributions.
 //!
 //! The http-cache-semantics crate is not used, for three reasons. It combines policy and headers in an opaque object
 //! that would have to be stored in addition to the node's own cache index entry. It treats `private="…"` like a bare
@@ -24,10 +24,11 @@
 mod age;
 pub mod cache_control;
 pub mod conditional;
+pub mod copies;
 pub mod cross_server;
 mod fetch_plan;
 pub mod hops;
-pub mod listed_builds;
+pub mod listed_versions;
 pub mod packages;
 mod provenance;
 pub mod quirks;

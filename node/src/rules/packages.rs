@@ -1,5 +1,4 @@
-//! Caching rules for repository content. `cache_decision` runs before upstream is contacted, and `check_storable` runs
-//! on upstream's response.
+//! Interprets the headers of requests and responses for repository content. `copies.rs` decides which copy is served.
 
 use std::time::Duration;
 
@@ -11,13 +10,11 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::age::age_header;
 use super::cache_control::Directives;
-use super::reuse::CacheDecision;
 use super::storing::{
     CachedResponseHead, NotCachedReason, ensure_date_header, filter_headers, is_end_to_end_header,
     merge_updated_headers, refuse_caching_if,
 };
 use super::version::add_etags;
-use crate::config::{Freshness, FreshnessWindow};
 use crate::content::Url;
 use crate::family::{self, ContentClass, ExpectedContent, RegistryPath};
 use crate::os::clock::Timestamp;
@@ -35,6 +32,9 @@ pub struct RequestDirectives {
 }
 
 impl RequestDirectives {
+    /// The directives of a request that must not reach upstream, and accepts a stale copy.
+    pub const ONLY_IF_CACHED: Self = Self { revalidate: false, only_if_cached: true, has_local_copy: false };
+
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let directives = Directives::from_headers(headers);
         let pragma = !headers.contains_key(CACHE_CONTROL) && headers.get(PRAGMA).is_some_and(|v| v == "no-cache");
@@ -45,55 +45,6 @@ impl RequestDirectives {
             has_local_copy: [RANGE, IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| headers.contains_key(name)),
         }
     }
-}
-
-/// The freshness information about a cached file.
-#[derive(Debug, Clone, Copy)]
-pub struct FreshnessState {
-    /// The time since the file was fetched or last revalidated.
-    pub unconfirmed_for: Duration,
-    /// Whether the file was verified against a digest in its name, so that it can never become stale.
-    pub immutable: bool,
-    /// The freshness lifetime that upstream specified, if any.
-    pub lifetime: Option<Duration>,
-}
-
-/// The longest time for which a package whose digest is unknown is served without revalidation, whatever lifetime
-/// upstream specifies. CDNs often specify a year for every file.
-const UNVERIFIED_PACKAGE_LIFETIME_MAX: Duration = Duration::from_secs(3600);
-
-/// Decides whether to serve, revalidate or fetch a repository file. `freshness` is `None` if the file is not cached.
-pub fn cache_decision(
-    class: ContentClass,
-    freshness: Option<FreshnessState>,
-    directives: RequestDirectives,
-    policy: &Freshness,
-) -> CacheDecision {
-    let Some(freshness) = freshness else {
-        return if directives.only_if_cached { CacheDecision::NotCached } else { CacheDecision::Fetch };
-    };
-    if freshness.immutable || directives.only_if_cached {
-        return CacheDecision::Serve;
-    }
-    let window = match class {
-        ContentClass::MutableMetadata => policy.metadata,
-        ContentClass::Package | ContentClass::ImmutableMetadata | ContentClass::Other => policy.package,
-    };
-    let fresh = match window {
-        FreshnessWindow::Immutable => true,
-        FreshnessWindow::For(window) => freshness.unconfirmed_for < window && !directives.revalidate,
-        // With this policy, mutable metadata is revalidated on every request. A package is revalidated at once only if
-        // the client requires that or sends a range or a condition. Otherwise, upstream's freshness lifetime applies.
-        FreshnessWindow::Revalidate
-            if class == ContentClass::MutableMetadata || directives.revalidate || directives.has_local_copy =>
-        {
-            false
-        }
-        FreshnessWindow::Revalidate => freshness
-            .lifetime
-            .is_some_and(|lifetime| freshness.unconfirmed_for < lifetime.min(UNVERIFIED_PACKAGE_LIFETIME_MAX)),
-    };
-    if fresh { CacheDecision::Serve } else { CacheDecision::Validate }
 }
 
 /// Checks whether a response with repository content can be stored in a shared cache (RFC 9111 section 3).
@@ -176,155 +127,10 @@ pub fn remaining_explicit_lifetime(headers: &HeaderMap) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::NonRepositoryContentPolicy;
     use http::header::HeaderName;
 
     fn header_map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
-    }
-
-    fn freshness_policy(metadata: FreshnessWindow, package: FreshnessWindow) -> Freshness {
-        Freshness { metadata, package, other: NonRepositoryContentPolicy::Pass }
-    }
-
-    const ALWAYS_REVALIDATE: FreshnessWindow = FreshnessWindow::Revalidate;
-
-    fn freshness_at_age(seconds: u64) -> Option<FreshnessState> {
-        Some(FreshnessState { unconfirmed_for: Duration::from_secs(seconds), immutable: false, lifetime: None })
-    }
-
-    #[test]
-    fn cache_decision_follows_class_policy_and_request() {
-        let none = RequestDirectives::default();
-        let force_revalidate = RequestDirectives { revalidate: true, ..none };
-        let only_if_cached = RequestDirectives { only_if_cached: true, ..none };
-        let has_local_copy = RequestDirectives { has_local_copy: true, ..none };
-        let minute = FreshnessWindow::For(Duration::from_secs(60));
-        let immutable = freshness_at_age(1_000_000).map(|k| FreshnessState { immutable: true, ..k });
-        let for_a_year = freshness_at_age(3600)
-            .map(|k| FreshnessState { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
-        let within_lifetime =
-            freshness_at_age(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
-        for (class, freshness, directives, policy, decision) in [
-            (
-                ContentClass::Package,
-                None,
-                none,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Fetch,
-            ),
-            (
-                ContentClass::Package,
-                None,
-                only_if_cached,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::NotCached,
-            ),
-            (
-                ContentClass::Package,
-                freshness_at_age(1),
-                none,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Validate,
-            ),
-            (
-                ContentClass::Package,
-                freshness_at_age(1),
-                only_if_cached,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Serve,
-            ),
-            (
-                ContentClass::Package,
-                within_lifetime,
-                none,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Serve,
-            ),
-            (
-                ContentClass::Package,
-                within_lifetime,
-                force_revalidate,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Validate,
-            ),
-            (
-                ContentClass::Package,
-                within_lifetime,
-                has_local_copy,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Validate,
-            ),
-            (
-                ContentClass::Package,
-                immutable,
-                has_local_copy,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Serve,
-            ),
-            (
-                ContentClass::Package,
-                for_a_year,
-                none,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Validate,
-            ),
-            (
-                ContentClass::MutableMetadata,
-                within_lifetime,
-                none,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Validate,
-            ),
-            (
-                ContentClass::Package,
-                freshness_at_age(1),
-                none,
-                freshness_policy(ALWAYS_REVALIDATE, FreshnessWindow::Immutable),
-                CacheDecision::Serve,
-            ),
-            (
-                ContentClass::Package,
-                freshness_at_age(1),
-                force_revalidate,
-                freshness_policy(ALWAYS_REVALIDATE, FreshnessWindow::Immutable),
-                CacheDecision::Serve,
-            ),
-            (
-                ContentClass::MutableMetadata,
-                freshness_at_age(59),
-                none,
-                freshness_policy(minute, ALWAYS_REVALIDATE),
-                CacheDecision::Serve,
-            ),
-            (
-                ContentClass::MutableMetadata,
-                freshness_at_age(60),
-                none,
-                freshness_policy(minute, ALWAYS_REVALIDATE),
-                CacheDecision::Validate,
-            ),
-            (
-                ContentClass::MutableMetadata,
-                freshness_at_age(59),
-                force_revalidate,
-                freshness_policy(minute, ALWAYS_REVALIDATE),
-                CacheDecision::Validate,
-            ),
-            (
-                ContentClass::ImmutableMetadata,
-                immutable,
-                force_revalidate,
-                freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
-                CacheDecision::Serve,
-            ),
-        ] {
-            assert_eq!(
-                cache_decision(class, freshness, directives, &policy),
-                decision,
-                "{class:?} {freshness:?} {directives:?} {policy:?}"
-            );
-        }
     }
 
     #[test]

@@ -23,8 +23,7 @@ pub struct StoredResponse<'a> {
     pub confirmed_at: Timestamp,
 }
 
-/// Whether a request is served from the cache, revalidated or fetched. This type is used both for package repositories
-/// and for other HTTP content.
+/// Whether a request is served from the cache, revalidated or fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheDecision {
     /// Serve the cached response without contacting upstream.

@@ -1,7 +1,8 @@
 //! The fast path, which serves simple requests for recently used cached files without going through hyper.
 //!
 //! A response needs only a lookup of the request line (`proxy/fast_path.rs`) and two writes: the pre-rendered headers,
-//! and the object with `sendfile`. An idle connection holds no buffer.
+//! and the object with `sendfile`. An idle connection holds no buffer. A connection's first package waits for the
+//! revalidation of its top-level metadata, like any other request.
 //!
 //! Any other request ends the fast path. hyper then takes over the connection permanently and receives all unhandled
 //! bytes unchanged. The fast path's parser therefore never has to interpret a complex request the way hyper does.
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
 use http::header::{CONTENT_LENGTH, HeaderName};
 use http::{HeaderMap, HeaderValue, Method};
 use httparse::{Header, Status};
@@ -51,6 +53,8 @@ pub(super) struct FastPathConnection<'a> {
     /// Input that has not been handled yet: an incomplete request, or requests pipelined after the current one.
     unread: Vec<u8>,
     sending: Option<PartlySentResponse>,
+    /// The revalidation of top-level metadata for which the first request in `unread` is waiting.
+    confirming: Option<BoxFuture<'static, ()>>,
     date: CachedDateHeader,
     timeout: IdleTimer,
 }
@@ -88,6 +92,7 @@ struct IdleTimer {
 enum FastPathRequestOutcome {
     Sent,
     Pending,
+    NeedsConfirmation,
     NeedsHyper,
     Failed,
 }
@@ -100,7 +105,15 @@ impl<'a> FastPathConnection<'a> {
     ) -> Self {
         let timer = Box::pin(tokio::time::sleep(IDLE_TIMEOUT_AT_CONNECTION_LIMIT));
         let timeout = IdleTimer { limiter, idle_since: client.service.clock.now(), timer, is_armed: false };
-        Self { client, stream, unread: Vec::new(), sending: None, date: CachedDateHeader::default(), timeout }
+        Self {
+            client,
+            stream,
+            unread: Vec::new(),
+            sending: None,
+            confirming: None,
+            date: CachedDateHeader::default(),
+            timeout,
+        }
     }
 
     /// Returns whether the connection is between two responses, with no partly sent response.
@@ -118,7 +131,7 @@ impl<'a> FastPathConnection<'a> {
     /// hyper.
     pub(super) fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<FastPathExit> {
         let exit = self.poll_requests(cx);
-        if exit.is_pending() && self.sending.is_none() {
+        if exit.is_pending() && self.sending.is_none() && self.confirming.is_none() {
             let clock = &self.client.service.clock;
             return self.timeout.poll_expired(cx, || clock.now()).map(|()| FastPathExit::Closed);
         }
@@ -134,6 +147,10 @@ impl<'a> FastPathConnection<'a> {
                 return Poll::Ready(FastPathExit::Closed);
             }
         }
+        if let Some(confirming) = &mut self.confirming {
+            ready!(confirming.as_mut().poll(cx));
+            self.confirming = None;
+        }
         let mut buffer = [MaybeUninit::uninit(); REQUEST_BUFFER_BYTES];
         let mut input = ReadBuf::uninit(&mut buffer);
         input.put_slice(&self.unread);
@@ -146,6 +163,11 @@ impl<'a> FastPathConnection<'a> {
                     FastPathRequestOutcome::Sent => consumed += len,
                     FastPathRequestOutcome::Pending => {
                         self.unread.extend_from_slice(&input.filled()[consumed + len..]);
+                        return Poll::Pending;
+                    }
+                    FastPathRequestOutcome::NeedsConfirmation => {
+                        self.unread.extend_from_slice(&input.filled()[consumed..]);
+                        cx.waker().wake_by_ref();
                         return Poll::Pending;
                     }
                     FastPathRequestOutcome::NeedsHyper => break,
@@ -178,8 +200,12 @@ impl<'a> FastPathConnection<'a> {
     fn respond(&mut self, cx: &mut Context<'_>, request: &FastPathRequest<'_, '_>) -> FastPathRequestOutcome {
         let service = &self.client.service;
         let now = service.clock.now();
-        let Some(hit) = service.proxy.fast_path_hit(request.line, now) else {
-            return FastPathRequestOutcome::NeedsHyper;
+        let Some(hit) = service.proxy.fast_path_hit(request.line, self.client.connection, now) else {
+            self.confirming = service.proxy.confirm_metadata_for_fast_path(request.line, self.client.connection, now);
+            return match self.confirming {
+                Some(_) => FastPathRequestOutcome::NeedsConfirmation,
+                None => FastPathRequestOutcome::NeedsHyper,
+            };
         };
         let (blob, len) = (&hit.hot.blob, hit.hot.entry.size);
         let Some(location) = Some(0..len)

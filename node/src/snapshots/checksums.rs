@@ -1,5 +1,5 @@
-//! Determines the checksum that a client expects for a file, based on the metadata that the client has, and decides
-//! what to serve when upstream's content does not match.
+//! Brings the metadata that decides a client's request up to date, and passes it to the rule in `rules/copies.rs`. Also
+//! decides what to require when upstream's content does not match a checksum.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -9,14 +9,13 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::{ClientConnection, RepositorySnapshots};
-use crate::content::{Digest, Url};
-use crate::family::{
-    ContentClass, ExpectedContent, UrlClassification, VersionSelector, checksum_file_url, classify_url,
-    file_name_has_version,
-};
+use crate::content::{KeyHash, Url};
+use crate::family::{ContentClass, ExpectedContent, UrlClassification, checksum_file_url, classify_url};
 use crate::fetch::{Download, FileMismatch};
+use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::repository::{ExpectedChecksum, UnconfirmedChecksum, root};
+use crate::repository::{ExpectedChecksum, root};
+use crate::rules::copies::{Requirement, requirement};
 use crate::rules::packages::RequestDirectives;
 use crate::store::CacheEntry;
 
@@ -31,10 +30,10 @@ pub(crate) enum ServedMetadata<'a> {
 /// What to serve after upstream has sent content that does not match the expected checksum.
 pub(crate) enum ChecksumMismatchDecision {
     /// Serve the file only if it matches the checksum in the newest metadata that the node has.
-    Enforced(ExpectedContent),
+    Enforced(Requirement),
     /// No source has content that matches the newest known checksum. The client gets what upstream sends, as it would
     /// without a node. Mismatching content is not cached, because it may have been damaged in transit.
-    Disputed(ExpectedContent),
+    Disputed(Requirement),
 }
 
 /// How long a request for an installer file, such as a kernel or boot image, waits for the small file that lists its
@@ -46,105 +45,50 @@ const INSTALLER_CHECKSUM_FILE_TIMEOUT: Duration = Duration::from_secs(3);
 const METADATA_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RepositorySnapshots {
-    /// Returns which version of the file at `url` a client must get. If the node knows which repository metadata the
-    /// client has, this is the version with the checksum listed there. Otherwise it is the current version, or any
-    /// version if the file is immutable. `classification` is the file type derived from the URL.
-    pub(crate) async fn content_expected_by_client(
+    /// Returns what a client's request needs, after bringing the metadata that decides it up to date.
+    pub(crate) async fn prepare_requirement(
         &self,
         url: &Url,
         classification: &UrlClassification,
         client: Option<ClientConnection>,
-    ) -> ExpectedContent {
-        let expected = classification.expected_content();
-        if expected.class == ContentClass::MutableMetadata {
+        directives: RequestDirectives,
+    ) -> Requirement {
+        if classification.is_installer && !directives.only_if_cached {
+            self.refresh_installer_checksums(url, classification).await;
+        } else if !directives.only_if_cached {
+            if classification.digest.is_none()
+                && let Some(top_level) =
+                    self.components().options.generations.listed_versions(url, classification, |_| None).top_level
+            {
+                self.confirm_top_level_metadata(&top_level, classification.class, client).await;
+            }
+            self.follow_patch_request(url);
+            self.prepare_imported_package(url, classification).await;
+            self.prepare_sharing_with_untrusted_peers(url, classification).await;
+        }
+        self.requirement(url, classification, client, directives).await
+    }
+
+    /// Returns what a client's request needs according to the metadata that the node has now.
+    pub(crate) async fn requirement(
+        &self,
+        url: &Url,
+        classification: &UrlClassification,
+        client: Option<ClientConnection>,
+        directives: RequestDirectives,
+    ) -> Requirement {
+        let (options, class, now) = (&self.components().options, classification.class, self.components().clock.now());
+        if class == ContentClass::MutableMetadata {
             self.wait_for_switch(url).await;
         }
-        // For installer files such as kernels, ignore which metadata was served to this client's IP address. A machine
-        // that is being installed may never have read the checksum file that was once served to that address.
+        // A machine that is being installed may never have read the checksum file that its address once received.
         let client = client.filter(|_| !classification.is_installer);
-        let (generations, is_package) =
-            (&self.components().options.generations, expected.class == ContentClass::Package);
-        let client_version = |top_level: &Url| self.state.client_generations.get(client?, top_level);
-        let connection_version =
-            |top_level: &Url| self.state.client_generations.version_for_connection(client?, top_level);
-        // The checksum that prefixes a file name in `repodata` may be wrong. Only `repomd.xml` is authoritative.
-        if expected.class.is_repository_content()
-            && (classification.digest.is_none() || classification.may_have_wrong_digest_in_name())
-        {
-            // For a package, prefer the metadata version that was served on this connection. The version that was last
-            // served to the client's IP address may have gone to another client at that address, so it is used only if
-            // the repository's current metadata does not list the package.
-            let mut checksum =
-                if is_package { generations.expected_checksum(url, connection_version).await } else { None };
-            if checksum.is_none() && (!is_package || generations.top_level_url_for_file(url).is_none()) {
-                checksum = match generations.unconfirmed_checksum(url) {
-                    Some(unconfirmed) => self.checksum_of_revalidated_copy(url, unconfirmed).await,
-                    None => generations.expected_checksum(url, client_version).await,
-                };
-            }
-            if let Some(checksum) = checksum
-                && !(is_package && self.must_upstream_resolve_checksum_conflict(url, &checksum).await)
-            {
-                return expected.with_checksum(&checksum);
-            }
+        let generation = |top_level: &Url| self.state.client_generations.generation(client?, top_level, class, now);
+        let mut listed = options.generations.listed_versions_after_parsing(url, classification, generation).await;
+        if class == ContentClass::Package && classification.digest.is_none() && listed.retained.is_empty() {
+            listed.differs_on_other_mirror = self.is_cached_package_outdated(url, client).await;
         }
-        // A digest in a URL is only the client's claim. Mirrors share a download once their metadata lists that digest.
-        if expected.class == ContentClass::ImmutableMetadata
-            && let Some(digest) = &classification.digest
-            && let Some(checksum) = generations.checksum_for_by_hash_url(url, digest).await
-        {
-            return expected.with_checksum(&checksum);
-        }
-        self.content_expected_without_checksum(url, classification, client).await
-    }
-
-    /// Like [`Self::content_expected_by_client`], if no checksum from repository metadata applies.
-    pub(crate) async fn content_expected_without_checksum(
-        &self,
-        url: &Url,
-        classification: &UrlClassification,
-        client: Option<ClientConnection>,
-    ) -> ExpectedContent {
-        let (expected, generations) = (classification.expected_content(), &self.components().options.generations);
-        let needs_current_version = expected.class == ContentClass::Package
-            && classification.digest.is_none()
-            && (generations.has_conflicting_checksums(url)
-                || !file_name_has_version(url)
-                || self.is_cached_package_outdated(url, client).await);
-        if needs_current_version {
-            ExpectedContent { selector: VersionSelector::Current, ..expected }
-        } else {
-            expected
-        }
-    }
-
-    /// Returns whether the checksum of the package at `url` is known only from an outdated index. Such a checksum must
-    /// not override a client's `no-cache`, because a parent cache or a lagging mirror may have supplied an old build.
-    pub(crate) fn has_only_outdated_checksum(&self, url: &Url, classification: &UrlClassification) -> bool {
-        let generations = &self.components().options.generations;
-        classification.class == ContentClass::Package
-            && generations.top_level_url_for_file(url).is_none()
-            && generations.unconfirmed_checksum(url).is_some()
-    }
-
-    /// Returns a package's checksum from older metadata if upstream has revalidated a copy with that checksum since the
-    /// current metadata arrived, and no download is replacing that copy.
-    async fn checksum_of_revalidated_copy(
-        &self,
-        url: &Url,
-        unconfirmed: UnconfirmedChecksum,
-    ) -> Option<ExpectedChecksum> {
-        if self.components().downloads.join_or_wait_for_commit(&url.key_hash()).await.is_some() {
-            return None;
-        }
-        let UnconfirmedChecksum { checksum, replaced_at, .. } = unconfirmed;
-        let store = &self.components().store;
-        let entry = self.components().keep_unless_contradicted(store.lookup(url.key_hash()).await.ok()??).await?;
-        if entry.revalidated_at() <= replaced_at? {
-            return None;
-        }
-        let hashed_entry = store.entry_with_digest(&entry, checksum.digest.algorithm()).await.ok()?;
-        (hashed_entry.digest.as_ref() == Some(&checksum.digest)).then_some(checksum)
+        requirement(url, classification, directives, listed, &options.freshness, now)
     }
 
     /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.
@@ -170,15 +114,6 @@ impl RepositorySnapshots {
         generations.checksums_by_path_suffix(url, |top_level| self.state.client_generations.get(client, top_level))
     }
 
-    /// Returns whether current package indexes disagree about a package and no node has the version that the client
-    /// expects. Only upstream can then decide which content is right.
-    async fn must_upstream_resolve_checksum_conflict(&self, url: &Url, checksum: &ExpectedChecksum) -> bool {
-        let generations = &self.components().options.generations;
-        generations.current_checksum(url).is_none()
-            && generations.top_level_url_for_file(url).is_some()
-            && !self.fetcher.is_cached_on_any_node(url, Some(checksum)).await
-    }
-
     /// Returns whether upstream's content for an uncached package did not match the expected checksum.
     pub(crate) async fn has_upstream_checksum_mismatch(&self, url: &Url, expected: &ExpectedContent) -> bool {
         expected.class == ContentClass::Package
@@ -199,13 +134,12 @@ impl RepositorySnapshots {
         &self,
         url: &Url,
         sources: &[Url],
-        client: Option<ClientConnection>,
         classification: &UrlClassification,
-        original: &ExpectedContent,
+        original: &Requirement,
     ) -> ChecksumMismatchDecision {
         let generations = &self.components().options.generations;
-        let mut current = self.content_expected_by_client(url, classification, None).await;
-        if self.has_upstream_checksum_mismatch(url, &current).await {
+        let mut current = self.requirement(url, classification, None, original.directives).await;
+        if self.has_upstream_checksum_mismatch(url, &current.expected).await {
             if let Some(top_level) = generations.top_level_url_for_file(url) {
                 self.revalidate_top_level_metadata(
                     &top_level,
@@ -213,12 +147,14 @@ impl RepositorySnapshots {
                 )
                 .await;
             }
-            let newest = self.content_expected_by_client(url, classification, None).await;
-            if let Some(digest) = current.digest().filter(|digest| newest.digest() == Some(digest)) {
+            let newest = self.requirement(url, classification, None, original.directives).await;
+            if let Some(digest) = current.expected.digest().filter(|digest| newest.expected.digest() == Some(digest)) {
                 let sources = self.components().options.append_known_mirrors(url, sources.to_vec());
                 let are_distrusted =
                     || sources.iter().all(|source| self.components().has_sent_wrong_content(source, Some(digest)));
-                if self.recorded_mismatch(url, &current) == Some(FileMismatch::AllMirrorsTried) || are_distrusted() {
+                if self.recorded_mismatch(url, &current.expected) == Some(FileMismatch::AllMirrorsTried)
+                    || are_distrusted()
+                {
                     return ChecksumMismatchDecision::Disputed(newest);
                 }
                 // The revalidated metadata still lists this checksum, and some mirrors have not been tried. Clear the
@@ -227,58 +163,28 @@ impl RepositorySnapshots {
             }
             current = newest;
         }
-        // The metadata version that this node last served to the client lists a different checksum than the newest
-        // metadata. Discard the record of that version, because the client may have fetched newer metadata elsewhere.
-        if current.digest() != original.digest()
-            && let Some((client, top_level)) = client.zip(generations.top_level_url_for_file(url))
-        {
-            self.state.client_generations.record(client, &top_level, None, self.components().clock.now());
-        }
         ChecksumMismatchDecision::Enforced(current)
     }
 
-    /// Returns the digest that the client's metadata lists for a package, in the case that downloads are not checked
-    /// against it because `expected` has no digest. A cached copy with a different digest must not be served unless
-    /// upstream has revalidated it.
-    pub(crate) async fn advisory_package_digest(
-        &self,
-        url: &Url,
-        expected: &ExpectedContent,
-        client: Option<ClientConnection>,
-    ) -> Option<Digest> {
-        if expected.class != ContentClass::Package || expected.digest().is_some() {
-            return None;
-        }
-        let client_version = |top_level: &Url| self.state.client_generations.get(client?, top_level);
-        self.components()
-            .options
-            .generations
-            .expected_checksum(url, client_version)
-            .await
-            .map(|checksum| checksum.digest)
+    /// Returns whether the top-level metadata with the key `top_level` is current enough for a package request.
+    pub(crate) fn is_top_level_confirmed(&self, top_level: KeyHash, client: ClientConnection, now: Timestamp) -> bool {
+        self.state.refreshes.is_done(client, top_level, now)
+            || self.state.client_generations.is_on_connection(client, top_level)
     }
 
-    /// Revalidates the metadata that lists the requested file. A client that requests a package without having fetched
-    /// the metadata on that connection may have newer package indexes from elsewhere. Such revalidations are
-    /// rate-limited per connection.
-    pub(crate) async fn refresh_metadata_for_client(
+    /// Revalidates `top_level` before its checksums decide a request for a file of this `class`, unless the client has
+    /// just received it. Such a client may have newer metadata from elsewhere. Each connection waits once a minute.
+    pub(crate) async fn confirm_top_level_metadata(
         &self,
-        url: &Url,
-        classification: &UrlClassification,
+        top_level: &Url,
+        class: ContentClass,
         client: Option<ClientConnection>,
     ) {
-        if classification.is_installer {
-            return self.refresh_installer_checksums(url, classification).await;
-        }
-        let is_package = classification.class == ContentClass::Package;
-        let Some(client) = client.filter(|_| is_package) else { return };
-        let generations = &self.components().options.generations;
-        let listed_earlier = || Some(generations.unconfirmed_checksum(url)?.top_level);
-        let Some(top_level) = generations.top_level_url_for_file(url).or_else(listed_earlier) else { return };
-        let now = self.components().clock.now();
-        if self.state.client_generations.version_for_connection(client, &top_level).is_some() {
+        let (top_level, now) = (top_level.clone(), self.components().clock.now());
+        let Some(client) = client.filter(|it| !self.state.client_generations.is_same_run(*it, &top_level, class, now))
+        else {
             return;
-        }
+        };
         let Some(_revalidation_guard) = self.state.refreshes.begin_revalidation_if_due(client, &top_level, now).await
         else {
             return;

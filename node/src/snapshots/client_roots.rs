@@ -13,12 +13,16 @@ use quick_cache::sync::Cache;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::content::{KeyHash, Url};
+use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
-use crate::repository::ContentId;
+use crate::repository::{ClientGeneration, ContentId};
 
 /// Maximum number of (client, repository) pairs for which the node remembers which metadata version the client
 /// received. A client whose record is evicted is assumed to have the current metadata.
 const TRACKED_CLIENT_REPOSITORY_PAIRS_MAX: usize = 16 * 1024;
+
+/// For how long after top-level metadata the requests for other metadata from that address count as the same refresh.
+const REFRESH_DURATION_MAX: Duration = Duration::from_secs(60);
 
 /// Identifies a client by its address and its connection. Connections are numbered, because source ports are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -45,6 +49,11 @@ impl ClientConnection {
         if headers.contains_key(VIA) { self.without_connection() } else { self }
     }
 
+    /// Returns whether the address is that of a proxy, and so stands for many machines.
+    pub(super) fn is_proxied(self) -> bool {
+        self.connection.is_none()
+    }
+
     fn without_connection(self) -> Self {
         Self { connection: None, ..self }
     }
@@ -52,7 +61,7 @@ impl ClientConnection {
 
 /// The version of top-level metadata that each client last received. The version is recorded by the client's IP address
 /// and also by connection, because package managers request related files on one connection.
-pub(super) struct ClientMetadataVersions(Cache<(ClientConnection, KeyHash), (ContentId, Timestamp)>);
+pub(super) struct ClientMetadataVersions(Cache<(ClientConnection, KeyHash), (Option<ContentId>, Timestamp)>);
 
 impl ClientMetadataVersions {
     pub(super) fn new() -> Self {
@@ -63,28 +72,58 @@ impl ClientMetadataVersions {
     /// known yet.
     pub(super) fn record(&self, client: ClientConnection, top_level: &Url, object: Option<ContentId>, now: Timestamp) {
         for client in [client, client.without_connection()] {
-            match object {
-                Some(object) => self.0.insert((client, top_level.key_hash()), (object, now)),
-                None => drop(self.0.remove(&(client, top_level.key_hash()))),
-            }
+            self.0.insert((client, top_level.key_hash()), (object, now));
         }
     }
 
-    /// Returns the version of `top_level` that the client received on this connection.
-    pub(super) fn version_for_connection(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
-        self.0.get(&(client, top_level.key_hash())).map(|(object, _)| object)
+    /// Returns whether the client has received the top-level metadata with the key `top_level` on this connection.
+    pub(super) fn is_on_connection(&self, client: ClientConnection, top_level: KeyHash) -> bool {
+        !client.is_proxied() && self.0.get(&(client, top_level)).is_some()
+    }
+
+    /// Returns whether a request for a file of this `class` belongs to the last download of `top_level`.
+    ///
+    /// Packages do only on the same connection. The indexes of one refresh can follow on other connections, always so
+    /// through a proxy, and upstream cannot decide for them: an index without a checksum could not be parsed.
+    pub(super) fn is_same_run(
+        &self,
+        client: ClientConnection,
+        top_level: &Url,
+        class: ContentClass,
+        now: Timestamp,
+    ) -> bool {
+        let key = top_level.key_hash();
+        let is_refreshing = || {
+            self.0.get(&(client.without_connection(), key)).is_some_and(|(_, at)| now.since(at) < REFRESH_DURATION_MAX)
+        };
+        self.is_on_connection(client, key) || class != ContentClass::Package && is_refreshing()
+    }
+
+    /// Returns the version of `top_level` that applies to a request for a file of this `class`.
+    pub(super) fn generation(
+        &self,
+        client: ClientConnection,
+        top_level: &Url,
+        class: ContentClass,
+        now: Timestamp,
+    ) -> Option<ClientGeneration> {
+        let object = self.get(client, top_level)?;
+        Some(match self.is_same_run(client, top_level, class, now) {
+            true => ClientGeneration::Known(object),
+            false => ClientGeneration::Guessed(object),
+        })
     }
 
     /// Returns the version of `top_level` that was last served to a client at this IP address.
     pub(super) fn version_for_address(&self, address: IpAddr, top_level: &Url) -> Option<ContentId> {
-        self.version_for_connection(ClientConnection { address, connection: None }, top_level)
+        self.get(ClientConnection { address, connection: None }, top_level)
     }
 
     /// Returns the version of `top_level` that the client last received on this connection, or else on any connection
     /// from its IP address.
     pub(super) fn get(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
-        self.version_for_connection(client, top_level)
-            .or_else(|| self.version_for_connection(client.without_connection(), top_level))
+        let key = top_level.key_hash();
+        self.0.get(&(client, key)).or_else(|| self.0.get(&(client.without_connection(), key)))?.0
     }
 }
 
@@ -127,6 +166,12 @@ impl MetadataRevalidationLimiter {
         }
         *last = Some(now);
         Some(last)
+    }
+
+    /// Returns whether a revalidation of the metadata with the key `top_level` has recently ended for this connection.
+    pub(super) fn is_done(&self, client: ClientConnection, top_level: KeyHash, now: Timestamp) -> bool {
+        let last = self.requested_at.get(&(client, top_level)).and_then(|last| *last.try_lock().ok()?);
+        last.is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN)
     }
 
     /// Records whether upstream responded to a revalidation in time.
@@ -206,8 +251,25 @@ mod tests {
             generations.get(ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 2])), &top_level),
             None
         );
-        assert_eq!(generations.version_for_connection(clients[2], &top_level), None);
-        assert_eq!(generations.version_for_connection(clients[0], &top_level), Some([1; 32]));
+    }
+
+    #[test]
+    fn version_of_an_address_is_only_a_guess_for_packages_and_after_the_refresh() {
+        let (generations, top_level) =
+            (ClientMetadataVersions::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let [same, other] = [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
+        generations.record(same, &top_level, Some([1; 32]), Timestamp(0));
+        for (client, class, second, is_known) in [
+            (same, ContentClass::Package, 600, true),
+            (other, ContentClass::Package, 0, false),
+            (same.without_connection(), ContentClass::Package, 0, false),
+            (other, ContentClass::MutableMetadata, 59, true),
+            (other, ContentClass::MutableMetadata, 60, false),
+        ] {
+            let generation = if is_known { ClientGeneration::Known } else { ClientGeneration::Guessed };
+            let found = generations.generation(client, &top_level, class, Timestamp(second * 1000));
+            assert_eq!(found, Some(generation([1; 32])), "{client:?} {class:?} {second}");
+        }
     }
 
     #[test]

@@ -120,11 +120,12 @@ impl RepositorySnapshots {
         };
         let request = Request { checksum: None, ..fetch.upstream_request(Method::HEAD, url, &components.hops) };
         let previous = components.store.lookup(fetch.url.key_hash()).await.unwrap_or_default();
-        may_have_file(components.upstreams.fetch(request).await, fetch.expected.size(), previous.as_deref())
+        may_have_file(components.upstreams.fetch(request).await, fetch.needed.expected.size(), previous.as_deref())
     }
 
     async fn check_by_downloading(&self, fetch: FetchRequest) -> Result<(), UpdateDelayReason> {
-        let is_cached = async || self.components().find_cached_entry(&fetch.url, &fetch.expected).await.is_some();
+        let is_cached =
+            async || self.components().find_cached_entry(&fetch.url, &fetch.needed.expected).await.is_some();
         if is_cached().await {
             return Ok(());
         }

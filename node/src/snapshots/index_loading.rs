@@ -74,7 +74,8 @@ impl RepositorySnapshots {
 
     /// Loads package indexes until one lists the package at `url`, unless its checksum is already known.
     pub(super) async fn load_index_that_lists(&self, url: &Url) {
-        if self.components().options.generations.expected_checksum(url, |_| None).await.is_none() {
+        let generations = &self.components().options.generations;
+        if generations.listed_versions_after_parsing(url, &classify_url(url), |_| None).await.current.is_none() {
             let loading = tasks::run_to_completion("load indexes", self.clone().load_indexes_until_listed(url.clone()));
             let _ = timeout(INDEX_LOAD_TIMEOUT, loading).await;
         }
@@ -119,7 +120,7 @@ impl RepositorySnapshots {
 
     /// Returns the cached file of `fetch`, after downloading it if necessary.
     pub(super) async fn find_or_download(&self, fetch: &FetchRequest) -> Option<Arc<CacheEntry>> {
-        let find = || self.components().find_cached_entry(&fetch.url, &fetch.expected);
+        let find = || self.components().find_cached_entry(&fetch.url, &fetch.needed.expected);
         if find().await.is_none()
             && let FetchOutcome::Downloading(download) = self.fetcher.fetch(fetch.clone()).await.0
         {

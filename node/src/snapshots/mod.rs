@@ -30,12 +30,12 @@ use tokio::time::timeout;
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::family::classify_url;
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, SharedComponents};
+use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, SharedComponents, UsableCopy};
 use crate::mirror_lists::MirrorListRefresher;
 use crate::os::clock::Timestamp;
 use crate::repository::{KnownRepository, ListedFile, metalink, root};
+use crate::rules::FetchPurpose;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::{CacheDecision, FetchPurpose};
 use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
 use signatures::read_metadata_into_memory;
 
@@ -127,22 +127,20 @@ impl RepositorySnapshots {
     /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
     /// give a usable response.
     pub(crate) async fn revalidate_top_level_metadata(&self, top_level: &Url, directives: RequestDirectives) -> bool {
-        let expected = classify_url(top_level).expected_content();
-        let cached = self.components().find_cached_entry(top_level, &expected).await;
-        if self.components().cache_decision(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
-            return true;
-        }
+        let needed =
+            self.components().requirement_for(top_level, classify_url(top_level).expected_content(), directives);
+        let cached = match self.components().find_usable_copy(top_level, &needed).await {
+            Some(UsableCopy { permit: Some(_), .. }) => return true,
+            copy => copy.map(|copy| copy.entry),
+        };
         if let Some((refresher, repo)) = self.mirror_list_of(top_level) {
             refresher.refresh_if_stale(&repo).await;
         }
-        let fetch = self.components().new_fetch(
-            self.components().options.repos.resolve(top_level),
-            expected,
-            FetchPurpose::Node,
-        );
+        let resolved = self.components().options.repos.resolve(top_level);
+        let fetch = self.components().new_fetch_for(resolved, needed, FetchPurpose::Node);
         // Do not revalidate by date alone, because some repositories send the same `Last-Modified` date for every
         // version.
-        let fetch = FetchRequest { cached, trusts_dates: false, ..fetch.forcing_revalidation(directives.revalidate) };
+        let fetch = FetchRequest { cached, trusts_dates: false, ..fetch };
         let outcome = self.fetch(fetch).await.0;
         if let FetchOutcome::Downloading(download) = &outcome {
             download.wait_for_completion().await;
@@ -153,9 +151,9 @@ impl RepositorySnapshots {
     /// Returns the digest and size of the package or top-level metadata that clients currently get at `url`, for
     /// inclusion in a metalink that this node generates. Returns `None` if the version cannot be determined quickly.
     pub async fn digest_and_size_for_metalink(&self, url: &Url) -> Option<metalink::RepomdVersion> {
-        let expected = self.content_expected_by_client(url, &classify_url(url), None).await;
-        if let Some(digest) = expected.digest() {
-            return Some(metalink::RepomdVersion::new(digest, expected.size()));
+        let needed = self.requirement(url, &classify_url(url), None, RequestDirectives::default()).await;
+        if let Some(checksum) = needed.expected.checksum().or(needed.listed.current.as_ref()) {
+            return Some(metalink::RepomdVersion::new(&checksum.digest, checksum.size));
         }
         let revalidated = timeout(
             METALINK_REVALIDATION_TIMEOUT,
@@ -164,7 +162,7 @@ impl RepositorySnapshots {
         .await;
         let stored = self
             .components()
-            .find_cached_entry(url, &expected)
+            .find_cached_entry(url, &needed.expected)
             .await
             .filter(|_| root::locate_top_level_metadata(url).is_some())?;
         let fallback = if revalidated == Ok(false) { self.fallback_for_outage(url).await } else { None };

@@ -13,12 +13,12 @@ use super::{ClientConnection, RepositorySnapshots};
 use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::{ContentClass, is_html};
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, copy_into_cache, read_small_response};
+use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, copy_into_cache, facts_of_entry, read_small_response};
 use crate::os::tasks;
 use crate::repository::signature::{MetadataSignature, verify_metadata_signature};
-use crate::repository::{ContentId, root};
-use crate::rules::CacheDecision;
-use crate::rules::packages::{self, RequestDirectives};
+use crate::repository::{ClientGeneration, ContentId, root};
+use crate::rules::copies::judge;
+use crate::rules::packages;
 use crate::rules::supplier::find_supplier;
 use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
 use crate::telemetry::Outcome;
@@ -190,28 +190,31 @@ impl RepositorySnapshots {
         top_level: &Url,
         fetch: FetchRequest,
         client: Option<ClientConnection>,
-        directives: RequestDirectives,
     ) -> Option<SignatureOutcome> {
         use SignatureOutcome::{Fetched, Paired};
         let (store, url) = (&self.components().store, fetch.url.clone());
         let generations = &self.components().options.generations;
         let current =
             generations.current_metadata_hash(top_level).filter(|_| !generations.is_being_replaced(top_level));
-        let object = client.and_then(|client| self.state.client_generations.get(client, top_level)).or(current)?;
+        let (class, now) = (ContentClass::MutableMetadata, self.components().clock.now());
+        let object = match client.and_then(|it| self.state.client_generations.generation(it, top_level, class, now)) {
+            Some(ClientGeneration::Known(object)) => object,
+            Some(ClientGeneration::Guessed(_)) | None => current?,
+        };
         let paired = self.cached_signature(&object, &url).await;
-        let decision = self.components().cache_decision(&fetch.expected, paired.as_ref(), directives);
+        let is_fresh = |paired| judge(&fetch.needed, facts_of_entry(paired)).permit().is_some();
         match &paired {
-            Some(paired) if current != Some(object) || decision == CacheDecision::Serve => {
+            Some(paired) if current != Some(object) || is_fresh(paired) => {
                 return Some(Paired(paired.clone(), Outcome::Hit));
             }
             Some(_) => self.components().telemetry.count_revalidation(),
-            None if directives.only_if_cached => return None,
+            None if fetch.needed.directives.only_if_cached => return None,
             None => {}
         }
         let cached_at = async |url: &Url| store.lookup(url.key_hash()).await.unwrap_or_default();
         let metadata = cached_at(top_level).await.filter(|metadata| metadata.object.0 == object);
         let cached = if paired.is_some() { paired.clone() } else { cached_at(&url).await };
-        let mut fetch = FetchRequest { cached, ..fetch.forcing_revalidation(directives.revalidate) };
+        let mut fetch = FetchRequest { cached, ..fetch };
         // Other mirrors may have another version of the metadata, so try its supplier first.
         let mirrors = metadata_urls(&fetch);
         if let Some(supplier) = metadata.as_ref().and_then(|metadata| find_supplier(&metadata.head.headers, &mirrors)) {

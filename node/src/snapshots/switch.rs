@@ -17,7 +17,7 @@ use crate::content::{KeyHash, Url};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
     Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, SharedFetchKey,
-    SourceOutcome, UpdateDelayReason, is_caching_failure, merge_etags_and_mark_revalidated,
+    SourceOutcome, UpdateDelayReason, head_with_merged_etags, is_caching_failure,
 };
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -45,7 +45,7 @@ impl RepositorySnapshots {
         for (digest, size) in permitted.digests_and_sizes().take(REPOMD_VERSIONS_TRIED_MAX) {
             // Fetch by digest, because peers may have a different version under the same URL.
             let listed = fetch.clone().with_checksum(&ExpectedChecksum { digest, size });
-            if let Some(entry) = self.components().find_cached_entry(&fetch.url, &listed.expected).await {
+            if let Some(entry) = self.components().find_cached_entry(&fetch.url, &listed.needed.expected).await {
                 if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
                     // An outdated metalink confirms nothing.
                     let failure =
@@ -148,7 +148,8 @@ impl RepositorySnapshots {
     async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
         let NewTopLevelMetadata { mut download, from, mut lease } = next;
         let key = next_version_key(&fetch.url);
-        download.metadata = NewObjectMetadata { key, digest: fetch.expected.digest().cloned(), ..download.metadata };
+        download.metadata =
+            NewObjectMetadata { key, digest: fetch.needed.expected.digest().cloned(), ..download.metadata };
         (download.options.withhold_tail, download.options.on_complete, download.options.throttle) = (false, None, None);
         let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(fetch.url.key_hash()), fetch);
         let (snapshots, old) = (self.clone(), fetch.clone());
@@ -194,7 +195,7 @@ impl RepositorySnapshots {
         let download = self.components().downloads.find_joinable(&next_version_key(&fetch.url))?;
         let recently = self.components().clock.now().earlier_by(UpdateDelayReason::Unfinished.longest_delay());
         (fetch.plan.may_pass_through
-            && fetch.expected.digest().is_none()
+            && fetch.needed.expected.digest().is_none()
             && !self.has_held_update(&fetch.url, recently))
         .then_some(download)
     }
@@ -240,7 +241,7 @@ impl RepositorySnapshots {
             .ok_or_else(|| Fault::internal("the new top-level metadata could not be downloaded and cached"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
-                merge_etags_and_mark_revalidated(&self.components().store, cached, &entry.head);
+                self.components().store.mark_revalidated(cached, Some(head_with_merged_etags(cached, &entry.head)));
                 Ok(FetchOutcome::Revalidated)
             }
             None => fetch.requester.run_local_task(self.activate_new_metadata(fetch, from, &entry).boxed()).await,

@@ -28,7 +28,7 @@ impl RepositorySnapshots {
         from: &MetadataSource,
         cached: &Arc<CacheEntry>,
     ) -> bool {
-        let is_named_by_metalink = fetch.expected.digest().is_some();
+        let is_named_by_metalink = fetch.needed.expected.digest().is_some();
         if is_named_by_metalink {
             return true;
         }

@@ -133,11 +133,15 @@ impl Store {
         self.queue_hit_stats_write(entry);
     }
 
-    /// Records that upstream has just revalidated an entry, optionally with updated headers. An entry that has since
-    /// been replaced or removed is not restored. Blocks on the disk if the index is not in memory.
+    /// Records that upstream has just revalidated an entry, optionally with updated headers. See [`Self::update_head`].
     pub fn mark_revalidated(&self, entry: &Arc<CacheEntry>, head: Option<CachedResponseHead>) {
-        let now = self.0.clock.now();
-        entry.confirmed_at.store(now.0, Ordering::Relaxed);
+        entry.confirmed_at.store(self.0.clock.now().0, Ordering::Relaxed);
+        self.update_head(entry, head);
+    }
+
+    /// Saves an entry, optionally with new headers. An entry that has since been replaced or removed is not restored.
+    /// Blocks on the disk if the index is not in memory.
+    pub fn update_head(&self, entry: &Arc<CacheEntry>, head: Option<CachedResponseHead>) {
         match head {
             Some(head) if head != entry.head => {
                 let metadata = NewObjectMetadata {
@@ -149,7 +153,8 @@ impl Store {
                     digest: entry.digest.clone(),
                     confirmed_at: None,
                 };
-                let mut updated = CacheEntry::new(&metadata, entry.object, entry.size, now);
+                let mut updated = CacheEntry::new(&metadata, entry.object, entry.size, self.0.clock.now());
+                updated.confirmed_at = AtomicU64::new(entry.revalidated_at().0);
                 updated.stored_at = entry.stored_at;
                 updated.uses = AtomicU64::new(entry.use_count());
                 let entry_guard = self.lock_entry_changes();

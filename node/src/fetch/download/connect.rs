@@ -11,12 +11,13 @@ use imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
 use tokio::time::Instant;
 
 use super::Download;
-use super::continuation::{check_continuation, digest_to_prove_for_offer, is_copy_of};
+use super::continuation::{check_continuation, facts_of_offer, is_copy_of};
 use super::sources::Mirror;
 use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
 use crate::content::{KeyHash, Url, is_same_origin};
 use crate::fault::Fault;
+use crate::rules::copies::{Verdict, judge};
 use crate::rules::resume::{self, BodyPositionInFile};
 use crate::rules::{FileVersion, Provenance};
 use crate::store::{BlockHashes, ObjectId};
@@ -182,7 +183,10 @@ impl Download {
         let response = response.filter(|(_, offer)| may_be_relay || is_copy_of(self.expected_object_id(), offer));
         let (body, offer) = response.ok_or_else(|| peer_unavailable_error(peer))?;
         let (url, version) = (&self.object_metadata().url, self.content_version());
-        let needs_proof = digest_to_prove_for_offer(&self.options.listed_builds, &offer).is_some();
+        let copy = facts_of_offer(&offer, self.engine.clock.now());
+        let verdict =
+            self.options.needed.as_ref().filter(|it| it.expected.digest().is_none()).map(|it| judge(it, copy));
+        let needs_proof = matches!(verdict, Some(Verdict::Verify(_) | Verdict::Refuse));
         let provenance = check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
             .filter(|_| version.digest.is_some() || !needs_proof)
             .filter(|provenance| self.may_add_bytes_from(provenance))

@@ -1,9 +1,12 @@
 //! Decides whether a peer's offer can continue a running download, whose headers, length and digest are already fixed.
 
+use http::header::DATE;
+
 use crate::cluster::source::PeerObjectInfo;
-use crate::content::{Digest, Url};
-use crate::rules::listed_builds::ListedBuilds;
-use crate::rules::version::VersionOrder;
+use crate::content::Url;
+use crate::os::clock::Timestamp;
+use crate::rules::copies::CopyFacts;
+use crate::rules::version::{VersionOrder, date_header};
 use crate::rules::{FileVersion, Provenance};
 use crate::store::ObjectId;
 
@@ -28,11 +31,16 @@ pub(super) fn check_continuation(
     (is_same_version && (trusts_peer || version.total.is_some())).then(|| provenance_of(offer, url, trusts_peer))
 }
 
-/// Returns the digest in `builds` that a peer's cached copy must match. An unlisted digest proves nothing,
-/// because nodes also compute the digests of copies that they cannot verify.
-pub(crate) fn digest_to_prove_for_offer<'a>(builds: &'a ListedBuilds, offer: &PeerObjectInfo) -> Option<&'a Digest> {
-    let digest = builds.digest_to_prove(&offer.metadata.head.headers, offer.total, offer.metadata.digest.as_ref());
-    digest.filter(|_| !offer.is_arriving_from_upstream())
+/// Describes the copy that a peer has offered at the time `now`.
+pub(crate) fn facts_of_offer(offer: &PeerObjectInfo, now: Timestamp) -> CopyFacts<'_> {
+    let (headers, is_arriving) = (&offer.metadata.head.headers, offer.is_arriving_from_upstream());
+    // An offer does not state when a running download began, but the date of upstream's response does.
+    let began_at = || date_header(headers, DATE).map_or(now, |date| Timestamp::from_system_time(date).min(now));
+    CopyFacts {
+        version: FileVersion { headers, total: offer.total, digest: offer.metadata.digest.as_ref() },
+        confirmed_at: if is_arriving { began_at() } else { now.earlier_by(offer.confirmed_age) },
+        is_arriving,
+    }
 }
 
 /// Returns whether the peer has cached exactly `object`, so that any range of it can be verified as it arrives.

@@ -196,6 +196,7 @@ impl DownloadEngine {
             has_reliable_length: provenance.has_reliable_length(options.listed_size),
             options,
             started: self.clock.now(),
+            reconfirmed_at: Mutex::default(),
             ending: OnceLock::new(),
             unread_response: Mutex::new(None),
             // The first bytes of a resumed download may have come from any source.

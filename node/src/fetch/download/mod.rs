@@ -54,7 +54,7 @@ use tokio::sync::Notify;
 
 pub use active::ActiveDownloads;
 pub use connect::DownloadSource;
-pub(crate) use continuation::{digest_to_prove_for_offer, provenance_of};
+pub(crate) use continuation::{facts_of_offer, provenance_of};
 pub use destination::Destination;
 pub(crate) use destination::{PeerCopyFacts, is_caching_failure};
 pub(crate) use engine::{DownloadEngine, EngineOptions, StartFailure};
@@ -74,6 +74,7 @@ use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
+use crate::rules::copies::CopyFacts;
 use crate::rules::version::VersionOrder;
 use crate::rules::{FileVersion, Provenance, resume};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
@@ -105,6 +106,8 @@ pub struct Download {
     has_reliable_length: bool,
     options: DownloadOptions,
     pub started: Timestamp,
+    /// When upstream last confirmed the version for a request that joined the download.
+    reconfirmed_at: Mutex<Option<Timestamp>>,
     ending: OnceLock<Ending>,
     /// The original response of a [`Destination::Stream`], until the first reader takes it.
     unread_response: Mutex<Option<OpenResponse>>,
@@ -311,9 +314,23 @@ impl Download {
     }
 
     /// Returns whether this download copies a file that another node has cached, directly or through further nodes.
-    /// Unlike content that is arriving from upstream, such a file may be outdated.
-    pub fn is_copy_of_cached_file(&self) -> bool {
+    fn is_copy_of_cached_file(&self) -> bool {
         self.expected_object_id().is_some() || self.object_metadata().confirmed_at.is_some()
+    }
+
+    /// Describes the download as a copy that a request may join.
+    pub(crate) fn facts(&self) -> CopyFacts<'_> {
+        let (metadata, reconfirmed_at) = (self.object_metadata(), *self.reconfirmed_at.lock());
+        CopyFacts {
+            version: FileVersion { digest: metadata.digest.as_ref(), ..self.content_version() },
+            confirmed_at: reconfirmed_at.or(metadata.confirmed_at).unwrap_or(self.started),
+            is_arriving: reconfirmed_at.is_some() || metadata.confirmed_at.is_none(),
+        }
+    }
+
+    /// Records that upstream has just confirmed the version that is arriving.
+    pub(super) fn mark_revalidated(&self) {
+        *self.reconfirmed_at.lock() = Some(self.engine.clock.now());
     }
 
     /// Returns the URL for which the unverified bytes were first requested, on this node or on a peer.

@@ -8,7 +8,7 @@ use super::{Destination, DownloadSource, PrefetchThrottle, Sources};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::rules::Provenance;
-use crate::rules::listed_builds::ListedBuilds;
+use crate::rules::copies::Requirement;
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, WritePurpose};
 use crate::upstream::Requester;
 
@@ -40,8 +40,8 @@ pub struct DownloadOptions {
     pub requester: Requester,
     /// The size that the repository's metadata lists for the file, if any.
     pub listed_size: Option<u64>,
-    /// For a package without an expected digest, these builds decide which peers' copies may continue the download.
-    pub listed_builds: ListedBuilds,
+    /// What the original request needs, which decides whose copies may continue a download without a digest.
+    pub needed: Option<Requirement>,
     /// Whether a later check reveals a truncated body, so that the end of the connection may end the body.
     pub detects_truncation: bool,
     /// Whether clients get the last bytes of the file only after it has been committed to the cache. The last bytes are

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::paths::{directory_prefixes, join_base_url_and_path, percent_decode};
 use super::storage::{RetainedVersionsRecord, catalogue_file_name, saved_metadata_file_name};
-use super::{ContentId, checksums_agree};
+use super::{ContentId, agreed_checksum};
 use crate::content::{Digest, Url};
 use crate::family::package::PARENT_DIR;
 use crate::family::{Family, MetadataListing, Package};
@@ -487,10 +487,7 @@ impl MetadataGeneration {
     }
 
     pub(super) fn checksum_for_path(&self, top_level: &TopLevelMetadata, path: &str) -> Option<ExpectedChecksum> {
-        Some(self.checksums_for_path(top_level, path))
-            .filter(|checksums| checksums_agree(checksums))?
-            .into_iter()
-            .next()
+        agreed_checksum(self.checksums_for_path(top_level, path).iter())
     }
 
     /// Returns the expected checksums for `path` under the base URL: if the top-level metadata lists the path,

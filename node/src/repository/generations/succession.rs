@@ -7,22 +7,10 @@ use std::sync::atomic::Ordering;
 use super::state::MetadataGeneration;
 use super::{ContentId, MetadataGenerations};
 use crate::content::Url;
-use crate::os::clock::Timestamp;
-use crate::repository::ExpectedChecksum;
-use crate::rules::listed_builds::ListedBuilds;
 
 /// While this value exists, the checksums of a generation apply only to clients that are known to have that generation.
 pub struct PendingReplacement {
     _shared_with_generation: Arc<()>,
-}
-
-/// A package's checksum from a package index whose current version has not been parsed.
-pub struct UnconfirmedChecksum {
-    pub checksum: ExpectedChecksum,
-    /// The URL of the top-level metadata that lists the package index.
-    pub top_level: Url,
-    /// When the node received the current top-level metadata, or `None` if that has not been parsed either.
-    pub replaced_at: Option<Timestamp>,
 }
 
 impl MetadataGeneration {
@@ -62,22 +50,6 @@ impl MetadataGenerations {
             .is_some_and(|top_level| top_level.generations[1..].iter().any(|it| it.object == *object))
     }
 
-    /// Returns the newest known checksum of the package at `url`, if newer metadata may list another one.
-    pub fn unconfirmed_checksum(&self, url: &Url) -> Option<UnconfirmedChecksum> {
-        self.find_in_repositories(url, |top_level_url, top_level, path| {
-            let current = top_level.generations.first()?;
-            let (identity, package) = top_level.generations.iter().find_map(|generation| {
-                let (index, package) = generation.package_at_path(path)?;
-                Some((generation.package_indexes.get(index)?, package))
-            })?;
-            let replaced_at = (!current.is_being_replaced()).then_some(current.since);
-            if replaced_at.is_some() && current.has_parsed(identity) {
-                return None;
-            }
-            Some(UnconfirmedChecksum { checksum: package.checksum()?, top_level: top_level_url.clone(), replaced_at })
-        })
-    }
-
     /// Returns whether a repository that may contain `url` has a package index of which only an earlier version has
     /// been parsed.
     pub fn has_outdated_index(&self, url: &Url) -> bool {
@@ -88,18 +60,5 @@ impl MetadataGenerations {
             (current.is_being_replaced() || current.package_indexes.values().any(|it| is_outdated(it))).then_some(())
         });
         outdated.is_some()
-    }
-
-    /// Returns every checksum that the current and earlier package indexes list for the package at `url`.
-    pub fn listed_builds(&self, url: &Url) -> ListedBuilds {
-        let builds = self.find_all_in_repositories(url, |_, top_level, path| {
-            let builds = top_level.generations.iter().flat_map(|generation| {
-                generation
-                    .packages_at_path(path)
-                    .filter_map(|(_, package)| Some((package.checksum()?, generation.since)))
-            });
-            Some(builds.collect::<Vec<_>>()).filter(|builds| !builds.is_empty())
-        });
-        ListedBuilds(builds.unwrap_or_default().concat())
     }
 }

@@ -5,8 +5,11 @@ use std::time::Duration;
 use super::parsing::INDEX_PARSE_WAIT_MAX;
 use super::*;
 use crate::content::{Algorithm, Digest};
+use crate::family::classify_url;
 use crate::family::tar::tests::build_tar_archive;
 use crate::os::clock::Timestamp;
+use crate::rules::listed_versions::ListedVersions;
+use futures_util::FutureExt;
 use sha2::Digest as _;
 
 fn parse_url(text: &str) -> Url {
@@ -45,10 +48,16 @@ fn parse_release_and_index(generations: &Arc<MetadataGenerations>, top_level: &s
     }
 }
 
+fn listed_versions(generations: &MetadataGenerations, url: &str) -> ListedVersions {
+    generations.listed_versions(&parse_url(url), &classify_url(&parse_url(url)), |_| None)
+}
+
+async fn checksum_after_parsing(generations: &MetadataGenerations, url: &Url) -> Option<ExpectedChecksum> {
+    generations.listed_versions_after_parsing(url, &classify_url(url), |_| None).await.current
+}
+
 fn size_listed_in_metadata(generations: &MetadataGenerations, url: &str) -> Option<u64> {
-    futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(url), |_| None))
-        .unwrap()
-        .and_then(|checksum| checksum.size)
+    listed_versions(generations, url).current?.size
 }
 
 const RELEASE_URL: &str = "http://a.example.org/d/dists/s/InRelease";
@@ -97,9 +106,10 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     );
     let served_top_level = *blake3::hash(build_release_file(1, &first).as_bytes()).as_bytes();
     let list_url = parse_url(package_index);
-    let client_checksum = generations
-        .expected_checksum(&list_url, |top_level| (*top_level == parse_url(RELEASE_URL)).then_some(served_top_level));
-    let client_checksum = futures_util::FutureExt::now_or_never(client_checksum).unwrap();
+    let client_generation =
+        |top_level: &Url| (*top_level == parse_url(RELEASE_URL)).then_some(ClientGeneration::Known(served_top_level));
+    let client_checksum =
+        generations.listed_versions(&list_url, &classify_url(&list_url), client_generation).for_client;
     assert_eq!(
         client_checksum.and_then(|checksum| checksum.size),
         Some(first.len() as u64),
@@ -110,8 +120,8 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
             && !generations.is_listed_in_retained_metadata(&parse_url("http://a.example.org/d/pool/x.deb"))
     );
     assert!(
-        generations.has_conflicting_checksums(&parse_url(url))
-            && !generations.has_conflicting_checksums(&parse_url(old))
+        listed_versions(&generations, url).has_several_builds()
+            && !listed_versions(&generations, old).has_several_builds()
     );
 
     // The parsed repository metadata survives a restart.
@@ -341,8 +351,7 @@ async fn top_level_metadata_requests_do_not_wait_for_parsing() {
         .parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes())))
         .unwrap();
     let dists = "http://a.example.org/d/dists/s";
-    let now =
-        |url: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(url), |_| None));
+    let now = |url: &str| checksum_after_parsing(&generations, &parse_url(url)).now_or_never();
     for name in ["InRelease", "Release", "Release.gpg"] {
         assert_eq!(now(&format!("{dists}/{name}")), Some(None), "{name}");
     }
@@ -387,8 +396,8 @@ async fn requests_wait_briefly_for_index_being_parsed() {
         .parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes())))
         .unwrap();
     let url = parse_url("http://a.example.org/d/pool/a_1.deb");
-    assert_eq!(generations.expected_checksum(&url, |_| None).await, None, "waiting for the parse times out");
-    let waiting = generations.expected_checksum(&url, |_| None);
+    assert_eq!(checksum_after_parsing(&generations, &url).await, None, "waiting for the parse times out");
+    let waiting = checksum_after_parsing(&generations, &url);
     let parse = async { job.run(package_index.as_bytes(), Timestamp(1)).unwrap() };
     let (checksum, _) = futures_util::future::join(waiting, parse).await;
     assert_eq!(checksum.unwrap().size, Some(7));
@@ -409,7 +418,7 @@ async fn requests_wait_for_an_index_that_came_from_another_mirror() {
     let job =
         generations.parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(index.as_bytes()))).unwrap();
     let at_other_mirror = parse_url("http://b.example.org/d/pool/a_1.deb");
-    let waiting = generations.expected_checksum(&at_other_mirror, |_| None);
+    let waiting = checksum_after_parsing(&generations, &at_other_mirror);
     let parse = async { job.run(index.as_bytes(), Timestamp(1)).unwrap() };
     let (checksum, _) = futures_util::future::join(waiting, parse).await;
     assert_eq!(checksum.unwrap().size, Some(7));
@@ -425,7 +434,10 @@ async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     let object = *blake3::hash(text.as_bytes()).as_bytes();
     let job = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
     let package_index = parse_url("http://a.example.org/d/dists/s/main/binary-amd64/Packages");
-    let client_checksum = generations.expected_checksum(&package_index, |_| Some(object));
+    let classification = classify_url(&package_index);
+    let client_checksum = generations
+        .listed_versions_after_parsing(&package_index, &classification, |_| Some(ClientGeneration::Known(object)))
+        .map(|listed| listed.for_client);
     let parse = async {
         tokio::time::sleep(2 * INDEX_PARSE_WAIT_MAX).await;
         job.run(text.as_bytes(), Timestamp(2)).unwrap()

@@ -1,0 +1,147 @@
+//! Revalidates a copy that this node has not stored: a peer's file or a running download. A current copy can then be
+//! streamed to the client, without waiting until the whole file is cached.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use http::header::CACHE_CONTROL;
+use http::{Method, StatusCode};
+
+use super::mirrors::{MirrorResponse, REVALIDATE_WITH_ORIGIN};
+use super::{Download, FetchRequest, Fetcher};
+use crate::content::Url;
+use crate::os::tasks;
+use crate::rules::copies::{UpstreamResult, Verdict, judge};
+use crate::rules::version::{VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response};
+use crate::rules::{FileVersion, RequestResponseTimes, cross_server, packages};
+use crate::upstream::UpstreamResponse;
+
+/// The result of revalidating a copy with upstream.
+pub(super) enum Revalidation {
+    /// The copy stays in use.
+    Done(UpstreamResult),
+    /// Upstream no longer has that version. Contains its response and the mirror, if it has sent another version.
+    Outdated(Option<Box<(MirrorResponse, Url)>>),
+}
+
+impl Fetcher {
+    /// Returns whether `fetch` can be served from the running `download`. If not, the download continues only for its
+    /// present readers, so that another one can take its key.
+    pub(super) async fn join_unless_outdated(&self, fetch: &FetchRequest, download: &Arc<Download>) -> bool {
+        let is_usable = match judge(&fetch.needed, download.facts()) {
+            Verdict::Serve(_) => true,
+            Verdict::Revalidate => matches!(self.revalidate_download(fetch, download).await, Revalidation::Done(_)),
+            Verdict::Verify(_) | Verdict::Refuse => false,
+        };
+        if !is_usable {
+            self.components().downloads.stop_caching_download(&download.cache_key());
+        }
+        is_usable
+    }
+
+    pub(super) async fn revalidate_download(&self, fetch: &FetchRequest, download: &Download) -> Revalidation {
+        let revalidation = self.revalidate_copy(fetch, download.facts().version).await;
+        if matches!(revalidation, Revalidation::Done(UpstreamResult::Confirmed)) {
+            download.mark_revalidated();
+        }
+        revalidation
+    }
+
+    /// Sends upstream a conditional request for the version `copy`.
+    pub(super) fn revalidate_copy<'a>(
+        &'a self,
+        fetch: &'a FetchRequest,
+        copy: FileVersion<'a>,
+    ) -> BoxFuture<'a, Revalidation> {
+        use UpstreamResult::{Confirmed, Unconfirmed};
+        async move {
+            if fetch.sources.iter().all(|source| self.components().upstreams.known_outage_error(source).is_some()) {
+                return Revalidation::Done(Unconfirmed);
+            }
+            self.components().telemetry.count_revalidation();
+            let can_be_confirmed = fetch.has_reliable_validators(copy);
+            let mut conditional = fetch.clone();
+            conditional.headers.insert(CACHE_CONTROL, REVALIDATE_WITH_ORIGIN);
+            if can_be_confirmed {
+                conditional.headers.extend(conditional_headers(copy.headers));
+            }
+            let requested_at = self.components().clock.now();
+            let Some((response, source)) = self.mirror_response_unless_silent(conditional).await else {
+                return Revalidation::Done(Unconfirmed);
+            };
+            let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
+            let is_same = || match has_validators(copy.headers) {
+                true => {
+                    copy.compare(their_version, fetch.is_from_only_server(&source, &response.url)) == VersionOrder::Same
+                }
+                // Without validators, a package with the same name and length counts as unchanged.
+                false => {
+                    cross_server::server_sends_no_validators(copy.headers)
+                        && !fetch.needed.expected.may_change()
+                        && their_version.total == copy.total
+                }
+            };
+            match response.status {
+                StatusCode::NOT_MODIFIED if not_modified_confirms_cached_response(copy.headers, &response.headers) => {
+                    Revalidation::Done(Confirmed)
+                }
+                StatusCode::OK if can_be_confirmed && is_same() => Revalidation::Done(Confirmed),
+                StatusCode::TOO_MANY_REQUESTS => Revalidation::Done(Unconfirmed),
+                StatusCode::OK if packages::has_html_content_type(&response.headers) && !source.is_https() => {
+                    Revalidation::Done(Unconfirmed)
+                }
+                StatusCode::OK => {
+                    let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
+                    Revalidation::Outdated(Some(Box::new((
+                        MirrorResponse { response, partial: None, exchange },
+                        source,
+                    ))))
+                }
+                _ => Revalidation::Outdated(None),
+            }
+        }
+        .boxed()
+    }
+
+    /// Requests `fetch` from its mirrors. Returns `None` if they fail or stay silent. A request to a silent mirror
+    /// continues in the background, because only its timeout can mark the mirror as down, which spares later clients
+    /// the wait.
+    async fn mirror_response_unless_silent(&self, fetch: FetchRequest) -> Option<(UpstreamResponse, Url)> {
+        let (fetcher, requester) = (self.clone(), fetch.requester.clone());
+        let limit = self.0.silence_limits.for_file(&fetch.key);
+        let mut request = async move { fetcher.first_mirror_response(&fetch, &Method::GET).await }.boxed();
+        let result = requester.unless_silent_for(limit, &mut request).await;
+        if result.is_none() && !requester.is_queued() {
+            tasks::spawn("wait for a silent mirror", request.map(drop));
+        }
+        result?.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::family::classify_url;
+    use crate::fetch::tests::components_caching_in;
+    use crate::os::clock::{Clock, Timestamp};
+    use crate::rules::FetchPurpose;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_mirror_is_marked_as_down_although_no_client_waits_for_the_timeout() {
+        let dir = tempfile::tempdir().unwrap();
+        let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::manual(Timestamp(1_000_000_000_000))));
+        let (components, mirror) = (fetcher.components(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let url = |name| Url::parse(&format!("http://{}/{name}_1_all.deb", mirror.local_addr().unwrap())).unwrap();
+        for url in [url("a"), url("b")] {
+            let (resolved, expected) = (components.options.repos.resolve(&url), classify_url(&url).expected_content());
+            let fetch = components.new_fetch(resolved, expected, FetchPurpose::Client);
+            assert!(fetcher.mirror_response_unless_silent(fetch).await.is_none());
+        }
+        assert!(components.upstreams.known_outage_error(&url("c")).is_none());
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(components.upstreams.known_outage_error(&url("c")).unwrap().cause_label(), "no-answer");
+    }
+}

@@ -1,0 +1,258 @@
+//! Finds the copy that a request for repository content gets: the stored file, a running download, or the result of a
+//! fetch. This module only does the I/O, and `rules/copies.rs` makes every decision about a copy.
+
+use std::sync::Arc;
+
+use http::header::RANGE;
+use http::{Method, StatusCode};
+
+use super::{ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
+use crate::fault::Fault;
+use crate::fetch::{CachingPolicy, Download, FetchOutcome, UsableCopy, facts_of_entry};
+use crate::repository::signature::MetadataSignature;
+use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
+use crate::snapshots::SignatureOutcome;
+use crate::telemetry::Outcome;
+
+impl Proxy {
+    /// Responds with the content that the request needs. If upstream had to decide and cannot, a copy of the most likely
+    /// build is better than an error.
+    pub(super) async fn respond_from_copy_or_upstream(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+    ) -> Result<ProxyResponse, Fault> {
+        if let Some(response) = self.serve_signature(request, needed).await {
+            return response;
+        }
+        let result = self.find_copy_or_fetch(request, needed).await;
+        let status = result.as_ref().map_or_else(Fault::http_status, |response| response.status);
+        if matches!(status.as_u16(), 404 | 410 | 429 | 500..)
+            && let Some(response) = self.serve_most_likely_build(request, needed).await
+        {
+            return Ok(response);
+        }
+        result
+    }
+
+    async fn serve_most_likely_build(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
+        let response = Box::pin(self.find_copy_or_fetch(request, &needed.fallback()?)).await.ok()?;
+        (response.status != StatusCode::GATEWAY_TIMEOUT).then_some(response)
+    }
+
+    async fn find_copy_or_fetch(&self, request: &ClientRequest, needed: &Requirement) -> Result<ProxyResponse, Fault> {
+        if needed.directives.only_if_cached
+            && let Some(stored) = self.open_fallback_metadata(request).await
+            && let Some(permit) = judge(needed, facts_of_entry(&stored.entry)).permit()
+        {
+            return Ok(self.respond_from_cache(request, stored, permit, Outcome::Stale));
+        }
+        if let Some(response) = self.serve_open_object(request, needed) {
+            return Ok(response);
+        }
+        let checked_at = self.components().store.entry_insertion_count();
+        let download = self.running_download(request, needed).await;
+        let cached = match self.open_usable_copy(request, needed).await {
+            Some((stored, Some(permit))) => return Ok(self.respond_from_cache(request, stored, permit, Outcome::Hit)),
+            copy => copy.map(|(stored, _)| stored),
+        };
+        let respond_from = |download: &Arc<Download>, outcome| {
+            let permit = judge(needed, download.facts()).permit()?;
+            self.respond_from_running_download(request, &needed.expected, download, permit, outcome)
+        };
+        if (request.method == Method::GET || needed.directives.only_if_cached)
+            && let Some(response) = download.and_then(|it| respond_from(&it, Outcome::Collapsed))
+        {
+            return Ok(response);
+        }
+        if needed.directives.only_if_cached {
+            let download = self.fetcher.fetch_only_from_peers(&self.fetch_for(request, needed)).await;
+            let response = download.and_then(|it| respond_from(&it, Outcome::PeerHit));
+            return Ok(response.unwrap_or_else(|| ProxyResponse::only_if_cached_miss(request)));
+        }
+        match cached {
+            None if request.method == Method::HEAD => self.respond_to_head(request, needed).await,
+            cached => self.fetch_and_respond(request, needed, cached, checked_at).await,
+        }
+    }
+
+    /// Revalidates `cached`, or else fetches the file. The cache had `checked_at` insertions before the lookup.
+    async fn fetch_and_respond(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+        cached: Option<StoredContent>,
+        checked_at: u64,
+    ) -> Result<ProxyResponse, Fault> {
+        let by_path = if cached.is_none() { self.expected_content_by_path(request, &needed.expected) } else { None };
+        if let Some(by_path) = &by_path
+            && let Some(response) = self.serve_if_mirror_has_same_file(request, needed, by_path).await
+        {
+            return Ok(response);
+        }
+        let mut fetch = self.fetch_for(request, needed);
+        fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
+        if let Some(StoredContent { entry, .. }) = &cached {
+            fetch.cached = Some(entry.clone());
+            self.components().telemetry.count_revalidation();
+            if let Some(client) = request.client.filter(|_| request.needs_body_of(entry)) {
+                fetch = self.snapshots.recheck_if_due(fetch, client);
+            }
+        }
+        let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
+        if !has_joined && cached.is_none() && needed.expected.digest().is_none() {
+            self.check_download_against_page(request, &outcome);
+        }
+        let served = self.respond_with_fetch_outcome(request, needed, cached, outcome, has_joined).await;
+        if let Some(by_path) = by_path {
+            self.compute_digest_after_download(&request.key, &by_path);
+        }
+        served
+    }
+
+    /// Serves the signature that matches the client's top-level metadata, if the request is for a detached signature.
+    async fn serve_signature(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+    ) -> Option<Result<ProxyResponse, Fault>> {
+        let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
+        match self.snapshots.find_signature(&top_level, self.fetch_for(request, needed), request.client).await? {
+            SignatureOutcome::Paired(entry, outcome) => {
+                let stored = StoredContent { blob: self.components().store.open_blob(&entry).await.ok()?, entry };
+                let upstream =
+                    if outcome == Outcome::Stale { UpstreamResult::Unconfirmed } else { UpstreamResult::Confirmed };
+                self.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)
+            }
+            SignatureOutcome::Fetched(outcome, has_joined) => {
+                Some(self.respond_with_fetch_outcome(request, needed, None, outcome, has_joined).await)
+            }
+        }
+    }
+
+    /// Serves a cached file that is already open and needs no revalidation, and prepares the response for the fast path.
+    fn serve_open_object(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
+        let hot = self.components().store.lookup_open_object(&request.key.key_hash())?;
+        let permit = judge(needed, facts_of_entry(&hot.entry)).permit();
+        let permit = permit.filter(|_| !self.snapshots.checks_signature_of(&request.key))?;
+        let stored = StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() };
+        let response = self.respond_from_cache(request, stored, permit, Outcome::Hit);
+        self.cache_fast_path_entry(request, needed, &hot, &response);
+        Some(response)
+    }
+
+    /// Returns the running download for the request's digest or URL, if any.
+    async fn running_download(&self, request: &ClientRequest, needed: &Requirement) -> Option<Arc<Download>> {
+        let (key, url_key) = (needed.expected.cache_lookup_key(&request.key), request.key.key_hash());
+        let download = self.components().downloads.join_or_wait_for_commit(&key).await;
+        match download.filter(|download| download.admits(request.as_reader(&needed.expected))) {
+            None if key != url_key => self.components().downloads.join_or_wait_for_commit(&url_key).await,
+            download => download,
+        }
+    }
+
+    /// Opens the stored copy unless it is refused, and returns its permit if it needs no revalidation. A cache error
+    /// counts as a miss.
+    async fn open_usable_copy(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+    ) -> Option<(StoredContent, Option<Permit>)> {
+        let entry = self.components().find_cached_and_link_url(&request.key, &needed.expected).await?;
+        let UsableCopy { entry, permit } = self.components().judge_stored(needed, entry).await?;
+        if !self.snapshots.passes_signature_check(&request.key, &entry).await {
+            return None;
+        }
+        let blob = self.components().store.open_blob(&entry).await.ok()?;
+        Some((StoredContent { entry, blob }, permit))
+    }
+
+    /// Builds the response from the outcome of a fetch. `cached` is the copy that the fetch has tried to revalidate.
+    async fn respond_with_fetch_outcome(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+        cached: Option<StoredContent>,
+        outcome: FetchOutcome,
+        has_joined: bool,
+    ) -> Result<ProxyResponse, Fault> {
+        use UpstreamResult::{Confirmed, Unconfirmed};
+        let was_cached = cached.is_some();
+        let (cached, upstream, outcome) = match outcome {
+            FetchOutcome::Revalidated => (cached, Confirmed, Outcome::RefreshUnmodified),
+            FetchOutcome::Replaced(_) => (None, Confirmed, Outcome::RefreshModified),
+            FetchOutcome::UpstreamOlder => (cached, Unconfirmed, Outcome::RefreshUnmodified),
+            FetchOutcome::Stale(fault) => {
+                tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
+                (self.open_fallback_metadata(request).await.or(cached), Unconfirmed, Outcome::Stale)
+            }
+            FetchOutcome::AlreadyStored => {
+                // The file was still arriving when this request began.
+                let response = self.open_usable_copy(request, needed).await.and_then(|(stored, _)| {
+                    let permit = judge(needed, CopyFacts { is_arriving: true, ..facts_of_entry(&stored.entry) });
+                    Some(self.respond_from_cache(request, stored, permit.permit()?, Outcome::Collapsed))
+                });
+                return self.or_uncached(request, needed, response).await;
+            }
+            FetchOutcome::Downloading(download) => {
+                // The download has recorded any confirmation itself.
+                let response = match after_revalidation(needed, download.facts(), Unconfirmed) {
+                    Some(permit) => {
+                        let outcome = outcome_of_download(&download, has_joined, was_cached);
+                        self.respond_from_running_download(request, &needed.expected, &download, permit, outcome)
+                    }
+                    None => self.serve_most_likely_build(request, needed).await,
+                };
+                return self.or_uncached(request, needed, response).await;
+            }
+            FetchOutcome::SmallResponse(response) => return Ok(self.forward_buffered_response(request, &response)),
+            FetchOutcome::Unshared(response, _) => {
+                // The response can be used only if it has the whole content and this client did not request a range.
+                let response = response.lock().take().filter(|response| response.status != StatusCode::PARTIAL_CONTENT);
+                return match response.filter(|_| !request.headers.contains_key(RANGE)) {
+                    Some(response) => self.uncached_repository_response(request, needed, *response),
+                    None => self.fetch_for_client_uncached(request, needed).await,
+                };
+            }
+            FetchOutcome::Failed(fault) => return Err(fault),
+        };
+        // The fetch may have cached the file from a peer, or together with new repository metadata.
+        let cached = match cached {
+            Some(stored) => Some(stored),
+            None => self.open_usable_copy(request, needed).await.map(|(stored, _)| stored),
+        };
+        let response =
+            match cached.and_then(|it| self.respond_after_revalidation(request, needed, it, upstream, outcome)) {
+                None if upstream == Unconfirmed => self.serve_most_likely_build(request, needed).await,
+                response => response,
+            };
+        self.or_uncached(request, needed, response).await
+    }
+
+    /// Serves a stored copy for which upstream has been contacted, unless the rule refuses it.
+    pub(crate) fn respond_after_revalidation(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+        stored: StoredContent,
+        upstream: UpstreamResult,
+        outcome: Outcome,
+    ) -> Option<ProxyResponse> {
+        let permit = after_revalidation(needed, facts_of_entry(&stored.entry), upstream)?;
+        Some(self.respond_from_cache(request, stored, permit, outcome))
+    }
+
+    /// Returns `response`, or else bypasses the cache. Since the fetch, the copy may have been evicted, or its download
+    /// may have changed to a source that this client must not read.
+    async fn or_uncached(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+        response: Option<ProxyResponse>,
+    ) -> Result<ProxyResponse, Fault> {
+        match response {
+            Some(response) => Ok(response),
+            None => self.fetch_for_client_uncached(request, needed).await,
+        }
+    }
+}

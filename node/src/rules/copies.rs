@@ -1,0 +1,257 @@
+//! Decides which copy of repository content a client gets. Where the copy is makes no difference: it can be prepared for
+//! the fast path, stored, still arriving, on a peer or in another zone.
+//!
+//! **Either a digest makes the content certain, or upstream decides**, within the limits of `[freshness]`.
+//!
+//! 1. [`requirement`] derives what a request needs from its URL, its headers and the repository's metadata.
+//! 2. [`judge`] compares one copy with that requirement.
+//! 3. [`after_revalidation`] decides about a copy once upstream has confirmed it, or has failed to do so.
+//!
+//! Only this module creates a [`Permit`], which every response from a copy requires. A guess, such as the metadata that
+//! the client's address last received, confirms nothing. It only chooses among the site's copies if upstream fails.
+
+use std::time::Duration;
+
+use super::FileVersion;
+use super::listed_versions::ListedVersions;
+use super::packages::{RequestDirectives, remaining_explicit_lifetime};
+use crate::config::{Freshness, FreshnessWindow};
+use crate::content::{Digest, Url};
+use crate::family::{ContentClass, ExpectedContent, UrlClassification, VersionSelector, file_name_has_version};
+use crate::os::clock::Timestamp;
+
+/// The longest time for which a package whose digest is unknown is served without revalidation, whatever lifetime
+/// upstream specifies. CDNs often specify a year for every file.
+const UPSTREAM_LIFETIME_MAX: Duration = Duration::from_secs(3600);
+
+/// A request for a file that is still arriving shares the confirmation with which the download began, for this long. A
+/// crowd therefore costs one upstream request.
+const SHARED_CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// Returns what a request for `url` at the time `now` needs: a digest if one is certain, and otherwise a confirmation.
+pub fn requirement(
+    url: &Url,
+    classification: &UrlClassification,
+    directives: RequestDirectives,
+    listed: ListedVersions,
+    policy: &Freshness,
+    now: Timestamp,
+) -> Requirement {
+    let (mut expected, current) = (classification.expected_content(), listed.current.as_ref());
+    let certain = listed.for_client.as_ref().filter(|_| !listed.is_disputed).or(match expected.class {
+        // Firmware and boot loaders read no metadata.
+        _ if classification.is_installer => current,
+        // If the package has been rebuilt under its name, the client may have the metadata of either build.
+        ContentClass::Package => current.filter(|_| !listed.has_several_builds()),
+        // The node may not contact upstream, and so cannot find out whether its top-level metadata is current.
+        ContentClass::MutableMetadata => current.filter(|_| !directives.only_if_cached),
+        ContentClass::ImmutableMetadata | ContentClass::Other => current.or(listed.guess.as_ref()),
+    });
+    if let Some(checksum) = certain {
+        expected = expected.with_checksum(checksum);
+    } else if (expected.class, &expected.selector) == (ContentClass::Package, &VersionSelector::Immutable)
+        && (listed.has_several_builds() || listed.differs_on_other_mirror || !file_name_has_version(url))
+    {
+        expected.selector = VersionSelector::Current;
+    }
+    Requirement::new(expected, directives, listed, policy, now)
+}
+
+/// Compares a copy with what the request needs.
+pub fn judge<'a>(needed: &'a Requirement, copy: CopyFacts<'_>) -> Verdict<'a> {
+    judge_at(needed, copy, needed.requested_at)
+}
+
+/// Like [`judge`], for a repetition of the request at the time `requested_at`, while the metadata is unchanged.
+pub fn judge_at<'a>(needed: &'a Requirement, copy: CopyFacts<'_>, requested_at: Timestamp) -> Verdict<'a> {
+    // Validators cannot expose damage, or a rebuild with the same size and date. A file that is still arriving is
+    // exempt, because its client would have to wait for the end, or download it a second time.
+    let proof = || needed.listed.checksum_to_prove(copy.version).filter(|_| !copy.is_arriving);
+    if let Some(checksum) = needed.expected.checksum().or_else(proof) {
+        match copy.version.digest {
+            Some(digest) if *digest == checksum.digest => {}
+            Some(digest) if digest.algorithm() == checksum.digest.algorithm() => return Verdict::Refuse,
+            _ if copy.version.total.zip(checksum.size).is_some_and(|(a, b)| a != b) => return Verdict::Refuse,
+            _ => return Verdict::Verify(&checksum.digest),
+        }
+    }
+    if needed.expected.digest().is_some() {
+        Verdict::Serve(Permit { is_stale: needed.is_guess })
+    } else if copy.confirmed_at < needed.not_before {
+        Verdict::Revalidate
+    } else if copy.confirmed_at > requested_at || requested_at.since(copy.confirmed_at) < needed.max_age_of(copy) {
+        Verdict::Serve(Permit { is_stale: false })
+    } else if needed.directives.only_if_cached && !needed.directives.revalidate {
+        Verdict::Serve(Permit { is_stale: true })
+    } else {
+        Verdict::Revalidate
+    }
+}
+
+/// Decides whether a copy may be served after upstream has been contacted for the request.
+pub fn after_revalidation(needed: &Requirement, copy: CopyFacts<'_>, upstream: UpstreamResult) -> Option<Permit> {
+    match (judge(needed, copy), upstream) {
+        (Verdict::Serve(permit), _) => Some(permit),
+        (Verdict::Revalidate, UpstreamResult::Confirmed) => Some(Permit { is_stale: false }),
+        (Verdict::Revalidate, UpstreamResult::Unconfirmed) => {
+            let is_likely = needed.listed.guess.as_ref().is_none_or(|it| Some(&it.digest) == copy.version.digest);
+            is_likely.then_some(Permit { is_stale: true })
+        }
+        (Verdict::Verify(_) | Verdict::Refuse, _) => None,
+    }
+}
+
+/// What one request needs of a copy.
+#[derive(Debug, Clone)]
+pub struct Requirement {
+    /// The kind of content, with its digest if that is certain.
+    pub expected: ExpectedContent,
+    pub directives: RequestDirectives,
+    pub listed: ListedVersions,
+    requested_at: Timestamp,
+    /// Without a digest, upstream must have confirmed the copy at or after this time.
+    not_before: Timestamp,
+    /// Without a digest, the confirmation must also be younger than this. `None` leaves the limit to upstream's headers.
+    max_age: Option<Duration>,
+    /// Whether the digest is only the most likely one. See [`Self::fallback`].
+    is_guess: bool,
+}
+
+impl Requirement {
+    /// Returns the requirement for content whose digest, or the lack of one, is already settled.
+    pub fn new(
+        expected: ExpectedContent,
+        directives: RequestDirectives,
+        listed: ListedVersions,
+        policy: &Freshness,
+        now: Timestamp,
+    ) -> Self {
+        let window = if expected.may_change() { policy.metadata } else { policy.package };
+        let max_age = match window {
+            FreshnessWindow::Immutable => Some(Duration::MAX),
+            _ if directives.revalidate => Some(Duration::ZERO),
+            FreshnessWindow::For(window) => Some(window),
+            FreshnessWindow::Revalidate => {
+                let is_in_doubt = expected.may_change() || directives.has_local_copy || !listed.retained.is_empty();
+                is_in_doubt.then_some(Duration::ZERO)
+            }
+        };
+        let not_before = match window {
+            // Package managers demand the revalidation of all metadata, and a crowd must still share it.
+            _ if expected.class != ContentClass::Package => Timestamp::default(),
+            FreshnessWindow::Immutable => Timestamp::default(),
+            _ if directives.revalidate => listed.arrived_at.max(now),
+            FreshnessWindow::For(_) if !expected.may_change() => Timestamp::default(),
+            _ if listed.is_being_replaced => now,
+            _ => listed.arrived_at,
+        };
+        Self { expected, directives, listed, requested_at: now, not_before, max_age, is_guess: false }
+    }
+
+    /// Returns what to look for within the site if upstream cannot decide, because it fails or has deleted the package.
+    pub fn fallback(&self) -> Option<Self> {
+        let ListedVersions { guess, current, retained, .. } = &self.listed;
+        let checksum = guess.as_ref().or(current.as_ref()).or(retained.first().map(|(checksum, _)| checksum))?;
+        let is_undecided = self.expected.class == ContentClass::Package && self.expected.digest().is_none();
+        (is_undecided && !self.directives.only_if_cached).then(|| Self {
+            expected: self.expected.clone().with_checksum(checksum),
+            directives: RequestDirectives { only_if_cached: true, ..self.directives },
+            is_guess: true,
+            ..self.clone()
+        })
+    }
+
+    /// Returns whether `copy` may outrank an older version on all mirrors for a while, because they may be lagging. That
+    /// does not hold for a package whose metadata may list the older build.
+    pub fn may_prefer_newer(&self, copy: CopyFacts<'_>) -> bool {
+        self.expected.class != ContentClass::Package
+            || self.listed.retained.is_empty() && copy.confirmed_at >= self.not_before
+    }
+
+    /// Returns whether a parent cache must not respond from its own copy.
+    pub fn distrusts_parent_caches(&self) -> bool {
+        self.directives.revalidate || self.expected.digest().is_none() && self.listed.has_several_builds()
+    }
+
+    /// Returns how old another node's confirmation may be.
+    pub fn accepted_confirmation_age(&self) -> Duration {
+        self.max_age.unwrap_or_default().min(self.requested_at.since(self.not_before))
+    }
+
+    /// Returns whether the same request from any other client has the same requirement.
+    pub fn is_same_for_all_clients(&self) -> bool {
+        let ListedVersions { for_client, current, .. } = &self.listed;
+        !self.expected.may_change()
+            && !self.is_guess
+            && (for_client.is_none() || for_client == current && !self.listed.has_several_builds())
+    }
+
+    fn max_age_of(&self, copy: CopyFacts<'_>) -> Duration {
+        // A copy with a digest has once been listed in metadata, whose successor may list another build.
+        let lifetime = || remaining_explicit_lifetime(copy.version.headers).filter(|_| copy.version.digest.is_none());
+        let max_age = self.max_age.or_else(|| Some(lifetime()?.min(UPSTREAM_LIFETIME_MAX))).unwrap_or_default();
+        if copy.is_arriving { max_age.max(SHARED_CONFIRMATION_AGE_MAX) } else { max_age }
+    }
+}
+
+/// Describes a copy on this node or on a peer.
+#[derive(Debug, Clone, Copy)]
+pub struct CopyFacts<'a> {
+    /// The digest in this version is one that the copy has, or against which it is being verified.
+    pub version: FileVersion<'a>,
+    /// When upstream last sent or confirmed this version.
+    pub confirmed_at: Timestamp,
+    /// Whether the copy is a running download for which upstream has sent or confirmed the file.
+    pub is_arriving: bool,
+}
+
+/// What to do with a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict<'a> {
+    Serve(Permit),
+    /// Compute the copy's digest with the algorithm of this one, and judge the copy again.
+    Verify(&'a Digest),
+    /// Serve the copy only with the result of [`after_revalidation`].
+    Revalidate,
+    /// The copy is other content. It must not even be revalidated, because its validators may be right.
+    Refuse,
+}
+
+impl Verdict<'_> {
+    pub fn permit(self) -> Option<Permit> {
+        if let Self::Serve(permit) = self { Some(permit) } else { None }
+    }
+}
+
+/// What upstream has shown about a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpstreamResult {
+    /// Upstream has sent the copy, or has the same version.
+    Confirmed,
+    /// Upstream has failed, is silent, lacks the file, or has an older version that does not replace the copy.
+    Unconfirmed,
+}
+
+/// The permission to build one response from one copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Permit {
+    is_stale: bool,
+}
+
+impl Permit {
+    /// Returns the permit for content that belongs to no repository, and that `reuse.rs` judges by RFC 9111 instead.
+    pub fn for_other_content(class: ContentClass) -> Option<Self> {
+        (!class.is_repository_content()).then_some(Self { is_stale: false })
+    }
+
+    /// Returns whether the copy may be another version than upstream's. A client then gets no range without `If-Range`,
+    /// because it would join that range to the bytes of another version.
+    pub fn is_stale(self) -> bool {
+        self.is_stale
+    }
+}
+
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod world;
