@@ -253,6 +253,11 @@ impl Proxy {
         {
             return;
         }
+        // Requests for an unverified package must be counted until its index is loaded.
+        let generations = &self.components().options.generations;
+        if needed.expected.digest().is_none() && !generations.unparsed_indexes_for_package(&request.key).is_empty() {
+            return;
+        }
         let (expected, now) = (&needed.expected, self.components().clock.now());
         let top_level = needed.listed.top_level.as_ref().filter(|_| expected.class == ContentClass::Package);
         // Count requests by the content's digest, whichever URL they use.

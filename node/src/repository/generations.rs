@@ -149,6 +149,14 @@ impl MetadataGenerations {
         })
     }
 
+    /// Returns the URLs of all top-level metadata whose package indexes could list `url`, newest first.
+    pub fn top_level_urls_for_package(&self, url: &Url) -> Vec<Url> {
+        let urls = self.find_all_in_repositories(url, |top_level_url, top_level, _| {
+            top_level.generations.first()?.family.map(|_| top_level_url.clone())
+        });
+        urls.unwrap_or_default()
+    }
+
     /// Returns whether any version of the top-level metadata at `top_level` is known.
     pub fn has_top_level_metadata(&self, top_level: &Url) -> bool {
         self.read_state().top_level_metadata(top_level).is_some()

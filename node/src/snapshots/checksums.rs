@@ -63,8 +63,12 @@ impl RepositorySnapshots {
                 self.confirm_top_level_metadata(&top_level, classification.class, client).await;
             }
             self.follow_patch_request(url);
-            self.prepare_imported_package(url, classification).await;
-            self.prepare_sharing_with_untrusted_peers(url, classification).await;
+            if classification.class == ContentClass::Package {
+                self.prepare_imported_package(url, client).await;
+            }
+            if classification.class == ContentClass::Package && classification.digest.is_none() {
+                self.load_index_if_useful(url, client).await;
+            }
         }
         self.requirement(url, classification, client, directives).await
     }

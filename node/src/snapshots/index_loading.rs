@@ -1,23 +1,29 @@
 //! Loads the package index that lists a requested package, for the cases in which the node needs the package's digest.
 //! A client never requests an index if its own copy is current or is updated with patches.
+//!
+//! Without the digest, each request for a cached package costs a revalidation, which cannot expose damage. An index can
+//! be far larger than the packages, so the node spends on it only what those packages have saved the uplink.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quick_cache::sync::Cache;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::RepositorySnapshots;
-use crate::content::{Digest, Url};
-use crate::family::{ContentClass, UrlClassification, classify_url, index_identity};
+use super::{ClientConnection, RepositorySnapshots};
+use crate::content::{Digest, KeyHash, Url};
+use crate::family::{ContentClass, classify_url, index_identity, package_name_with_arch};
 use crate::fetch::{FetchOutcome, FetchRequest};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::ListedFile;
 use crate::rules::FetchPurpose;
 use crate::store::CacheEntry;
+use crate::upstream::Requester;
 
 /// How long a request for a package waits for the package index. apt and dnf wait 30 seconds for a response.
 /// After the timeout, the package is downloaded, and the index continues to load for later requests.
@@ -26,15 +32,58 @@ const INDEX_LOAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a package index that could not be loaded is not tried again.
 const INDEX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
+/// How long a request waits for a small package index that it can do without.
+const OPTIONAL_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An index of up to this size costs about as much time as a revalidation, and is loaded at once.
+const SMALL_INDEX_BYTES_MAX: u64 = 96 * 1024;
+
+/// Maximum number of indexes that one request examines.
+const INDEXES_PER_REQUEST_MAX: usize = 64;
+
+/// Maximum number of suites of one repository whose top-level metadata one request revalidates.
+const SUITES_PER_REQUEST_MAX: usize = 8;
+
 const REMEMBERED_INDEX_ATTEMPTS_MAX: usize = 1024;
+const REMEMBERED_UNVERIFIED_REQUESTS_MAX: usize = 16 * 1024;
+
+/// Why the node loads the index of a package.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IndexDemand {
+    /// The request needs the digest.
+    Required,
+    /// The request is about to save the uplink this many bytes, with a cached copy that the digest would verify.
+    Earned(u64),
+}
+
+/// The packages that each address has requested while their digests were unknown.
+pub(super) struct UnverifiedRequests(Cache<(IpAddr, KeyHash), ()>);
+
+impl UnverifiedRequests {
+    pub(super) fn new() -> Self {
+        Self(Cache::new(REMEMBERED_UNVERIFIED_REQUESTS_MAX))
+    }
+
+    /// Records a request, and returns whether the same machine has made it before. A package manager keeps what it
+    /// downloads, so it has probably rejected the file.
+    fn record(&self, client: ClientConnection, package: KeyHash) -> bool {
+        let is_repeated = self.0.get(&(client.address(), package)).is_some();
+        self.0.insert((client.address(), package), ());
+        is_repeated && !client.is_proxied()
+    }
+}
 
 /// The last attempt to load or patch each package index, by its [`index_identity`]. The lock is held during an attempt, so
 /// that pipelined requests do not all parse the index, and do not download an index that is being patched.
 pub(super) struct IndexLoadAttempts(Cache<String, Arc<Mutex<LastAttempt>>>);
 
-/// The digest of the file that the node last tried to load, and the time of that attempt.
 #[derive(Default)]
-pub(super) struct LastAttempt(Option<(Digest, Timestamp)>);
+pub(super) struct LastAttempt {
+    /// The digest of the file that the node last tried to load, and the time of that attempt.
+    tried: Option<(Digest, Timestamp)>,
+    /// The bytes that unverified packages have saved the uplink since then.
+    saved_bytes: u64,
+}
 
 impl IndexLoadAttempts {
     pub(super) fn of(&self, index: &ListedFile) -> Arc<Mutex<LastAttempt>> {
@@ -48,12 +97,23 @@ impl LastAttempt {
     /// Records an attempt to load `index` and returns true, unless the same file has been tried recently.
     pub(super) fn begin_if_due(&mut self, index: &ListedFile, now: Timestamp) -> bool {
         let digest = &index.checksum.digest;
-        let is_due = self.0.as_ref().is_none_or(|(last, at)| last != digest || now.since(*at) >= INDEX_RETRY_DELAY);
+        let is_due = self.tried.as_ref().is_none_or(|(last, at)| last != digest || now.since(*at) >= INDEX_RETRY_DELAY);
         if is_due {
-            self.0 = Some((digest.clone(), now));
+            *self = Self { tried: Some((digest.clone(), now)), saved_bytes: 0 };
         }
         is_due
     }
+
+    /// Adds `demand` to that of earlier requests, and returns whether they justify the download of `index`.
+    fn is_justified(&mut self, index: &ListedFile, demand: IndexDemand) -> bool {
+        let IndexDemand::Earned(bytes) = demand else { return true };
+        self.saved_bytes = self.saved_bytes.saturating_add(bytes);
+        is_covered_by(index, self.saved_bytes)
+    }
+}
+
+fn is_covered_by(index: &ListedFile, saved_bytes: u64) -> bool {
+    index.checksum.size.is_some_and(|size| size <= saved_bytes.max(SMALL_INDEX_BYTES_MAX))
 }
 
 impl Default for IndexLoadAttempts {
@@ -63,43 +123,89 @@ impl Default for IndexLoadAttempts {
 }
 
 impl RepositorySnapshots {
-    /// If peers are untrusted, looks up the digest of the package at `url`, without which no peer's copy is accepted.
-    pub(crate) async fn prepare_sharing_with_untrusted_peers(&self, url: &Url, classification: &UrlClassification) {
-        let site = &self.components().site;
-        let lacks_digest = classification.class == ContentClass::Package && classification.digest.is_none();
-        if lacks_digest && !self.components().options.trusts_peers && !site.has_no_peers() {
-            self.load_index_that_lists(url).await;
+    /// Loads the index of the package at `url` if no digest is known, and if one is needed or worth its cost.
+    pub(super) async fn load_index_if_useful(&self, url: &Url, client: Option<ClientConnection>) {
+        let (components, key) = (self.components(), url.key_hash());
+        if components.options.generations.current_checksum(url).is_some() {
+            return;
+        }
+        // No copy of an untrusted peer is accepted without a digest.
+        if !components.options.trusts_peers && !components.site.has_no_peers() {
+            return self.load_index_that_lists(url, client, IndexDemand::Required).await;
+        }
+        let is_repeated = client.is_some_and(|client| self.state.unverified_requests.record(client, key));
+        let stored_bytes = components.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);
+        let is_in_site = stored_bytes.is_some() || components.site.is_available_from_peers(&key);
+        if is_in_site && package_name_with_arch(url).is_some() {
+            // A package that no known index lists may be newer than the node's top-level metadata.
+            let generations = &components.options.generations;
+            if !generations.is_listed_in_retained_metadata(url) {
+                let top_levels = generations.top_level_urls_for_package(url);
+                let confirm = |top_level| self.confirm_top_level_metadata(top_level, ContentClass::Package, client);
+                join_all(top_levels.iter().take(SUITES_PER_REQUEST_MAX).map(confirm)).await;
+            }
+            let demand =
+                if is_repeated { IndexDemand::Required } else { IndexDemand::Earned(stored_bytes.unwrap_or(0)) };
+            self.load_index_that_lists(url, client, demand).await;
         }
     }
 
-    /// Loads package indexes until one lists the package at `url`, unless its checksum is already known.
-    pub(super) async fn load_index_that_lists(&self, url: &Url) {
+    /// Loads package indexes until one lists the package at `url`, unless its checksum is already known. A request that
+    /// does not require the digest waits only for an index that is no larger than its package.
+    pub(super) async fn load_index_that_lists(&self, url: &Url, client: Option<ClientConnection>, demand: IndexDemand) {
         let generations = &self.components().options.generations;
-        if generations.listed_versions_after_parsing(url, &classify_url(url), |_| None).await.current.is_none() {
-            let loading = tasks::run_to_completion("load indexes", self.clone().load_indexes_until_listed(url.clone()));
-            let _ = timeout(INDEX_LOAD_TIMEOUT, loading).await;
+        if generations.listed_versions_after_parsing(url, &classify_url(url), |_| None).await.current.is_some() {
+            return;
+        }
+        let Some(first) = generations.unparsed_indexes_for_package(url).into_iter().next() else { return };
+        let wait = match demand {
+            IndexDemand::Required => Some(INDEX_LOAD_TIMEOUT),
+            IndexDemand::Earned(bytes) => is_covered_by(&first, bytes).then_some(OPTIONAL_INDEX_TIMEOUT),
+        };
+        let loading = self.clone().load_indexes_until_listed(url.clone(), client, demand, wait.is_some());
+        let loading = tasks::spawn("load indexes", loading);
+        if let Some(wait) = wait {
+            let _ = timeout(wait, loading).await;
         }
     }
 
-    /// Loads the package indexes that may list the package at `url`, until one of them does.
-    async fn load_indexes_until_listed(self, url: Url) {
-        let generations = &self.components().options.generations;
-        for index in generations.unparsed_indexes_for_package(&url) {
-            let mut attempt = self.state.index_load_attempts.of(&index).lock_owned().await;
-            if generations.current_checksum(&url).is_some() {
+    /// Loads the package indexes that may list the package at `url`, until one of them does or is not justified.
+    async fn load_indexes_until_listed(
+        self,
+        url: Url,
+        client: Option<ClientConnection>,
+        mut demand: IndexDemand,
+        is_awaited: bool,
+    ) {
+        let (generations, mut examined) = (&self.components().options.generations, Vec::new());
+        let unparsed = || generations.unparsed_indexes_for_package(&url);
+        while let Some(index) = unparsed().into_iter().find(|index| !examined.contains(index))
+            && examined.len() < INDEXES_PER_REQUEST_MAX
+        {
+            let attempt = self.state.index_load_attempts.of(&index);
+            let attempt = if is_awaited { Ok(attempt.lock_owned().await) } else { attempt.try_lock_owned() };
+            let Ok(mut attempt) = attempt else { return };
+            if generations.current_checksum(&url).is_some() || !attempt.is_justified(&index, demand) {
                 return;
             }
-            // The index may have been patched while this request was waiting for the lock.
-            let is_unparsed = generations.unparsed_indexes_for_package(&url).contains(&index);
-            if is_unparsed && attempt.begin_if_due(&index, self.components().clock.now()) {
-                self.load_index(&index).await;
+            if let Some(top_level) = generations.top_level_url_for_file(&index.url) {
+                self.confirm_top_level_metadata(&top_level, ContentClass::Package, client).await;
             }
+            // The index may have been patched or replaced in the meantime.
+            if unparsed().contains(&index) && attempt.begin_if_due(&index, self.components().clock.now()) {
+                self.load_index(&index, is_awaited).await;
+                if demand != IndexDemand::Required {
+                    demand = IndexDemand::Earned(0);
+                }
+            }
+            examined.push(index);
         }
     }
 
-    /// Downloads and parses a package index. The download is not throttled, because a client is waiting.
-    async fn load_index(&self, index: &ListedFile) {
-        let fetch = self.fetch_for_listed_file(index, false);
+    /// Downloads and parses a package index. Unless a client is waiting, the download uses only spare bandwidth.
+    async fn load_index(&self, index: &ListedFile, is_awaited: bool) {
+        let requester = if is_awaited { Requester::default() } else { Requester::extra_work() };
+        let fetch = FetchRequest { requester, ..self.fetch_for_listed_file(index, false) };
         if let Some(entry) = self.find_or_download(&fetch).await {
             self.fetcher.parse_metadata_if_new(&fetch.url, &entry).await;
         }

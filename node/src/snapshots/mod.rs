@@ -70,6 +70,7 @@ struct RepositorySnapshotsInner {
     refreshes: MetadataRevalidationLimiter,
     rechecks: rechecks::RecheckSchedule,
     index_load_attempts: index_loading::IndexLoadAttempts,
+    unverified_requests: index_loading::UnverifiedRequests,
     /// When each top-level metadata file was last kept in service because its next generation was incomplete.
     held_updates: Cache<KeyHash, Timestamp>,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
@@ -92,6 +93,7 @@ impl RepositorySnapshots {
             refreshes: MetadataRevalidationLimiter::new(),
             rechecks: rechecks::RecheckSchedule::new(),
             index_load_attempts: index_loading::IndexLoadAttempts::default(),
+            unverified_requests: index_loading::UnverifiedRequests::new(),
             held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
