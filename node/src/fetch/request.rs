@@ -90,9 +90,12 @@ impl SharedComponents {
         purpose: FetchPurpose,
     ) -> FetchRequest {
         let (ResolvedUrl { key: url, sources }, expected) = (resolved, &needed.expected);
+        // The wrong content may have come from a parent cache, which would send it again.
+        let mismatches = &self.checksum_mismatches;
+        let has_failed = |digest| mismatches.has_digest_failed(digest) || mismatches.of_file(&url, digest).is_some();
         let conditions = FetchConditions {
             purpose,
-            force_revalidate: needed.distrusts_parent_caches(),
+            force_revalidate: needed.distrusts_parent_caches() || expected.digest().is_some_and(has_failed),
             may_be_damaged: false,
             is_top_level: root::locate_top_level_metadata(&url).is_some(),
             has_keyring: self.options.keyring_for(&url).is_some(),

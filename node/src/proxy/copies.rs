@@ -7,6 +7,7 @@ use http::header::RANGE;
 use http::{Method, StatusCode};
 
 use super::{ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
+use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::fetch::{CachingPolicy, Download, FetchOutcome, UsableCopy, facts_of_entry};
 use crate::repository::signature::MetadataSignature;
@@ -98,6 +99,11 @@ impl Proxy {
             if let Some(client) = request.client.filter(|_| request.needs_body_of(entry)) {
                 fetch = self.snapshots.recheck_if_due(fetch, client);
             }
+        } else if needed.expected.class == ContentClass::Package
+            && self.components().store.lookup(request.key.key_hash()).await.is_ok_and(|refused| refused.is_some())
+        {
+            // A parent cache probably has the same content as the copy that was refused.
+            fetch = fetch.forcing_revalidation();
         }
         let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
         if !has_joined && cached.is_none() && needed.expected.digest().is_none() {
