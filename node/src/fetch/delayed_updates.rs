@@ -1,6 +1,7 @@
 //! Limits how long the node keeps serving a cached file although upstream has a different version. A client without the
 //! cache would get upstream's version, so withholding that version indefinitely would be worse than having no cache.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use quick_cache::sync::Cache;
@@ -46,11 +47,15 @@ impl UpdateDelayReason {
 
 /// Records, for each file, since when the node has been serving its cached version although upstream has a different
 /// version.
-pub(crate) struct DelayedUpdates(Cache<(KeyHash, UpdateDelayReason), Timestamp>);
+pub(crate) struct DelayedUpdates {
+    started_at: Cache<(KeyHash, UpdateDelayReason), Timestamp>,
+    /// When each address last got the cached version of a file instead of upstream's.
+    affected_clients: Cache<(KeyHash, IpAddr), Timestamp>,
+}
 
 impl DelayedUpdates {
     pub(super) fn new() -> Self {
-        Self(Cache::new(DELAYED_UPDATES_MAX))
+        Self { started_at: Cache::new(DELAYED_UPDATES_MAX), affected_clients: Cache::new(DELAYED_UPDATES_MAX) }
     }
 
     /// Returns whether to keep serving the cached version instead of upstream's different version. The first call
@@ -63,15 +68,25 @@ impl DelayedUpdates {
         confirmed_at: Timestamp,
         now: Timestamp,
     ) -> bool {
-        let since = self.0.get(&(key, delay_reason)).filter(|since| *since >= confirmed_at);
+        let since = self.started_at.get(&(key, delay_reason)).filter(|since| *since >= confirmed_at);
         if since.is_none() {
-            self.0.insert((key, delay_reason), now);
+            self.started_at.insert((key, delay_reason), now);
         }
         now.since(since.unwrap_or(now)) < delay_reason.longest_delay()
     }
 
+    /// Records that `client` has got the cached version instead of upstream's.
+    pub(crate) fn record_affected_client(&self, key: KeyHash, client: IpAddr, now: Timestamp) {
+        self.affected_clients.insert((key, client), now);
+    }
+
+    /// Returns whether `client` has got the cached version instead of upstream's since its last revalidation.
+    pub(crate) fn has_affected_client(&self, key: KeyHash, client: IpAddr, confirmed_at: Timestamp) -> bool {
+        self.affected_clients.get(&(key, client)).is_some_and(|at| at >= confirmed_at)
+    }
+
     pub(crate) fn reset_delay(&self, key: KeyHash, delay_reason: UpdateDelayReason) {
-        self.0.remove(&(key, delay_reason));
+        self.started_at.remove(&(key, delay_reason));
     }
 }
 

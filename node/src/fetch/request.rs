@@ -36,6 +36,8 @@ pub(crate) struct FetchRequest {
     /// Whether `Last-Modified` alone is enough to revalidate the cached version. False if the client's request is
     /// unconditional, because without a cache that client would get the current file even if its date had not changed.
     pub(crate) trusts_dates: bool,
+    /// Whether the client has already got `cached` instead of an older version, and may have failed with it.
+    pub(crate) is_retry: bool,
     /// The prefetch options, or `None` if this fetch is not a prefetch.
     pub(crate) prefetch: Option<PrefetchOptions>,
     /// The party whose demand the fetch's upstream requests are.
@@ -110,6 +112,7 @@ impl SharedComponents {
             needed,
             cached: None,
             trusts_dates: true,
+            is_retry: false,
             prefetch: None,
             requester: Requester::default(),
             headers: HeaderMap::new(),

@@ -369,9 +369,10 @@ impl Fetcher {
     }
 
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
-    /// serve the older version for long enough, upstream is assumed to have rolled back.
+    /// serve the older version for long enough, or to the same client again, upstream is assumed to have rolled back.
     pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
-        fetch.needed.may_prefer_newer(facts_of_entry(entry))
+        !fetch.is_retry
+            && fetch.needed.may_prefer_newer(facts_of_entry(entry))
             && self.components().delayed_updates.should_delay_update(
                 fetch.key,
                 UpdateDelayReason::Older,

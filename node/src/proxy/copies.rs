@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::header::RANGE;
 use http::{Method, StatusCode};
 
-use super::{ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
+use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
 use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::fetch::{CachingPolicy, Download, FetchOutcome, UsableCopy, facts_of_entry};
@@ -92,9 +92,13 @@ impl Proxy {
             return Ok(response);
         }
         let mut fetch = self.fetch_for(request, needed);
+        let (key, delayed_updates) = (fetch.key, &self.components().delayed_updates);
+        let (address, started_at) = (request.client.map(ClientConnection::address), self.components().clock.now());
         fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
         if let Some(StoredContent { entry, .. }) = &cached {
             fetch.cached = Some(entry.clone());
+            fetch.is_retry =
+                address.is_some_and(|it| delayed_updates.has_affected_client(key, it, entry.revalidated_at()));
             self.components().telemetry.count_revalidation();
             if let Some(client) = request.client.filter(|_| request.needs_body_of(entry)) {
                 fetch = self.snapshots.recheck_if_due(fetch, client);
@@ -106,6 +110,9 @@ impl Proxy {
             fetch = fetch.forcing_revalidation();
         }
         let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
+        if let (FetchOutcome::UpstreamOlder, Some(address)) = (&outcome, address) {
+            delayed_updates.record_affected_client(key, address, started_at);
+        }
         if !has_joined && cached.is_none() && needed.expected.digest().is_none() {
             self.check_download_against_page(request, &outcome);
         }
