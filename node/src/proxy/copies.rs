@@ -194,7 +194,9 @@ impl Proxy {
         let (cached, upstream, outcome) = match outcome {
             FetchOutcome::Revalidated => (cached, Confirmed, Outcome::RefreshUnmodified),
             FetchOutcome::Replaced(_) => (None, Confirmed, Outcome::RefreshModified),
-            FetchOutcome::UpstreamOlder => (cached, Unconfirmed, Outcome::RefreshUnmodified),
+            FetchOutcome::UpstreamOlder => {
+                (self.open_fallback_metadata(request).await.or(cached), Unconfirmed, Outcome::RefreshUnmodified)
+            }
             FetchOutcome::Stale(fault) => {
                 tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
                 (self.open_fallback_metadata(request).await.or(cached), Unconfirmed, Outcome::Stale)
