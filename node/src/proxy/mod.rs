@@ -260,7 +260,9 @@ impl Proxy {
     /// Records the top-level metadata that a client receives, because the client's next requests will refer to that
     /// version.
     fn record_served_metadata(&self, request: &ClientRequest, status: StatusCode, top_level: ServedMetadata<'_>) {
-        if request.method == Method::GET && (status.is_success() || status == StatusCode::NOT_MODIFIED) {
+        // apt resumes the complete file of a failed refresh, and takes a 416 to mean that it has this version.
+        let has_it = matches!(status, StatusCode::NOT_MODIFIED | StatusCode::RANGE_NOT_SATISFIABLE);
+        if request.method == Method::GET && (status.is_success() || has_it) {
             self.snapshots.record_metadata_served_to_client(request.client, &request.key, top_level);
         }
     }
