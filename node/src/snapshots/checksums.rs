@@ -92,6 +92,12 @@ impl RepositorySnapshots {
         if class == ContentClass::Package && classification.digest.is_none() && listed.retained.is_empty() {
             listed.differs_on_other_mirror = self.is_cached_package_outdated(url, client).await;
         }
+        if class != ContentClass::Package
+            && let Some((client, top_level)) = client.zip(listed.for_client.as_ref().and(listed.top_level.as_ref()))
+            && let Some(object) = self.state.client_generations.get(client, top_level)
+        {
+            self.state.rechecks.record_acceptance(object);
+        }
         requirement(url, classification, directives, listed, &options.freshness, now)
     }
 

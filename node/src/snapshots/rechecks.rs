@@ -2,10 +2,11 @@
 //!
 //! No digest covers top-level metadata, so a copy that was damaged in transit has valid validators, and upstream would
 //! confirm it with 304 until the next publication. Only clients can verify its signature. A client that has rejected the
-//! file requests it again in full.
+//! file requests it again in full, and one that has accepted it goes on to the files that it lists.
 
 use std::time::Duration;
 
+use http::header::USER_AGENT;
 use quick_cache::sync::Cache;
 
 use super::{ClientConnection, RepositorySnapshots};
@@ -21,24 +22,37 @@ const UNSUSPECTED_RECHECK_AGE: Duration = Duration::from_secs(3600);
 const FIRST_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RECHECK_INTERVAL_GROWTH: u32 = 8;
 
-/// When each copy was last downloaded again, and how long the next recheck must wait.
-pub(super) struct RecheckSchedule(Cache<ContentId, (Timestamp, Duration)>);
+/// Downloading a file of up to this size takes no longer than revalidating it. Such a file is often unsigned, so that
+/// a client accepts it despite damage.
+const SMALL_FILE_BYTES_MAX: u64 = 12 * 1024;
+
+pub(super) struct RecheckSchedule {
+    /// When each copy was last downloaded again, and how long the next recheck must wait.
+    last: Cache<ContentId, (Timestamp, Duration)>,
+    /// The copies that a client has accepted.
+    accepted: Cache<ContentId, ()>,
+}
 
 impl RecheckSchedule {
     pub(super) fn new() -> Self {
-        Self(Cache::new(TRACKED_REPOSITORIES_MAX))
+        Self { last: Cache::new(TRACKED_REPOSITORIES_MAX), accepted: Cache::new(TRACKED_REPOSITORIES_MAX) }
+    }
+
+    /// Records that a client with the copy `object` has requested a file that it lists.
+    pub(super) fn record_acceptance(&self, object: ContentId) {
+        self.accepted.insert(object, ());
     }
 
     /// Returns whether to recheck the copy `object` now, and records the recheck if so.
     fn begin_if_due(&self, object: ContentId, age: Duration, is_suspect: bool, now: Timestamp) -> bool {
-        let interval = match self.0.get(&object) {
+        let interval = match self.last.get(&object) {
             None if is_suspect || age >= UNSUSPECTED_RECHECK_AGE => FIRST_RECHECK_INTERVAL,
             Some((at, interval)) if is_suspect && now.since(at) >= interval => {
                 interval.saturating_mul(RECHECK_INTERVAL_GROWTH)
             }
             _ => return false,
         };
-        self.0.insert(object, (now, interval));
+        self.last.insert(object, (now, interval));
         true
     }
 }
@@ -55,8 +69,13 @@ impl RepositorySnapshots {
         if !is_unparsable && root::is_own_package_index(&fetch.url) {
             return fetch;
         }
-        let is_suspect = is_unparsable || self.state.client_generations.get(client, &fetch.url) == Some(object);
-        match self.state.rechecks.begin_if_due(object, now.since(cached.stored_at), is_suspect, now) {
+        let is_repeated = self.state.client_generations.get(client, &fetch.url) == Some(object);
+        // Only a package manager verifies the file, and only its `User-Agent` is forwarded.
+        let may_have_failed = is_repeated
+            && fetch.headers.contains_key(USER_AGENT)
+            && (cached.size <= SMALL_FILE_BYTES_MAX || self.state.rechecks.accepted.get(&object).is_none());
+        let age = now.since(cached.stored_at);
+        match self.state.rechecks.begin_if_due(object, age, is_unparsable || is_repeated, now) || may_have_failed {
             true => fetch.ignoring_validators(),
             false => fetch,
         }
