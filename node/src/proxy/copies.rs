@@ -28,6 +28,9 @@ impl Proxy {
         }
         let result = self.find_copy_or_fetch(request, needed).await;
         let status = result.as_ref().map_or_else(Fault::http_status, |response| response.status);
+        if status == StatusCode::NOT_MODIFIED {
+            self.snapshots.wait_for_arriving_top_level(&request.key).await;
+        }
         if matches!(status.as_u16(), 404 | 410 | 429 | 500..)
             && let Some(response) = self.serve_most_likely_build(request, needed).await
         {

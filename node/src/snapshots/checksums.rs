@@ -44,6 +44,9 @@ const INSTALLER_CHECKSUM_FILE_TIMEOUT: Duration = Duration::from_secs(3);
 /// timeout.
 const METADATA_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Larger top-level metadata is a whole package database, for which a client that has it must not wait.
+const AWAITED_TOP_LEVEL_BYTES_MAX: u64 = 256 * 1024;
+
 impl RepositorySnapshots {
     /// Returns what a client's request needs, after bringing the metadata that decides it up to date.
     pub(crate) async fn prepare_requirement(
@@ -265,6 +268,17 @@ impl RepositorySnapshots {
     pub(crate) fn has_client_outdated_version(&self, client: IpAddr, top_level: &Url) -> bool {
         let served = self.state.client_generations.version_for_address(client, top_level);
         served.is_some_and(|served| self.components().options.generations.is_earlier_version(top_level, &served))
+    }
+
+    /// Waits briefly until the top-level metadata at `url` is cached, if it is small and still arriving. A client that has
+    /// that version already gets no body, and would otherwise request packages before the node knows their checksums.
+    pub(crate) async fn wait_for_arriving_top_level(&self, url: &Url) {
+        if root::locate_top_level_metadata(url).is_some()
+            && let Some(download) = self.components().downloads.find_joinable(&url.key_hash())
+            && download.total_len().is_none_or(|bytes| bytes <= AWAITED_TOP_LEVEL_BYTES_MAX)
+        {
+            download.is_complete_within(METADATA_REVALIDATION_TIMEOUT).await;
+        }
     }
 
     /// Records that a client received or revalidated top-level metadata, because the client will next request the files
