@@ -55,7 +55,7 @@ impl ChecksumMismatches {
         self.mirrors.get(&(mirror.key_hash(), digest.clone())).is_some()
     }
 
-    pub(super) fn has_digest_failed(&self, digest: &Digest) -> bool {
+    pub(crate) fn has_digest_failed(&self, digest: &Digest) -> bool {
         self.digests.get(digest).is_some()
     }
 }

@@ -1,13 +1,14 @@
 //! Finds the copy that a request for repository content gets: the stored file, a running download, or the result of a
 //! fetch. This module only does the I/O, and `rules/copies.rs` makes every decision about a copy.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
-use http::header::RANGE;
+use http::header::{IF_RANGE, RANGE};
 use http::{Method, StatusCode};
 
 use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
-use crate::family::ContentClass;
+use crate::family::{ContentClass, DigestOrigin};
 use crate::fault::Fault;
 use crate::fetch::{CachingPolicy, Download, FetchOutcome, UsableCopy, facts_of_entry};
 use crate::repository::signature::MetadataSignature;
@@ -26,6 +27,7 @@ impl Proxy {
         if let Some(response) = self.serve_signature(request, needed).await {
             return response;
         }
+        let request = &*self.without_resuming_wrong_bytes(request, needed);
         let result = self.find_copy_or_fetch(request, needed).await;
         let status = result.as_ref().map_or_else(Fault::http_status, |response| response.status);
         if status == StatusCode::NOT_MODIFIED {
@@ -37,6 +39,24 @@ impl Proxy {
             return Ok(response);
         }
         result
+    }
+
+    /// Returns `request` without its range if it may resume a download that the node has aborted for wrong bytes. Only
+    /// a client that sends `If-Range` accepts the whole file instead.
+    fn without_resuming_wrong_bytes<'a>(
+        &self,
+        request: &'a ClientRequest,
+        needed: &Requirement,
+    ) -> Cow<'a, ClientRequest> {
+        let has_failed = |digest| self.components().checksum_mismatches.has_digest_failed(digest);
+        let mut request = Cow::Borrowed(request);
+        if request.headers.contains_key(IF_RANGE)
+            && needed.expected.digest_origin() == Some(DigestOrigin::Metadata)
+            && needed.expected.digest().is_some_and(has_failed)
+        {
+            request.to_mut().headers.remove(RANGE);
+        }
+        request
     }
 
     async fn serve_most_likely_build(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
