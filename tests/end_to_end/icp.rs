@@ -84,16 +84,18 @@ fn icp_query_is_a_hit_if_any_node_of_the_site_has_the_file() {
 }
 
 #[test]
-fn icp_query_for_metadata_that_can_change_is_a_miss() {
+fn icp_query_for_metadata_is_a_miss_and_ends_the_hits_for_an_old_build() {
     let origin = Origin::start();
     let (site, icp_addresses) = start_site_with_icp(1, &origin);
     publish_deb_repository(&origin, 1, &[("hello", b"a package")]);
     fetch_metadata(&site[0], &origin);
     assert_eq!(site[0].get(&origin.url(&pool_path("hello"))).status, 200);
     site[0].wait_for(|| icp_opcode(icp_addresses[0], &origin.url(&pool_path("hello"))) == ICP_OP_HIT);
+    publish_deb_repository(&origin, 2, &[("hello", b"a rebuild")]);
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         assert_eq!(icp_opcode(icp_addresses[0], &origin.url(path)), ICP_OP_MISS, "{path}");
     }
+    site[0].wait_for(|| icp_opcode(icp_addresses[0], &origin.url(&pool_path("hello"))) == ICP_OP_MISS);
 }
 
 #[test]

@@ -17,6 +17,7 @@ use crate::family::classify_url;
 use crate::os::{net, tasks};
 use crate::proxy::Proxy;
 use crate::repository::KnownRepositories;
+use crate::rules::packages::RequestDirectives;
 use crate::telemetry::Telemetry;
 
 /// Maximum number of concurrent cache lookups for ICP queries. Further queries immediately get
@@ -105,6 +106,7 @@ impl IcpResponder {
         tasks::spawn("icp", async move {
             let response = responder.response_for(&url).await;
             responder.send_response(&socket, &icp::IcpQuery { number, url: &text }, response, requester);
+            responder.follow_refresh(&url).await;
             drop(permit);
         });
     }
@@ -122,6 +124,15 @@ impl IcpResponder {
             true => IcpResponse::Hit,
             false if is_cacheable && !(self.is_draining)() => IcpResponse::Miss,
             false => IcpResponse::MissNoFetch,
+        }
+    }
+
+    /// Revalidates `url` if it is known top-level metadata. Squid gets that file elsewhere, so its client may otherwise
+    /// have newer metadata than the node, and be served an old build of a package.
+    async fn follow_refresh(&self, url: &Url) {
+        let key = self.repos.resolve(url).key;
+        if self.proxy.components().options.generations.has_top_level_metadata(&key) {
+            self.proxy.snapshots.revalidate_top_level_metadata(&key, RequestDirectives::default()).await;
         }
     }
 
