@@ -24,6 +24,7 @@ mod downloads;
 mod exec;
 mod following;
 mod forwarding_loops;
+mod histories;
 mod icp;
 mod import;
 mod indexes;
