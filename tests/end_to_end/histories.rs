@@ -138,6 +138,17 @@ fn build_that_was_confirmed_during_a_sync_is_replaced_afterwards() {
 }
 
 #[test]
+fn rebuilt_package_of_a_mirror_without_validators_is_downloaded_once() {
+    let history = History::start(1);
+    history.refresh();
+    history.publish(2, 2);
+    history.refresh();
+    history.mirror.put(&history.path, history.mirror.page(&history.path).without_validators());
+    (0..3).for_each(|_| assert_eq!(history.install(0, &[]), Some(2)));
+    assert_eq!(history.mirror.body_bytes_sent(&history.path), build(2).len());
+}
+
+#[test]
 fn half_synced_mirror_decides_between_two_listed_builds() {
     let history = History::start(1);
     history.refresh();

@@ -74,7 +74,7 @@ impl Fetcher {
             // unchanged.
             if let Some(entry) = &fetch.cached
                 && fetch.needed.expected.class == ContentClass::Package
-                && !fetch.needed.expected.may_change()
+                && fetch.is_unlikely_to_change(entry.version_identifiers())
                 && cross_server::server_sends_no_validators(&entry.head.headers)
                 && let Some((_, length)) = self.send_head_to_first_mirror(fetch).await
                 && length == entry.size

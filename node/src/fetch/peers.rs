@@ -155,7 +155,7 @@ impl Fetcher {
             // A package can be large, so its client does not wait until it is cached, as it does for metadata.
             let is_package = fetch.needed.expected.class == ContentClass::Package;
             if is_package && judge(&fetch.needed, offer.facts()) == Verdict::Revalidate {
-                match self.revalidate_copy(fetch, offer.facts().version).await {
+                match self.revalidate_copy(fetch, offer.facts()).await {
                     Revalidation::Done(UpstreamResult::Confirmed) => {
                         (offer.confirmed_at, offer.is_arriving) = (self.components().clock.now(), true);
                     }

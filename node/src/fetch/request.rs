@@ -175,15 +175,17 @@ impl FetchRequest {
         self.cached.as_ref().filter(|entry| matches_digest(entry, &self.needed.expected))
     }
 
-    /// Returns whether the validators of `copy` are reliable enough for a conditional request. A date is enough for a
-    /// copy that has the current digest.
+    /// Returns whether the validators of `copy` are reliable enough for a conditional request.
     pub(super) fn has_reliable_validators(&self, copy: FileVersion<'_>) -> bool {
-        let is_current = self.needed.listed.current.as_ref().is_some_and(|it| Some(&it.digest) == copy.digest);
         !self.conditions.may_be_damaged
-            && (self.trusts_dates
-                || !self.needed.expected.may_change()
-                || is_current
-                || has_reliable_etag(copy.headers))
+            && (self.trusts_dates || self.is_unlikely_to_change(copy) || has_reliable_etag(copy.headers))
+    }
+
+    /// Returns whether a date, or else the length, is enough to confirm `copy`. That holds if its name or the current
+    /// index identifies the content.
+    pub(super) fn is_unlikely_to_change(&self, copy: FileVersion<'_>) -> bool {
+        let is_current = self.needed.listed.current.as_ref().is_some_and(|it| Some(&it.digest) == copy.digest);
+        !self.conditions.may_be_damaged && (!self.needed.expected.may_change() || is_current)
     }
 
     /// Returns whether this request must not be served with the response to the pending request `other`. The response

@@ -12,7 +12,7 @@ use super::mirrors::{MirrorResponse, REVALIDATE_WITH_ORIGIN};
 use super::{Download, FetchRequest, Fetcher};
 use crate::content::Url;
 use crate::os::tasks;
-use crate::rules::copies::{UpstreamResult, Verdict, judge};
+use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
 use crate::rules::version::{VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response};
 use crate::rules::{FileVersion, RequestResponseTimes, cross_server, packages};
 use crate::upstream::UpstreamResponse;
@@ -41,18 +41,19 @@ impl Fetcher {
     }
 
     pub(super) async fn revalidate_download(&self, fetch: &FetchRequest, download: &Download) -> Revalidation {
-        let revalidation = self.revalidate_copy(fetch, download.facts().version).await;
+        let revalidation = self.revalidate_copy(fetch, download.facts()).await;
         if matches!(revalidation, Revalidation::Done(UpstreamResult::Confirmed)) {
             download.mark_revalidated();
         }
         revalidation
     }
 
-    /// Sends upstream a conditional request for the version `copy`.
+    /// Sends upstream a conditional request for the version of a copy. A date, or else the length, confirms a file that is
+    /// still arriving, because every further client would otherwise start another download.
     pub(super) fn revalidate_copy<'a>(
         &'a self,
         fetch: &'a FetchRequest,
-        copy: FileVersion<'a>,
+        CopyFacts { version: copy, is_arriving, .. }: CopyFacts<'a>,
     ) -> BoxFuture<'a, Revalidation> {
         use UpstreamResult::{Confirmed, Unconfirmed};
         async move {
@@ -60,7 +61,7 @@ impl Fetcher {
                 return Revalidation::Done(Unconfirmed);
             }
             self.components().telemetry.count_revalidation();
-            let can_be_confirmed = fetch.has_reliable_validators(copy);
+            let can_be_confirmed = is_arriving || fetch.has_reliable_validators(copy);
             let mut conditional = fetch.clone();
             conditional.headers.insert(CACHE_CONTROL, REVALIDATE_WITH_ORIGIN);
             if can_be_confirmed {
@@ -78,7 +79,7 @@ impl Fetcher {
                 // Without validators, a package with the same name and length counts as unchanged.
                 false => {
                     cross_server::server_sends_no_validators(copy.headers)
-                        && !fetch.needed.expected.may_change()
+                        && (is_arriving || fetch.is_unlikely_to_change(copy))
                         && their_version.total == copy.total
                 }
             };
