@@ -102,34 +102,41 @@ fn missing_or_old_large_index_holds_new_metadata_back() {
 #[test]
 fn unrequested_index_is_downloaded_only_when_cached_packages_have_saved_its_size() {
     let (origin, node) = start_on_first_day();
-    let (url, index_bytes) = (origin.url(&pool_path("rebuilt")), origin.body_bytes_sent(PACKAGES_PATH));
-    publish(&origin, 2);
-    assert!(serves_current(&node, &origin, RELEASE_PATH));
-    // The requests of a proxy come from many machines, so a repetition does not suggest damage.
-    let install = || assert!(node.get_with_headers(&url, &["Via: 1.1 squid"]).body == rebuilt_package(2));
-    let hits_to_pay = origin.page(PACKAGES_PATH).body.len().div_ceil(rebuilt_package(2).len());
-    install();
+    let index_bytes = origin.body_bytes_sent(PACKAGES_PATH);
+    let packages = ["first", "second"].map(pool_path);
+    for path in &packages {
+        origin.put(path, Page::new(pseudo_random_bytes(1, index_bytes * 2 / 3)));
+        assert!(serves_current(&node, &origin, path));
+    }
     node.wait_for(|| node.status()["flights"].as_array().unwrap().is_empty());
-    (1..hits_to_pay).for_each(|_| install());
-    assert_eq!(origin.requests(&pool_path("rebuilt")).len(), hits_to_pay);
+    // After a restart, the next requests do not count as repetitions.
+    let mut node = node;
+    node.stop();
+    node.run();
+    publish(&origin, 2);
+    assert!(serves_current(&node, &origin, RELEASE_PATH) && serves_current(&node, &origin, &packages[0]));
     assert_eq!(origin.body_bytes_sent(PACKAGES_PATH), index_bytes);
-    install();
+    assert!(serves_current(&node, &origin, &packages[1]));
     node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
-    assert!(serves_current(&node, &origin, &pool_path("p1")) && serves_current(&node, &origin, &pool_path("p1")));
-    assert_eq!(origin.requests(&pool_path("p1")).len(), 1, "the index ends the revalidations");
 }
 
 #[test]
-fn machine_that_requests_an_unverified_package_again_makes_the_node_load_a_large_index() {
+fn machine_that_requests_an_unverified_package_again_gets_a_new_download_until_the_index_has_arrived() {
     let (origin, node) = start_on_first_day();
     publish(&origin, 2);
     assert!(serves_current(&node, &origin, RELEASE_PATH));
+    misbehave(&origin, PACKAGES_PATH, Misbehaviour::NoResponse);
     let (path, intact) = (pool_path("rebuilt"), origin.page(&pool_path("rebuilt")));
     origin.put(&path, Page { body: vec![0; 6000].into(), ..intact.clone() });
     assert!(serves_current(&node, &origin, &path));
     node.wait_for(|| node.status()["flights"].as_array().unwrap().is_empty());
     origin.put(&path, intact);
     assert!(serves_current(&node, &origin, &path));
+    origin.release_stalled_responses();
+    node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
+    let sent = origin.body_bytes_sent(&path);
+    assert!(serves_current(&node, &origin, &path));
+    assert_eq!(origin.body_bytes_sent(&path), sent);
 }
 
 #[test]

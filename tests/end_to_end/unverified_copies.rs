@@ -55,7 +55,8 @@ impl Scenario {
     }
 
     fn get(&self, node: usize) -> Vec<u8> {
-        self.site[node].get(&self.origin.url(&self.path)).body
+        // A repeated request would otherwise suggest damage, and cause another download.
+        self.site[node].get_with_headers(&self.origin.url(&self.path), &["Via: 1.1 squid"]).body
     }
 
     fn receive_damaged_copy(&self) {

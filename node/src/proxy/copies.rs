@@ -132,6 +132,11 @@ impl Proxy {
             // A parent cache probably has the same content as the copy that was refused.
             fetch = fetch.forcing_revalidation();
         }
+        // During an outage, a peer's copy is better than none.
+        let is_up = |source| self.components().upstreams.known_outage_error(source).is_none();
+        if needed.suspects_damage && request.method == Method::GET && request.sources.iter().any(is_up) {
+            fetch = fetch.ignoring_validators();
+        }
         let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
         if let (FetchOutcome::UpstreamOlder, Some(address)) = (&outcome, address) {
             delayed_updates.record_affected_client(key, address, started_at);

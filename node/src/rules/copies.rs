@@ -115,6 +115,8 @@ pub struct Requirement {
     max_age: Option<Duration>,
     /// Whether the digest is only the most likely one. See [`Self::fallback`].
     is_guess: bool,
+    /// Whether validators must not confirm a stored copy. See [`Self::suspecting_damage`].
+    pub suspects_damage: bool,
 }
 
 impl Requirement {
@@ -145,7 +147,28 @@ impl Requirement {
             _ if listed.is_being_replaced => now,
             _ => listed.arrived_at,
         };
-        Self { expected, directives, listed, requested_at: now, not_before, max_age, is_guess: false }
+        Self {
+            expected,
+            directives,
+            listed,
+            requested_at: now,
+            not_before,
+            max_age,
+            is_guess: false,
+            suspects_damage: false,
+        }
+    }
+
+    /// Returns this requirement for a client that may have rejected the site's copy. Unless a digest can verify that copy or
+    /// the client is resuming it, only a new download satisfies it, which takes no longer than it would without a node.
+    pub fn suspecting_damage(self) -> Self {
+        let is_settled =
+            self.expected.digest().is_some() || self.listed.current.is_some() || self.directives.has_local_copy;
+        if is_settled {
+            self
+        } else {
+            Self { max_age: self.max_age.or(Some(Duration::ZERO)), suspects_damage: true, ..self }
+        }
     }
 
     /// Returns what to look for within the site if upstream cannot decide, because it fails or has deleted the package.

@@ -56,6 +56,7 @@ impl RepositorySnapshots {
         client: Option<ClientConnection>,
         directives: RequestDirectives,
     ) -> Requirement {
+        let mut may_have_been_rejected = false;
         if classification.is_installer && !directives.only_if_cached {
             self.refresh_installer_checksums(url, classification).await;
         } else if !directives.only_if_cached {
@@ -70,10 +71,11 @@ impl RepositorySnapshots {
                 self.prepare_imported_package(url, client).await;
             }
             if classification.class == ContentClass::Package && classification.digest.is_none() {
-                self.load_index_if_useful(url, client).await;
+                may_have_been_rejected = self.load_index_if_useful(url, client).await;
             }
         }
-        self.requirement(url, classification, client, directives).await
+        let needed = self.requirement(url, classification, client, directives).await;
+        if may_have_been_rejected { needed.suspecting_damage() } else { needed }
     }
 
     /// Returns what a client's request needs according to the metadata that the node has now.

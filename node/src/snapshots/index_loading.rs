@@ -47,12 +47,15 @@ const SUITES_PER_REQUEST_MAX: usize = 8;
 const REMEMBERED_INDEX_ATTEMPTS_MAX: usize = 1024;
 const REMEMBERED_UNVERIFIED_REQUESTS_MAX: usize = 16 * 1024;
 
-/// Why the node loads the index of a package.
+/// Why the node loads the index of a package. The numbers are the size of its cached copy, or zero if only a peer has one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum IndexDemand {
     /// The request needs the digest.
     Required,
-    /// The request is about to save the uplink this many bytes, with a cached copy that the digest would verify.
+    /// The same address has requested the cached package before. A package manager keeps what it downloads, so it may
+    /// have rejected the file.
+    Repeated(u64),
+    /// The request is about to save the uplink a download, with a cached copy that the digest would verify.
     Earned(u64),
 }
 
@@ -64,12 +67,11 @@ impl UnverifiedRequests {
         Self(Cache::new(REMEMBERED_UNVERIFIED_REQUESTS_MAX))
     }
 
-    /// Records a request, and returns whether the same machine has made it before. A package manager keeps what it
-    /// downloads, so it has probably rejected the file.
+    /// Records a request, and returns whether the same address has made it before.
     fn record(&self, client: ClientConnection, package: KeyHash) -> bool {
         let is_repeated = self.0.get(&(client.address(), package)).is_some();
         self.0.insert((client.address(), package), ());
-        is_repeated && !client.is_proxied()
+        is_repeated
     }
 }
 
@@ -123,31 +125,36 @@ impl Default for IndexLoadAttempts {
 }
 
 impl RepositorySnapshots {
-    /// Loads the index of the package at `url` if no digest is known, and if one is needed or worth its cost.
-    pub(super) async fn load_index_if_useful(&self, url: &Url, client: Option<ClientConnection>) {
+    /// Loads the index of the package at `url` if no digest is known, and if one is needed or worth its cost. Returns
+    /// whether `client` may have rejected the site's copy, which an index that is still missing could verify.
+    pub(super) async fn load_index_if_useful(&self, url: &Url, client: Option<ClientConnection>) -> bool {
         let (components, key) = (self.components(), url.key_hash());
-        if components.options.generations.current_checksum(url).is_some() {
-            return;
+        let generations = &components.options.generations;
+        if generations.current_checksum(url).is_some() {
+            return false;
         }
         // No copy of an untrusted peer is accepted without a digest.
         if !components.options.trusts_peers && !components.site.has_no_peers() {
-            return self.load_index_that_lists(url, client, IndexDemand::Required).await;
+            self.load_index_that_lists(url, client, IndexDemand::Required).await;
+            return false;
         }
-        let is_repeated = client.is_some_and(|client| self.state.unverified_requests.record(client, key));
+        let repeating = client.filter(|client| self.state.unverified_requests.record(*client, key));
         let stored_bytes = components.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);
         let is_in_site = stored_bytes.is_some() || components.site.is_available_from_peers(&key);
-        if is_in_site && package_name_with_arch(url).is_some() {
-            // A package that no known index lists may be newer than the node's top-level metadata.
-            let generations = &components.options.generations;
-            if !generations.is_listed_in_retained_metadata(url) {
-                let top_levels = generations.top_level_urls_for_package(url);
-                let confirm = |top_level| self.confirm_top_level_metadata(top_level, ContentClass::Package, client);
-                join_all(top_levels.iter().take(SUITES_PER_REQUEST_MAX).map(confirm)).await;
-            }
-            let demand =
-                if is_repeated { IndexDemand::Required } else { IndexDemand::Earned(stored_bytes.unwrap_or(0)) };
-            self.load_index_that_lists(url, client, demand).await;
+        if !is_in_site || package_name_with_arch(url).is_none() {
+            return false;
         }
+        // A package that no known index lists may be newer than the node's top-level metadata.
+        if !generations.is_listed_in_retained_metadata(url) {
+            let top_levels = generations.top_level_urls_for_package(url);
+            let confirm = |top_level| self.confirm_top_level_metadata(top_level, ContentClass::Package, client);
+            join_all(top_levels.iter().take(SUITES_PER_REQUEST_MAX).map(confirm)).await;
+        }
+        let demand = if repeating.is_some() { IndexDemand::Repeated } else { IndexDemand::Earned };
+        self.load_index_that_lists(url, client, demand(stored_bytes.unwrap_or(0))).await;
+        // The requests of a proxy come from many machines.
+        repeating.is_some_and(|client| !client.is_proxied())
+            && !generations.unparsed_indexes_for_package(url).is_empty()
     }
 
     /// Loads package indexes until one lists the package at `url`, unless its checksum is already known. A request that
@@ -160,7 +167,9 @@ impl RepositorySnapshots {
         let Some(first) = generations.unparsed_indexes_for_package(url).into_iter().next() else { return };
         let wait = match demand {
             IndexDemand::Required => Some(INDEX_LOAD_TIMEOUT),
-            IndexDemand::Earned(bytes) => is_covered_by(&first, bytes).then_some(OPTIONAL_INDEX_TIMEOUT),
+            IndexDemand::Repeated(bytes) | IndexDemand::Earned(bytes) => {
+                is_covered_by(&first, bytes).then_some(OPTIONAL_INDEX_TIMEOUT)
+            }
         };
         let loading = self.clone().load_indexes_until_listed(url.clone(), client, demand, wait.is_some());
         let loading = tasks::spawn("load indexes", loading);
@@ -194,7 +203,7 @@ impl RepositorySnapshots {
             // The index may have been patched or replaced in the meantime.
             if unparsed().contains(&index) && attempt.begin_if_due(&index, self.components().clock.now()) {
                 self.load_index(&index, is_awaited).await;
-                if demand != IndexDemand::Required {
+                if let IndexDemand::Earned(_) = demand {
                     demand = IndexDemand::Earned(0);
                 }
             }
