@@ -7,18 +7,19 @@ use futures_util::FutureExt;
 use http::header::{RANGE, RETRY_AFTER};
 use http::{Method, Response, StatusCode, Version};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::attempt::{AttemptResult, OutgoingRequest};
 use super::exchange::{Exchange, keeps_connection_open};
 use super::health::{is_overload_status, parse_retry_after};
 use super::http2::{Http2Connection, is_routine_failure};
-use super::limiter::{Priority, Refusal, RequestProfile};
+use super::limiter::{Priority, RETRY_PAUSE, Refusal, RequestProfile};
 use super::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
 use super::queue::{Ticket, Turn};
 use super::{SLOW_HOST_RESPONSE_TIME, UpstreamClient, blocked};
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
+use crate::rules::carries_credentials;
 
 /// A file of at least this many bytes uses HTTP/1.1, which takes less CPU time for each byte.
 const HTTP1_BYTES_MIN: u64 = 8 * 1024 * 1024;
@@ -35,6 +36,10 @@ const METADATA_RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 
 /// A refusal that takes this long comes from a failing host. It allows for the handshakes on a slow link.
 const SLOW_REFUSAL_TIME: Duration = Duration::from_secs(3);
+
+/// How often one request can check whether a limit explains its refusal. A check proves nothing if other downloads
+/// begin or end meanwhile.
+const LIMIT_CHECKS_MAX: u32 = 3;
 
 /// The result of one turn.
 enum TurnResult {
@@ -58,17 +63,22 @@ impl UpstreamClient {
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
         request.requester.record_source();
         let (mut http2_failures, mut http2_status) = (0, None);
+        let (mut limit_checks, mut room_beside) = (0, None);
         loop {
             let attempt = async {
                 let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
-                Ok((Instant::now(), self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed().await))
+                Ok((
+                    Instant::now(),
+                    ticket.other_lane_count(),
+                    self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed().await,
+                ))
             };
             let attempt: Result<_, Fault> = tokio::select! {
                 biased;
                 attempt = attempt => attempt,
                 never = ticket.report_host_activity(request.requester) => match never {},
             };
-            let (sent_at, result) = attempt?;
+            let (sent_at, other_lanes, result) = attempt?;
             http2_failures += u32::from(matches!(result, Http2Closed));
             let refusal = match result {
                 Http2Closed if http2_failures >= ROUTINE_HTTP2_FAILURES_MAX => {
@@ -88,11 +98,28 @@ impl UpstreamClient {
                     let refusal = match &result {
                         Ok(exchange) => {
                             let is_slow = sent_at.elapsed() >= SLOW_REFUSAL_TIME;
-                            self.refusal_in_response(&exchange.response, &profile)
-                                .map(|refusal| Refusal { is_slow, ..refusal })
+                            let concerns_file = room_beside.take() >= Some(other_lanes.max(ticket.other_lane_count()));
+                            self.refusal_in_response(&exchange.response, &profile).map(|refusal| Refusal {
+                                concerns_file,
+                                is_slow,
+                                ..refusal
+                            })
                         }
                         Err(fault) => refusal_in_fault(request, fault),
                     };
+                    if let (Ok(exchange), Some(refusal)) = (&result, refusal)
+                        && !(refusal.concerns_file || refusal.may_concern_file || refusal.is_slow)
+                        && limit_checks < LIMIT_CHECKS_MAX
+                        && let Some(downloads) = self.downloads_with_room_for_another(request, &ticket).await
+                    {
+                        // The check itself counts towards a limit on the rate of requests.
+                        let is_rate = exchange.response.status() == StatusCode::TOO_MANY_REQUESTS;
+                        drop(result);
+                        sleep(if is_rate { RETRY_AFTER_PAUSE_MAX } else { refusal.retry_after.max(RETRY_PAUSE) }).await;
+                        (limit_checks, room_beside, profile.can_multiplex) = (limit_checks + 1, Some(downloads), false);
+                        ticket.requeue(false);
+                        continue;
+                    }
                     if refusal.is_some_and(|refusal| ticket.refuse(refusal)) {
                         continue;
                     }
@@ -101,6 +128,12 @@ impl UpstreamClient {
                     if refusal.is_none() {
                         http2_status.filter(|old| *old != status).inspect(|old| ticket.queue().avoid_http2(old));
                         ticket.accept((status == StatusCode::OK).then(|| keeps_connection_open(response)));
+                    }
+                    // A host may limit only its packages, so they are preferred for a check.
+                    let is_preferred =
+                        profile.priority != Priority::Metadata || ticket.queue().last_served_file().is_none();
+                    if status.is_success() && is_preferred && is_public(request) {
+                        ticket.queue().record_served_file(request.url);
                     }
                     exchange.tickets.extend(response.body().needs_connection().then_some(ticket));
                     return Ok(exchange);
@@ -218,6 +251,11 @@ impl UpstreamClient {
             ..Refusal::default()
         })
     }
+}
+
+/// Returns whether the file can be requested again for any client.
+fn is_public(request: &OutgoingRequest<'_>) -> bool {
+    request.url.query().is_none() && !request.head.headers().keys().any(carries_credentials)
 }
 
 fn is_refusal_status(status: StatusCode) -> bool {

@@ -7,8 +7,8 @@
 //!
 //! [`UpstreamClient::fetch`] also follows redirects, and keeps within the limits of each host. `limiter` decides when
 //! and how a request is sent, `queue` makes the request wait for that decision, and `dispatch` carries it out: with
-//! `exchange`, `http2` or `pipelining`. `requester` tells the limiter which clients wait for a request, and
-//! `order` keeps the requests of each client connection in order.
+//! `exchange`, `http2` or `pipelining`. `file_refusal` keeps the refusal of a single file from counting as a limit.
+//! `requester` tells the limiter which clients wait for a request, and `order` keeps the requests of each client connection in order.
 
 mod attempt;
 mod blocked;
@@ -21,6 +21,7 @@ mod dial;
 mod dispatch;
 mod exchange;
 mod expectation;
+mod file_refusal;
 mod headers;
 mod health;
 mod http2;

@@ -1,6 +1,6 @@
 //! Drives the limiter of each host: makes requests wait for their turn, and holds the connections that requests share.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,6 +16,7 @@ use super::limiter::{Action, HostLimiter, LaneId, Refusal, RequestId, RequestPro
 use super::pipelining::Pipeline;
 use super::pool::IDLE_CONNECTIONS_PER_SERVER_MAX;
 use super::requester::{SILENCE_CHECK_INTERVAL, UpstreamWork};
+use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 
@@ -84,6 +85,8 @@ pub(super) struct HostQueue {
     pub(super) name: Arc<str>,
     state: Mutex<QueueState>,
     progress: AtomicU64,
+    /// When the host last failed a check for a limit. The lock is held during a check, so that only one runs at a time.
+    pub(super) limit_check_failed_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -93,6 +96,7 @@ struct QueueState {
     waiting: HashSet<RequestId>,
     is_ticking: bool,
     last_used_at: Option<Instant>,
+    last_served_file: Option<Url>,
     pipelines: HashMap<LaneId, Arc<Pipeline>>,
     /// The HTTP/2 connections that are in use and can be used again.
     http2: HashMap<LaneId, Http2Connection>,
@@ -130,7 +134,12 @@ impl QueueState {
 impl HostQueue {
     pub(super) fn new(name: &str, connections_max: usize) -> Arc<Self> {
         let state = QueueState { limiter: HostLimiter::new(connections_max), ..QueueState::default() };
-        Arc::new(Self { name: name.into(), state: Mutex::new(state), progress: AtomicU64::new(0) })
+        Arc::new(Self {
+            name: name.into(),
+            state: Mutex::new(state),
+            progress: AtomicU64::new(0),
+            limit_check_failed_at: Default::default(),
+        })
     }
 
     pub(super) fn enqueue(self: &Arc<Self>, profile: RequestProfile, requester: &Requester) -> Ticket {
@@ -156,6 +165,15 @@ impl HostQueue {
     /// Returns the number of concurrent downloads that the host is known to accept, if it has a limit.
     pub(super) fn learned_limit(&self) -> Option<usize> {
         self.state.lock().limiter.confirmed_limit(Instant::now())
+    }
+
+    /// Records a public file that the host is sending.
+    pub(super) fn record_served_file(&self, url: &Url) {
+        self.state.lock().last_served_file = Some(url.clone());
+    }
+
+    pub(super) fn last_served_file(&self) -> Option<Url> {
+        self.state.lock().last_served_file.clone()
     }
 
     pub(super) fn is_restricted(&self) -> bool {
@@ -349,6 +367,15 @@ impl Ticket {
             state.limiter.lane_of(self.id).and_then(|lane| state.http2.remove(&lane));
             has_left(&mut state.limiter, now).then(|| state.set_ticket_state(self.id, TicketState::Waiting)).is_some()
         })
+    }
+
+    /// Returns the number of connections to the host that other requests use or are opening, during this request's turn.
+    pub(super) fn other_lane_count(&self) -> usize {
+        self.queue.state.lock().limiter.lane_count().saturating_sub(1)
+    }
+
+    pub(super) fn other_served_lanes(&self) -> BTreeSet<LaneId> {
+        self.queue.state.lock().limiter.other_served_lanes(self.id)
     }
 
     /// Returns whether no other connection to the host has been in use during this turn.

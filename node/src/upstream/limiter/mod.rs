@@ -25,7 +25,7 @@ pub(super) use clients::{Waiter, count};
 use lane::Lane;
 pub(super) use lane::{LANE_REQUESTS_MAX, Transport};
 use refusals::{HostEvidence, RefusalHistory};
-pub(super) use refusals::{RETRY_PAUSE, Refusal};
+pub(super) use refusals::{LIMIT_LIFETIME, RETRY_PAUSE, Refusal};
 
 /// Up to this many bytes, the time for a file depends more on round trips than on bandwidth.
 pub const SMALL_FILE_BYTES_MAX: u64 = 256 * 1024;

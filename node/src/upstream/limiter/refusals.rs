@@ -5,7 +5,7 @@
 //! applies to demand too if a retry has confirmed it, and demand alone then exceeds it with a file that exists.
 //!
 //! Refused extra work is sent again, at the latest when it has become demand. Refused demand waits for as long as
-//! the node's other lanes explain the refusal. Otherwise it is retried once, or a few times if the host evidently has a
+//! the node's other lanes explain the refusal, unless the file is known to be the cause. Otherwise it is retried once, or a few times if the host evidently has a
 //! limit.
 
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ const WAITING_PAUSE_MAX: Duration = Duration::from_secs(2);
 const LIMIT_HOLD_TIME: Duration = Duration::from_secs(3);
 
 /// A limit expires this long after the last refusal.
-const LIMIT_LIFETIME: Duration = Duration::from_secs(8);
+pub(crate) const LIMIT_LIFETIME: Duration = Duration::from_secs(8);
 
 /// How much longer a limit holds if the host ignores connections above it, because each test then takes seconds.
 const SILENT_LIMIT_EXTENSION: Duration = Duration::from_secs(60);
@@ -45,6 +45,8 @@ pub(crate) struct Refusal {
     pub(crate) needs_retry: bool,
     /// Whether the file itself can be the cause. Object stores respond with 403 if a file does not exist.
     pub(crate) may_concern_file: bool,
+    /// Whether the file is known to be the cause, because the host has accepted a request for another file instead.
+    pub(crate) concerns_file: bool,
     /// Whether the host has ignored the connection.
     pub(crate) is_silent: bool,
     /// Whether the host has taken seconds to send the refusal. A limit is enforced at once, so the host is
@@ -120,6 +122,15 @@ impl HostLimiter {
         self.lane_of(id) == Some(self.last_lane) && self.lanes.values().all(|lane| lane.was_opened_alone)
     }
 
+    pub(crate) fn lane_count(&self) -> usize {
+        self.lanes.len()
+    }
+
+    /// Returns the lanes on which the host is sending responses, apart from the lane of this request.
+    pub(crate) fn other_served_lanes(&self, id: RequestId) -> BTreeSet<LaneId> {
+        self.evidence.served_lanes.iter().copied().filter(|lane| Some(*lane) != self.lane_of(id)).collect()
+    }
+
     pub(crate) fn is_retry(&self, id: RequestId) -> bool {
         self.evidence.refused.contains(&id)
     }
@@ -170,6 +181,12 @@ impl HostLimiter {
         // Many servers respond with 403 for optional metadata that does not exist.
         let (is_file, is_first) = (request.profile.priority != Priority::Metadata, history.total == 1);
         let confirmed = self.confirmed_limit(now);
+        if refusal.concerns_file {
+            if !are_others_refused && confirmed.is_none() {
+                self.lift_limit();
+            }
+            return false;
+        }
         let are_many_refused = is_file && self.evidence.refused.len() > 1;
         let is_above_limit = confirmed.is_some_and(|limit| other_lanes >= limit);
         // A request that has joined a lane is not a further connection.

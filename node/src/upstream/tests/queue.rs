@@ -96,3 +96,21 @@ async fn host_is_not_silent_while_it_sends_another_response() {
     }
     assert!(tokio::time::timeout(2 * limit, silence).await.is_ok());
 }
+
+#[tokio::test]
+async fn refusal_of_one_file_is_final_beside_a_download_and_teaches_no_limit() {
+    const UNAVAILABLE: &str = "HTTP/1.1 503 Unavailable\r\nContent-Length: 0\r\n\r\n";
+    const HEADERS: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n";
+    let origin = ScriptedServer::start(vec![
+        vec![Respond(HEADERS), Respond(HEADERS)],
+        vec![Respond(UNAVAILABLE)],
+        vec![Respond(HEADERS), Respond(UNAVAILABLE)],
+    ])
+    .await;
+    let client = client();
+    let _download = client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
+    assert_eq!(client.fetch(get_request(origin.url("/b_1_all.deb"))).await.unwrap().status, 503);
+    let requests = origin.received_requests();
+    assert!(requests.len() == 4 && requests[2].starts_with("HEAD /a_1_all.deb "), "{requests:?}");
+    assert!(client.0.queues.all().iter().all(|queue| !queue.is_restricted()));
+}

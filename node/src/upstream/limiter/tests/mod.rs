@@ -158,6 +158,17 @@ fn slow_refusal_is_not_retried() {
 }
 
 #[test]
+fn refusal_that_concerns_the_file_is_final_and_leaves_no_limit() {
+    let (limiter, now) = (&mut HostLimiter::new(8), Instant::now());
+    let [(download, _), (id, _)] = [1, 2].map(|host| send(limiter, RequestProfile::default(), &[waiter(host)]));
+    limiter.accept(download, now);
+    assert!(limiter.refuse(id, Refusal::default(), now) && limiter.has_limit(now));
+    limiter.schedule(now + RETRY_PAUSE);
+    assert!(!limiter.refuse(id, Refusal { concerns_file: true, ..Refusal::default() }, now + RETRY_PAUSE));
+    assert!(!limiter.has_limit(now) && !limiter.is_demand_blocked());
+}
+
+#[test]
 fn mirror_that_refuses_everything_fails_all_requests_quickly() {
     let outcome =
         run_with_node(&Mirror { outage: 0..Millis::MAX, ..MIRROR }, &[plan(Tool::without_hook(8), 0, &[MEDIUM; 8])]);
