@@ -65,20 +65,9 @@ impl UpstreamClient {
         let (mut http2_failures, mut http2_status) = (0, None);
         let (mut limit_checks, mut room_beside) = (0, None);
         loop {
-            let attempt = async {
-                let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
-                Ok((
-                    Instant::now(),
-                    ticket.other_lane_count(),
-                    self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed().await,
-                ))
-            };
-            let attempt: Result<_, Fault> = tokio::select! {
-                biased;
-                attempt = attempt => attempt,
-                never = ticket.report_host_activity(request.requester) => match never {},
-            };
-            let (sent_at, other_lanes, result) = attempt?;
+            let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
+            let (sent_at, other_lanes) = (Instant::now(), ticket.other_lane_count());
+            let result = self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed().await;
             http2_failures += u32::from(matches!(result, Http2Closed));
             let refusal = match result {
                 Http2Closed if http2_failures >= ROUTINE_HTTP2_FAILURES_MAX => {

@@ -1,7 +1,6 @@
 //! Drives the limiter of each host: makes requests wait for their turn, and holds the connections that requests share.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use super::http2::Http2Connection;
 use super::limiter::{Action, HostLimiter, LaneId, Refusal, RequestId, RequestProfile, TICK, Transport, Waiter};
 use super::pipelining::Pipeline;
 use super::pool::IDLE_CONNECTIONS_PER_SERVER_MAX;
-use super::requester::{SILENCE_CHECK_INTERVAL, UpstreamWork};
+use super::requester::UpstreamWork;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
@@ -85,6 +84,7 @@ pub(super) struct HostQueue {
     pub(super) name: Arc<str>,
     state: Mutex<QueueState>,
     progress: AtomicU64,
+    progress_at: Mutex<Option<Instant>>,
     /// When the host last failed a check for a limit. The lock is held during a check, so that only one runs at a time.
     pub(super) limit_check_failed_at: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -138,6 +138,7 @@ impl HostQueue {
             name: name.into(),
             state: Mutex::new(state),
             progress: AtomicU64::new(0),
+            progress_at: Mutex::default(),
             limit_check_failed_at: Default::default(),
         })
     }
@@ -197,6 +198,13 @@ impl HostQueue {
         self.progress.load(Ordering::Relaxed)
     }
 
+    /// Returns when the host last sent something, unless it has refused the request `id`. Its other responses can fill
+    /// the uplink and delay that request, but show that the host is working.
+    pub(super) fn last_activity_for(&self, id: RequestId) -> Option<Instant> {
+        let progress_at = *self.progress_at.lock();
+        progress_at.filter(|_| !self.state.lock().limiter.is_retry(id))
+    }
+
     /// Returns whether a lane may use HTTP/2. Servers that limit their visitors count each stream as a download, but a
     /// whole pipeline as one.
     pub(super) fn allows_http2(&self) -> bool {
@@ -234,7 +242,10 @@ impl HostQueue {
         let result = change(state, now);
         state.last_used_at = Some(now);
         state.limiter.schedule(now).into_iter().for_each(|action| state.carry_out(action, now));
-        if !state.waiting.is_empty() && !std::mem::replace(&mut state.is_ticking, true) {
+        if !state.waiting.is_empty()
+            && state.limiter.depends_on_time()
+            && !std::mem::replace(&mut state.is_ticking, true)
+        {
             self.clone().schedule_tick();
         }
         result
@@ -313,24 +324,13 @@ impl Ticket {
     /// Records that the host has sent something, which keeps the requests in its queue from timing out.
     pub(super) fn record_progress(&self) {
         self.queue.progress.fetch_add(1, Ordering::Relaxed);
+        *self.queue.progress_at.lock() = Some(Instant::now());
     }
 
     /// Records that `received` more bytes of the response have arrived, and how many are known to follow.
     pub(super) fn record_bytes(&self, received: u64, bytes_to_come: u64) {
         self.record_progress();
         self.queue.update(|state, now| state.limiter.record_bytes(self.id, received, bytes_to_come, now));
-    }
-
-    /// Reports the progress of the host's other responses to `requester`. They can fill the uplink and delay this
-    /// request, but show that the host is working, unless it has refused this request.
-    pub(super) async fn report_host_activity(&self, requester: &Requester) -> Infallible {
-        loop {
-            let before = self.queue.progress();
-            sleep(SILENCE_CHECK_INTERVAL).await;
-            if self.queue.progress() != before && !self.queue.state.lock().limiter.is_retry(self.id) {
-                requester.record_activity();
-            }
-        }
     }
 
     /// Records that the host has responded without refusing the request. `is_persistent_http1` is known only after a

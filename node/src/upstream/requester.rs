@@ -5,19 +5,15 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::limiter::{ClientId, Parallelism, RequestId, TICK, Waiter, count};
 use super::order::{PlaceInOrder, RequestOrder};
 use super::queue::HostQueue;
-
-/// The precision with which silence is measured.
-pub(super) const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The longest wait for upstream if there is a fallback. apt and dnf give up after 30 seconds without a response.
 const WAIT_WITH_FALLBACK_MAX: Duration = Duration::from_secs(25);
@@ -42,8 +38,9 @@ pub(super) struct UpstreamWork {
     pub(super) links: Mutex<WorkLinks>,
     pub(super) place: PlaceInOrder,
     progress: watch::Sender<WorkProgress>,
-    /// Counts the signs that upstream is working on the requests.
-    activity: AtomicU64,
+    /// The time of the last sign that upstream is working on the requests.
+    active_at: Mutex<Option<Instant>>,
+    became_due: Notify,
 }
 
 #[derive(Default)]
@@ -65,6 +62,9 @@ struct WorkProgress {
     buffered: usize,
     /// The running tasks in which the node processes a response.
     local_tasks: usize,
+    /// The last times at which [`Self::are_all_queued`] and [`Self::waits_for_node`] held before a count changed.
+    queued_at: Option<Instant>,
+    waited_for_node_at: Option<Instant>,
 }
 
 impl WorkProgress {
@@ -76,9 +76,38 @@ impl WorkProgress {
     fn waits_for_node(&self) -> bool {
         self.are_all_queued() || self.local_tasks > 0 && self.unanswered == 0
     }
+
+    fn last_queued(&self) -> Option<Instant> {
+        self.are_all_queued().then(Instant::now).or(self.queued_at)
+    }
+
+    fn last_waited_for_node(&self) -> Option<Instant> {
+        self.waits_for_node().then(Instant::now).or(self.waited_for_node_at)
+    }
+
+    fn change_count(&mut self, count: fn(&mut Self) -> &mut usize, change: isize) {
+        (self.queued_at, self.waited_for_node_at) = (self.last_queued(), self.last_waited_for_node());
+        self.has_begun = true;
+        *count(self) = count(self).saturating_add_signed(change);
+    }
 }
 
 impl UpstreamWork {
+    /// Returns when upstream last worked on these requests, or on others to a host whose response they await.
+    fn last_activity(&self) -> Option<Instant> {
+        let own = *self.active_at.lock();
+        if self.progress.borrow().unanswered == 0 {
+            return own;
+        }
+        self.links.lock().requests.iter().filter_map(|(queue, id)| queue.last_activity_for(*id)).chain(own).max()
+    }
+
+    /// Returns when the current silence began, unless that was before anything happened.
+    fn silent_since(&self) -> Option<Instant> {
+        let waited_for_node = self.progress.borrow().last_waited_for_node();
+        waited_for_node.max(self.last_activity())
+    }
+
     fn replace_waiter(&self, old: Option<Waiter>, new: Option<Waiter>) {
         let WorkLinks { waiters, requests } = &mut *self.links.lock();
         new.inspect(|waiter| count(waiters, *waiter, 1));
@@ -130,8 +159,12 @@ impl Requester {
 
     /// Waits until the client has received the responses that come before this one in its pipeline.
     pub async fn wait_until_due(&self) {
-        while self.interest.lock().waiter.is_some_and(|waiter| waiter.is_early) {
-            sleep(SILENCE_CHECK_INTERVAL).await;
+        loop {
+            let changed = self.work.became_due.notified();
+            if !self.interest.lock().waiter.is_some_and(|waiter| waiter.is_early) {
+                return;
+            }
+            changed.await;
         }
     }
 
@@ -154,6 +187,7 @@ impl Requester {
         let Interest { waiter, works } = &mut *self.interest.lock();
         let old = std::mem::replace(waiter, change(*waiter));
         works.iter().for_each(|work| work.replace_waiter(old, *waiter));
+        self.work.became_due.notify_waiters();
     }
 
     /// Returns whether the requester's own work, or work that it has joined, is only waiting for its turn.
@@ -169,24 +203,21 @@ impl Requester {
     /// Awaits `work`. Returns `None` if upstream is silent for `limit`, or if the client is about to give up. Time in a
     /// queue or in a local task is not silence.
     pub async fn unless_silent_for<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-        let (mut work, started_at) = (pin!(work), Instant::now());
-        let (mut silent_since, mut last_activity) = (started_at, 0);
-        while silent_since.elapsed() < limit && started_at.elapsed() < WAIT_WITH_FALLBACK_MAX {
-            if let Ok(output) = timeout(SILENCE_CHECK_INTERVAL, &mut work).await {
+        let (mut work, limit) = (pin!(work), limit.min(WAIT_WITH_FALLBACK_MAX));
+        let (mut deadline, latest) = (Instant::now() + limit, Instant::now() + WAIT_WITH_FALLBACK_MAX);
+        while Instant::now() < deadline {
+            if let Ok(output) = timeout_at(deadline, &mut work).await {
                 return Some(output);
             }
-            let works = &self.interest.lock().works;
-            let activity: u64 = works.iter().map(|work| work.activity.load(Ordering::Relaxed)).sum();
-            if activity != last_activity || works.iter().any(|work| work.progress.borrow().waits_for_node()) {
-                (silent_since, last_activity) = (Instant::now(), activity);
-            }
+            let silent_since = self.interest.lock().works.iter().filter_map(|work| work.silent_since()).max();
+            deadline = silent_since.map_or(deadline, |since| latest.min(since + limit));
         }
         None
     }
 
     /// Ends the current silence, for example because a connection has been established or bytes have arrived.
     pub fn record_activity(&self) {
-        self.work.activity.fetch_add(1, Ordering::Relaxed);
+        *self.work.active_at.lock() = Some(Instant::now());
     }
 
     /// Runs `task`, whose duration counts as upstream's silence only while one of this requester's requests is unanswered.
@@ -214,11 +245,10 @@ impl Requester {
     pub async fn wait_until_late(&self, delay: Duration) {
         let mut deadline = Instant::now() + delay;
         while Instant::now() < deadline {
-            let (was_queued, activity) = (self.is_queued(), self.work.activity.load(Ordering::Relaxed));
-            sleep(SILENCE_CHECK_INTERVAL).await;
-            if was_queued && self.work.activity.load(Ordering::Relaxed) != activity {
-                deadline = Instant::now() + delay;
-            }
+            sleep_until(deadline).await;
+            let queued_at =
+                self.interest.lock().works.iter().filter_map(|work| work.progress.borrow().last_queued()).max();
+            deadline = queued_at.min(self.work.last_activity()).map_or(deadline, |at| at + delay);
         }
     }
 
@@ -281,16 +311,13 @@ pub(super) struct CountedRequest<'a> {
 
 impl<'a> CountedRequest<'a> {
     fn new(work: &'a UpstreamWork, count: fn(&mut WorkProgress) -> &mut usize) -> Self {
-        work.progress.send_modify(|progress| {
-            progress.has_begun = true;
-            *count(progress) += 1;
-        });
+        work.progress.send_modify(|progress| progress.change_count(count, 1));
         Self { work, count }
     }
 }
 
 impl Drop for CountedRequest<'_> {
     fn drop(&mut self) {
-        self.work.progress.send_modify(|progress| *(self.count)(progress) -= 1);
+        self.work.progress.send_modify(|progress| progress.change_count(self.count, -1));
     }
 }

@@ -30,7 +30,7 @@ pub(super) use refusals::{LIMIT_LIFETIME, RETRY_PAUSE, Refusal};
 /// Up to this many bytes, the time for a file depends more on round trips than on bandwidth.
 pub const SMALL_FILE_BYTES_MAX: u64 = 256 * 1024;
 
-/// How often [`HostLimiter::schedule`] must be called while requests are waiting.
+/// How often [`HostLimiter::schedule`] must be called while [`HostLimiter::depends_on_time`].
 pub(super) const TICK: Duration = Duration::from_millis(50);
 
 /// Identifies a request. Later requests have higher numbers.
@@ -186,6 +186,11 @@ impl HostLimiter {
         let refused =
             waiters.filter_map(|waiter| Some(self.clients.by_key.get(&Some(waiter.client))?.due_lanes().count()));
         refused.chain(self.clients.demand.first().map(|(lanes, ..)| *lanes)).min()
+    }
+
+    /// Returns whether time alone can let a waiting request start.
+    pub(super) fn depends_on_time(&self) -> bool {
+        self.evidence.limit.is_some() || !self.paused.is_empty()
     }
 
     /// Starts requests, and returns what has to be done since the previous call.

@@ -88,8 +88,9 @@ async fn local_task_is_not_silence_unless_it_waits_for_a_response() {
 #[tokio::test(start_paused = true)]
 async fn host_is_not_silent_while_it_sends_another_response() {
     let (queue, requester, limit) = (HostQueue::new("example.org", 2), Requester::default(), Duration::from_secs(5));
-    let [sending, waiting] = [&Requester::default(), &requester].map(|it| queue.enqueue(Default::default(), it));
-    let mut silence = std::pin::pin!(requester.unless_silent_for(limit, waiting.report_host_activity(&requester)));
+    let [sending, _waiting] = [&Requester::default(), &requester].map(|it| queue.enqueue(Default::default(), it));
+    let _unanswered = requester.count_unanswered();
+    let mut silence = std::pin::pin!(requester.unless_silent_for(limit, std::future::pending::<()>()));
     for _ in 0..4 {
         assert!(tokio::time::timeout(limit / 2, &mut silence).await.is_err());
         sending.record_progress();
@@ -113,4 +114,21 @@ async fn refusal_of_one_file_is_final_beside_a_download_and_teaches_no_limit() {
     let requests = origin.received_requests();
     assert!(requests.len() == 4 && requests[2].starts_with("HEAD /a_1_all.deb "), "{requests:?}");
     assert!(client.0.queues.all().iter().all(|queue| !queue.is_restricted()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_request_is_polled_only_when_a_timeout_could_expire() {
+    let (queue, requester, limit) = (HostQueue::new("example.org", 1), Requester::default(), Duration::from_secs(5));
+    let [_running, queued] = [(); 2].map(|()| queue.enqueue(Default::default(), &requester));
+    requester.set_early(true);
+    let turn = requester.unless_silent_for(limit, queued.wait_for_turn(&requester, 6 * limit));
+    let (mut waiting, mut polls) = (futures_util::future::join(turn, requester.wait_until_due()).boxed(), 0);
+    let counted = std::future::poll_fn(|cx| {
+        polls += 1;
+        waiting.poll_unpin(cx)
+    });
+    assert!(tokio::time::timeout(4 * limit, counted).await.is_err());
+    assert!(polls <= 6, "{polls}");
+    requester.set_early(false);
+    waiting.await;
 }
