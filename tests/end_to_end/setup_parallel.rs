@@ -228,7 +228,9 @@ fn dnf_parallel_downloads_are_not_raised_if_that_could_increase_the_load_on_a_mi
     ] {
         let plan = plan(second);
         assert_eq!(plan.matches("max_parallel_downloads 15").count(), raised, "{second}: {plan}");
-        assert_eq!(plan.matches("user_agent libdnf imirror-parallel/3\n").count(), raised, "{second}: {plan}");
+        for part in ["user_agent libdnf imirror-run/", " imirror-parallel/3\n"] {
+            assert_eq!(plan.matches(part).count(), raised, "{second}: {plan}");
+        }
         assert!(raised == 0 || plan.matches(",http://a.example.org/").count() == 1, "{second}: {plan}");
     }
 }
@@ -272,7 +274,7 @@ fn pacman_timeout_is_disabled_only_while_the_relay_watches_the_node() {
     const RUN_FAKE_PACMAN_SCRIPT: &str = r#"cat >/usr/bin/pacman <<'END'
 #!/bin/sh
 grep Timeout "$2"
-case $HTTP_USER_AGENT in pacman/*' imirror-parallel/5') ;; *) exit 1 ;; esac
+case $HTTP_USER_AGENT in pacman/*' imirror-run/'????????' imirror-parallel/5') ;; *) exit 1 ;; esac
 curl -fsS "$(sed -n 's/^Server = //p' "$2")/lab.db"
 END
         pacman -Su --noconfirm"#;

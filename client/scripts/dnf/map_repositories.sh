@@ -232,13 +232,14 @@ repeat_for_connections() { # ENTRY
 # URLs are on the same server, which would receive more connections than usual if the node failed.
 # Uses no variables.
 apply_plan() {
-  hosts=' ' limits='' may_raise=yes
+  hosts=' ' limits='' may_raise=yes run=''
+  read -r run 2>/dev/null </proc/sys/kernel/random/uuid
   while read -r id key value; do
     case $key in
       direct | limited) may_raise='' ;;
       agent)
         limits="$limits$id max_parallel_downloads $NODE_DOWNLOADS$newline"
-        limits="$limits$id user_agent $value imirror-parallel/$DEFAULT_DOWNLOADS$newline"
+        limits="$limits$id user_agent $value imirror-run/${run%%-*} imirror-parallel/$DEFAULT_DOWNLOADS$newline"
         ;;
       cached)
         for url in $value; do

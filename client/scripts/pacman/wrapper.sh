@@ -301,9 +301,10 @@ print_parallel_setting() {
 # Reads $work, $node, $address, $relay_pid, $program, $config, $noconfirm, $limit. Sets $status.
 run_in_parallel() { # ARGUMENT…
   (trap '' HUP TERM && exec tee "$work/errors") <"$work/stderr" >&2 &
-  caller_environment=$imirror_caller
+  caller_environment=$imirror_caller run=''
+  read -r run 2>/dev/null </proc/sys/kernel/random/uuid
   imirror_caller="$imirror_caller
-    export HTTP_USER_AGENT=\"\${HTTP_USER_AGENT:-$user_agent} imirror-parallel/$limit\""
+    export HTTP_USER_AGENT=\"\${HTTP_USER_AGENT:-$user_agent} imirror-run/${run%%-*} imirror-parallel/$limit\""
   run_and_wait exec_with_server "$address" --config "$work/pacman.conf" "$@" 2>"$work/stderr"
   { [ -z "$relay_pid" ] || kill "$relay_pid"; wait; } 2>/dev/null
   has_failed='' imirror_caller=$caller_environment

@@ -39,6 +39,10 @@ impl ClientConnection {
         Self { address, connection: Some(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed)) }
     }
 
+    pub(crate) fn number(self) -> u64 {
+        self.connection.unwrap_or_default()
+    }
+
     pub(crate) fn address(self) -> IpAddr {
         self.address
     }

@@ -1,12 +1,13 @@
 //! Pure functions that filter the headers of upstream requests.
 
+use std::net::IpAddr;
 use std::num::NonZeroU8;
 
 use http::header::{CONTENT_LENGTH, EXPECT, HOST, USER_AGENT, VIA};
 use http::{HeaderMap, HeaderValue};
 use imirror_common::headers::{remove_headers_if, strip_hop_by_hop};
 
-use super::Parallelism;
+use super::{ClientId, Parallelism};
 use crate::family::package_manager_for_user_agent;
 
 /// Removes the headers that must not be sent upstream as they are. `Host` is later derived from the URL, and the node
@@ -16,7 +17,7 @@ pub(super) fn prepare_request_headers(headers: &mut HeaderMap, has_body: bool) {
     strip_hop_by_hop(headers);
     headers.remove(EXPECT);
     headers.remove(HOST);
-    if let Some(Ok(agent)) = split_user_agent(headers).map(|(agent, _)| agent.parse()) {
+    if let Some(Ok(agent)) = split_user_agent(headers).map(|(agent, _)| split_run(agent).0.parse()) {
         headers.insert(USER_AGENT, agent);
     }
     if !has_body && headers.get(CONTENT_LENGTH).is_some_and(|length| length != "0") {
@@ -43,6 +44,21 @@ pub fn package_manager_user_agent(headers: &HeaderMap) -> HeaderMap {
 fn split_user_agent(headers: &HeaderMap) -> Option<(&str, NonZeroU8)> {
     let (agent, count) = headers.get(USER_AGENT)?.to_str().ok()?.rsplit_once(" imirror-parallel/")?;
     Some((agent, count.parse().ok()?))
+}
+
+/// Splits the first part of a `User-Agent` into the tool's own value and the number that a hook has given to this run.
+fn split_run(agent: &str) -> (&str, Option<u64>) {
+    agent.rsplit_once(" imirror-run/").map_or((agent, None), |(agent, run)| (agent, u64::from_str_radix(run, 16).ok()))
+}
+
+/// Identifies the sender of a request, so that the machines and jobs behind one address do not wait for each other.
+/// `connection` is the number of the client's connection.
+pub fn identify_client(address: IpAddr, connection: u64, headers: &HeaderMap) -> ClientId {
+    let manager = headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
+    // Each run of apt opens a single connection to a server.
+    let run_of_apt = manager.is_some_and(|manager| manager.name == "apt").then_some(connection);
+    let run = split_user_agent(headers).and_then(|(agent, _)| split_run(agent).1).or(run_of_apt);
+    run.map_or(ClientId::Address(address), |run| ClientId::Run(address, run))
 }
 
 /// Returns how many downloads the sender of a request with these headers would run at once without a node.
@@ -149,10 +165,25 @@ mod tests {
     }
 
     #[test]
+    fn runs_behind_one_address_are_separate_clients() {
+        let address = IpAddr::from([192, 0, 2, 1]);
+        for (agent, expected) in [
+            ("libdnf imirror-run/1f imirror-parallel/3", ClientId::Run(address, 0x1f)),
+            ("libdnf imirror-run/ imirror-parallel/3", ClientId::Address(address)),
+            ("libdnf imirror-parallel/3", ClientId::Address(address)),
+            ("Debian APT-HTTP/1.3 (2.6.1)", ClientId::Run(address, 7)),
+            ("curl/8", ClientId::Address(address)),
+        ] {
+            assert_eq!(identify_client(address, 7, &headers(&[("user-agent", agent)])), expected, "{agent}");
+        }
+    }
+
+    #[test]
     fn parallelism_is_read_from_the_user_agent_and_not_sent_upstream() {
         for (agent, expected, sent) in [
             ("libdnf (Fedora) imirror-parallel/3", Parallelism::Stated(3), "libdnf (Fedora)"),
             ("pacman/7 imirror-parallel/0", Parallelism::PossiblyRaised, "pacman/7 imirror-parallel/0"),
+            ("pacman/7 imirror-run/0a1b imirror-parallel/5", Parallelism::Stated(5), "pacman/7"),
             ("curl/8", Parallelism::Unchanged, "curl/8"),
         ] {
             let mut headers = HeaderMap::from_iter([(USER_AGENT, agent.parse().unwrap())]);

@@ -10,10 +10,15 @@ use super::{LaneId, Place, Priority, RequestId, RequestState};
 /// The number of parallel downloads that a tool is assumed to have without a hook. It is dnf's default.
 const USUAL_PARALLELISM: usize = 3;
 
+/// The default of `[upstream] connections_per_host`. A higher value shows that several machines share an address.
+const CONNECTIONS_OF_ONE_MACHINE: usize = 8;
+
 /// A party that would have its own connections to upstream without this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientId {
     Address(IpAddr),
+    /// One run of a package manager, among several that can share the address.
+    Run(IpAddr, u64),
     Peer(NodeId),
     /// This node, when it needs a file in order to serve its clients.
     Node,
@@ -74,7 +79,9 @@ pub(super) struct Client {
 impl Client {
     fn allowance(&self, connections_max: usize) -> usize {
         let original = match self.parallelism {
-            Some(Parallelism::Stated(count)) => connections_max.min(count.into()),
+            Some(Parallelism::Stated(count)) => {
+                connections_max.min(usize::from(count) * connections_max.div_ceil(CONNECTIONS_OF_ONE_MACHINE))
+            }
             Some(_) => connections_max,
             None => 0,
         };

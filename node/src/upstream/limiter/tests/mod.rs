@@ -86,6 +86,16 @@ fn metadata_gets_one_connection_beside_the_downloads_of_its_address() {
 }
 
 #[test]
+fn raised_connections_per_host_multiplies_the_parallelism_that_a_hook_states() {
+    for (connections_max, expected) in [(2, 2), (8, 3), (16, 6), (64, 24)] {
+        let (limiter, waiter) =
+            (&mut HostLimiter::new(connections_max), Waiter { parallelism: Parallelism::Stated(3), ..waiter(1) });
+        let large = RequestProfile { size: Some(LARGE.bytes), ..RequestProfile::default() };
+        assert_eq!((0..30).filter(|_| send(limiter, large, &[waiter]).1).count(), expected, "{connections_max}");
+    }
+}
+
+#[test]
 fn pipeline_carries_one_signature_at_a_time() {
     let limiter = &mut HostLimiter { supports_pipelining: true, ..HostLimiter::new(1) };
     let profile = |is_signature| RequestProfile { is_signature, can_pipeline: true, ..Default::default() };
