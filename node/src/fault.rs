@@ -94,11 +94,13 @@ pub enum Cause {
 
 /// An error together with the party that is responsible and the kind of retry that can help.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{cause}")]
+#[error("{cause}{}", no_peer_reason.as_ref().map(|reason| format!("; {reason}")).unwrap_or_default())]
 pub struct Fault {
     pub error_source: ErrorSource,
     pub retry: RetryPolicy,
     pub cause: Cause,
+    /// The rule that has kept the site's other servers from trying the request.
+    pub no_peer_reason: Option<Arc<str>>,
 }
 
 impl Fault {
@@ -127,12 +129,17 @@ impl Fault {
             Limit { .. } => (ErrorSource::Internal, RetryPolicy::OtherSource),
             DiskFull { .. } | Disk { .. } | Corrupt { .. } => (ErrorSource::Disk, RetryPolicy::OtherSource),
         };
-        Self { error_source, retry, cause }
+        Self { error_source, retry, cause, no_peer_reason: None }
     }
 
     /// Creates a fault for a bug or an internal limit of this program.
     pub fn internal(detail: impl Into<Arc<str>>) -> Self {
         Self::new(Cause::Internal { detail: detail.into() })
+    }
+
+    /// Creates a fault for a request that a rule of this node or of the site does not permit.
+    pub fn forbidden(detail: impl Into<Arc<str>>) -> Self {
+        Self::new(Cause::DestinationForbidden { detail: detail.into() })
     }
 
     /// Creates a fault for an invalid client request.

@@ -15,6 +15,7 @@
 //! kind numbers and field order must never change, but a later version can append fields and add kinds.
 
 use alloc::vec::Vec;
+use core::net::IpAddr;
 use core::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -88,6 +89,20 @@ pub struct DelegatedDownload {
     /// this when its own uplink has failed. The requester may hold the site-wide lease itself, so the peer must not
     /// wait for that lease.
     pub is_direct: bool,
+    /// The party to which the peer applies its access rules.
+    pub client: OptionalTrailingField<RequestingClient>,
+}
+
+/// The party for which a node asks a peer to contact upstream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RequestingClient {
+    /// The node runs a version that does not name its clients.
+    #[default]
+    Unknown,
+    /// The node itself, on behalf of all its clients.
+    Node,
+    /// The client with this address.
+    Address(IpAddr),
 }
 
 /// The parts of an object that a request asks for.

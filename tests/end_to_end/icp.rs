@@ -196,3 +196,11 @@ fn squid_queries_the_nodes_over_icp() {
         assert!(fetch_through_squid(squid, &origin, number).contains("HIER_DIRECT/127.0.0.1"));
     }
 }
+
+#[test]
+fn icp_query_for_a_host_that_is_not_allowed_keeps_squid_away() {
+    let address = reserve_loopback_port();
+    let _node = Node::start(&[], &format!("hosts = ['example.org']\n[icp]\nlisten = '{address}'"));
+    assert_eq!(icp_opcode(address, "http://example.org/a_1_all.deb"), ICP_OP_MISS);
+    assert_eq!(icp_opcode(address, "http://example.net/a_1_all.deb"), ICP_OP_MISS_NOFETCH);
+}

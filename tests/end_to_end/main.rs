@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::disallowed_methods)] // Other processes are waited for on the real clock.
 
+mod access;
 mod apk;
 mod apt_cacher_ng;
 mod bad_inputs;

@@ -107,6 +107,7 @@ fn nodes_that_join_with_the_printed_command_keep_the_rules_and_the_uplink() {
 
 #[test]
 fn blocked_server_gets_from_a_peer_only_what_the_rules_of_both_allow() {
+    const EVERYTHING: &str = "through_peers = 'everything'\n";
     let authority = CertificateAuthority::default();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let secure = Origin::start_tls_on(listener, authority.server_config("127.0.0.1", (2000, 2100)));
@@ -121,28 +122,50 @@ fn blocked_server_gets_from_a_peer_only_what_the_rules_of_both_allow() {
         node
     };
     let [port, secure_port] = [&origin, &secure].map(|it| it.address().rsplit(':').next().unwrap());
-    let rules = format!("[clients]\nrepositories_only = true\nconnect_hosts = ['*']\nconnect_ports = [{port}]");
+    let rules =
+        format!("{EVERYTHING}[clients]\nrepositories_only = true\nconnect_hosts = ['*']\nconnect_ports = [{port}]");
     let _first = start(0, &of_first, rules);
-    let blocked = start(1, &of_blocked, format!("{}[clients]\nconnect_ports = [{port}, {secure_port}]", dead_proxy()));
+    let blocked = start(
+        1,
+        &of_blocked,
+        format!("{EVERYTHING}{}[clients]\nconnect_ports = [{port}, {secure_port}]", dead_proxy()),
+    );
     for server in [&origin, &secure, &of_first, &of_blocked] {
         server.put("/a_1.deb", Page::new(vec![1; 300_000]));
     }
     blocked.wait_for(|| blocked.get(&origin.url("/missing_1.deb")).status == 404);
 
+    blocked.wait_for(|| page(&blocked, "/-/api/health").contains("downloading through lab1"));
     assert_eq!(blocked.get(&origin.url("/page.html")).status, 403);
     assert_eq!(blocked.get(&of_first.url("/a_1.deb")).status, 403);
-    assert_eq!(blocked.get(&of_blocked.url("/a_1.deb")).status, 502);
+    assert_eq!(blocked.get(&of_blocked.url("/a_1.deb")).status, 403);
     assert_eq!(blocked.get_with_headers(&origin.url("/a_1.deb"), &["Authorization: Bearer sesame"]).status, 502);
     for url in [origin.url("/a_1.deb"), format!("http://HTTPS///{}/a_1.deb", secure.address())] {
         assert_eq!(blocked.get(&url).body.len(), 300_000, "{url}");
     }
-    assert_eq!(blocked.request("CONNECT", secure.address(), secure.address(), &[]).status, 502);
+    assert_eq!(blocked.request("CONNECT", secure.address(), secure.address(), &[]).status, 403);
     let mut tunnel = Connection::open(&blocked.address());
     for request in [format!("CONNECT {}", origin.address()), "GET /a_1.deb".into()] {
         tunnel.send(&format!("{request} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address()));
         assert!(tunnel.read_head().is_some());
     }
     assert!(tunnel.read(300_000) == [1; 300_000]);
+}
+
+#[test]
+fn own_error_outranks_the_refusal_by_a_peers_proxy_and_a_private_host_raises_no_alarm() {
+    let proxy = Origin::start();
+    proxy.set_handler(|_| Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"));
+    let config = |index| if index == 0 { String::new() } else { format!("proxy = '{}'", proxy.address()) };
+    let site = start_site_at_addresses(&[(); 2].map(|()| reserve_loopback_port()), &["127.0.0.1"], config);
+    let gone = reserve_loopback_port();
+    let response = site[0].get(&format!("http://{gone}/page.html"));
+    assert!(response.status == 502 && String::from_utf8(response.body).unwrap().contains("through_peers"));
+    assert!(page(&site[0], "/-/api/health").contains(r#""unreachable":[]"#));
+    // This node's own error stands, because only an error of its own lets it serve a stale copy.
+    let response = site[0].get(&format!("http://{gone}/a_1.deb"));
+    let text = String::from_utf8(response.body).unwrap();
+    assert!(response.status == 502 && text.contains("refused the connection") && text.contains("of lab2"), "{text}");
 }
 
 #[test]

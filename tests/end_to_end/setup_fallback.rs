@@ -101,6 +101,28 @@ fn pacman_uses_later_mirrors_through_the_node() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn hooks_fall_back_if_the_node_does_not_allow_the_host() {
+    let mut lab = HooksFixture::new("dash");
+    lab.node.stop();
+    lab.node = lab.node.with_env_var("IMIRROR_UPSTREAM_HOSTS", "example.org");
+    lab.node.run();
+    for (command, path) in REFRESH_COMMANDS {
+        let before = lab.origin.requests(path).len();
+        let output = lab.client.sh(&format!("{command} 2>&1"));
+        let requests = lab.origin.requests(path).split_off(before);
+        assert!(
+            !requests.is_empty() && requests.iter().all(|it| !it.headers.contains_key("via")),
+            "{command}: {output}"
+        );
+        assert!(!output.contains(STALE_WARNING), "{command}: {output}");
+    }
+    lab.client.sh("cd /tmp; apt-get download imirror-hello; pacman -Sw --noconfirm imirror-hello
+        dnf --releasever=1 -y install --downloadonly imirror-hello
+        zypper --non-interactive --no-gpg-checks install --download-only imirror-hello");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn excluded_host_or_repository_never_reaches_the_node() {
     let lab = HooksFixture::new("dash");
     let request_counts = |path: &str| {

@@ -1,8 +1,10 @@
 //! A minimal HTTP/1.1 client that exposes responses exactly as they were received.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
+
+use rustix::net::{AddressFamily, SocketType};
 
 /// A received response.
 #[derive(Debug, Clone)]
@@ -115,4 +117,14 @@ pub fn request_on_connection(
     let headers: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
     connection.send(&format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n"));
     connection.read_response(method == "HEAD").expect("a response")
+}
+
+/// Connects to `to` from one of the loopback addresses.
+pub fn connect_from(address: [u8; 4], to: SocketAddr) -> TcpStream {
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+    rustix::net::bind(&socket, &SocketAddr::from((address, 0))).unwrap();
+    rustix::net::connect(&socket, &to).unwrap();
+    let stream = TcpStream::from(socket);
+    stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    stream
 }

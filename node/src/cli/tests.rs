@@ -333,6 +333,9 @@ repositories_only = false               # default
 [upstream]
 proxy = "http://(secret)@squid:3128"    # flag --set
 allow = []                              # default
+hosts = []                              # default
+uplink = true                           # default
+through_peers = "repositories"          # default
 connections_per_host = 8                # default
 http2 = true                            # default
 rate_limit = "0"                        # default

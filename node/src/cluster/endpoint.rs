@@ -18,7 +18,7 @@ use crate::os::net;
 
 /// The maximum number of concurrent request streams per peer. Each permitted stream costs memory even while it is
 /// unused.
-const REQUEST_STREAMS_PER_PEER_MAX: u32 = 32;
+pub(super) const REQUEST_STREAMS_PER_PEER_MAX: u32 = 32;
 
 /// The maximum number of unidirectional streams per peer: one stream for control messages, and spares for future
 /// imirror versions.
@@ -26,7 +26,7 @@ const UNIDIRECTIONAL_STREAMS_MAX: u32 = 16;
 
 /// The QUIC receive window of one stream, in bytes. For comparison, a 10 Gbit/s LAN carries 1.2 MB per millisecond of
 /// round-trip time.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// The receive window for all streams of one peer together, in bytes. A transfer that is relayed to a slow client fills
 /// its stream's window, so this window must exceed those of all request streams. Otherwise a few slow clients would

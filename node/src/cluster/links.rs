@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use super::discovery::is_on_link;
 use super::identity::{TLS_SERVER_NAME, node_id_from_certificate};
 use super::liveness::PeerLiveness;
+use super::stream_limits::{Exemption, StreamLimits};
 
 /// The first byte of a control stream, which is the QUIC stream that carries a node's protocol messages to a peer.
 const CONTROL_STREAM_TAG: u8 = 1;
@@ -66,6 +67,7 @@ pub(super) struct PeerLink {
     connection: Connection,
     frames: mpsc::Sender<Vec<u8>>,
     in_use: LinkUseGuard,
+    limits: Arc<StreamLimits>,
     /// Whether the peer was in a subnet of this machine when the connection was established.
     is_on_link: bool,
 }
@@ -160,7 +162,8 @@ impl NewConnection {
     ) -> (PeerLink, impl Future<Output = ()>) {
         let (frames, queued_frames) = mpsc::channel(QUEUED_FRAMES_PER_PEER_MAX);
         let in_use = LinkUseGuard::new(PeerLiveness::of(self.connection.clone()));
-        let users = in_use.clone();
+        let limits = StreamLimits::of(self.connection.clone());
+        let (users, accepted_limits) = (in_use.clone(), limits.clone());
         let connection = self.connection.clone();
         let (send, receive) = self.control;
         let io_task = async move {
@@ -168,14 +171,14 @@ impl NewConnection {
                 () = write_control_frames(send, queued_frames, &users) => {}
                 () = read_control_frames(receive, &on_event) => {}
                 _ = receive_datagrams(&connection, &on_event) => {}
-                _ = accept_request_streams(&connection, &users, &on_event) => {}
+                _ = accept_request_streams(&connection, &users, &accepted_limits, &on_event) => {}
                 _ = connection.closed() => {}
             }
             // Close the connection, because it is useless once any of its reading or writing futures has ended.
             connection.close(VarInt::from_u32(0), b"");
         };
         let is_on_link = is_on_link(self.connection.remote_address().ip().to_canonical());
-        (PeerLink { id, connection: self.connection, frames, in_use, is_on_link }, io_task)
+        (PeerLink { id, connection: self.connection, frames, in_use, limits, is_on_link }, io_task)
     }
 }
 
@@ -231,6 +234,10 @@ impl PeerLink {
         self.connection.local_ip().map(|ip| ip.to_canonical())
     }
 
+    pub(super) fn remote_ip(&self) -> IpAddr {
+        self.connection.remote_address().ip().to_canonical()
+    }
+
     /// Opens a stream for one request.
     ///
     /// # Errors
@@ -249,7 +256,7 @@ impl PeerLink {
             StreamKind::Detour => DETOUR_STREAM_TAG,
         };
         send.write_all(&[tag]).await?;
-        Ok(PeerStream { send, receive, in_use: self.in_use.clone() })
+        Ok(PeerStream { send, receive, in_use: self.in_use.clone(), limits: self.limits.clone(), _exemption: None })
     }
 }
 
@@ -311,13 +318,15 @@ async fn wait_until_connection_unused(in_use: &LinkUseGuard) {
 async fn accept_request_streams(
     connection: &Connection,
     in_use: &LinkUseGuard,
+    limits: &Arc<StreamLimits>,
     on_event: &impl Fn(LinkEvent),
 ) -> Option<()> {
     loop {
         tokio::select! {
             opened = connection.accept_bi() => {
                 let (send, receive) = opened.ok()?;
-                on_event(LinkEvent::Request(PeerStream { send, receive, in_use: in_use.clone() }));
+                let (in_use, limits) = (in_use.clone(), limits.clone());
+                on_event(LinkEvent::Request(PeerStream { send, receive, in_use, limits, _exemption: None }));
             }
             // Dropping the stream tells the peer that it will not be read.
             opened = connection.accept_uni() => drop(opened.ok()?),
@@ -331,9 +340,16 @@ pub struct PeerStream {
     send: SendStream,
     receive: RecvStream,
     in_use: LinkUseGuard,
+    limits: Arc<StreamLimits>,
+    _exemption: Option<Exemption>,
 }
 
 impl PeerStream {
+    /// Keeps this stream from counting towards the limits of its connection. Returns `None` if too many streams do.
+    pub(super) fn exempt_from_limits(self) -> Option<Self> {
+        Some(Self { _exemption: Some(self.limits.exempt_one_stream()?), ..self })
+    }
+
     pub(super) fn liveness(&self) -> PeerLiveness {
         PeerLiveness::clone(&self.in_use)
     }

@@ -18,4 +18,5 @@ mod send_queue;
 pub mod site;
 pub mod site_keys;
 pub mod source;
+mod stream_limits;
 pub mod transfer;

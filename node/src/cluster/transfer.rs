@@ -438,7 +438,7 @@ impl From<TransferError> for Fault {
             TransferErrorKind::Retracted => Cause::Changed { host },
             TransferErrorKind::InvalidData(reason) => Cause::Malformed { host, detail: reason.into() },
         };
-        Self { error_source: ErrorSource::Peer, retry: RetryPolicy::OtherSource, cause }
+        Self { error_source: ErrorSource::Peer, retry: RetryPolicy::OtherSource, ..Self::new(cause) }
     }
 }
 

@@ -130,10 +130,7 @@ section! {
         Site connect_ports: Vec<u16> = [443, 8443], ConfigKeyReader::parse_ports;
         /// Allow CONNECT tunnels only to these hosts, for example ["apt.example.org", "*.example.net"]. An empty list
         /// allows every host, or none if repositories_only is set.
-        Site connect_hosts: Vec<String> = [], |key| key.parse_text_list(
-            units::parse_host_pattern,
-            "a host without a port, such as \"apt.example.org\", \"*.example.org\" or \"*\"",
-        );
+        Site connect_hosts: Vec<String> = [], ConfigKeyReader::parse_host_patterns;
         /// Serve only the files of package repositories. Web pages and uploads are refused, and so are tunnels to hosts
         /// that are not in connect_hosts.
         Site repositories_only: bool = false, ConfigKeyReader::parse_bool;
@@ -155,6 +152,17 @@ section! {
             units::parse_upstream_allow_entry,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
         );
+        /// The only hosts that clients can name, for example ["deb.example.org", "*.example.net"]. An empty list allows
+        /// every host. Named repositories are always allowed. Redirects and mirror lists can lead to other hosts, unless
+        /// those have private addresses.
+        Site hosts: Vec<String> = [], ConfigKeyReader::parse_host_patterns;
+        /// Whether this server can connect to upstream. If false, it sends all requests through the other servers.
+        Machine uplink: bool = true, ConfigKeyReader::parse_bool;
+        /// What this node sends through another server's uplink, and forwards for other nodes: "nothing", repository
+        /// content ("repositories"), or also web pages, uploads and tunnels ("everything"). Requests with a client's
+        /// credentials never pass through another node.
+        Site through_peers: ThroughPeers = "repositories",
+            |key| key.parse_string(units::parse_through_peers, "\"nothing\", \"repositories\" or \"everything\"");
         /// The maximum number of connections that one client can cause to one upstream server. The node reads ahead and
         /// prefetches only while it has fewer connections than this to the server.
         Site connections_per_host: u8 = 8,
@@ -369,6 +377,14 @@ impl Config {
     }
 }
 
+/// The requests that can pass through another node's uplink.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ThroughPeers {
+    Nothing,
+    Repositories,
+    Everything,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum CacheSize {
     Bytes(u64),
@@ -415,13 +431,6 @@ impl ClientNetwork {
 impl Clients {
     pub fn permits(&self, address: IpAddr) -> bool {
         self.allow.iter().any(|network| network.contains(address))
-    }
-
-    /// Returns whether clients may open a CONNECT tunnel to `host`, on one of the `connect_ports`.
-    pub fn permits_tunnel_to(&self, host: &str) -> bool {
-        let host = host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
-        let matches = |pattern: &String| pattern.strip_prefix('*').map_or(*pattern == host, |end| host.ends_with(end));
-        if self.connect_hosts.is_empty() { !self.repositories_only } else { self.connect_hosts.iter().any(matches) }
     }
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.

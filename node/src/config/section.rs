@@ -210,6 +210,11 @@ impl<'a> ConfigKeyReader<'a> {
         ports.map_err(|number| self.report_invalid_value(&number.to_string(), "ports from 1 to 65535"))
     }
 
+    pub(super) fn parse_host_patterns(&mut self) -> Result<Vec<String>, InvalidValue> {
+        let expected = "a host without a port, such as \"apt.example.org\", \"*.example.org\" or \"*\"";
+        self.parse_text_list(units::parse_host_pattern, expected)
+    }
+
     pub(super) fn parse_bool(&mut self) -> Result<bool, InvalidValue> {
         Ok(self.value() == Some(&RawValue::Flag(true)))
     }

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::{
     AccessLogFormat, AllowedDestination, CacheSize, ClientAddressForwarding, ClientNetwork, FreshnessWindow, HostPort,
-    NonRepositoryContentPolicy, ParentProxy, Secret,
+    NonRepositoryContentPolicy, ParentProxy, Secret, ThroughPeers,
 };
 
 /// The units for sizes, each with its number of bytes. `format_size` uses the first unit in this list that divides the
@@ -151,6 +151,15 @@ pub fn parse_access_log_format(text: &str) -> Option<AccessLogFormat> {
         "combined" => Some(AccessLogFormat::Combined),
         "json" => Some(AccessLogFormat::Json),
         "off" => Some(AccessLogFormat::Off),
+        _ => None,
+    }
+}
+
+pub fn parse_through_peers(text: &str) -> Option<ThroughPeers> {
+    match text {
+        "nothing" => Some(ThroughPeers::Nothing),
+        "repositories" => Some(ThroughPeers::Repositories),
+        "everything" => Some(ThroughPeers::Everything),
         _ => None,
     }
 }

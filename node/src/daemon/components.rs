@@ -27,6 +27,7 @@ use crate::os::{net, tasks};
 use crate::prefetch::{ImportHandle, Prefetcher};
 use crate::proxy::Proxy;
 use crate::repository::{KnownRepositories, MetadataGenerations};
+use crate::rules::access::AccessRules;
 use crate::search::FileSearch;
 use crate::squid::responder::IcpResponder;
 use crate::statistics::{ClientHostNames, SiteStatistics};
@@ -114,8 +115,9 @@ impl Components {
         let listen_address =
             ListenAddress { port: config.listen.port(), addresses: net::primary_own_address().into_iter().collect() };
         let upstreams = UpstreamClient::new(&config.upstream, listen_address, clock.clone());
+        upstreams.set_access_rules(AccessRules::new(&config));
         if role.trusts_peers {
-            upstreams.enable_detours(site.clone(), config.clients.repositories_only);
+            upstreams.enable_detours(site.clone());
         }
         let repos = Arc::new(KnownRepositories::new(&config.repos)?);
         let mirror_lists = MirrorListRefresher::new(

@@ -73,6 +73,7 @@ impl Components {
         SettingsStatus {
             fingerprints: (!self.config.is_workstation()).then(|| self.site_settings.fingerprints()),
             own: self.config.site.own_settings.clone(),
+            has_no_uplink: !self.config.upstream.uplink,
             is_invalid: changed.is_none(),
             awaiting_restart: changed.unwrap_or_default(),
         }

@@ -65,7 +65,7 @@ impl SiteCallbacks for ClusterCallbacks {
         let components = self.components.upgrade().filter(|it| it.role.trusts_peers && !it.site.is_workstation(peer));
         Box::pin(async move {
             if let Some(components) = components {
-                serve_detour(components.proxy.components(), &components.config.clients, stream).await;
+                serve_detour(components.proxy.components(), peer, stream).await;
             }
         })
     }

@@ -102,6 +102,7 @@ impl SharedComponents {
             is_top_level: root::locate_top_level_metadata(&url).is_some(),
             has_keyring: self.options.keyring_for(&url).is_some(),
             distrusts_peers: !self.options.trusts_peers,
+            needs_own_uplink: sources.first().is_some_and(|source| !self.upstreams.may_send_to_peer(source)),
         };
         FetchRequest {
             key: expected.cache_lookup_key(&url),

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use http::header::USER_AGENT;
-use imirror_protocol::transfer::DelegatedDownload;
-use imirror_protocol::wire::BoundedBytes;
+use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
+use imirror_protocol::wire::{BoundedBytes, OptionalTrailingField};
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId};
 
 use super::download::{PeerCandidate, PeerScope};
@@ -58,6 +58,9 @@ impl FetchRequest {
             source: BoundedBytes::truncated(self.sources.first()?.as_str().as_bytes()),
             size: self.needed.expected.size(),
             is_direct,
+            client: OptionalTrailingField(
+                self.requester.client_address().map_or(RequestingClient::Node, RequestingClient::Address),
+            ),
         })
     }
 }

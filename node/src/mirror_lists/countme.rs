@@ -19,6 +19,7 @@ use crate::content::{KeyHash, Url};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
+use crate::rules::access::{AccessRequest, Route};
 use crate::upstream::{Request, Timeouts, UpstreamClient};
 
 /// The length of a week in seconds.
@@ -129,7 +130,8 @@ fn countme_request(list: &Url, bucket: usize, agent: &HeaderValue) -> Option<Req
     let headers = HeaderMap::from_iter([(USER_AGENT, agent.clone())]);
     let timeouts =
         Timeouts { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
-    Some(Request { timeouts, ..Request::new(Method::GET, url, headers) })
+    let access = Some(AccessRequest::for_lookup(None, Route::MirrorList, list));
+    Some(Request { timeouts, access, ..Request::new(Method::GET, url, headers) })
 }
 
 fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: FirstAndLastCountedWeek) {

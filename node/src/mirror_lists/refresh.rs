@@ -24,6 +24,7 @@ use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file
 use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
 use crate::repository::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
+use crate::rules::access::{AccessRequest, Route};
 use crate::upstream::{Request, Requester, UpstreamClient};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
@@ -213,7 +214,9 @@ impl MirrorListRefresher {
             .insert(ACCEPT, HeaderValue::from_static("application/metalink4+xml, application/metalink+xml, */*;q=0.5"));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
-        let request = Request { requester: self.requester.clone(), ..Request::new(Method::GET, url.clone(), headers) };
+        let access = Some(AccessRequest::for_lookup(None, Route::MirrorList, url));
+        let request =
+            Request { requester: self.requester.clone(), access, ..Request::new(Method::GET, url.clone(), headers) };
         let mut response = self.upstreams.fetch(request).await?;
         let host: Arc<str> = response.url.authority().into();
         if response.status != StatusCode::OK {

@@ -30,6 +30,8 @@ pub struct FetchConditions {
     pub has_keyring: bool,
     /// Whether this node's peers may lie.
     pub distrusts_peers: bool,
+    /// Whether the request must not pass through another node's uplink.
+    pub needs_own_uplink: bool,
 }
 
 /// What one fetch is allowed and required to do.
@@ -68,8 +70,15 @@ pub struct FetchPlan {
 
 impl FetchPlan {
     pub fn new(expected: &ExpectedContent, conditions: FetchConditions) -> Self {
-        let FetchConditions { purpose, force_revalidate, may_be_damaged, is_top_level, has_keyring, distrusts_peers } =
-            conditions;
+        let FetchConditions {
+            purpose,
+            force_revalidate,
+            may_be_damaged,
+            is_top_level,
+            has_keyring,
+            distrusts_peers,
+            needs_own_uplink,
+        } = conditions;
         let (has_digest, is_package) = (expected.digest().is_some(), expected.class == ContentClass::Package);
         let is_shared_within_site = expected.class.is_repository_content();
         // A peer cannot forge content that has a collision-resistant digest from upstream or from the client.
@@ -92,7 +101,7 @@ impl FetchPlan {
                 && expected.digest().is_some_and(|digest| digest.identifies_exact_bytes()),
             trusts_peers: !distrusts_peers,
             may_accept_replica: is_shared_within_site && !distrusts_peers,
-            may_delegate: may_use_other_zones && is_same_for_all_nodes,
+            may_delegate: may_use_other_zones && is_same_for_all_nodes && !needs_own_uplink,
             may_fall_back_to_other_zone: may_use_other_zones,
             // Resumed and forwarded responses reach the client before a signature could be verified.
             may_resume: !has_keyring,

@@ -20,7 +20,9 @@
 //! different servers.
 //!
 //! [`Provenance`] describes where the bytes of a download come from, and `reading` what a client may read of them.
+//! [`access`] decides what a client may reach at all.
 
+pub mod access;
 mod age;
 pub mod cache_control;
 pub mod conditional;

@@ -336,17 +336,14 @@ impl ClientConnectionState {
         let user_agent = request.headers().get(USER_AGENT).cloned();
         let mut proxy_response = match self.permitted {
             true => service.route(request, self, &mut recorder).await.unwrap_or_else(|fault| {
-                let response = ProxyResponse::from_fault(&fault, "this request", &service.name);
-                if is_setup_probe {
-                    recorder.set_own_page("/by-digest/".into());
-                    return ProxyResponse { outcome: Outcome::Own, ..response };
+                if !is_setup_probe {
+                    return service.record_and_report_fault(&fault, &recorder);
                 }
-                service.telemetry.count_and_record_failure(
-                    service.clock.now(),
-                    recorder.name_in_list_of_errors(&fault),
-                    &fault,
-                );
-                response
+                recorder.set_own_page("/by-digest/".into());
+                ProxyResponse {
+                    outcome: Outcome::Own,
+                    ..ProxyResponse::from_fault(&fault, "this request", &service.name)
+                }
             }),
             false => service.access_denied_response(self.address, request.uri().path()),
         };

@@ -1,10 +1,10 @@
-//! Forwards a request or a tunnel for a server that cannot reach upstream. Nothing is cached here. This node's own
-//! rules apply as well as the peer's, so no client gains access by using a node with fewer restrictions.
+//! Forwards a request or a tunnel for a server that cannot reach upstream. Nothing is cached here. The request is
+//! treated as if the peer's client had sent it to this node, so no client gains access by using another node.
 
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use http::header::HOST;
+use http::header::{AUTHORIZATION, HOST};
 use http::{HeaderMap, Method, Response, Version};
 use http_body::Body;
 use http_body_util::{BodyExt, Either, Full};
@@ -12,69 +12,116 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use imirror_protocol::NodeId;
+use imirror_protocol::transfer::RequestingClient;
 
-use super::repositories_only::looks_like_repository_file;
 use crate::cluster::links::PeerStream;
 use crate::cluster::site::{DetourPurpose, DetourRequest};
-use crate::config::{Clients, HostPort};
+use crate::config::HostPort;
 use crate::content::Url;
-use crate::fault::{Cause, Fault};
+use crate::family::RegistryPath;
+use crate::fault::Fault;
 use crate::fetch::SharedComponents;
+use crate::rules::access::{AccessRequest, Content, Route, Secret, Step, is_private_address};
 use crate::upstream::{Request, RequestBody, UpstreamBody, UpstreamClient, UpstreamResponse};
 use crate::web::response::text_response;
 
 /// Serves one detour. Returns `None` if this node declines it, or if it is interrupted.
-pub(crate) async fn serve_detour(components: &SharedComponents, rules: &Clients, mut stream: PeerStream) -> Option<()> {
-    let DetourRequest { host, port, purpose, repositories_only } = stream.read_detour_request().await?;
-    let root = Url::from_parts(purpose == DetourPurpose::Https, &HostPort { host, port }.to_string(), "/").ok()?;
+pub(crate) async fn serve_detour(components: &SharedComponents, peer: NodeId, stream: PeerStream) -> Option<()> {
+    let (stream, request) = stream.read_detour_request().await?;
+    let server = HostPort { host: request.host.clone(), port: request.port };
+    let root = Url::from_parts(request.purpose == DetourPurpose::Https, &server.to_string(), "/").ok()?;
     let (upstreams, hops) = (&components.upstreams, components.hops.loop_detection_headers(&HeaderMap::new()));
-    if upstreams.detour_server(root.host(), port).is_some() {
+    if !upstreams.has_own_route(root.host(), root.port()) {
         return None;
     }
-    if purpose == DetourPurpose::Tunnel {
-        if !rules.connect_ports.contains(&port) || !rules.permits_tunnel_to(root.host()) {
-            return None;
-        }
-        let (mut tunnel, _) =
-            stream.accept_detour_after(upstreams.open_tunnel_for_peer(root.host(), port, &hops)).await?;
+    let access = describe_detour(components, peer, &request, &root);
+    let detour = &ForwardedDetour { upstreams, request: &request, access, root };
+    let stream = if request.purpose == DetourPurpose::Tunnel {
+        let open = upstreams.open_tunnel_for_peer(detour.root.host(), request.port, &hops);
+        let (mut stream, (mut tunnel, _)) = stream.accept_detour_after(&request, detour.if_permitted(open)).await?;
         tokio::io::copy_bidirectional(&mut stream, &mut tunnel).await.ok()?;
+        stream
     } else {
-        stream.accept_detour_after(upstreams.connect_for_peer(&root, &hops)).await?;
-        let exchange = &ForwardedExchange { upstreams, rules, root, is_checked_by_peer: repositories_only };
+        let connect = upstreams.connect_for_peer(&detour.root, &hops);
+        let (mut stream, ()) = stream.accept_detour_after(&request, detour.if_permitted(connect)).await?;
         let service =
-            service_fn(|request| async move { Ok::<_, Infallible>(into_response(exchange.send(request).await)) });
+            service_fn(|request| async move { Ok::<_, Infallible>(into_response(detour.send(request).await)) });
         let mut server = http1::Builder::new();
         server.keep_alive(false).auto_date_header(false).timer(TokioTimer::new());
         server.serve_connection(TokioIo::new(&mut stream), service).await.ok()?;
-    }
+        stream
+    };
     stream.wait_until_sent().await;
     Some(())
 }
 
-struct ForwardedExchange<'a> {
-    upstreams: &'a UpstreamClient,
-    rules: &'a Clients,
-    /// The root URL of the only server that the detour leads to.
-    root: Url,
-    /// Whether the peer serves only repositories. Only the peer can know that a URL is the target of a package's
-    /// redirect, or a registry's token service.
-    is_checked_by_peer: bool,
+/// Returns the facts about a detour. Only the peer can know that a URL is the target of a package's redirect, a mirror
+/// from a list, or a registry's token service.
+fn describe_detour(components: &SharedComponents, peer: NodeId, request: &DetourRequest, root: &Url) -> AccessRequest {
+    let client = match &request.access {
+        Some(access) => access.client.map_or(RequestingClient::Node, RequestingClient::Address),
+        None => RequestingClient::Unknown,
+    };
+    let client = components.site.address_of_forwarded_client(peer, client);
+    let for_root = |route, content| AccessRequest::for_server(client, route, root.host(), root.port(), content);
+    match &request.access {
+        _ if request.purpose == DetourPurpose::Tunnel => for_root(Route::Tunnel, Content::Other),
+        Some(access) if access.route != Route::Tunnel => AccessRequest { client, ..access.clone() },
+        _ => for_root(Route::Proxy, Content::Repository),
+    }
 }
 
-impl ForwardedExchange<'_> {
+struct ForwardedDetour<'a> {
+    upstreams: &'a UpstreamClient,
+    request: &'a DetourRequest,
+    access: AccessRequest,
+    /// The root URL of the only server that the detour leads to.
+    root: Url,
+}
+
+impl ForwardedDetour<'_> {
+    async fn if_permitted<T>(&self, connect: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+        self.upstreams.check_access(Step::ForwardForPeer(&self.access))?;
+        let host = self.root.host();
+        if self.request.needs_public_address
+            && self.upstreams.resolved_addresses(host).await.into_iter().any(is_private_address)
+        {
+            return Err(Fault::forbidden(format!("{host} has a private address, and is not in `[upstream] hosts`")));
+        }
+        connect.await
+    }
+
     async fn send(&self, request: http::Request<Incoming>) -> Result<UpstreamResponse, Fault> {
         let (mut head, body) = request.into_parts();
         let url = self.root.with_path_and_query(head.uri.path_and_query().map_or("/", |path| path.as_str()))?;
-        let is_download = matches!(head.method, Method::GET | Method::HEAD);
-        if self.rules.repositories_only
-            && !(is_download && (self.is_checked_by_peer || looks_like_repository_file(&url)))
-        {
-            let detail = "the node with the uplink serves only repositories (see `[clients] repositories_only`)".into();
-            return Err(Fault::new(Cause::DestinationForbidden { detail }));
-        }
-        head.headers.remove(HOST);
         let body = (!body.is_end_stream()).then(|| into_request_body(body));
-        self.upstreams.send_for_peer(Request { body, ..Request::new(head.method, url, head.headers) }).await
+        let access = self.describe_exchange(&head.method, &url, &head.headers, body.is_some());
+        self.upstreams.check_access(Step::ForwardForPeer(&access))?;
+        head.headers.remove(HOST);
+        let request = Request { body, access: Some(access), ..Request::new(head.method, url, head.headers) };
+        self.upstreams.send_for_peer(request).await
+    }
+
+    /// Corrects the facts about the detour by what the request itself shows.
+    fn describe_exchange(&self, method: &Method, url: &Url, headers: &HeaderMap, has_body: bool) -> AccessRequest {
+        let mut access = self.access.clone();
+        if self.request.access.is_none() && !self.request.repositories_only {
+            access = AccessRequest::new(access.client, Route::Proxy, method, url, url).sent_as(url, &HeaderMap::new());
+        }
+        if has_body || !matches!(*method, Method::GET | Method::HEAD) {
+            access.content = Content::Other;
+        }
+        // A node obtains its own anonymous tokens for container registries.
+        let mut headers = headers.clone();
+        let is_bearer = headers.get(AUTHORIZATION).is_some_and(|value| value.as_bytes().starts_with(b"Bearer "));
+        if is_bearer && RegistryPath::parse(url.path()).is_some() {
+            headers.remove(AUTHORIZATION);
+        }
+        if Secret::of(url, &headers) == Secret::Credentials {
+            access.secret = Secret::Credentials;
+        }
+        access
     }
 }
 

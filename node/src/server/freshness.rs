@@ -8,6 +8,7 @@ use http::header::{CACHE_CONTROL, LOCATION};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use quick_cache::sync::Cache;
 
+use super::admission::NamedFile;
 use super::client::ClientService;
 use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url};
@@ -16,7 +17,9 @@ use crate::os::clock::Timestamp;
 use crate::proxy::target::ParsedTarget;
 use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::ResolvedUrl;
+use crate::rules::access::Route;
 use crate::telemetry::Outcome;
+use crate::upstream::Requester;
 
 /// Metadata that upstream has confirmed within this time is not revalidated again. A hook's query usually follows its
 /// download immediately, and should not cost a second round trip to upstream.
@@ -85,29 +88,30 @@ impl ClientService {
         headers: &HeaderMap,
         client: IpAddr,
     ) -> Result<ProxyResponse, Fault> {
-        let ResolvedUrl { key, sources } = match target {
-            Some(ParsedTarget::Resource(url)) => self.repos.resolve(&url),
-            Some(ParsedTarget::Repo { name, rest }) => self.repos.resolve_path(&name, &rest)?,
+        let file = match target {
+            Some(ParsedTarget::Resource(url)) => {
+                NamedFile { route: Route::MirrorUrl, resolved: self.repos.resolve(&url), named: url }
+            }
+            Some(ParsedTarget::Repo { name, rest }) => {
+                NamedFile::in_named_repository(self.repos.resolve_path(&name, &rest)?)
+            }
             Some(ParsedTarget::MirrorList { list, rest }) => {
-                self.mirror_lists.repository_for_mirror_list(&list).await?.resolve_path(&rest)?
+                self.admit_lookup(client, Route::MirrorList, &list)?;
+                let resolved = self.mirror_lists.repository_for_mirror_list(&list).await?.resolve_path(&rest)?;
+                NamedFile { route: Route::MirrorList, named: list, resolved }
             }
             _ => return Err(Fault::bad_request("the path does not end with the path of a repository's metadata")),
         };
+        let requester = Requester::default();
+        self.admit(client, &Method::HEAD, &file, &requester)?;
+        let ResolvedUrl { key, sources } = file.resolved;
         let classification = classify_url(&key);
         let cached = self.proxy.components().find_cached_entry(&key, &classification.expected_content()).await;
         let may_be_stale = classification.class == ContentClass::MutableMetadata
             && cached.is_some_and(|entry| self.clock.now().since(entry.revalidated_at()) > JUST_REVALIDATED_WINDOW);
         let (method, url, headers) = (Method::HEAD, sources[0].clone(), headers.clone());
-        let request = ClientRequest {
-            method,
-            url,
-            key: key.clone(),
-            sources,
-            headers,
-            line: None,
-            client: None,
-            requester: Default::default(),
-        };
+        let request =
+            ClientRequest { method, url, key: key.clone(), sources, headers, line: None, client: None, requester };
         let started_at = self.clock.now();
         let outcome = match self.recent_wait(client, &key).await {
             _ if !may_be_stale => Outcome::Hit,

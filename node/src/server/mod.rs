@@ -1,6 +1,7 @@
 //! The servers for clients and peers. They parse requests and write responses, and leave caching decisions to other
 //! modules.
 
+mod admission;
 mod body;
 pub mod client;
 mod client_quota;
@@ -19,7 +20,6 @@ mod peeking_stream;
 pub mod peer;
 mod pipeline;
 pub mod redirected;
-mod repositories_only;
 mod routes;
 mod upload;
 mod upload_limit;

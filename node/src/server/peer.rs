@@ -23,6 +23,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
+use super::admission::admit_delegation;
 use super::upload_limit::{LIMITED_WRITE_BYTES_MAX, UploadLimit};
 use crate::cluster::description::encode_object_metadata;
 use crate::content::KeyHash;
@@ -188,6 +189,11 @@ impl PeerTransferService {
         let is_workstation = self.0.fetcher.components().site.is_workstation(peer);
         let mut content = pin!(async {
             match &request.delegation.0 {
+                Some(delegation)
+                    if !admit_delegation(self.0.fetcher.components(), peer, &key, delegation, &requester) =>
+                {
+                    Ok(ContentForPeer::Nothing)
+                }
                 Some(delegation) => {
                     self.0.fetcher.fetch_for_other_zone(&key, delegation, &requester, is_workstation).await
                 }

@@ -17,6 +17,7 @@ use crate::content::Url;
 use crate::fetch::read_small_response;
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
+use crate::rules::access::Route;
 use crate::upstream::{NextHop, Request, Timeouts, UpstreamResponse};
 use crate::web::endpoint::Endpoint;
 
@@ -103,7 +104,7 @@ impl ClientService {
             return Some(true);
         }
         let probe_url = url.with_path_and_query(Endpoint::HealthCheck.path()).ok()?;
-        if upstreams.known_outage_error(&probe_url).is_some() {
+        if upstreams.known_outage_error(&probe_url).is_some() || self.admit_lookup(client, Route::Probe, url).is_err() {
             return None;
         }
         let permit = HOST_PROBES.try_acquire().ok()?;

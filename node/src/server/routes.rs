@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use imirror_common::node_list::{HOST_NAME_HEADER, machine_id_of_token};
 
+use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::meter::{RequestTarget, ResponseRecorder};
@@ -24,6 +25,7 @@ use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error, url_f
 use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
+use crate::rules::access::{AccessRequest, Content, Route, Step};
 use crate::statistics::is_displayable_host_name;
 use crate::telemetry::{Outcome, RequestedContentKind};
 use crate::upstream::Timeouts;
@@ -78,13 +80,13 @@ impl ClientService {
         match target? {
             ParsedTarget::Resource(url) => {
                 let resolved = self.repos.resolve(&url);
-                // A repository's alias is never contacted, even for a request that bypasses the cache.
-                let url = if resolved.sources.contains(&url) { url } else { resolved.sources[0].clone() };
+                let route = if is_addressed_to_node { Route::MirrorUrl } else { Route::Proxy };
+                let file = NamedFile { route, named: url, resolved };
+                let url = file.upstream_url();
                 // Rewrite the links in a Python index page only if the client addressed the node directly. A client
                 // that uses the node as its proxy needs the original links.
                 if is_addressed_to_node && indexes::is_python_index_request(&url, headers) {
-                    self.check_repositories_only(method, &url)?;
-                    let (client_request, _) = into_client_request(request, url, resolved, recorder);
+                    let (client_request, _) = self.admit_client_request(request, url, file, recorder)?;
                     return Ok(indexes::serve_python_index_page(&self.proxy, &client_request).await);
                 }
                 // Some package managers cannot fall back to upstream by themselves. If the node cannot get a file for
@@ -95,15 +97,14 @@ impl ClientService {
                     .filter(|_| is_addressed_to_node)
                     .and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
                 let server = manager.filter(|manager| !manager.falls_back).map(|_| url.clone());
-                let response = self.serve_through_cache(request, url, resolved, recorder).await?;
-                Ok(match server {
-                    Some(server) => response.or_redirect_to_upstream(&server),
-                    None => response,
-                })
+                let response = self.serve_through_cache(request, file, recorder).await;
+                let Some(server) = server else { return response };
+                let refusal = |fault| self.record_and_report_fault(&fault, recorder);
+                Ok(response.unwrap_or_else(refusal).or_redirect_to_upstream(&server))
             }
             ParsedTarget::Repo { name, rest } => {
                 let resolved = self.repos.resolve_path(&name, &rest)?;
-                self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await
+                self.serve_through_cache(request, NamedFile::in_named_repository(resolved), recorder).await
             }
             ParsedTarget::AboveRepo(path) => {
                 self.forward_path_outside_repository(request, client, &path, recorder).await
@@ -112,7 +113,8 @@ impl ClientService {
                 Some(registries::RegistryRequest::VersionCheck) => Ok(registries::api_version_check_response()),
                 Some(registries::RegistryRequest::Content(url)) => {
                     let resolved = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
-                    let (client_request, _) = into_client_request(request, url, resolved, recorder);
+                    let file = NamedFile { route: Route::Registry, named: url.clone(), resolved };
+                    let (client_request, _) = self.admit_client_request(request, url, file, recorder)?;
                     // Setting `line` to `None` keeps container registry content off the fast path, which serves
                     // repeated cache hits with pre-rendered headers. Those headers lack `Docker-Content-Digest`, which
                     // some clients require.
@@ -126,8 +128,8 @@ impl ClientService {
             }
             ParsedTarget::ByDigest(cache_url) => {
                 let resolved = self.repos.resolve(&cache_url);
-                self.check_repositories_only(method, &resolved.sources[0])?;
-                Ok(self.proxy.handle_by_digest(into_client_request(request, cache_url, resolved, recorder).0).await)
+                let file = NamedFile { route: Route::Digest, named: resolved.sources[0].clone(), resolved };
+                Ok(self.proxy.handle_by_digest(self.admit_client_request(request, cache_url, file, recorder)?.0).await)
             }
             ParsedTarget::MirrorList { list, rest } => {
                 recorder.set_request_target(RequestTarget::Text(list.to_string()), RequestedContentKind::Own);
@@ -228,6 +230,7 @@ impl ClientService {
                 "Repositories support only GET and HEAD.\n",
             )));
         }
+        self.admit_lookup(recorder.client().address, Route::MirrorList, list)?;
         let repo = self.mirror_lists.repository_for_mirror_list(list).await?;
         let has_opted_out = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "countme=0"));
         if matches!(rest, "/" | metalink::REPOMD_PATH) && !has_opted_out {
@@ -240,7 +243,12 @@ impl ClientService {
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
-        self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await
+        self.serve_through_cache(
+            request,
+            NamedFile { route: Route::MirrorList, named: list.clone(), resolved },
+            recorder,
+        )
+        .await
     }
 
     /// Serves a request whose path starts with neither a repository name nor a fully qualified host name. Either the
@@ -254,28 +262,26 @@ impl ClientService {
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         if let Some(resolved) = self.proxy.resolve_path_outside_repository(client.connection, path) {
-            return self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await;
+            return self.serve_through_cache(request, NamedFile::in_named_repository(resolved), recorder).await;
         }
         let url = url_for_unqualified_host(path).ok_or_else(|| unknown_path_error(path))?;
         if self.proxy.components().upstreams.resolved_addresses(url.host()).await.is_empty() {
             return Err(unknown_path_error(path));
         }
         let resolved = self.repos.resolve(&url);
-        self.serve_through_cache(request, url, resolved, recorder).await
+        self.serve_through_cache(request, NamedFile { route: Route::MirrorUrl, named: url, resolved }, recorder).await
     }
 
     async fn serve_through_cache(
         &self,
         request: Request<Option<Incoming>>,
-        url: Url,
-        resolved: ResolvedUrl,
+        file: NamedFile,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
-        if let Some(repo) = self.repos.find_by_repomd_url(&resolved.key) {
+        let (client_request, body) = self.admit_client_request(request, file.upstream_url(), file, recorder)?;
+        if let Some(repo) = self.repos.find_by_repomd_url(&client_request.key) {
             self.mirror_lists.refresh_if_stale(&repo).await;
         }
-        let (client_request, body) = into_client_request(request, url, resolved, recorder);
-        self.check_repositories_only(&client_request.method, &client_request.url)?;
         Ok(match body.filter(|body| !hyper::body::Body::is_end_stream(body)) {
             Some(body) => {
                 self.proxy.handle(client_request, Some(MinimumRateRequestBody::new(body).boxed_unsync())).await
@@ -292,15 +298,8 @@ impl ClientService {
         host: &str,
         port: u16,
     ) -> Result<ProxyResponse, Fault> {
-        if !self.clients.connect_ports.contains(&port) {
-            let detail =
-                format!("CONNECT to port {port} (the administrator can allow it with `[clients] connect_ports`)");
-            return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
-        }
-        if !self.clients.permits_tunnel_to(host) {
-            let detail = format!("CONNECT to {host} (the administrator can allow it with `[clients] connect_hosts`)");
-            return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
-        }
+        let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, port, Content::Other);
+        self.proxy.components().upstreams.check_access(Step::Serve(&access))?;
         self.proxy.check_for_forwarding_loop(request.headers())?;
         let Some(slot) = self.client_quota.try_acquire(client).zip(self.tunnel_slots.clone().try_acquire_owned().ok())
         else {
@@ -311,7 +310,7 @@ impl ClientService {
             .proxy
             .components()
             .upstreams
-            .open_tunnel(host, port, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect)
+            .open_tunnel(&access, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect)
             .await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
@@ -327,6 +326,11 @@ impl ClientService {
         response.content = ResponseContent::Empty;
         response.from = Some(hop.to_string());
         Ok(response)
+    }
+
+    pub(super) fn record_and_report_fault(&self, fault: &Fault, recorder: &ResponseRecorder) -> ProxyResponse {
+        self.telemetry.count_and_record_failure(self.clock.now(), recorder.name_in_list_of_errors(fault), fault);
+        ProxyResponse::from_fault(fault, "this request", &self.name)
     }
 
     /// Records that the node is at its limit on CONNECT tunnels, and returns the 503 response for the client.
@@ -355,27 +359,29 @@ impl ClientService {
             false => ProxyResponse::text(StatusCode::FORBIDDEN, format!("Forbidden\n\n{text}"), Outcome::Denied),
         }
     }
-}
 
-/// Converts a request into the form that `Proxy` takes, and returns its body separately.
-fn into_client_request(
-    request: Request<Option<Incoming>>,
-    url: Url,
-    resolved: ResolvedUrl,
-    recorder: &mut ResponseRecorder,
-) -> (ClientRequest, Option<Incoming>) {
-    let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
-        .map(RequestLineRef::to_owned_request_line);
-    let requester = recorder.client().requester_for(&request);
-    recorder.presence = Some(requester.presence());
-    let (parts, body) = request.into_parts();
-    recorder.set_request_target(RequestTarget::Url(url.clone()), classify_url(&resolved.key).class.into());
-    let client = Some(recorder.client().connection.ignoring_connection_if_proxied(&parts.headers));
-    let (method, headers) = (parts.method, parts.headers);
-    (
-        ClientRequest { method, url, key: resolved.key, sources: resolved.sources, headers, line, client, requester },
-        body,
-    )
+    /// Converts a request into the form that `Proxy` takes, and returns its body separately.
+    ///
+    /// # Errors
+    /// Fails if the access rules refuse the request.
+    fn admit_client_request(
+        &self,
+        request: Request<Option<Incoming>>,
+        url: Url,
+        file: NamedFile,
+        recorder: &mut ResponseRecorder,
+    ) -> Result<(ClientRequest, Option<Incoming>), Fault> {
+        recorder.set_request_target(RequestTarget::Url(url.clone()), classify_url(&file.resolved.key).class.into());
+        let requester = recorder.client().requester_for(&request);
+        self.admit(recorder.client().address, request.method(), &file, &requester)?;
+        recorder.presence = Some(requester.presence());
+        let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
+            .map(RequestLineRef::to_owned_request_line);
+        let ((parts, body), ResolvedUrl { key, sources }) = (request.into_parts(), file.resolved);
+        let client = Some(recorder.client().connection.ignoring_connection_if_proxied(&parts.headers));
+        let (method, headers) = (parts.method, parts.headers);
+        Ok((ClientRequest { method, url, key, sources, headers, line, client, requester }, body))
+    }
 }
 
 /// Recognises the request with which auto-apt-proxy looks for apt-cacher-ng. It accepts a proxy whose root page is

@@ -113,6 +113,10 @@ impl IcpResponder {
 
     async fn response_for(&self, url: &Url) -> IcpResponse {
         let key = self.repos.resolve(url).key;
+        if !super::is_permitted(&self.proxy, &self.repos, url) {
+            // Squid would pass this node's 403 on to its client.
+            return IcpResponse::MissNoFetch;
+        }
         let is_cacheable =
             classify_url(&key).class.is_repository_content() || self.other == NonRepositoryContentPolicy::Rfc9111;
         let is_cached = async {

@@ -28,6 +28,9 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, ur
     if !matches!(classify_url(url).class, ContentClass::MutableMetadata | ContentClass::ImmutableMetadata) {
         return;
     }
+    if !super::is_permitted(proxy, repos, url) {
+        return;
+    }
     let Ok(permit) = BACKGROUND_FETCHES.try_acquire() else { return };
     let ResolvedUrl { key, sources } = repos.resolve(url);
     let (method, headers) = (Method::GET, HeaderMap::new());

@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures_util::future::{FutureExt, select_ok};
+use futures_util::future::{Either, FutureExt, ready, select_ok};
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use parking_lot::Mutex;
 
 use super::connect::{ConnectDeadline, NextHop, address_health_key};
+use super::detour::{Detour, DetourFailure, DialProgress, Usability};
 use super::exchange::{self, Exchange};
 use super::expectation::ResponseValidator;
 use super::pool::{Connection, PoolRoute};
@@ -20,13 +21,13 @@ use super::{
     Request, Requester, SLOW_HOST_RESPONSE_TIME, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse, blocked,
     headers, origin_of, parent, strip_hop_by_hop,
 };
-use crate::cluster::site::DetourPurpose;
+use crate::cluster::site::{DeclinedDetour, DetourPurpose};
 use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::family::{ContentClass, ExpectedChecksum, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
-use crate::os::rate::RateLimiter;
-use crate::rules::carries_credentials;
+use crate::rules::access::AccessRequest;
+use crate::rules::packages::has_html_content_type;
 
 /// Whose request the node sends. Only its own requests wait for the limiter of their host. Any other stands for one
 /// connection that its sender would have opened itself.
@@ -51,6 +52,7 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) timeouts: Timeouts,
     pub(super) requester: &'a Requester,
     pub(super) checksum: Option<&'a ExpectedChecksum>,
+    access: &'a AccessRequest,
     sender: Sender,
 }
 
@@ -88,10 +90,11 @@ impl UpstreamClient {
 
     pub(super) async fn send_and_validate_response(
         &self,
-        request: Request,
+        mut request: Request,
         sender: Sender,
     ) -> Result<UpstreamResponse, Fault> {
-        let Request { method, url, mut headers, body, timeouts, requester, checksum } = request;
+        let access = request.settle_access().clone();
+        let Request { method, url, mut headers, body, timeouts, requester, checksum, access: _ } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
@@ -114,6 +117,7 @@ impl UpstreamClient {
             timeouts,
             requester: &requester,
             checksum: checksum.as_ref(),
+            access: &access,
             sender,
         };
         // Only idempotent requests without a body reuse an idle connection. The server may just have closed the
@@ -122,7 +126,7 @@ impl UpstreamClient {
             true if sender == Sender::Node => self.send_within_limits(&request).await?,
             true => self.send_idempotent(&request, None, false).boxed().await?.into_exchange()?,
             false => {
-                let connection = self.connect(&request, None, false, &Mutex::default()).boxed().await?;
+                let connection = self.connect_or_open_detour(&request, None).boxed().await?;
                 exchange::send_request_on_connection(connection, &request, body, self.0.read_max).await?
             }
         };
@@ -138,8 +142,8 @@ impl UpstreamClient {
             return Err(parent::parent_proxy_fault(parent, parent::explain_407(parent, challenges)));
         }
         let status = validator.check(&host, parts.status, &mut headers)?;
-        let rate = if sender == Sender::Peer { Arc::new(RateLimiter::new(None)) } else { self.0.rate_limiter.clone() };
-        let body = UpstreamBody::new(source, &headers, tickets, host, rate, timeouts.stall);
+        let rate = if let NextHop::Peer(_) = hop { &self.0.detour_rate_limiter } else { &self.0.rate_limiter };
+        let body = UpstreamBody::new(source, &headers, tickets, host, rate.clone(), timeouts.stall);
         strip_hop_by_hop(&mut headers);
         Ok(UpstreamResponse { status, headers, body, url, via: hop })
     }
@@ -224,21 +228,77 @@ impl UpstreamClient {
                 result => return result,
             }
         }
-        let connection = self.connect(request, ticket, offers_http2, dialled).await?;
-        if connection.stream.is_http2() {
-            return Ok(AttemptResult::Http2Selected(connection));
+        let (detour, dial) = (self.detour_for(request, ticket), &DialProgress::default());
+        let own = self.connect(request, ticket, offers_http2, dialled, dial).boxed();
+        let use_detour = |connection| self.send_on_detour(request, connection).boxed();
+        match self.0.connector.own_route_or_detour(detour, dial, own, use_detour, |it| usability(it)).await? {
+            Either::Left(connection) if connection.stream.is_http2() => Ok(AttemptResult::Http2Selected(connection)),
+            Either::Left(connection) => send(connection).await,
+            Either::Right(exchange) => Ok(AttemptResult::Response(exchange)),
         }
-        send(connection).await
     }
 
-    /// Opens a connection for a request. For a direct connection, `dialled` is set to the server's address before the
-    /// TLS handshake starts.
-    pub(super) async fn connect(
+    async fn send_on_detour(
+        &self,
+        request: &OutgoingRequest<'_>,
+        connection: Connection,
+    ) -> Result<Box<Exchange>, DetourFailure> {
+        let sent = exchange::send_request_on_connection(connection, request, None, self.0.read_max).await;
+        let exchange = sent.map_err(DetourFailure::Failed)?;
+        match &exchange.hop {
+            NextHop::Peer(server)
+                if blocked::is_squid_denial(exchange.response.status(), exchange.response.headers()) =>
+            {
+                let reason = format!("the parent proxy of {server} denies the request");
+                Err(DetourFailure::Declined(DeclinedDetour::RefusedByRule(reason)))
+            }
+            _ => Ok(Box::new(exchange)),
+        }
+    }
+
+    /// Opens a connection for a request that cannot be tried on both routes.
+    pub(super) async fn connect_or_open_detour(
+        &self,
+        request: &OutgoingRequest<'_>,
+        ticket: Option<&Ticket>,
+    ) -> Result<Connection, Fault> {
+        let (detour, dial, dialled) = (self.detour_for(request, ticket), &DialProgress::default(), Mutex::default());
+        let own = self.connect(request, ticket, false, &dialled, dial).boxed();
+        let opened = self.0.connector.own_route_or_detour(
+            detour,
+            dial,
+            own,
+            |it| ready(Ok(it)).boxed(),
+            |_| Usability::Doubtful,
+        );
+        Ok(opened.await?.into_inner())
+    }
+
+    fn detour_for<'a>(&self, request: &OutgoingRequest<'a>, ticket: Option<&Ticket>) -> Option<Detour<'a>> {
+        let &OutgoingRequest { url, access, requester, timeouts, sender, .. } = request;
+        let (host, port) = (url.host(), url.port());
+        // A host that serves this node's other connections is enforcing a limit, which a detour would evade.
+        let is_limited = ticket.is_some_and(Ticket::may_be_over_limit) && self.has_own_route(host, port);
+        let purpose = if url.is_https() { DetourPurpose::Https } else { DetourPurpose::Http };
+        (sender != Sender::Peer && !is_limited).then_some(Detour {
+            host,
+            port,
+            purpose,
+            access,
+            requester,
+            timeout: timeouts.connect,
+        })
+    }
+
+    /// Opens this node's own connection for a request. For a direct connection, `dialled` is set to the server's address
+    /// before the TLS handshake starts.
+    async fn connect(
         &self,
         request: &OutgoingRequest<'_>,
         ticket: Option<&Ticket>,
         offers_http2: bool,
         dialled: &Mutex<Option<SocketAddr>>,
+        dial: &DialProgress,
     ) -> Result<Connection, Fault> {
         let OutgoingRequest { url, head, timeouts, requester, .. } = request;
         // The new connection replaces an idle one that this request cannot use.
@@ -251,33 +311,20 @@ impl UpstreamClient {
                 requester.record_activity();
             }
         };
-        // A host that serves this node's other connections is enforcing a limit, which a detour would evade.
-        let is_limited =
-            ticket.is_some_and(Ticket::may_be_over_limit) && self.detour_server(url.host(), url.port()).is_none();
-        let purpose = if url.is_https() { DetourPurpose::Https } else { DetourPurpose::Http };
-        let may_use_peers = match request.sender {
-            Sender::Node => true,
-            // Any member can claim to be a server, and must not see a client's credentials.
-            Sender::Client => {
-                !head.headers().keys().any(|name| name != PROXY_AUTHORIZATION && carries_credentials(name))
-            }
-            Sender::Peer => false,
-        };
-        let detour = (may_use_peers && !is_limited).then_some(purpose);
         let connecting = async {
             let (connector, deadline) = (&self.0.connector, || ConnectDeadline::after(timeouts.connect));
-            let (mut stream, hop) = match request.parent.is_some() && url.is_https() {
+            let Connection { mut stream, hop } = match request.parent.is_some() && url.is_https() {
                 true => {
-                    self.open_tunnel_for(requester, url.host(), url.port(), head.headers(), detour, timeouts.connect)
+                    self.open_own_tunnel(requester, url.host(), url.port(), head.headers(), dial, timeouts.connect)
                         .await?
                 }
-                false => connector.open_stream(url.host(), url.port(), None, detour, deadline()).await?,
+                false => connector.open_stream(url.host(), url.port(), None, dial, deadline()).await?,
             };
             if let NextHop::Direct(address) = hop {
                 dialled.lock().replace(address);
             }
             record_step();
-            if url.is_https() && !matches!(hop, NextHop::Peer(_)) {
+            if url.is_https() {
                 stream = connector.start_tls(url.host(), stream, url.host(), offers_http2, deadline()).await?;
                 record_step();
             }
@@ -293,6 +340,9 @@ impl UpstreamClient {
             // The delay comes from the parent proxy's connection limit, and says nothing about the host.
             return connecting.await;
         }
+        if !self.has_own_route(url.host(), url.port()) {
+            return connecting.await;
+        }
         let detail = format!("no response after {} ms", SLOW_HOST_RESPONSE_TIME.as_millis()).into();
         let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
         if ticket.is_some_and(Ticket::may_be_over_limit) {
@@ -300,8 +350,18 @@ impl UpstreamClient {
             return Err(Fault { retry: RetryPolicy::SameSource, ..fault });
         }
         // Keep trying, but mark the host as down, so that other clients get a cached version without waiting.
-        self.record_host_failure(url, head.headers().clone(), &fault);
+        if !request.access.is_private() || !self.0.connector.has_other_servers() {
+            self.record_host_failure(url, request.access, head.headers().clone(), &fault);
+        }
         connecting.await
+    }
+}
+
+fn usability(exchange: &Exchange) -> Usability {
+    match exchange.response.status().as_u16() {
+        200..=299 | 304 if !has_html_content_type(exchange.response.headers()) => Usability::Usable,
+        ..400 | 404 | 410 | 412 | 416 => Usability::Doubtful,
+        _ => Usability::Refusal,
     }
 }
 

@@ -11,19 +11,20 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-use super::destination::{self, ListenAddress};
-use super::detour::Detours;
+use super::destination::{self, HostSyntax, ListenAddress};
+use super::detour::{Detours, DialProgress, DialState};
 use super::dial::dial;
 use super::health::PARENT_PROXY_KEY_PREFIX;
 use super::parent;
+use super::pool::Connection;
 use super::records::{HealthRecordKey, HealthRecordScope, HealthRecords};
 use super::resolve::HostResolver;
 use super::stream::UpstreamStream;
 use super::tls::TlsClient;
-use crate::cluster::site::DetourPurpose;
 use crate::config::{self, ParentProxy};
 use crate::fault::{Cause, Fault};
 use crate::os::net;
+use crate::rules::access::{AccessRules, Step};
 
 /// How a request reached upstream: directly at this address, through this parent proxy, or through this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +45,9 @@ impl std::fmt::Display for NextHop {
 
 /// Opens connections to upstream servers and to the parent proxy.
 pub(super) struct Connector {
-    config: config::Upstream,
+    pub(super) config: config::Upstream,
+    /// Unset only where no client is served, as in `imirror doctor`.
+    pub(super) access_rules: OnceLock<AccessRules>,
     listen_address: ListenAddress,
     pub(super) resolver: HostResolver,
     pub(super) tls: TlsClient,
@@ -67,29 +70,43 @@ impl Connector {
             listen_address,
             resolver,
             tls,
+            access_rules: OnceLock::new(),
             detours: OnceLock::new(),
             records,
             last_accepted_host: Mutex::default(),
         }
     }
 
+    pub(super) fn decide(&self, step: Step<'_>) -> Result<(), String> {
+        self.access_rules.get().map_or(Ok(()), |rules| rules.decide(step))
+    }
+
+    pub(super) fn has_uplink(&self) -> bool {
+        self.config.uplink
+    }
+
     /// Returns the parent proxy that requests for this host use, if any.
     pub(super) fn parent_proxy_for(&self, host: &str) -> Option<&ParentProxy> {
-        self.config.proxy.as_ref().filter(|_| !parent::bypasses_parent(&self.config.no_proxy, host))
+        self.config
+            .proxy
+            .as_ref()
+            .filter(|_| self.has_uplink() && !parent::bypasses_parent(&self.config.no_proxy, host))
     }
 
     /// Connects to a host, directly or through the parent proxy. If `loop_headers` is given, the proxy is asked for a
     /// CONNECT tunnel, with the `Via` and `CDN-Loop` headers from `loop_headers`. Otherwise the caller sends plain HTTP
-    /// requests to the proxy. With a `detour`, the stream can lead through another server instead.
+    /// requests to the proxy.
     pub(super) async fn open_stream(
-        self: &Arc<Self>,
+        &self,
         host: &str,
         port: u16,
         loop_headers: Option<&HeaderMap>,
-        detour: Option<DetourPurpose>,
+        dial: &DialProgress,
         deadline: ConnectDeadline,
-    ) -> Result<(UpstreamStream, NextHop), Fault> {
-        let (mut stream, hop) = self.dial_or_detour(host, port, detour, deadline).await?;
+    ) -> Result<Connection, Fault> {
+        dial.send_replace(DialState::Dialling);
+        let (mut stream, hop) = self.dial_first_hop(host, port, deadline).await?;
+        dial.send_replace(DialState::Connected);
         if let (NextHop::Parent(_), Some(parent), Some(loop_headers)) = (&hop, &self.config.proxy, loop_headers) {
             let opening = parent::open_tunnel(parent, &mut stream, host, port, loop_headers);
             deadline
@@ -98,7 +115,7 @@ impl Connector {
                 })
                 .await?;
         }
-        Ok((stream, hop))
+        Ok(Connection { stream, hop })
     }
 
     /// Connects to the parent proxy if requests for `host` use it, and otherwise to `host`.
@@ -108,6 +125,11 @@ impl Connector {
         port: u16,
         deadline: ConnectDeadline,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
+        if !self.has_uplink() {
+            self.check_host_allowed(host, port)?;
+            let detail = "this node has no uplink (`[upstream] uplink = false`), and no other server has taken over";
+            return Err(no_connection_fault(host, detail.into()));
+        }
         let Some(parent) = self.parent_proxy_for(host) else {
             let (stream, address) = self.dial(host, port, deadline).await?;
             return Ok((stream, NextHop::Direct(address)));
@@ -119,6 +141,7 @@ impl Connector {
     /// Returns the name under which the health of the first hop for `host` is recorded and shown.
     pub(super) fn first_hop_name(&self, host: &str, port: u16) -> String {
         match self.parent_proxy_for(host) {
+            _ if !self.has_uplink() => "upstream".into(),
             Some(it) => format!("{PARENT_PROXY_KEY_PREFIX}{}", parent::format_host_and_port(&it.host, it.port)),
             None => parent::format_host_and_port(host, port),
         }
@@ -150,16 +173,15 @@ impl Connector {
             if destination::is_own_hostname_on_loopback(host, address) && self.check_address_allowed(address).is_err() {
                 address.set_ip(net::own_address_preferring_family(address.is_ipv4()).unwrap_or(address.ip()));
             }
-            match self.check_address_allowed(address) {
+            let checked = self.check_address_allowed(address).map_err(|it| blocked_address_message(host, address, it));
+            match checked.and_then(|()| self.decide(Step::Connect(host, address.ip()))) {
                 Ok(()) => permitted.push(address),
-                Err(reason) => refusal = Some((address, reason)),
+                Err(reason) => refusal = Some(reason),
             }
         }
         permitted.sort_by_cached_key(|address| self.records.get(&address_health_key(host, *address)).is_some());
         match refusal {
-            Some((address, reason)) if permitted.is_empty() => {
-                Err(forbidden_destination_fault(blocked_address_message(host, address, reason)))
-            }
+            Some(reason) if permitted.is_empty() => Err(Fault::forbidden(reason)),
             _ => dial_before_deadline(host, &permitted, deadline)
                 .await
                 .map(|(stream, address)| (UpstreamStream::plain(stream), address)),
@@ -234,7 +256,11 @@ impl Connector {
 
     pub(super) fn check_host_allowed(&self, host: &str, port: u16) -> Result<(), Fault> {
         destination::check_host_allowed(host, port, &self.config.allow, &self.listen_address)
-            .map_err(|reason| forbidden_destination_fault(format!("{host}: {reason}")))
+            .map_err(|reason| Fault::forbidden(format!("{host}: {reason}")))?;
+        match destination::classify_host(host) {
+            HostSyntax::Address(address) => self.decide(Step::Connect(host, address)).map_err(Fault::forbidden),
+            HostSyntax::Name | HostSyntax::Invalid => Ok(()),
+        }
     }
 }
 
@@ -273,14 +299,10 @@ fn no_connection_fault(address: &str, detail: String) -> Fault {
     Fault::new(Cause::NoConnection { address: address.into(), detail: detail.into() })
 }
 
-fn forbidden_destination_fault(detail: String) -> Fault {
-    Fault::new(Cause::DestinationForbidden { detail: detail.into() })
-}
-
 /// The deadline for establishing a connection, and the original timeout for error messages.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectDeadline {
-    pub(super) at: Instant,
+    at: Instant,
     timeout: Duration,
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use http::header::{RANGE, RETRY_AFTER};
 use http::{Method, Response, StatusCode, Version};
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::attempt::{AttemptResult, OutgoingRequest};
@@ -60,6 +59,7 @@ impl UpstreamClient {
         request.requester.work.place.wait_for_earlier_requests().await;
         let (mut profile, _unanswered) = (profile_of(request), request.requester.count_unanswered());
         profile.can_multiplex &= self.0.allows_http2;
+        profile.can_pipeline &= self.has_own_route(request.url.host(), request.url.port());
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
         request.requester.record_source();
         let (mut http2_failures, mut http2_status) = (0, None);
@@ -96,13 +96,14 @@ impl UpstreamClient {
                         }
                         Err(fault) => refusal_in_fault(request, fault),
                     };
-                    if let (Ok(exchange), Some(refusal)) = (&result, refusal)
+                    let status = result.as_ref().ok().map(|exchange| exchange.response.status());
+                    if let Some((status, refusal)) = status.zip(refusal)
                         && !(refusal.concerns_file || refusal.may_concern_file || refusal.is_slow)
                         && limit_checks < LIMIT_CHECKS_MAX
                         && let Some(downloads) = self.downloads_with_room_for_another(request, &ticket).await
                     {
                         // The check itself counts towards a limit on the rate of requests.
-                        let is_rate = exchange.response.status() == StatusCode::TOO_MANY_REQUESTS;
+                        let is_rate = status == StatusCode::TOO_MANY_REQUESTS;
                         drop(result);
                         sleep(if is_rate { RETRY_AFTER_PAUSE_MAX } else { refusal.retry_after.max(RETRY_PAUSE) }).await;
                         (limit_checks, room_beside, profile.can_multiplex) = (limit_checks + 1, Some(downloads), false);
@@ -207,8 +208,7 @@ impl UpstreamClient {
                 "a file that cannot be identified was pipelined; please report this bug",
             )));
         };
-        let dialled = Mutex::default();
-        let connect = self.connect(request, Some(ticket), false, &dialled).boxed();
+        let connect = self.connect_or_open_detour(request, Some(ticket)).boxed();
         match pipeline.exchange(request, ticket, identity, self.0.read_max, connect).await {
             Ok(exchange) => Finished(Ok(Box::new(exchange))),
             Err(PipelineFailure::NoConnection(fault)) => Finished(Err(fault)),

@@ -7,6 +7,7 @@ use futures_util::future::{BoxFuture, FutureExt, Shared};
 use http::header::{DATE, RANGE, RETRY_AFTER};
 use http::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
+use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 
 use super::attempt::detach_headers_from_read_buffer;
@@ -16,6 +17,7 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
+use crate::rules::access::{AccessRequest, Route};
 use crate::rules::quirks;
 
 /// How long `is_reachable` waits for an upstream host to respond. The time is short because the script with which apt
@@ -41,6 +43,25 @@ const REACHABILITY_PROBES_MAX: usize = 64;
 
 /// The running probes of `is_reachable`, by host and port. Concurrent callers share one probe.
 pub(super) type ReachabilityProbes = Mutex<HashMap<String, Shared<BoxFuture<'static, bool>>>>;
+
+const PUBLIC_SERVERS_MAX: usize = 4096;
+
+/// The servers (`HOST:PORT`) that have been asked for public repository content. Only they can appear in an alarm.
+pub(super) struct PublicServers(Cache<String, ()>);
+
+impl Default for PublicServers {
+    fn default() -> Self {
+        Self(Cache::new(PUBLIC_SERVERS_MAX))
+    }
+}
+
+impl PublicServers {
+    fn record(&self, url: &Url, access: &AccessRequest) {
+        if !access.is_private() {
+            self.0.insert(host_and_port(url), ());
+        }
+    }
+}
 
 impl UpstreamClient {
     /// Returns the recorded fault if the URL's host is unreachable, or if the URL recently got a 429 or 503 whose
@@ -94,7 +115,8 @@ impl UpstreamClient {
         let (mut probes, host) = (self.0.reachability_probes.lock(), host_and_port(url));
         if !probes.contains_key(&host) && probes.len() < REACHABILITY_PROBES_MAX {
             let (upstreams, key) = (self.clone(), host.clone());
-            let request = Request::new(Method::HEAD, url.clone(), HeaderMap::new());
+            let access = Some(AccessRequest::for_lookup(None, Route::Probe, url));
+            let request = Request { access, ..Request::new(Method::HEAD, url.clone(), HeaderMap::new()) };
             let probe = tasks::spawn("check whether a host is reachable", async move {
                 let is_reachable = upstreams.send(request).await.is_ok();
                 upstreams.0.reachability_probes.lock().remove(&key);
@@ -106,12 +128,14 @@ impl UpstreamClient {
     }
 
     /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the
-    /// reason. An unreachable server (`HOST:PORT`) is listed only if it satisfies `is_relevant`. A single address of a
-    /// server is never listed, because the node uses the server's other addresses.
+    /// reason. An unreachable server (`HOST:PORT`) is listed only if it is public and satisfies `is_relevant`. A single
+    /// address of a server is never listed, because the node uses the server's other addresses.
     pub fn outages(&self, is_relevant: impl Fn(&str) -> bool) -> Vec<(String, Fault)> {
         use HealthRecordScope::{Address, Host, WrongContent};
         let mut outages = self.0.records.list_unexpired_faults(|scope| scope == Host);
-        outages.retain(|(host, _)| host.starts_with(PARENT_PROXY_KEY_PREFIX) || is_relevant(host));
+        outages.retain(|(host, _)| {
+            host.starts_with(PARENT_PROXY_KEY_PREFIX) || self.0.public_servers.0.contains_key(host) && is_relevant(host)
+        });
         outages.extend(self.0.records.list_unexpired_faults(|scope| !matches!(scope, Host | Address | WrongContent)));
         outages
     }
@@ -139,6 +163,7 @@ impl UpstreamClient {
         host: HealthRecordKey,
         since: Timestamp,
         url: Url,
+        access: AccessRequest,
         headers: HeaderMap,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
@@ -153,24 +178,28 @@ impl UpstreamClient {
                 let mut headers = headers.clone();
                 headers.extend(range.map(|range| (RANGE, range)));
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
-                let request = Request::new(method, url, headers);
+                let request = Request { access: Some(access.clone()), ..Request::new(method, url.clone(), headers) };
                 let _permit = CONCURRENT_PROBE_PERMITS.acquire().await;
                 if let Err(fault) = self.send_and_record_health(request, true).await {
                     tracing::debug!(host = host.1, %fault, "the upstream host is still unreachable");
+                    if self.may_be_reachable_through_peer(&url, &access, &fault) {
+                        return self.0.records.remove(&host);
+                    }
                 }
                 wait = (wait * 2).min(DOWN_HOST_PROBE_INTERVAL_MAX);
             }
         })
     }
 
-    pub(super) fn record_host_response(&self, url: &Url, response: &UpstreamResponse) {
+    pub(super) fn record_host_response(&self, url: &Url, access: &AccessRequest, response: &UpstreamResponse) {
+        self.0.public_servers.record(url, access);
         let records = &self.0.records;
         for host in self.health_record_keys_for(url) {
             records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL);
         }
         let key = (HealthRecordScope::Url, url.to_string());
         match parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
-            .filter(|_| is_overload_status(response.status))
+            .filter(|_| is_overload_status(response.status) && !access.is_private())
         {
             Some(wait) => {
                 let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
@@ -180,19 +209,32 @@ impl UpstreamClient {
         }
     }
 
-    pub(super) fn record_host_failure(&self, url: &Url, mut headers: HeaderMap, fault: &Fault) {
+    /// Returns whether `fault` says nothing about other requests to the host, because they may take a detour.
+    fn may_be_reachable_through_peer(&self, url: &Url, access: &AccessRequest, fault: &Fault) -> bool {
+        fault.no_peer_reason.is_some() && (access.is_private() || !self.has_own_route(url.host(), url.port()))
+    }
+
+    pub(super) fn record_host_failure(&self, url: &Url, access: &AccessRequest, mut headers: HeaderMap, fault: &Fault) {
         use Cause::*;
         let is_no_connection = super::detour::is_no_connection(fault);
         if !is_no_connection && !matches!(fault.cause, Tls { .. } | Parent { .. } | NoResponse { .. }) {
             return;
         }
+        if self.may_be_reachable_through_peer(url, access, fault) {
+            return;
+        }
+        self.0.public_servers.record(url, access);
         // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it.
-        let parent = self.parent_proxy_health_key(url).filter(|_| is_no_connection);
+        let parent = self.parent_proxy_health_key(url).filter(|_| is_no_connection && fault.no_peer_reason.is_none());
         let host = (HealthRecordScope::Host, parent.unwrap_or_else(|| host_and_port(url)));
         if let Some(since) = self.0.records.record_failure(&host, fault, url) {
             headers::keep_only_health_probe_headers(&mut headers);
             detach_headers_from_read_buffer(&mut headers);
-            tasks::spawn("probe an unreachable host", self.clone().probe_until_up(host, since, url.clone(), headers));
+            let access = AccessRequest { client: None, ..access.clone() };
+            tasks::spawn(
+                "probe an unreachable host",
+                self.clone().probe_until_up(host, since, url.clone(), access, headers),
+            );
         }
     }
 

@@ -3,13 +3,14 @@
 //! [`UpstreamClient::send`] performs one exchange: `connect` opens a stream to a permitted address, `exchange` sends
 //! the request and waits for the response headers, `expectation` validates them, and `body` streams the content.
 //! `records` stores why a server is avoided, and `health` contains the rules for avoiding it. `detour` connects through
-//! another server of the site.
+//! another server of the site, as far as `access` permits.
 //!
 //! [`UpstreamClient::fetch`] also follows redirects, and keeps within the limits of each host. `limiter` decides when
 //! and how a request is sent, `queue` makes the request wait for that decision, and `dispatch` carries it out: with
 //! `exchange`, `http2` or `pipelining`. `file_refusal` keeps the refusal of a single file from counting as a limit.
 //! `requester` tells the limiter which clients wait for a request, and `order` keeps the requests of each client connection in order.
 
+mod access;
 mod attempt;
 mod blocked;
 mod body;
@@ -46,6 +47,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::ready;
 use http::header::LOCATION;
 use http::{HeaderMap, Method, StatusCode};
 
@@ -71,11 +73,13 @@ use crate::family::ExpectedChecksum;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
+use crate::rules::access::AccessRequest;
 use crate::telemetry::status::UpstreamLimit;
 use attempt::Sender;
 use connect::{ConnectDeadline, Connector};
-use health::{ReachabilityProbes, is_overload_status};
-use pool::{ConnectionPool, IDLE_CONNECTION_TIMEOUT};
+use detour::{Detour, DialProgress, Usability};
+use health::{PublicServers, ReachabilityProbes, is_overload_status};
+use pool::{Connection, ConnectionPool, IDLE_CONNECTION_TIMEOUT};
 use queue::{HostQueue, HostQueues};
 use records::{HealthRecordScope, HealthRecords};
 use registries::RegistryTokensAndBackoffs;
@@ -121,20 +125,40 @@ pub struct Request {
     pub requester: Requester,
     /// The digest and size of the requested file, if they are known. They allow the file to be pipelined.
     pub checksum: Option<ExpectedChecksum>,
+    /// The facts for the access rules. By default they come from the requester, the URL and the headers.
+    pub access: Option<AccessRequest>,
 }
 
 impl Request {
     /// Creates a request of the node itself, with no body and the same timeouts as a package manager.
     pub fn new(method: Method, url: Url, headers: HeaderMap) -> Self {
         let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
-        Self { method, url, headers, body: None, timeouts, requester: Requester::default(), checksum: None }
+        Self {
+            method,
+            url,
+            headers,
+            body: None,
+            timeouts,
+            requester: Requester::default(),
+            checksum: None,
+            access: None,
+        }
     }
 
     /// Copies the request for another attempt. The body cannot be replayed and is omitted.
     fn clone_without_body(&self) -> Self {
         let (method, url, headers) = (self.method.clone(), self.url.clone(), self.headers.clone());
         let (requester, checksum) = (self.requester.clone(), self.checksum.clone());
-        Self { method, url, headers, body: None, timeouts: self.timeouts, requester, checksum }
+        Self {
+            method,
+            url,
+            headers,
+            body: None,
+            timeouts: self.timeouts,
+            requester,
+            checksum,
+            access: self.access.clone(),
+        }
     }
 }
 
@@ -162,10 +186,13 @@ struct UpstreamClientInner {
     /// The number of bytes that have arrived over HTTP/2 and are waiting for their readers.
     unread_bytes: Arc<AtomicUsize>,
     records: Arc<HealthRecords>,
+    public_servers: PublicServers,
     reachability_probes: ReachabilityProbes,
     tokens: RegistryTokensAndBackoffs,
     release_redirects: redirect::ReleaseRedirects,
     rate_limiter: Arc<RateLimiter>,
+    /// Limits what arrives through other servers. Their shares of the site's rate pay for it, so it takes none itself.
+    detour_rate_limiter: Arc<RateLimiter>,
     /// Maximum size of one read from upstream: [`BYTES_PER_READ_MAX`], or less under a rate limit so that data arrives
     /// evenly.
     read_max: usize,
@@ -195,10 +222,12 @@ impl UpstreamClient {
             allows_http2: config.http2 && config.rate_limit.is_none(),
             unread_bytes: Arc::default(),
             records,
+            public_servers: PublicServers::default(),
             reachability_probes: ReachabilityProbes::default(),
             tokens: RegistryTokensAndBackoffs::default(),
             release_redirects: redirect::ReleaseRedirects::default(),
             rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
+            detour_rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
             read_max: config.rate_limit.map_or(BYTES_PER_READ_MAX, |rate| {
                 usize::try_from(rate / 4).unwrap_or(BYTES_PER_READ_MAX).clamp(8192, BYTES_PER_READ_MAX)
             }),
@@ -281,16 +310,20 @@ impl UpstreamClient {
     /// Sends one request and records whether the host is up or down. A response timeout, a 429 or a 503 is recorded
     /// only if `is_own_request` is set, which means that the node makes the request itself instead of forwarding it for
     /// a client.
-    async fn send_and_record_health(&self, request: Request, is_own_request: bool) -> Result<UpstreamResponse, Fault> {
-        let (url, headers) = (request.url.clone(), request.headers.clone());
+    async fn send_and_record_health(
+        &self,
+        mut request: Request,
+        is_own_request: bool,
+    ) -> Result<UpstreamResponse, Fault> {
+        let (url, headers, access) = (request.url.clone(), request.headers.clone(), request.settle_access().clone());
         let sender = if is_own_request { Sender::Node } else { Sender::Client };
         let result = self.send_and_validate_response(request, sender).await;
         match &result {
             Ok(response) if is_own_request || !is_overload_status(response.status) => {
-                self.record_host_response(&url, response)
+                self.record_host_response(&url, &access, response)
             }
             Err(fault) if is_own_request || !matches!(fault.cause, Cause::NoResponse { .. }) => {
-                self.record_host_failure(&url, headers, fault);
+                self.record_host_failure(&url, &access, headers, fault);
             }
             _ => {}
         }
@@ -320,6 +353,7 @@ impl UpstreamClient {
         if self.0.records.fault_if_host_down(&(HealthRecordScope::Host, host_and_port(&request.url))).is_some() {
             request.timeouts.connect = request.timeouts.connect.min(DOWN_HOST_CONNECT_TIMEOUT);
         }
+        request.settle_access();
         let mut visited = vec![request.url.clone()];
         let mut redirect = None;
         loop {
@@ -360,34 +394,36 @@ impl UpstreamClient {
     /// Fails if no connection is established within `timeout`.
     pub async fn open_tunnel(
         &self,
-        host: &str,
-        port: u16,
+        access: &AccessRequest,
         loop_headers: &HeaderMap,
         timeout: Duration,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
-        self.open_tunnel_for(&Requester::default(), host, port, loop_headers, Some(DetourPurpose::Tunnel), timeout)
-            .await
+        let (host, port, requester, dial) =
+            (&*access.host, access.port, &Requester::default(), &DialProgress::default());
+        let own = self.open_own_tunnel(requester, host, port, loop_headers, dial, timeout).boxed();
+        let detour = Some(Detour { host, port, purpose: DetourPurpose::Tunnel, access, requester, timeout });
+        let opened =
+            self.0.connector.own_route_or_detour(detour, dial, own, |it| ready(Ok(it)).boxed(), |_| Usability::Usable);
+        let Connection { stream, hop } = opened.await?.into_inner();
+        Ok((stream, hop))
     }
 
-    async fn open_tunnel_for(
+    async fn open_own_tunnel(
         &self,
         requester: &Requester,
         host: &str,
         port: u16,
         loop_headers: &HeaderMap,
-        detour: Option<DetourPurpose>,
+        dial: &DialProgress,
         timeout: Duration,
-    ) -> Result<(UpstreamStream, NextHop), Fault> {
+    ) -> Result<Connection, Fault> {
         let open = || {
-            self.0
-                .connector
-                .open_stream(host, port, Some(loop_headers), detour, ConnectDeadline::after(timeout))
-                .boxed()
+            self.0.connector.open_stream(host, port, Some(loop_headers), dial, ConnectDeadline::after(timeout)).boxed()
         };
         let Some(parent) = self.0.connector.parent_proxy_for(host) else { return open().await };
-        let ((stream, hop), ticket) =
+        let (Connection { stream, hop }, ticket) =
             self.within_parent_limit(parent, host, requester, timeout, open, |_| false).await?;
-        Ok((stream.with_parent_ticket(ticket), hop))
+        Ok(Connection { stream: stream.with_parent_ticket(ticket), hop })
     }
 }
 

@@ -83,7 +83,8 @@ impl PoolRoute {
     /// Keeps a connection whose responses have been read completely. Closes the connection instead if the pool is full,
     /// or if the connection is a tunnel whose place at the parent proxy another request needs.
     pub(super) fn put(&self, connection: Connection) {
-        if connection.stream.blocks_requests_to_parent() {
+        // A detour is permitted for only one request.
+        if connection.stream.blocks_requests_to_parent() || matches!(connection.hop, NextHop::Peer(_)) {
             return;
         }
         let mut connections = self.pool.idle.lock();

@@ -26,6 +26,7 @@ use crate::content::{KeyHash, Url};
 use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
+use crate::rules::access::AccessRequest;
 
 const TRACKED_REGISTRIES_MAX: usize = 256;
 
@@ -118,7 +119,7 @@ impl UpstreamClient {
         let tokens = &self.0.tokens;
         let cached = tokens.servers.get(&scope.registry);
         let token = match &cached {
-            Some(server) => self.anonymous_token_for(&scope, server, request.timeouts).await?,
+            Some(server) => self.anonymous_token_for(&scope, server, request.timeouts, request.access.clone()).await?,
             None => None,
         };
         let mut response = self.send_to_registry(request.clone_without_body(), token.as_deref()).await?;
@@ -138,7 +139,7 @@ impl UpstreamClient {
             let _ = response.body.buffer_whole_body().await;
         }
         response.body.leave_queue();
-        match self.anonymous_token_for(&scope, &server, request.timeouts).await? {
+        match self.anonymous_token_for(&scope, &server, request.timeouts, request.access.clone()).await? {
             Some(token) => {
                 drop(response);
                 self.send_to_registry(request, Some(&token)).await
@@ -212,13 +213,14 @@ impl UpstreamClient {
         scope: &TokenScope,
         server: &TokenServer,
         timeouts: Timeouts,
+        access: Option<AccessRequest>,
     ) -> Result<Option<Arc<RegistryToken>>, Fault> {
         let (tokens, now) = (&self.0.tokens.tokens, self.0.clock.now());
         tokens.remove_if(scope, |token| token.expires <= now);
         let fetch_token = async {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
             let url = server.token_url_for_repository(&scope.repository);
-            let request = Request { timeouts, ..Request::new(Method::GET, url, headers) };
+            let request = Request { timeouts, access, ..Request::new(Method::GET, url, headers) };
             let response = self.fetch_boxed(request).await.map_err(Some)?;
             match response.status.as_u16() {
                 200 => read_token_response(response, now).await.map(Arc::new).map_err(Some),

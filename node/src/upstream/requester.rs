@@ -3,8 +3,9 @@
 //! Locks are taken in this order: an [`Interest`], the links of an [`UpstreamWork`], a host's queue.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::limiter::{ClientId, Parallelism, RequestId, TICK, Waiter, count};
 use super::order::{PlaceInOrder, RequestOrder};
 use super::queue::HostQueue;
+use crate::rules::access::AccessRequest;
 
 /// The longest wait for upstream if there is a fallback. apt and dnf give up after 30 seconds without a response.
 const WAIT_WITH_FALLBACK_MAX: Duration = Duration::from_secs(25);
@@ -37,6 +39,8 @@ struct Interest {
 pub(super) struct UpstreamWork {
     pub(super) links: Mutex<WorkLinks>,
     pub(super) place: PlaceInOrder,
+    /// The client's request that the access rules have admitted. It is unset for the node's own work.
+    pub(super) access: OnceLock<AccessRequest>,
     progress: watch::Sender<WorkProgress>,
     /// The time of the last sign that upstream is working on the requests.
     active_at: Mutex<Option<Instant>>,
@@ -144,6 +148,10 @@ impl Requester {
         let work = Arc::new(UpstreamWork { place, ..UpstreamWork::default() });
         work.replace_waiter(None, waiter);
         Self { interest: Arc::new(Mutex::new(Interest { waiter, works: vec![work.clone()] })), work }
+    }
+
+    pub fn client_address(&self) -> Option<IpAddr> {
+        self.work.access.get()?.client
     }
 
     /// Records that the cache, a peer, another download or upstream is serving the request, so that the client's later

@@ -10,9 +10,9 @@ use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_rustls::client::TlsStream;
 
+use super::detour::DetourSlot;
 use super::queue::Ticket;
 use super::tls::ALPN_HTTP2;
 use crate::cluster::links::PeerStream;
@@ -36,7 +36,7 @@ pub struct UpstreamStream {
     is_http2: bool,
     /// The lane that a tunnel occupies at the parent proxy for as long as the tunnel is open.
     parent_ticket: Option<Ticket>,
-    _detour_slot: Option<OwnedSemaphorePermit>,
+    _detour_slot: Option<DetourSlot>,
 }
 
 trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {
@@ -67,7 +67,7 @@ impl UpstreamStream {
         Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: None }
     }
 
-    pub(super) fn detour(stream: PeerStream, slot: OwnedSemaphorePermit) -> Self {
+    pub(super) fn detour(stream: PeerStream, slot: DetourSlot) -> Self {
         let received = ReceivedBytesCounter::default();
         Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: Some(slot) }
     }

@@ -72,9 +72,14 @@ fn encoding_matches_the_golden_bytes() {
         source: BoundedBytes::truncated(b"c:d"),
         size: Some(5),
         is_direct: true,
+        client: OptionalTrailingField(RequestingClient::Address([10, 0, 0, 1].into())),
     };
     let delegated = GetRequest { delegation: OptionalTrailingField(Some(delegation)), ..example_request() };
-    assert_eq!(hex(&delegated.encode()), format!("0156{key}01{sevens}01010101ac0201{described}03633a64010501"));
+    let client = "02000a000001";
+    assert_eq!(hex(&delegated.encode()), format!("015c{key}01{sevens}01010101ac0201{described}03633a64010501{client}"));
+    // Versions of imirror up to 0.11 omit the client.
+    let earlier = GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &delegated.encode()[2..2 + 0x56]));
+    assert_eq!(earlier.unwrap().unwrap().delegation.0.unwrap().client.0, RequestingClient::Unknown);
     // Versions of imirror without zones omit the last field, `delegation`.
     let body = &example_request().encode()[2..];
     assert_eq!(

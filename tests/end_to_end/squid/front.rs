@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use imirror_tests::http::{Connection, Response};
+use imirror_tests::http::{Connection, Response, connect_from};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
@@ -21,16 +21,6 @@ fn start_node_in_front_of_proxy(origin: &Origin, central: &str, more: &str) -> (
     let listen = reserve_loopback_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{more}");
     (Node::start(&[origin.address()], &section), listen)
-}
-
-/// Connects to `to` from the local address `address`.
-fn connect_from(address: [u8; 4], to: SocketAddr) -> TcpStream {
-    let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
-    rustix::net::bind(&socket, &SocketAddr::from((address, 0))).unwrap();
-    rustix::net::connect(&socket, &to).unwrap();
-    let stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    stream
 }
 
 const CLIENT_IP: [u8; 4] = [127, 0, 0, 9];

@@ -351,6 +351,7 @@ fn ca_certificates_finding(count: usize, error: Option<String>) -> Finding {
 /// respond.
 fn name_servers_finding(config: &Config, servers: &[String], unresponsive: &[String]) -> Finding {
     match (servers, unresponsive, &config.upstream.proxy) {
+        _ if !config.upstream.uplink => ok_finding("name servers", "not needed because this node has no uplink"),
         ([], _, None) => {
             let advice = "Add a name server to /etc/resolv.conf, or set `[upstream] proxy` so that the parent proxy resolves names.";
             warning_finding("name servers", "none in /etc/resolv.conf, so mirror host names may not resolve", advice)
@@ -382,6 +383,9 @@ fn responds_to_dns_query(server: &str) -> bool {
 /// too.
 fn check_parent_proxy(config: &Config) -> Finding {
     let Some(proxy) = &config.upstream.proxy else { return ok_finding("parent proxy", "none configured") };
+    if !config.upstream.uplink {
+        return ok_finding("parent proxy", "not used because this node has no uplink");
+    }
     match block_on_proxy_probe(async {
         upstream_http_client(config).probe_parent_proxy(proxy, PARENT_PROXY_TIMEOUT).await
     }) {

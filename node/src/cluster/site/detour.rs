@@ -1,21 +1,30 @@
 //! Opens a detour, which is a stream to an upstream server through another server of the site.
 //!
 //! The stream starts with a [`DetourRequest`] as JSON, after its length in two bytes. The peer responds with one byte
-//! once it has a connection to that server. It declines by closing the stream, as nodes of earlier versions do.
+//! once it has a connection to that server. It declines with another byte and a reason, or by closing the stream.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use imirror_protocol::NodeId;
+use imirror_protocol::transfer::RequestingClient;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::Site;
 use crate::cluster::links::{PeerStream, StreamKind};
+use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
+use crate::rules::access::AccessRequest;
 
-const ACCEPTED: u8 = 1;
+/// The response of version 0.11, and the only acceptance that it understands.
+const ACCEPTED_WITHIN_STREAM_LIMIT: u8 = 1;
+const ACCEPTED: u8 = 2;
+const REFUSED_BY_RULE: u8 = 3;
+const CANNOT_CONNECT: u8 = 4;
+const REASON_BYTES_MAX: u64 = 512;
 /// How long a server can try to connect before the next server is asked too.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(500);
 const SERVERS_ASKED_MAX: usize = 32;
@@ -27,8 +36,29 @@ pub struct DetourRequest {
     pub host: String,
     pub port: u16,
     pub purpose: DetourPurpose,
-    /// Whether the sender enforces `[clients] repositories_only` itself.
+    /// Whether the sender has made sure that the request is for repository content.
     pub repositories_only: bool,
+    /// The request that has led to this server. Version 0.11 neither sends nor reads it.
+    #[serde(default)]
+    pub access: Option<AccessRequest>,
+    /// Whether the sender's `[upstream] hosts` permits this server only at a public address.
+    #[serde(default)]
+    pub needs_public_address: bool,
+}
+
+pub struct AcceptedDetour {
+    pub server: NodeId,
+    pub stream: PeerStream,
+    /// Whether the stream takes one of those that carry files, because the server runs version 0.11.
+    pub is_within_stream_limit: bool,
+}
+
+/// Why a server does not provide a detour.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DeclinedDetour {
+    NoReason,
+    CannotConnect(String),
+    RefusedByRule(String),
 }
 
 /// What an accepted detour carries.
@@ -44,49 +74,101 @@ pub enum DetourPurpose {
 }
 
 impl Site {
+    pub fn has_other_servers(&self) -> bool {
+        !self.0.lock_state().cluster.detour_servers(None).is_empty()
+    }
+
+    /// Returns the address to which this node's `[clients] allow` applies when `peer` makes a request for `client`.
+    /// A client on the peer's own machine has the peer's address, and so has a client that the peer does not name.
+    pub fn address_of_forwarded_client(&self, peer: NodeId, client: RequestingClient) -> Option<IpAddr> {
+        let of_peer = self.0.lock_state().links.get(&peer).and_then(|links| Some(links.last()?.remote_ip()));
+        let of_peer = of_peer.unwrap_or(IpAddr::from([0; 4]));
+        match client {
+            RequestingClient::Node => None,
+            RequestingClient::Address(address) if !address.is_loopback() || of_peer.is_loopback() => Some(address),
+            RequestingClient::Address(_) | RequestingClient::Unknown => Some(of_peer),
+        }
+    }
+
     /// Returns a stream through the first server that accepts `request`. The caller must apply a timeout.
+    ///
+    /// # Errors
+    /// If all servers decline, returns the first reason.
     pub async fn open_detour(
         &self,
         request: &DetourRequest,
         last_used: Option<NodeId>,
-    ) -> Option<(NodeId, PeerStream)> {
-        let json = serde_json::to_vec(request).ok()?;
-        let message = &[&u16::try_from(json.len()).ok()?.to_be_bytes()[..], &json].concat();
-        let ask = |server| {
-            async move {
-                let mut stream = self.open_stream(server, StreamKind::Detour).await.ok()?;
-                stream.write_all(message).await.ok()?;
-                (stream.read_u8().await.ok()? == ACCEPTED).then_some((server, stream))
-            }
-            .boxed()
-        };
+    ) -> Result<AcceptedDetour, DeclinedDetour> {
+        let ask = |server| self.request_detour(server, request).boxed();
         let servers = self.0.lock_state().cluster.detour_servers(last_used);
         let mut attempts = HedgedAttempts::new(NEXT_SERVER_DELAY, servers.into_iter().take(SERVERS_ASKED_MAX).map(ask));
-        loop {
-            if let Some(accepted) = attempts.next().await? {
-                return Some(accepted);
+        let mut declined = None;
+        while let Some(response) = attempts.next().await {
+            match response {
+                Some(Ok(accepted)) => return Ok(accepted),
+                Some(Err(reason)) => declined = declined.or(Some(reason)),
+                None => {}
             }
         }
+        Err(declined.unwrap_or(DeclinedDetour::NoReason))
+    }
+
+    async fn request_detour(
+        &self,
+        server: NodeId,
+        request: &DetourRequest,
+    ) -> Option<Result<AcceptedDetour, DeclinedDetour>> {
+        let json = serde_json::to_vec(request).ok()?;
+        let mut stream = self.open_stream(server, StreamKind::Detour).await.ok()?.exempt_from_limits()?;
+        stream.write_all(&[&u16::try_from(json.len()).ok()?.to_be_bytes()[..], &json].concat()).await.ok()?;
+        let decline = match stream.read_u8().await.ok()? {
+            ACCEPTED => return Some(Ok(AcceptedDetour { server, stream, is_within_stream_limit: false })),
+            ACCEPTED_WITHIN_STREAM_LIMIT => {
+                return Some(Ok(AcceptedDetour { server, stream, is_within_stream_limit: true }));
+            }
+            REFUSED_BY_RULE => DeclinedDetour::RefusedByRule,
+            CANNOT_CONNECT => DeclinedDetour::CannotConnect,
+            _ => return None,
+        };
+        let mut reason = Vec::new();
+        stream.take(REASON_BYTES_MAX).read_to_end(&mut reason).await.ok()?;
+        let reason = String::from_utf8_lossy(&reason).replace(char::is_control, " ");
+        Some(Err(decline(format!("{} reports: {reason}", self.node_display_name(server)))))
     }
 }
 
 impl PeerStream {
-    /// Reads the start of a detour. Returns `None` if the request is malformed or late.
-    pub async fn read_detour_request(&mut self) -> Option<DetourRequest> {
+    /// Reads the start of a detour. Returns `None` if the request is malformed or late, or if there are too many.
+    pub async fn read_detour_request(mut self) -> Option<(Self, DetourRequest)> {
         let read = async {
             let mut json = vec![0; self.read_u16().await.ok()?.into()];
             self.read_exact(&mut json).await.ok()?;
             serde_json::from_slice(&json).ok()
         };
-        timeout(REQUEST_READ_TIMEOUT, read).await.ok()?
+        let request = timeout(REQUEST_READ_TIMEOUT, read).await.ok()??;
+        Some((self.exempt_from_limits()?, request))
     }
 
-    /// Accepts the detour if `connecting` succeeds while the peer is still waiting.
-    pub async fn accept_detour_after<T, E>(&mut self, connecting: impl Future<Output = Result<T, E>>) -> Option<T> {
-        let connected = tokio::select! {
-            result = connecting => result.ok()?,
+    /// Accepts `request` if `connecting` succeeds while the peer is still waiting, and declines it if that fails.
+    pub async fn accept_detour_after<T>(
+        mut self,
+        request: &DetourRequest,
+        connecting: impl Future<Output = Result<T, Fault>>,
+    ) -> Option<(Self, T)> {
+        let result = tokio::select! {
+            result = connecting => result,
             () = self.wait_until_cancelled() => return None,
         };
-        self.write_u8(ACCEPTED).await.ok().map(|()| connected)
+        let (code, reason) = match result {
+            Ok(connected) => {
+                let code = if request.access.is_some() { ACCEPTED } else { ACCEPTED_WITHIN_STREAM_LIMIT };
+                return self.write_u8(code).await.ok().map(|()| (self, connected));
+            }
+            Err(Fault { cause: Cause::DestinationForbidden { detail }, .. }) => (REFUSED_BY_RULE, detail.to_string()),
+            Err(fault) => (CANNOT_CONNECT, fault.to_string()),
+        };
+        self.write_all(&[&[code], reason.as_bytes()].concat()).await.ok()?;
+        self.wait_until_sent().await;
+        None
     }
 }

@@ -118,6 +118,9 @@ repositories_only = true
 [upstream]
 proxy = "http://user:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@squid:3128"
 allow = ["127.0.0.1:8000", "10.0.0.0/8", "[::1]:81", "192.0.2.0/24:99"]
+hosts = ["*.example.org"]
+uplink = false
+through_peers = "nothing"
 connections_per_host = 4
 http2 = false
 rate_limit = "2MiB/s"

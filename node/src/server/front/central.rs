@@ -187,6 +187,9 @@ mod tests {
         let config = config::Upstream {
             proxy: None,
             allow: Vec::new(),
+            hosts: Vec::new(),
+            uplink: true,
+            through_peers: config::ThroughPeers::Repositories,
             connections_per_host: 8,
             http2: true,
             rate_limit: None,

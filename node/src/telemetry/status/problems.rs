@@ -163,7 +163,8 @@ fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> V
     }
     for entry in &health.unreachable {
         let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
-        let advice = "Check that machine's uplink and firewall, `[upstream] proxy` and the proxy's rules";
+        let advice = "Check that machine's uplink and firewall, `[upstream] proxy` and the proxy's rules. If it is meant to \
+                      have no uplink, set `[upstream] uplink = false`";
         add(ProblemKind::Unreachable, format!("{node} cannot reach {server}"), reason, advice);
     }
     for entry in &health.checksum_mismatches {

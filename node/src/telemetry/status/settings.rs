@@ -19,6 +19,9 @@ pub struct SettingsStatus {
     pub own: Vec<String>,
     /// The keys that have changed in the files since the node started.
     pub awaiting_restart: BTreeSet<String>,
+    /// Whether the node is declared to have no uplink.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_uplink: bool,
     /// Whether the files have become invalid since the node started.
     pub is_invalid: bool,
 }

@@ -100,7 +100,9 @@ async fn forbidden_destinations_are_never_dialled() {
         let url = Url::parse(&format!("http://{host}:{port}/")).unwrap();
         let fault = client.send(get_request(url.clone())).await.err().unwrap();
         assert_eq!((fault.error_source, fault.cause_label()), (ErrorSource::Client, "destination-forbidden"), "{host}");
-        assert!(client.open_tunnel(url.host(), port, &HeaderMap::new(), TEST_TIMEOUTS.connect).await.is_err());
+        assert!(
+            client.open_tunnel(&tunnel_to(url.host(), port), &HeaderMap::new(), TEST_TIMEOUTS.connect).await.is_err()
+        );
         assert!(client.known_outage_error(&url).is_none());
     }
     // The node's own listening port stays forbidden even if `[upstream] allow` permits its IP address.

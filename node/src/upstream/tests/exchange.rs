@@ -290,3 +290,12 @@ async fn response_is_readable_through_body_trait() {
     assert_eq!(response.body.size_hint().exact(), Some(2));
     assert_eq!(response.body.collect().await.unwrap().to_bytes(), "ok");
 }
+
+#[tokio::test]
+async fn response_for_a_peer_counts_towards_the_rate_limit() {
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await;
+    let client = client_with_config(&config::Upstream { rate_limit: Some(8), ..upstream_config(None) });
+    let before = tokio::time::Instant::now();
+    assert_eq!(read_body(client.send_for_peer(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert!(client.0.rate_limiter.was_used_recently(before));
+}

@@ -20,7 +20,7 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
             is_down.then_some("no-answer")
         );
     }
-    assert_eq!(client.outages(|_| true).len(), 1);
+    assert_eq!(client.outages(|_| true), [], "a private request never becomes an alarm");
     while client.known_outage_error(&origin.url("/")).is_some() {
         // The sleep uses virtual time, so the test does not really wait for the probes.
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -36,7 +36,8 @@ async fn probes_of_down_host_back_off_exponentially() {
     let origin = ScriptedServer::start(vec![vec![Reset]; 8]).await;
     let unreachable_fault = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
     let (client, start) = (client(), tokio::time::Instant::now());
-    client.record_host_failure(&origin.url("/"), HeaderMap::new(), &unreachable_fault);
+    let access = AccessRequest::for_lookup(None, Route::Probe, &origin.url("/"));
+    client.record_host_failure(&origin.url("/"), &access, HeaderMap::new(), &unreachable_fault);
     // The interval doubles up to 30 seconds, plus up to 25% jitter.
     for (probes, earliest) in [1, 3, 7, 15, 31, 61, 91].into_iter().enumerate() {
         while origin.accepted_connection_count() <= probes {
@@ -55,13 +56,13 @@ async fn retry_after_marks_url_busy_until_next_success() {
     let clock = Clock::manual(Timestamp(0));
     let client =
         UpstreamClient::new(&upstream_config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
-    client.fetch(get_request(origin.url("/"))).await.unwrap();
-    assert!(client.known_outage_error(&origin.url("/")).is_none());
-    client.fetch(get_request(origin.url("/"))).await.unwrap();
-    assert_eq!(client.known_outage_error(&origin.url("/")).unwrap().cause_label(), "status");
+    client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
+    assert!(client.known_outage_error(&origin.url("/a_1_all.deb")).is_none());
+    client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
+    assert_eq!(client.known_outage_error(&origin.url("/a_1_all.deb")).unwrap().cause_label(), "status");
     assert!(client.known_outage_error(&origin.url("/other")).is_none(), "the status applies only to its own path");
-    client.fetch(get_request(origin.url("/"))).await.unwrap();
-    assert!(client.known_outage_error(&origin.url("/")).is_none());
+    client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
+    assert!(client.known_outage_error(&origin.url("/a_1_all.deb")).is_none());
 }
 
 #[tokio::test(start_paused = true)]

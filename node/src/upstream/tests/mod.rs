@@ -28,6 +28,7 @@ use super::*;
 use crate::config::{AllowedDestination, ParentProxy, Secret};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
+use crate::rules::access::{Content, Route};
 
 /// One step of a server's script for a connection. The connection closes after the last step.
 #[derive(Clone)]
@@ -175,6 +176,9 @@ fn upstream_config(parent: Option<ParentProxy>) -> config::Upstream {
         proxy: parent,
         no_proxy: Vec::new(),
         allow,
+        hosts: Vec::new(),
+        uplink: true,
+        through_peers: config::ThroughPeers::Repositories,
         connections_per_host: 8,
         http2: true,
         rate_limit: None,
@@ -192,6 +196,10 @@ fn client() -> UpstreamClient {
 
 const TEST_TIMEOUTS: Timeouts =
     Timeouts { connect: Duration::from_secs(20), head: Duration::from_secs(20), stall: Duration::from_secs(20) };
+
+fn tunnel_to(host: &str, port: u16) -> AccessRequest {
+    AccessRequest::for_server(None, Route::Tunnel, host, port, Content::Other)
+}
 
 fn get_request(url: Url) -> Request {
     Request { timeouts: TEST_TIMEOUTS, ..Request::new(Method::GET, url, HeaderMap::new()) }

@@ -60,7 +60,7 @@ async fn an_unreachable_parent_is_remembered_for_all_hosts_behind_it() {
     assert!(client.known_outage_error(&url("a")).is_some() && client.known_outage_error(&url("b")).is_some());
     let parent = ParentProxy { host: "nowhere.invalid".into(), port: 3128, credentials: None, is_tls: false };
     let fault = client_with_config(&upstream_config(Some(parent)))
-        .open_tunnel("example.org", 443, &HeaderMap::new(), TEST_TIMEOUTS.connect)
+        .open_tunnel(&tunnel_to("example.org", 443), &HeaderMap::new(), TEST_TIMEOUTS.connect)
         .await
         .unwrap_err();
     assert!(
@@ -78,21 +78,25 @@ async fn tunnel_through_parent_relays_data_or_reports_refusal() {
     .await;
     let client = client_with_config(&upstream_config(parent.as_parent_proxy(None)));
     let (mut stream, _) =
-        client.open_tunnel("example.org", 443, &HeaderMap::new(), TEST_TIMEOUTS.connect).await.unwrap();
+        client.open_tunnel(&tunnel_to("example.org", 443), &HeaderMap::new(), TEST_TIMEOUTS.connect).await.unwrap();
     let mut received = String::new();
     stream.read_to_string(&mut received).await.unwrap();
     assert_eq!(received, "hello");
     assert_eq!(parent.received_requests()[0], "CONNECT example.org:443 HTTP/1.1\r\nHost: example.org:443\r\n\r\n");
     assert_eq!(
         client
-            .open_tunnel("example.org", 443, &HeaderMap::new(), TEST_TIMEOUTS.connect)
+            .open_tunnel(&tunnel_to("example.org", 443), &HeaderMap::new(), TEST_TIMEOUTS.connect)
             .await
             .unwrap_err()
             .cause_label(),
         "parent-proxy"
     );
     assert_eq!(
-        client.open_tunnel("127.2", 443, &HeaderMap::new(), TEST_TIMEOUTS.connect).await.unwrap_err().cause_label(),
+        client
+            .open_tunnel(&tunnel_to("127.2", 443), &HeaderMap::new(), TEST_TIMEOUTS.connect)
+            .await
+            .unwrap_err()
+            .cause_label(),
         "destination-forbidden"
     );
 }

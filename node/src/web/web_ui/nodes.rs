@@ -27,6 +27,7 @@ struct DisplayedNode<'a> {
     cache: Option<&'a CacheUsage>,
     today: TrafficTotals,
     downloads: &'a [DownloadProgress],
+    has_no_uplink: bool,
 }
 
 impl<'a> DisplayedNode<'a> {
@@ -34,10 +35,12 @@ impl<'a> DisplayedNode<'a> {
     fn all(snapshot: &SiteSnapshot<'a>) -> Vec<Self> {
         let status = snapshot.status;
         let running = status.site.nodes.iter().map(|member| {
-            let (cache, downloads) = match &member.report {
-                _ if member.id == status.node.id => (Some(&status.cache), &status.downloads[..]),
-                Some(report) => (report.cache.as_ref(), &report.downloads[..]),
-                None => (None, &[][..]),
+            let (cache, downloads, settings) = match &member.report {
+                _ if member.id == status.node.id => {
+                    (Some(&status.cache), &status.downloads[..], Some(&status.settings))
+                }
+                Some(report) => (report.cache.as_ref(), &report.downloads[..], Some(&report.settings)),
+                None => (None, &[][..], None),
             };
             let today = member.today.unwrap_or_default();
             let description = match member.state.as_str() {
@@ -47,13 +50,24 @@ impl<'a> DisplayedNode<'a> {
             };
             let SiteMemberStatus { name, address, details, .. } = member;
             let state = (member.state.as_str(), description.to_owned());
-            Self { name, address, state, details, member: Some(member), cache, today, downloads }
+            let has_no_uplink = settings.is_some_and(|settings| settings.has_no_uplink);
+            Self { name, address, state, details, member: Some(member), cache, today, downloads, has_no_uplink }
         });
         let down = status.site.down.iter().map(|node| {
             let DownNode { name, address, details, today, .. } = node;
             let state =
                 (if node.state == NodeDownReason::Stopped { "stopped" } else { "missing" }, node.describe_state());
-            Self { name, address, state, details, member: None, cache: None, today: *today, downloads: &[] }
+            Self {
+                name,
+                address,
+                state,
+                details,
+                member: None,
+                cache: None,
+                today: *today,
+                downloads: &[],
+                has_no_uplink: false,
+            }
         });
         let mut all: Vec<Self> = running.chain(down).collect();
         all.sort_by_key(|node| (node.details.zone.as_str(), node.name));

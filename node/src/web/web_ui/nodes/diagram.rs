@@ -103,11 +103,19 @@ fn render_node(snapshot: &SiteSnapshot<'_>, node: &DisplayedNode<'_>, busiest: u
         false => html!("<text x=170 y=42>{}</text>", node.state.1),
     };
     let upstream_class = if node.downloads.iter().all(|it| it.is_from_peer()) { "upstream" } else { "upstream active" };
+    let from_upstream = match node.has_no_uplink {
+        true => html!(
+            "<g><title>From upstream, through another node</title><text x=51 y=30>no uplink</text>\
+             <text x=51 y=43>{}</text></g>",
+            format_bytes(node.today.bytes_from_upstream)
+        ),
+        false => band(upstream_class, 5, node.today.bytes_from_upstream, "From upstream"),
+    };
     html!(
         "<title>{}</title>{}{}<rect x=96 y=5 width=148 height=51 rx=6></rect><circle class={} cx=107 cy=18 r=4></circle>\
          <text class=name x=170 y=22>{}</text>{}",
         node.name,
-        band(upstream_class, 5, node.today.bytes_from_upstream, "From upstream"),
+        from_upstream,
         band("to-clients", 240, node.today.bytes_to_clients, "To clients"),
         node.state.0,
         node.link_to_web_ui(snapshot, &shorten(node.name)),

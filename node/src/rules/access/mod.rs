@@ -1,0 +1,222 @@
+//! Decides what a client may reach. [`AccessRules::decide`] is the only place that applies the administrator's
+//! restrictions, for every [`Route`], on the client's own node and on a node that forwards the request.
+
+mod content;
+
+use std::net::IpAddr;
+
+use http::{HeaderMap, Method};
+use serde::{Deserialize, Serialize};
+
+use crate::config::{ClientNetwork, Clients, Config, ThroughPeers, units};
+use crate::content::Url;
+
+pub use content::{Content, Secret};
+
+macro_rules! routes {
+    ($($(#[$about:meta])* $name:ident,)+) => {
+        /// The way in which a request names its upstream server.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        pub enum Route {
+            $($(#[$about])* $name,)+
+        }
+
+        impl Route {
+            pub const ALL: &[Self] = &[$(Self::$name),+];
+        }
+    };
+}
+
+routes! {
+    /// `GET /HOST/PATH`.
+    MirrorUrl,
+    /// Any URL of a repository in the configuration.
+    NamedRepository,
+    /// `GET /by-digest/…`.
+    Digest,
+    /// `GET /v2/…`.
+    Registry,
+    /// `GET /-/list/…`, for the list or for a file on its mirrors.
+    MirrorList,
+    /// `CONNECT HOST:PORT`.
+    Tunnel,
+    /// A check whether a server responds. The client gets nothing of the response.
+    Probe,
+    /// The node's own work, such as prefetching, which names no host that it has not met before.
+    Node,
+    /// `GET http://HOST/PATH`. A route of a later version is treated like this one.
+    #[serde(other)]
+    Proxy,
+}
+
+/// The facts about a request on which access depends. They also apply to the redirects, mirrors and token servers to
+/// which the request leads. Nodes of all versions exchange them as JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessRequest {
+    /// The client's address, or `None` if the node acts for all its clients.
+    pub client: Option<IpAddr>,
+    pub route: Route,
+    /// The host that the client has named.
+    pub host: String,
+    pub port: u16,
+    pub content: Content,
+    pub secret: Secret,
+}
+
+impl AccessRequest {
+    /// Describes a request for `file` by a client that has named the server of `named`.
+    pub fn new(client: Option<IpAddr>, route: Route, method: &Method, named: &Url, file: &Url) -> Self {
+        let is_download = matches!(*method, Method::GET | Method::HEAD);
+        let content = if is_download { Content::of_download(file) } else { Content::Other };
+        Self::for_server(client, route, named.host(), named.port(), content)
+    }
+
+    /// Describes a request whose content does not depend on a path.
+    pub fn for_server(client: Option<IpAddr>, route: Route, host: &str, port: u16, content: Content) -> Self {
+        Self { client, route, host: host.into(), port, content, secret: Secret::Nothing }
+    }
+
+    /// Describes a request for a mirror list or a probe. Either can have any URL.
+    pub fn for_lookup(client: Option<IpAddr>, route: Route, url: &Url) -> Self {
+        Self::for_server(client, route, url.host(), url.port(), Content::Repository).sent_as(url, &HeaderMap::new())
+    }
+
+    /// Adds the secrets in the request that goes upstream.
+    #[must_use]
+    pub fn sent_as(self, url: &Url, headers: &HeaderMap) -> Self {
+        Self { secret: self.secret.max(Secret::of(url, headers)), ..self }
+    }
+
+    /// Returns whether the request's server must not appear in an alarm.
+    pub fn is_private(&self) -> bool {
+        self.content == Content::Other || self.secret == Secret::Credentials
+    }
+}
+
+/// Something that a node is about to do.
+#[derive(Debug, Clone, Copy)]
+pub enum Step<'a> {
+    /// Serve its own client, from the cache or from upstream.
+    Serve(&'a AccessRequest),
+    /// Send a request through another node's uplink.
+    SendToPeer(&'a AccessRequest),
+    /// Use its own uplink for another node.
+    ForwardForPeer(&'a AccessRequest),
+    /// Connect to an address of a host, which a redirect or a mirror list may have named.
+    Connect(&'a str, IpAddr),
+}
+
+/// The administrator's restrictions.
+#[derive(Debug)]
+pub struct AccessRules {
+    clients: Clients,
+    hosts: Vec<String>,
+    through_peers: ThroughPeers,
+    /// The hosts in the `[repos]` section.
+    repository_hosts: Vec<String>,
+}
+
+impl AccessRules {
+    pub fn new(config: &Config) -> Self {
+        let urls = config.repos.values().flat_map(|repo| repo.upstreams.iter().chain(&repo.metalink));
+        Self {
+            clients: config.clients.clone(),
+            hosts: config.upstream.hosts.clone(),
+            through_peers: config.upstream.through_peers,
+            repository_hosts: urls.filter_map(|url| Some(normalise(Url::parse(url).ok()?.host()))).collect(),
+        }
+    }
+
+    /// Decides whether the node may take `step`.
+    ///
+    /// # Errors
+    /// Returns the reason for a refusal, which names the configuration key.
+    pub fn decide(&self, step: Step<'_>) -> Result<(), String> {
+        match step {
+            Step::Serve(request) => self.check_client(request),
+            Step::SendToPeer(request) => self.check_passage_through_peer(request),
+            Step::ForwardForPeer(request) => self.check_passage_through_peer(request).and(self.check_client(request)),
+            Step::Connect(host, address) if self.needs_public_address(host) && is_private_address(address) => {
+                Err(format!("{host} has a private address (the administrator can add the host to `[upstream] hosts`)"))
+            }
+            Step::Connect(..) => Ok(()),
+        }
+    }
+
+    /// Returns whether the administrator has restricted the hosts, and has not named `host` anywhere.
+    pub fn needs_public_address(&self, host: &str) -> bool {
+        !self.is_listed(host) && !self.repository_hosts.contains(&normalise(host))
+    }
+
+    fn is_listed(&self, host: &str) -> bool {
+        self.hosts.is_empty() || matches_any(&self.hosts, host)
+    }
+
+    fn check_client(&self, request: &AccessRequest) -> Result<(), String> {
+        let (AccessRequest { host, port, .. }, clients) = (request, &self.clients);
+        let refuse =
+            |subject: String, key: &str| Err(format!("{subject} (the administrator can allow it with `{key}`)"));
+        if let Some(client) = request.client.filter(|client| !clients.permits(*client)) {
+            return refuse(format!("a request from {client}"), "[clients] allow");
+        }
+        let is_host_allowed = match request.route {
+            Route::Proxy | Route::MirrorUrl | Route::Digest | Route::Registry | Route::Tunnel => self.is_listed(host),
+            Route::NamedRepository | Route::MirrorList | Route::Probe => !self.needs_public_address(host),
+            Route::Node => true,
+        };
+        if !is_host_allowed {
+            return refuse(format!("a request for {host}"), "[upstream] hosts");
+        }
+        if request.route != Route::Tunnel {
+            let reason =
+                "a request that is not a download from a package repository (see `[clients] repositories_only`)";
+            let is_refused = clients.repositories_only && request.content != Content::Repository;
+            return if is_refused { Err(reason.into()) } else { Ok(()) };
+        }
+        if !clients.connect_ports.contains(port) {
+            return refuse(format!("CONNECT to port {port}"), "[clients] connect_ports");
+        }
+        let allows_every_host = clients.connect_hosts.is_empty() && !clients.repositories_only;
+        if !allows_every_host && !matches_any(&clients.connect_hosts, host) {
+            return refuse(format!("CONNECT to {host}"), "[clients] connect_hosts");
+        }
+        Ok(())
+    }
+
+    fn check_passage_through_peer(&self, request: &AccessRequest) -> Result<(), String> {
+        let advice = "the administrator can set `[upstream] through_peers = \"everything\"` on both servers";
+        Err(match (self.through_peers, request.secret) {
+            (ThroughPeers::Nothing, _) => {
+                "no request passes through another server (see `[upstream] through_peers`)".into()
+            }
+            // Any member can claim to be a server.
+            (_, Secret::Credentials) => "a request with credentials never passes through another server".into(),
+            (ThroughPeers::Repositories, _) if request.content == Content::Other || request.route == Route::Tunnel => {
+                format!("only repository content passes through another server ({advice})")
+            }
+            (ThroughPeers::Repositories, Secret::InUrl) => {
+                format!("a URL with an access token does not pass through another server ({advice})")
+            }
+            _ => return Ok(()),
+        })
+    }
+}
+
+fn normalise(host: &str) -> String {
+    host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase()
+}
+
+fn matches_any(patterns: &[String], host: &str) -> bool {
+    let host = normalise(host);
+    patterns.iter().any(|pattern| pattern.strip_prefix('*').map_or(*pattern == host, |end| host.ends_with(end)))
+}
+
+/// Returns whether `address` is in one of the ranges that are not routed on the internet.
+pub fn is_private_address(address: IpAddr) -> bool {
+    let networks = units::parse_client_networks("private").unwrap_or_default();
+    networks.iter().any(|network| matches!(network, ClientNetwork::Net(net) if net.contains(&address.to_canonical())))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,83 @@
+//! Tests of single rules. The end-to-end module `access` crosses every route with every restriction.
+
+use http::header::AUTHORIZATION;
+
+use super::*;
+use crate::config::{CommandLineOverrides, ConfigError, ProcessEnvironment, load};
+
+fn rules(settings: &str) -> Result<AccessRules, ConfigError> {
+    let root = tempfile::tempdir().unwrap();
+    let file = root.path().join("imirror.toml");
+    std::fs::write(&file, settings).unwrap();
+    let environment =
+        ProcessEnvironment { variables: Default::default(), is_root: true, host: "h".into(), root: root.path().into() };
+    let overrides = CommandLineOverrides { file: Some(file), ..CommandLineOverrides::default() };
+    load(&overrides, &environment).map(|loaded| AccessRules::new(&loaded.config))
+}
+
+fn download(url: &str) -> AccessRequest {
+    let url = Url::parse(url).unwrap();
+    AccessRequest::new(None, Route::Proxy, &Method::GET, &url, &url).sent_as(&url, &HeaderMap::new())
+}
+
+#[test]
+fn unlisted_host_is_reached_only_by_a_referral_and_at_a_public_address() {
+    let rules = rules("upstream.hosts = ['*.example.org']\nrepos.lab.upstreams = ['http://example.com/a']").unwrap();
+    for (host, can_be_named, can_be_private) in [
+        ("deb.example.org", true, true),
+        ("DEB.example.org.", true, true),
+        ("example.com", false, true),
+        ("example.net", false, false),
+        ("deb.example.org.example.net", false, false),
+    ] {
+        assert_eq!(rules.decide(Step::Serve(&download(&format!("http://{host}/a.deb")))).is_ok(), can_be_named);
+        for address in ["10.0.0.1", "::ffff:192.168.0.1", "fd00::1"] {
+            assert_eq!(rules.decide(Step::Connect(host, address.parse().unwrap())).is_ok(), can_be_private, "{host}");
+        }
+        assert_eq!(rules.decide(Step::Connect(host, [192, 0, 2, 1].into())), Ok(()));
+    }
+}
+
+#[test]
+fn only_public_repository_content_passes_through_a_peer_by_default() {
+    let [default, everything] = ["", "upstream.through_peers = 'everything'"].map(|it| rules(it).unwrap());
+    let hash = "3f786850e387550fdab836ed7e6dc881de23001b";
+    for (path, passes) in [
+        ("/pool/a_1_all.deb".into(), true),
+        (format!("/packages/3f/78/{hash}/a-1-py3-none-any.whl"), true),
+        (format!("/lab/model/resolve/{hash}/weights.bin"), true),
+        ("/linux-64/a-1-0.conda".into(), true),
+        ("/v2/lab/image/manifests/1".into(), true),
+        ("/page.html".into(), false),
+        ("/pool/a_1_all.deb?token=sesame".into(), false),
+        (format!("/{hash}/pool/a_1_all.deb"), false),
+    ] {
+        let request = download(&format!("https://example.org{path}"));
+        let verdict = default.decide(Step::SendToPeer(&request));
+        assert_eq!(verdict.is_ok(), passes, "{path}");
+        assert!(verdict.err().is_none_or(|reason| reason.contains("through_peers = \"everything\"")));
+        assert_eq!(everything.decide(Step::ForwardForPeer(&request)), Ok(()));
+        let login = HeaderMap::from_iter([(AUTHORIZATION, "Basic eDp5".parse().unwrap())]);
+        let request = request.sent_as(&Url::parse("https://example.org/").unwrap(), &login);
+        assert!(everything.decide(Step::SendToPeer(&request)).is_err());
+    }
+}
+
+#[test]
+fn malformed_entry_is_named() {
+    for (setting, entry) in [
+        ("upstream.hosts = ['example.org', 'http://example.net']", "http://example.net"),
+        ("upstream.hosts = ['example.org:80']", "example.org:80"),
+        ("upstream.through_peers = 'all'", "all"),
+    ] {
+        let error = rules(setting).unwrap_err().to_string();
+        assert!(error.contains(&format!("= \"{entry}\": expected")), "{error}");
+    }
+}
+
+#[test]
+fn unknown_facts_from_a_later_version_get_the_strictest_meaning() {
+    let json = r#"{"client":null,"route":"new","host":"example.org","port":80,"content":"new","secret":"new","new":1}"#;
+    let AccessRequest { route, content, secret, .. } = serde_json::from_str(json).unwrap();
+    assert_eq!((route, content, secret), (Route::Proxy, Content::Other, Secret::Credentials));
+}

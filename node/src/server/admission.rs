@@ -1,0 +1,108 @@
+//! Describes the requests of clients and peers for the access rules, which admit or refuse them.
+
+use std::net::IpAddr;
+
+use http::{HeaderMap, Method};
+use imirror_protocol::NodeId;
+use imirror_protocol::transfer::DelegatedDownload;
+
+use super::client::ClientService;
+use crate::cluster::description::decode_object_metadata;
+use crate::content::{KeyHash, Url};
+use crate::family::{ContentClass, classify_url};
+use crate::fault::Fault;
+use crate::fetch::SharedComponents;
+use crate::repository::ResolvedUrl;
+use crate::rules::access::{AccessRequest, Content, Route, Step};
+use crate::upstream::Requester;
+
+/// How a client has asked for a file.
+pub(super) struct NamedFile {
+    pub(super) route: Route,
+    /// A URL on the server that the client has named.
+    pub(super) named: Url,
+    pub(super) resolved: ResolvedUrl,
+}
+
+impl NamedFile {
+    pub(super) fn in_named_repository(resolved: ResolvedUrl) -> Self {
+        Self { route: Route::NamedRepository, named: resolved.sources[0].clone(), resolved }
+    }
+
+    /// Returns the URL to contact. A repository's alias is never contacted, even for a request that bypasses the cache.
+    pub(super) fn upstream_url(&self) -> Url {
+        let sources = &self.resolved.sources;
+        sources.iter().find(|source| **source == self.named).unwrap_or(&sources[0]).clone()
+    }
+
+    fn describe(&self, components: &SharedComponents, client: Option<IpAddr>, method: &Method) -> AccessRequest {
+        let (options, key) = (&components.options, &self.resolved.key);
+        let file = self.resolved.sources.first().unwrap_or(key);
+        // A repository's metadata can list packages outside its directory. No other file there belongs to it.
+        let is_configured = options.repos.configured_name_for_url(file).is_some()
+            || self.route == Route::NamedRepository && classify_url(file).class == ContentClass::Package;
+        let (route, named) = match self.route {
+            _ if is_configured => (Route::NamedRepository, key),
+            Route::NamedRepository => (Route::MirrorUrl, file),
+            route => (route, &self.named),
+        };
+        let access = AccessRequest::new(client, route, method, named, file);
+        // A Python source archive cannot be recognised by its name, only by its link on an index page.
+        let is_linked = access.content != Content::Repository
+            && matches!(*method, Method::GET | Method::HEAD)
+            && options.generations.checksum_from_python_index_page(file).is_some();
+        if is_linked { AccessRequest { content: Content::Repository, ..access } } else { access }
+    }
+}
+
+impl ClientService {
+    /// Admits a client's request for a file, on whose behalf `requester` then works.
+    ///
+    /// # Errors
+    /// Fails if the access rules refuse the request.
+    pub(super) fn admit(
+        &self,
+        client: IpAddr,
+        method: &Method,
+        file: &NamedFile,
+        requester: &Requester,
+    ) -> Result<(), Fault> {
+        let access = file.describe(self.proxy.components(), Some(client), method);
+        self.proxy.components().upstreams.check_access(Step::Serve(&access))?;
+        requester.set_admitted_request(access);
+        Ok(())
+    }
+
+    /// Admits a request that makes the node fetch a mirror list or probe a server.
+    ///
+    /// # Errors
+    /// Fails if the access rules refuse the request.
+    pub(super) fn admit_lookup(&self, client: IpAddr, route: Route, url: &Url) -> Result<(), Fault> {
+        self.proxy.components().upstreams.check_access(Step::Serve(&AccessRequest::for_lookup(
+            Some(client),
+            route,
+            url,
+        )))
+    }
+}
+
+/// Returns whether this node may download a file for `peer`. If so, `requester` then works for that peer's client.
+pub(super) fn admit_delegation(
+    components: &SharedComponents,
+    peer: NodeId,
+    key: &KeyHash,
+    delegation: &DelegatedDownload,
+    requester: &Requester,
+) -> bool {
+    let source = std::str::from_utf8(&delegation.source).ok().and_then(|source| Url::parse(source).ok());
+    let Some((metadata, source)) = decode_object_metadata(key, &delegation.description).zip(source) else {
+        return false;
+    };
+    // A file's cache key has the host that the client has named, even if the source comes from a mirror list.
+    let resolved = ResolvedUrl { key: metadata.url.clone(), sources: vec![source.clone()] };
+    let file = NamedFile { route: Route::Proxy, named: metadata.url, resolved };
+    let client = components.site.address_of_forwarded_client(peer, delegation.client.0);
+    let access = file.describe(components, client, &Method::GET).sent_as(&source, &HeaderMap::new());
+    let verdict = components.upstreams.check_access(Step::ForwardForPeer(&access));
+    verdict.map(|()| requester.set_admitted_request(access)).is_ok()
+}
