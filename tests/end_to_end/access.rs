@@ -286,3 +286,26 @@ fn server_downloads_for_a_workstation_only_what_its_rules_permit() {
         assert!(requests.iter().all(|it| it.headers["via"].contains(downloader)), "{restriction:?}: {requests:?}");
     }
 }
+
+#[test]
+fn web_ui_list_closes_the_monitoring_pages_and_nothing_that_clients_need() {
+    let node = Node::start(&[], "[clients]\nweb_ui = ['127.0.0.1']");
+    let get = |client, path| {
+        let connection = Connection::from_stream(connect_from(client, node.address().parse().unwrap()));
+        request_on_connection(connection, "GET", path, &node.address(), &[])
+    };
+    let closed = "/ /-/ /-/files /-/machines /-/why?name=a /-/clients /-/metrics /-/api/status /-/api/status?members&clients=all \
+                  /-/api/health /-/api/history?span=hour /-/api/list /-/api/client?127.0.0.1";
+    for path in closed.split(' ') {
+        assert_eq!([CLIENT, [127, 0, 0, 1]].map(|client| get(client, path).status), [403, 200], "{path}");
+    }
+    assert_eq!(get(CLIENT, "/-/api/events").status, 403);
+    let open = "/-/health /-/setup /-/setup.sh /-/program/install /-/proxy.pac /-/mirrorlist/example.org/a /-/machine?a \
+                /-/api/store-ids?a /-/freshness/example.org/dists/a/InRelease";
+    for path in open.split(' ') {
+        assert_eq!(get(CLIENT, path).status, 200, "{path}");
+    }
+    let members: serde_json::Value = serde_json::from_slice(&get(CLIENT, "/-/api/status?members").body).unwrap();
+    assert_eq!(members["site"]["nodes"][0]["state"], "alive");
+    assert_eq!(Vec::from_iter(members.as_object().unwrap().keys()), ["node", "site"]);
+}

@@ -121,7 +121,7 @@ has_address() { # NODE
 # Prints the node's host name and port if that name resolves to the same address on this machine, and otherwise NODE. An
 # IP address is more likely to change than a name.
 lasting_name() { # NODE
-  name=$(get 2 "http://$1/-/api/status" | sed -n 's/^{"node":{"name":"\([A-Za-z0-9.-]\{1,\}\)".*/\1/p')
+  name=$(get 2 "http://$1/-/api/status?members" | sed -n 's/^{"node":{"name":"\([A-Za-z0-9.-]\{1,\}\)".*/\1/p')
   address=${1%:*}
   address=${address#[}
   case $newline$([ -z "$name" ] || timeout 2 getent ahosts "$name" 2>/dev/null) in

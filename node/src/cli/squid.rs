@@ -25,7 +25,8 @@ use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
 use crate::squid::snippet::{NodeRoleInSquid, RequestMatchMode, Snippet, SnippetOptions, generate_snippet};
 use crate::squid::watch::{SnippetUpdateAction, SquidReloadScheduler};
 use crate::telemetry::Status;
-use crate::web::endpoint::Endpoint;
+use crate::telemetry::status::SiteMembers;
+use crate::web::endpoint::{Endpoint, MEMBERS_QUERY};
 use crate::web::queries::percent_encode;
 
 /// The timeout for requests to a node. A node that takes longer is treated as down.
@@ -292,7 +293,8 @@ impl NodeMonitor {
         for (node, connection) in &mut self.nodes {
             let opened = connection.take().map_or_else(|| NodeConnection::open(node, NODE_REQUEST_TIMEOUT), Ok);
             let status = opened.and_then(|mut open| {
-                let status: Status = serde_json::from_value(open.get(Endpoint::Status.path())?)?;
+                let status: SiteMembers =
+                    serde_json::from_value(open.get(&Endpoint::Status.with_query(MEMBERS_QUERY))?)?;
                 *connection = Some(open);
                 Ok(status)
             });
@@ -329,7 +331,7 @@ impl NodeMonitor {
 /// Returns the nodes to which URLs can be rewritten. `status` is the response of the node at `queried_address`. If
 /// `all` is set, the result has every running node of that node's site, and otherwise only that node itself.
 fn select_rewrite_targets<'s>(
-    status: &'s Status,
+    status: &'s SiteMembers,
     queried_address: &'s str,
     all: bool,
 ) -> impl Iterator<Item = RewriteTarget> + 's {

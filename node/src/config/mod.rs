@@ -122,10 +122,10 @@ section! {
     pub struct Clients in "clients." {
         /// The networks that can use this node. "private" includes loopback, RFC 1918, unique local and link-local
         /// addresses, 100.64.0.0/10, and the networks that this machine is directly connected to.
-        Site allow: Vec<ClientNetwork> = ["private"], |key| Ok(key.parse_text_list(
-            units::parse_client_networks,
-            "\"private\", an address or a network such as \"192.0.2.0/24\"",
-        )?.concat());
+        Site allow: Vec<ClientNetwork> = ["private"], ConfigKeyReader::parse_client_networks;
+        /// The networks, among those in allow, that can read the web UI, the monitoring API and the metrics. Health
+        /// checks, setup scripts and lists of nodes stay open to all clients.
+        Site web_ui: Vec<ClientNetwork> = ["0.0.0.0/0", "::/0"], ConfigKeyReader::parse_client_networks;
         /// The ports to which clients can open CONNECT tunnels. Tunnelled traffic is not cached.
         Site connect_ports: Vec<u16> = [443, 8443], ConfigKeyReader::parse_ports;
         /// Allow CONNECT tunnels only to these hosts, for example ["apt.example.org", "*.example.net"]. An empty list
@@ -431,6 +431,10 @@ impl ClientNetwork {
 impl Clients {
     pub fn permits(&self, address: IpAddr) -> bool {
         self.allow.iter().any(|network| network.contains(address))
+    }
+
+    pub fn permits_monitoring_by(&self, address: IpAddr) -> bool {
+        self.web_ui.iter().any(|network| network.contains(address))
     }
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.

@@ -7,7 +7,7 @@ use imirror_common::privacy::redact_secrets_in_urls;
 
 use super::mistakes::pasted_character_hint;
 use super::raw::{ConfigProblem, RawSettings, RawValue, SettingOrigin};
-use super::units;
+use super::{ClientNetwork, units};
 
 /// The TOML type of a key's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -208,6 +208,11 @@ impl<'a> ConfigKeyReader<'a> {
         let port = |number: i64| u16::try_from(number).ok().filter(|port| *port > 0).ok_or(number);
         let ports: Result<Vec<u16>, i64> = numbers.into_iter().map(port).collect();
         ports.map_err(|number| self.report_invalid_value(&number.to_string(), "ports from 1 to 65535"))
+    }
+
+    pub(super) fn parse_client_networks(&mut self) -> Result<Vec<ClientNetwork>, InvalidValue> {
+        let expected = "\"private\", an address or a network such as \"192.0.2.0/24\"";
+        Ok(self.parse_text_list(units::parse_client_networks, expected)?.concat())
     }
 
     pub(super) fn parse_host_patterns(&mut self) -> Result<Vec<String>, InvalidValue> {

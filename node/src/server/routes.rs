@@ -154,6 +154,14 @@ impl ClientService {
                     );
                 }
                 match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
+                    Ok(target) if target.is_for_monitoring() && !self.clients.permits_monitoring_by(client.address) => {
+                        let text = format!(
+                            "Forbidden\n\nimirror {} does not show this page to {}.\nThe administrator can add this address to \
+                             `[clients] web_ui`.\n",
+                            self.name, client.address
+                        );
+                        Ok(ProxyResponse::text(StatusCode::FORBIDDEN, text, Outcome::Own))
+                    }
                     Ok(target) if target.endpoint == Endpoint::Freshness => {
                         let metadata = path.strip_prefix("/-/freshness").and_then(|rest| rest.parse().ok());
                         self.report_freshness(metadata.map(|uri| parse(&uri)).transpose()?, headers, client.address)

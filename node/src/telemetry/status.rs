@@ -20,7 +20,7 @@ use crate::os::clock::Timestamp;
 pub use client_activity::{ClientActivity, ClientError, ClientNote, RequestsInMinute};
 pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput, RemovedClient};
 pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
-pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode};
+pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode, SiteMembers};
 pub use problems::{Problem, ProblemKind};
 pub use results::{
     CacheVerificationProgress, ChecksumInRepositoryMetadata, DrainProgress, ImportProgress, PrefetchPackageStatus,

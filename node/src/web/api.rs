@@ -7,14 +7,14 @@ use http::{Method, Response, StatusCode};
 
 use super::backend::{NodeQueries, OperatorCommands};
 use super::binary;
-use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
+use super::endpoint::{Caller, Endpoint, EndpointTarget, MEMBERS_QUERY, Refusal};
 use super::events::EVENT_STREAMS_MAX;
 use super::queries::{form_parameter, parse_client_query, parse_file_list_query, percent_decode};
 use super::response::{html_response, json_or_error_response, json_response, text_response};
 use super::web_ui::{self, AutoUpdatingPage, SiteSnapshot};
 use crate::fault::Fault;
 use crate::telemetry::history::ChartTimeSpan;
-use crate::telemetry::status::{Audience, FileListing, Health, WhyCommandResult};
+use crate::telemetry::status::{Audience, FileListing, Health, SiteMembers, WhyCommandResult};
 
 /// Who sent a request for a page or an API endpoint.
 #[derive(Clone, Copy)]
@@ -109,6 +109,7 @@ pub(crate) async fn serve_authorised_request(
                 "Invalid time span. Use span=hour, days or month.\n",
             ),
         },
+        Endpoint::Status if query == MEMBERS_QUERY => json_response(&SiteMembers::from(backend.status())),
         Endpoint::Status => {
             backend.refresh_peer_status_reports().await;
             match form_parameter(query, "clients").as_deref() {

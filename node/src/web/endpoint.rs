@@ -74,6 +74,9 @@ endpoints! {
     Drain           "/-/api/drain",       Unlisted("GET, HEAD, POST, DELETE"), Operator, Own;
 }
 
+/// The query that reduces [`Endpoint::Status`] to the members of the site. Earlier versions ignore it.
+pub const MEMBERS_QUERY: &str = "members";
+
 struct AccessRule {
     path: &'static str,
     methods: Methods,
@@ -187,6 +190,17 @@ impl<'a> EndpointTarget<'a> {
             Methods::Unlisted(allowed) => (allowed, Refusal::NotFound),
         };
         if allowed.split(", ").any(|name| name == method.as_str()) { Ok(self) } else { Err(refusal) }
+    }
+
+    /// Returns whether the target reveals what the site does, so that `[clients] web_ui` applies to it.
+    pub(crate) fn is_for_monitoring(&self) -> bool {
+        use Endpoint::*;
+        match self.endpoint {
+            Status => self.query != Some(MEMBERS_QUERY),
+            Assets | StoreIds | HealthCheck | SetupScript | BareSetupScript | Binaries | SignedNodeList | Machine
+            | ProxyPac | Mirrorlist | Metalink | AptMirrors | Freshness => false,
+            _ => true,
+        }
     }
 
     /// Returns the part of the path that follows the directory of an endpoint such as `/-/assets/`.

@@ -113,6 +113,7 @@ own_settings = ["upstream.proxy", "repos.fedora"]
 [clients]
 allow = ["private", "192.0.2.0/24", "2001:db8::1"]
 connect_ports = [443, 8443]
+web_ui = ["::1"]
 connect_hosts = ["registry.example.org"]
 repositories_only = true
 [upstream]

@@ -69,6 +69,7 @@ fn malformed_entry_is_named() {
         ("upstream.hosts = ['example.org', 'http://example.net']", "http://example.net"),
         ("upstream.hosts = ['example.org:80']", "example.org:80"),
         ("upstream.through_peers = 'all'", "all"),
+        ("clients.web_ui = ['::1', '10.0.0.0/33']", "10.0.0.0/33"),
     ] {
         let error = rules(setting).unwrap_err().to_string();
         assert!(error.contains(&format!("= \"{entry}\": expected")), "{error}");

@@ -62,8 +62,13 @@ impl TestNode {
             (components.store.clone(), components.telemetry.clone(), components.options.repos.clone());
         let proxy = Proxy::new(components);
         let allow = vec![ClientNetwork::Net("127.0.0.0/8".parse().unwrap())];
-        let clients =
-            config::Clients { allow, connect_ports: Vec::new(), connect_hosts: Vec::new(), repositories_only: false };
+        let clients = config::Clients {
+            web_ui: allow.clone(),
+            allow,
+            connect_ports: Vec::new(),
+            connect_hosts: Vec::new(),
+            repositories_only: false,
+        };
         let upstreams = proxy.components().upstreams.clone();
         let mirror_lists =
             MirrorListRefresher::new(repos.clone(), upstreams.clone(), dir.path().join("lists"), clock.clone());

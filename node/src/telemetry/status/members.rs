@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::{NodeIdentity, Status};
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::text::{format_link_speed, format_rough_duration};
 
@@ -53,6 +54,33 @@ impl NodeVersionAndNetwork {
         let link = self.link_rate.map(|rate| format!("{} to {own_zone}", format_link_speed(rate)));
         let parent = self.is_parent.then(|| format!("downloads for {own_zone}"));
         [upstream, link, parent].into_iter().flatten().collect()
+    }
+}
+
+/// The part of [`Status`] that every client can read, with the same JSON fields.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SiteMembers {
+    pub node: NodeIdentity,
+    pub site: MemberList,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MemberList {
+    pub nodes: Vec<MemberAddress>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MemberAddress {
+    pub id: String,
+    pub address: String,
+    pub state: String,
+}
+
+impl From<Status> for SiteMembers {
+    fn from(status: Status) -> Self {
+        let nodes =
+            status.site.nodes.into_iter().map(|it| MemberAddress { id: it.id, address: it.address, state: it.state });
+        Self { node: status.node, site: MemberList { nodes: nodes.collect() } }
     }
 }
 
