@@ -113,17 +113,18 @@ impl VerifiableContent {
 ///
 /// A request to resume (`Range: bytes=N-`) is relayed to the origin if the client got its first bytes from there. Any
 /// other request to resume gets the whole file with status 200, because the client's bytes may be forged.
+/// HEAD requests and requests for a range with an end (`bytes=N-M`) are relayed too, because only a whole file can be
+/// verified.
 ///
 /// # Errors
-/// Fails if the response cannot begin. HEAD requests and requests for a range with an end (`bytes=N-M`) fail too,
-/// because only a whole file can be verified.
+/// Fails if the response cannot begin.
 pub(super) async fn deliver_verified(
     proxy: &Arc<Proxy>,
     request: &Request,
     content: VerifiableContent,
 ) -> Result<Response, Failure> {
     if !is_whole_file_or_resume_request(request) {
-        return Err(Failure::declined("a HEAD or range request cannot be verified against the file's digest"));
+        return relay_head_or_range(proxy, request, &content.url).await;
     }
     let mut headers = content.request_headers(request);
     if let Some(range) = request.headers().get(RANGE).filter(|_| proxy.unfinished_downloads.can_resume(&content.url)) {
@@ -144,6 +145,15 @@ pub(super) async fn deliver_verified(
     ]);
     headers.extend(length.map(|length| (CONTENT_LENGTH, length.into())));
     Ok(response)
+}
+
+/// Relays a HEAD request, or a request for a range with an end, to the origin without credentials. A redirect would not
+/// do: container tools have no registry token, and uv concludes from one that the server supports no ranges.
+pub(super) async fn relay_head_or_range(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
+    let mut headers = forwardable_request_headers(request.headers());
+    headers.extend(request.headers().get(RANGE).map(|range| (RANGE, range.clone())));
+    let response = proxy.fetch_anonymously(request.method().clone(), url, headers).await?;
+    Ok(stream_origin_response(response.require_whole_or_partial_content().await?))
 }
 
 /// Downloads `content` into memory and verifies its digest. Returns the bytes, and the value for the `imirror-source`

@@ -22,7 +22,7 @@ use imirror_common::url::Url;
 pub(super) use self::conda::CondaIndexes;
 pub(super) use self::huggingface::redirect_browser_to_hub;
 pub(super) use self::images::ServedImages;
-use super::deliver::{VerifiableContent, deliver_verified, is_whole_file_or_resume_request};
+use super::deliver::{VerifiableContent, deliver_verified, is_whole_file_or_resume_request, relay_head_or_range};
 use super::failure::Failure;
 use super::response::{self, Response};
 use super::{Proxy, Request};
@@ -88,6 +88,9 @@ async fn deliver_or_redirect_to_origin(
     url: &Url,
     content: Result<VerifiableContent, Failure>,
 ) -> Response {
+    if !is_whole_file_or_resume_request(request) {
+        return relay_or_redirect_to_origin(proxy, request, url).await;
+    }
     let failure = match async { deliver_verified(proxy, request, content?).await }.await {
         Ok(response) => return response,
         Err(failure) => failure,
@@ -95,10 +98,13 @@ async fn deliver_or_redirect_to_origin(
     if is_resume_request(request) && !proxy.unfinished_downloads.can_resume(url) {
         return failure.into_response(url, StatusCode::BAD_GATEWAY);
     }
-    if is_whole_file_or_resume_request(request) {
-        proxy.unfinished_downloads.record_start(url, false);
-    }
+    proxy.unfinished_downloads.record_start(url, false);
     failure.into_redirect(url)
+}
+
+/// Responds to a HEAD or range request as the origin does. If that fails, the client tries with its own credentials.
+async fn relay_or_redirect_to_origin(proxy: &Proxy, request: &Request, url: &Url) -> Response {
+    relay_head_or_range(proxy, request, url).await.unwrap_or_else(|failure| failure.into_redirect(url))
 }
 
 fn is_resume_request(request: &Request) -> bool {

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::proxy::deliver::{
     VerifiableContent, deliver_verified, forwardable_request_headers, is_whole_file_or_resume_request,
-    request_from_node,
+    relay_head_or_range, request_from_node,
 };
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response};
@@ -58,9 +58,7 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         None => None,
     };
     let result = match digest_and_prefix_length {
-        _ if !is_whole_file_or_resume_request(&request) => {
-            Err(Failure::declined("a HEAD or range request cannot be verified against the file's digest"))
-        }
+        _ if !is_whole_file_or_resume_request(&request) => relay_head_or_range(&proxy, &request, &url).await,
         Some((digest, repository_length)) => {
             let content = VerifiableContent::requested_by_url(digest, &url, repository_length);
             deliver_verified(&proxy, &request, content).await

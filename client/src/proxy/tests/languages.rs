@@ -58,10 +58,8 @@ async fn node_serves_public_model_at_the_resolved_commit_and_never_receives_the_
     assert_eq!((head_response.header("x-repo-commit"), head_response.header("content-length")), (MODEL_COMMIT_ID, "7"));
     client.get(&target, HEADERS_WITH_TOKEN).await.assert_body_and_source(b"weights", "node");
     client.get(&target, &[("range", "bytes=3-")]).await.assert_body_and_source(b"weights", "node");
-    assert_eq!(
-        client.get(&target, &[("range", "bytes=0-1")]).await.header("location"),
-        mocks.origin_url(&model_path_at_commit())
-    );
+    mocks.origin.set_replies(&model_path_at_commit(), [Reply::ok("weights")]);
+    assert_eq!(client.get(&target, &[("range", "bytes=0-1")]).await.body.unwrap(), "we");
     assert!(mocks.node.requests_containing("/").iter().all(|request| !request.headers().contains_key("authorization")));
 }
 

@@ -4,10 +4,11 @@ use std::io::Write;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use http::Method;
 use imirror_common::digest::Algorithm;
 use imirror_common::hashing::digest_of;
 
-use super::mock::{MockNodeAndOrigin, ProxyClient, Reply, ResponseFault, new_certificate, sha256};
+use super::mock::{MockNodeAndOrigin, ProxyClient, Reply, ResponseFault, new_certificate, send_request, sha256};
 use crate::proxy::Settings;
 
 const INDEX_PAGE_PATH: &str = "/simple/a/";
@@ -62,9 +63,30 @@ async fn file_from_a_lock_file_is_delivered_by_the_digest_in_its_path_unless_its
     for secret in [private, format!("{path}?key=1")] {
         client.get(&mocks.proxied_origin_path(&secret), &[]).await.assert_body_and_source(b"wheel", "origin");
     }
-    let part = client.get(&mocks.proxied_origin_path(&path), &[("range", "bytes=-2")]).await;
-    assert_eq!((part.status, part.header("location")), (307, &*mocks.origin_url(&path)));
     assert_eq!(mocks.node.requests_containing("a.whl").len(), 1);
+}
+
+/// uv reads a wheel's metadata with these two requests, and downloads the whole wheel if either is redirected.
+#[tokio::test]
+async fn head_and_closed_range_get_the_origins_response_unless_it_requires_a_login() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = mocks.start_local_proxy();
+    mocks.origin.set_replies("/a.whl", [Reply::status(302).header("location", "/moved.whl")]);
+    mocks.origin.set_replies("/moved.whl", [Reply::ok("wheel").header("accept-ranges", "bytes")]);
+    mocks.origin.set_replies("/private.whl", [Reply::status(401)]);
+    for prefix in [mocks.proxied_origin_path(""), format!("/conda/{}", mocks.origin.address)] {
+        let send = async |method, name: &str, headers| {
+            send_request(client.0.address(), method, &format!("{prefix}{name}"), headers, "".into()).await
+        };
+        let head = send(Method::HEAD, "/a.whl", &[]).await;
+        assert_eq!((head.status, head.header("content-length"), head.header("accept-ranges")), (200, "5", "bytes"));
+        let part = send(Method::GET, "/a.whl", &[("range", "bytes=3-4")]).await;
+        assert_eq!((part.status, part.header("content-range")), (206, "bytes 3-4/5"));
+        assert_eq!(part.body.unwrap(), "el");
+        let private = send(Method::HEAD, "/private.whl", &[]).await;
+        assert_eq!((private.status, private.header("location")), (307, &*mocks.origin_url("/private.whl")));
+    }
+    assert!(mocks.node.requests_containing(".whl").is_empty());
 }
 
 #[tokio::test]

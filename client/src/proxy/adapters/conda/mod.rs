@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use self::index::Index;
 use super::{
     EcosystemAdapter, ListenerRole, deliver_or_redirect_to_origin, fetch_small_file, is_get_or_head, path_and_query,
-    url_length_without_last_segments,
+    relay_or_redirect_to_origin, url_length_without_last_segments,
 };
 use crate::proxy::deliver::{VerifiableContent, is_whole_file_or_resume_request};
 use crate::proxy::failure::{Failure, FailureKind};
@@ -70,10 +70,13 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let Some(url) = location.and_then(|location| Url::parse(&format!("https://{location}")).ok()) else {
         return response::empty(StatusCode::NOT_FOUND);
     };
+    if !is_whole_file_or_resume_request(&request) {
+        return relay_or_redirect_to_origin(&proxy, &request, &url).await;
+    }
     let is_package = [".conda", ".tar.bz2"].iter().any(|suffix| url.path().ends_with(suffix));
     // In conda URLs, a path that starts with `/t/` contains an access token, which must not reach a node.
-    if !is_package || url.path().starts_with("/t/") || !is_whole_file_or_resume_request(&request) {
-        return Failure::declined("only complete downloads of public conda packages are cached").into_redirect(&url);
+    if !is_package || url.path().starts_with("/t/") {
+        return Failure::declined("only public conda packages are cached").into_redirect(&url);
     }
     let content = find_digest_and_size(&proxy, &url).await.map(|(digest, length)| VerifiableContent {
         repository_length: url_length_without_last_segments(&url, 1),

@@ -10,7 +10,7 @@ mod signatures;
 
 use std::sync::Arc;
 
-use http::header::{ACCEPT, CONTENT_TYPE, RANGE, RETRY_AFTER};
+use http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Method, StatusCode};
 use imirror_common::digest::Digest;
 use imirror_common::registry::{
@@ -25,10 +25,8 @@ pub(super) use self::signatures::LOOKASIDE_ADAPTER;
 use super::{EcosystemAdapter, ListenerRole, is_get_or_head, path_and_query};
 use crate::proxy::deliver::{
     VerifiableContent, deliver_verified, fetch_verified_into_memory, forwardable_request_headers,
-    is_whole_file_or_resume_request,
 };
 use crate::proxy::failure::{Failure, FailureKind};
-use crate::proxy::relay::stream_origin_response;
 use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, Response, full_body, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
@@ -123,11 +121,7 @@ async fn serve_manifest_by_digest(
 
 async fn serve_blob(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Digest) -> Response {
     let digest_header = sanitised_header_value(&digest.to_string());
-    let result = match is_whole_file_or_resume_request(request) {
-        true => deliver_verified(proxy, request, verifiable_registry_content(proxy, url, digest)).await,
-        false => relay_blob_head_or_range(proxy, request, url).await,
-    };
-    match result {
+    match deliver_verified(proxy, request, verifiable_registry_content(proxy, url, digest)).await {
         Ok(mut response) => {
             response.headers_mut().insert(CONTENT_DIGEST_HEADER, digest_header);
             response
@@ -151,15 +145,6 @@ fn retryable_error_or_not_found(failure: Failure, url: &Url) -> Response {
         }
         _ => failure.into_response(url, StatusCode::NOT_FOUND),
     }
-}
-
-/// Relays a HEAD request, or a request for a byte range with an end, to the registry. Redirecting the container tool
-/// would fail, because the tool has no registry token.
-async fn relay_blob_head_or_range(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
-    let mut headers = forwardable_request_headers(request.headers());
-    headers.extend(request.headers().get(RANGE).map(|range| (RANGE, range.clone())));
-    let response = proxy.fetch_anonymously(request.method().clone(), url, headers).await?;
-    Ok(stream_origin_response(response.require_whole_or_partial_content().await?))
 }
 
 fn verifiable_registry_content(proxy: &Proxy, url: &Url, digest: Digest) -> VerifiableContent {
