@@ -3,6 +3,7 @@
 
 mod build_step;
 pub mod cli;
+mod hosts_file;
 pub mod nodes;
 pub mod proxy;
 pub mod scripts;

@@ -15,7 +15,7 @@ use crate::republished::SigningKey;
 use crate::setup::{ClientDistribution, signed_deb_repository};
 use crate::setup_wrappers::{FAKE_APK_SCRIPT, apk_repository};
 
-const SETUP: &str = "/usr/local/sbin/imirror-setup";
+pub(super) const SETUP: &str = "/usr/local/sbin/imirror-setup";
 const APT_STEP: &str = "RUN apt-get update && apt-get install -y imirror-hello && rm -r /var/log/* /var/cache/apt";
 const OTHER_STEPS: &str = r#"RUN ["dnf5", "-y", "--releasever=1", "install", "imirror-hello"]
 RUN apk update && apk add second && test -z "$(find /var/cache/libdnf5 -name 'imirror-*' -o -type l)"

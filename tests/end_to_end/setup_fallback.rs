@@ -1,5 +1,6 @@
 //! Tests the cases in which the hooks of all package managers prefer upstream to a working node: stale metadata, an
-//! exclusion, and a server that is gone. Also tests machines on which a hook cannot be installed safely.
+//! exclusion, an entry in `/etc/hosts`, and a server that is gone. Also tests machines on which a hook cannot be installed
+//! safely.
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Page};
@@ -99,6 +100,35 @@ fn pacman_uses_later_mirrors_through_the_node() {
     assert!(!output.contains(STALE_WARNING), "the node has no copy: {output}");
 }
 
+/// Returns how often the node and the client have requested `path` from the mirror.
+fn request_counts(lab: &HooksFixture, path: &str) -> (usize, usize) {
+    let requests = lab.origin.requests(path);
+    let from_node = requests.iter().filter(|seen| seen.headers.contains_key("via")).count();
+    (from_node, requests.len() - from_node)
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn repository_bypasses_the_node_only_if_the_hosts_file_gives_it_another_address() {
+    let lab = HooksFixture::new("dash");
+    lab.client.sh("sed -i s,//127.0.0.1,//localhost, /etc/apt/sources.list /etc/yum.repos.d/* /etc/zypp/repos.d/* \
+                   /etc/pacman.conf /etc/apk/repositories; echo 127.0.0.1 localhost >/etc/hosts");
+    for (command, _) in REFRESH_COMMANDS {
+        lab.client.sh(command);
+        assert_eq!(lab.direct_request_count(), 0, "{command}");
+    }
+    let status = lab.client.sh("echo 127.0.0.2 localhost >>/etc/hosts; imirror-setup --status");
+    // The three repositories that are named `lab` share a line.
+    assert_eq!(status.matches("/etc/hosts has an address for localhost").count(), 3, "{status}");
+    assert!(!status.contains("cached by"), "{status}");
+    for (command, path) in REFRESH_COMMANDS {
+        let before = request_counts(&lab, path);
+        lab.client.sh(command);
+        let after = request_counts(&lab, path);
+        assert!(after.0 == before.0 && after.1 > before.1, "{command}");
+    }
+}
+
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn hooks_fall_back_if_the_node_does_not_allow_the_host() {
@@ -125,19 +155,14 @@ fn hooks_fall_back_if_the_node_does_not_allow_the_host() {
 #[ignore = "needs root and tests/install-dependencies"]
 fn excluded_host_or_repository_never_reaches_the_node() {
     let lab = HooksFixture::new("dash");
-    let request_counts = |path: &str| {
-        let requests = lab.origin.requests(path);
-        let from_node = requests.iter().filter(|seen| seen.headers.contains_key("via")).count();
-        (from_node, requests.len() - from_node)
-    };
     // Only dnf, zypper and pacman name their repositories.
     for (exclusion, commands) in [("127.0.0.1", &REFRESH_COMMANDS[..]), ("lab", &REFRESH_COMMANDS[1..4])] {
         let output = lab.client.sh(&format!("imirror-setup --no-binary --exclude {exclusion} 2>&1"));
         assert!(output.contains("Not cached: [lab]: it is excluded"), "{output}");
         for (command, path) in commands {
-            let before = request_counts(path);
+            let before = request_counts(&lab, path);
             lab.client.sh(command);
-            let after = request_counts(path);
+            let after = request_counts(&lab, path);
             assert!(after.0 == before.0 && after.1 > before.1, "{exclusion}: {command}");
         }
     }

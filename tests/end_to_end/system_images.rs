@@ -13,7 +13,7 @@ use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use rustix::net::{self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SocketFlags, SocketType};
 use serde_json::{Value, json};
 
-use crate::builds::build_host_root;
+use crate::builds::{SETUP, build_host_root};
 
 /// The first image has sigstore attachments, like Universal Blue. The second has a lookaside server, like CoreOS.
 const IMAGES: [&str; 2] = ["ghcr.io/lab/blue", "quay.io/lab/core"];
@@ -110,6 +110,10 @@ fn pull(client: &Machine, reference: &str, layer: &Value) -> Result<Value, Strin
     result
 }
 
+fn is_reported_as_cached(status: &str, image: &str) -> bool {
+    status.lines().any(|line| line.starts_with("podman: cached by") && line.contains(image))
+}
+
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn signed_system_images_are_cached_and_still_verified() {
@@ -146,10 +150,12 @@ fn signed_system_images_are_cached_and_still_verified() {
         let error = pull(&client, &format!("{image}:{key}"), &publish(&origin, &client, image, key)).unwrap_err();
         assert_eq!(error.contains("no signature exists"), key == "none", "{image}:{key}: {error}");
     }
+    let status = client.shell(&format!("{SETUP} --status"));
+    assert!(IMAGES.iter().all(|image| is_reported_as_cached(&status, image)), "{status}");
     client.shell("systemctl stop node");
     assert_downloads_after_pull(2);
     client.shell("systemctl stop imirror-proxy.socket imirror-proxy.service");
     assert_downloads_after_pull(3);
-    client.shell("/usr/local/sbin/imirror-setup --undo");
+    client.shell(&format!("{SETUP} --undo"));
     assert_eq!(list_settings(), before);
 }

@@ -40,6 +40,9 @@ sub route_request {
   return (undef, 'its server does not respond to the node') if $has_timed_out{$uri};
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
   return (undef, $authenticated_prefixes{$prefix}) if $prefix;
+  my $host = lc $server =~ s/:\d*\z//r;
+  return (undef, "/etc/hosts has an address for $host, and the node does not confirm that it uses the same one")
+    if !node_resolves_alike($host);
   if ($scheme eq 'http') {
     # Add the port to a host name without a domain, so that the node does not mistake it for a configured repository
     # name. `HTTPS` is exempt, because apt-cacher-ng clients write https:// as HTTPS///.

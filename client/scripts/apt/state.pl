@@ -10,6 +10,7 @@
 use strict;
 
 my $HERE = '/usr/local/lib/imirror';
+my $HOSTS_FILE = '/etc/hosts';
 my $TRANSPORTS = '/usr/lib/apt/methods';
 
 # The exit status that tells the launcher script that this program has already exchanged messages with apt. If this

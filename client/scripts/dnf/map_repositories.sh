@@ -289,10 +289,13 @@ may_use_node() {
   [ -n "$usable" ]
 }
 
-# Chooses the node when the first cacheable repository is found, and fails if there is none.
-# Reads $proxy, $usable. Sets $node, and $why if it fails.
+# Chooses the node when the first cacheable repository is found. Fails if there is none, or if one of the repository's
+# URLs means another server to the node.
+# Reads $proxy, $usable, $list, $upstream_urls. Sets $node, and $why if it fails.
 choose_node() {
-  if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi
+  if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi || return
+  # shellcheck disable=SC2086
+  node_resolves_alike $list $upstream_urls
 }
 
 # Succeeds if dnf's cache directory has a recent result of probing the node for this repository. A success is valid for

@@ -32,6 +32,8 @@ map_list_within() { # CONNECT_SECONDS SECONDS
     *) at_node "$list" list && request 10 "$at" || return ;;
   esac
   upstream_urls=$(print_mirrors "${list_text:-$answer}" | sed "s/\$basearch/$basearch/g; s|\$releasever|$releasever|g")
+  # shellcheck disable=SC2086
+  node_resolves_alike $upstream_urls || return
   at=$list_on_node
   # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
   # directories above the repository, which the node's /-/list/ URLs cannot address.

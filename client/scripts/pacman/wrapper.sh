@@ -146,7 +146,7 @@ add_first_server() { # URL
 # Reads $line, $mirror, $is_signed, $node. Sets $settings, $zeros.
 add_next_server() {
   [ -n "$zeros" ] && [ ${#zeros} -le 10 ] && [ "${line#*= }" != "$mirror" ] || return 0
-  is_cacheable "${line#*= }" "$is_signed" && at_node "${line#*= }" || return 0
+  may_request_from_node "${line#*= }" "$is_signed" && at_node "${line#*= }" || return 0
   settings="${settings}Server = http://${node%:*}:$zeros${node##*:}/${at#*//*/}$newline" zeros=0$zeros
 }
 
@@ -160,14 +160,14 @@ chosen_mirrors=''
 # reused for the other repositories that have the same first mirror.
 # Reads $section, $is_signed. Sets $mirror, $at, $node, $chosen_mirrors, and $why if it fails.
 choose_mirror() { # URL
-  is_cacheable "$1" "$is_signed" && require_node "$1" || return
+  may_request_from_node "$1" "$is_signed" || return
   base=$1/ base=${base%/"$section"/*}
   case $chosen_mirrors in
     *" $base=$base "*) at_node "$1" && return ;;
     *" $base="*)
       mirror=${chosen_mirrors#*" $base="}
       mirror=$(print_servers | grep -F -m 1 -e "${mirror%% *}")
-      is_cacheable "$mirror" "$is_signed" && at_node "$mirror" && return
+      may_request_from_node "$mirror" "$is_signed" && at_node "$mirror" && return
       ;;
   esac
   mirror=$1
@@ -176,7 +176,7 @@ choose_mirror() { # URL
   elif working_mirror=$(print_working_mirror "$section.db" print_servers); then
     mirror=$working_mirror
     [ "$mirror" != "$1" ] || is_upstream_slow "$1" || return
-    is_cacheable "$mirror" "$is_signed" && has_current_database $DATABASE_TIMEOUT || return
+    may_request_from_node "$mirror" "$is_signed" && has_current_database $DATABASE_TIMEOUT || return
   elif [ "$why" = "$STALE" ]; then
     warn_of_stale_metadata "repository $section"
   elif is_upstream_slow "$1"; then

@@ -165,8 +165,14 @@ probe_node() { # PATH [NODE_URL]
 # Succeeds if the node confirms within two seconds that it can reach the upstream server.
 # Reads the variables of `probe_node`.
 node_reaches() { # SCHEME://HOST[:PORT]
-  probe_node "$PROBE?$1/"
-  case $? in 0) ;; 3 | 5) return 1 ;; *) get 2 "http://$node$PROBE?$1/" >/dev/null ;; esac
+  node_confirms "$PROBE?$1/"
+}
+
+# Succeeds if the node responds to PATH with 200 within two seconds.
+# Reads the variables of `probe_node`.
+node_confirms() { # PATH
+  probe_node "$1"
+  case $? in 0) ;; 3 | 5) return 1 ;; *) get 2 "http://$node$1" >/dev/null ;; esac
 }
 
 # Succeeds if the last request got no response although the node is up and knows of no outage of URL's server. On a

@@ -122,11 +122,16 @@ node_serves() { # URL NODE_URL SECONDS
   [ -z "$code" ] && node_can_serve "$1" && request "$3" "$2"
 }
 
-# Succeeds if a repository can be fetched through a node. The node is chosen when the first cacheable repository is
-# found.
+# Succeeds if URL may be requested from a node. The node is chosen when the first cacheable URL is found.
+# Sets $node, and $why if it fails.
+may_request_from_node() { # URL IS_SIGNED
+  is_cacheable "$1" "$2" && require_node "$1" && node_resolves_alike "$1"
+}
+
+# Succeeds if a repository can be fetched through a node.
 # Reads $IMIRROR_CHECK. Sets $node, $at, and $why if it fails.
 map_to_node() { # URL IS_SIGNED
-  is_cacheable "$1" "$2" && require_node "$1" || return
+  may_request_from_node "$1" "$2" || return
   at_node "$1" || { why='unsupported URL scheme or format' && return 1; }
   node_can_serve "$1" && return
   why="$node cannot reach the upstream server"

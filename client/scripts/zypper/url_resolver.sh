@@ -46,6 +46,7 @@ load_node() {
 # plugin only 30 seconds, so a slow download is left to its own timeout.
 # Reads $work, $node, $url, $list. Sets $at, and $why if it fails.
 node_has_repository() {
+  node_resolves_alike "$url$list" || return
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
   url_of_file "$at" $REPOMD
   # Wait only once in each run for a server that is silent.

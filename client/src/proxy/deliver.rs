@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use super::failure::{Failure, FailureKind};
 use super::hold_back::{DownloadRecovery, UNVERIFIED_BUFFER_BYTES_MAX, UnverifiedBodyBuffer};
-use super::http_client::{ResponseBody, with_timeout};
+use super::http_client::{ResponseBody, UpstreamResponse, with_timeout};
 use super::memory::MemoryReservation;
 use super::node_choice::SelectedNode;
 use super::node_watch::NodeWatch;
@@ -210,12 +210,25 @@ pub(super) async fn request_from_node(
     path: &str,
     headers: HeaderMap,
 ) -> Result<(SelectedNode, ResponseBody), Failure> {
-    let node = proxy.nodes.node_for_origin(origin).await.map_err(Failure::declined)?;
+    let node = match origin {
+        Some(url) => proxy.node_for_download(url).await?,
+        None => proxy.nodes.node_for_origin(None).await.map_err(Failure::declined)?,
+    };
+    let response = request_from_selected_node(proxy, &node, path, headers).await?;
+    Ok((node, response.require_status(StatusCode::OK).await?.body))
+}
+
+/// Sends a request that is not a download to `node`, which is avoided afterwards if it does not respond.
+pub(super) async fn request_from_selected_node(
+    proxy: &Proxy,
+    node: &SelectedNode,
+    path: &str,
+    headers: HeaderMap,
+) -> Result<UpstreamResponse, Failure> {
     let url = node.url_for_path(path)?;
     let request = proxy.http.get_from_lan(&url, headers);
     let response = with_timeout(NODE_RESPONSE_TIMEOUT, FailureKind::NoResponse, &url, request).await;
-    let response = response.inspect_err(|failure| node.report_failure(&failure.kind))?;
-    Ok((node, response.require_status(StatusCode::OK).await?.body))
+    response.inspect_err(|failure| node.report_failure(&failure.kind))
 }
 
 /// Requests `content` from a node. Only the body of a 200 response is used, because nothing else that a node sends can
@@ -231,7 +244,7 @@ async fn start_download_from_node(
     if proxy.exclusions.covers("", content.url.as_str()) {
         return Err(Failure::declined("the URL is excluded with `imirror-setup --exclude`"));
     }
-    let node = proxy.nodes.node_for_origin(Some(&content.url)).await.map_err(Failure::declined)?;
+    let node = proxy.node_for_download(&content.url).await?;
     let mut watch = Box::new(NodeWatch::new(proxy.clone(), node, content.url.clone(), headers.clone()));
     let body = watch.request(&content.node_path).await?;
     match content.length.zip(body.length()) {

@@ -10,6 +10,7 @@ mod connection_owner;
 mod deliver;
 mod failure;
 mod hold_back;
+mod host_names;
 mod http_client;
 mod known_digests;
 mod memory;
@@ -37,6 +38,7 @@ pub(crate) use connection_owner::is_listener_of_root;
 pub(crate) use http_client::{ProxyVariables, parse_supported_proxy};
 
 use self::adapters::{CondaIndexes, ServedImages};
+use self::host_names::HostsFileComparisons;
 use self::http_client::{Connector, HttpClient};
 use self::known_digests::KnownDigests;
 use self::memory::MemoryBudget;
@@ -46,6 +48,7 @@ use self::page_cache::IndexPageCache;
 use self::registry_tokens::RegistryTokens;
 use self::resume::UnfinishedDownloads;
 use crate::INSTALL_DIRECTORY;
+use crate::hosts_file::HOSTS_FILE_PATH;
 use crate::nodes::NodeSettingsSource;
 use crate::tools::Exclusions;
 
@@ -74,6 +77,7 @@ struct Settings {
     nodes: NodeSettingsSource,
     /// The hosts and URL prefixes whose files are never requested from a node.
     exclusions: Exclusions,
+    hosts_file: PathBuf,
     /// The directory in which Python index pages are cached. Without it, the pages are downloaded again for each
     /// request.
     cache_dir: Option<PathBuf>,
@@ -96,6 +100,7 @@ impl Settings {
             exclusions: Exclusions::parse(
                 &std::fs::read_to_string(format!("{INSTALL_DIRECTORY}/exclusions")).unwrap_or_default(),
             ),
+            hosts_file: HOSTS_FILE_PATH.into(),
             cache_dir,
             upstream_proxies: ProxyVariables::of_machine(),
             tls: None,
@@ -111,6 +116,7 @@ struct Proxy {
     http: HttpClient,
     nodes: Arc<NodeSelector>,
     exclusions: Exclusions,
+    hosts_file: HostsFileComparisons,
     progress_check_interval: Duration,
     hub_host: String,
     is_private: bool,
@@ -136,6 +142,7 @@ impl Proxy {
             http: HttpClient::new(Connector::new(settings.upstream_proxies, settings.tls, nodes.clone())),
             nodes,
             exclusions: settings.exclusions,
+            hosts_file: HostsFileComparisons::new(settings.hosts_file),
             progress_check_interval: settings.progress_check_interval,
             hub_host: settings.hub_host,
             is_private: settings.is_private,

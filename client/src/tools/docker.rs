@@ -81,7 +81,7 @@ impl Tool for Docker {
             // The files for the other registries stay, and take effect if the store is changed.
             plan.test_requests.clear();
             if registries.contains(&DOCKER_HUB) {
-                plan.add_test_request(format!("images of {DOCKER_HUB}"), "/v2/");
+                plan.add_registry_test_request("images of ", &[DOCKER_HUB]);
             }
         }
         if registries.contains(&DOCKER_HUB) {

@@ -185,6 +185,7 @@ impl PypiHosts {
     pub(super) fn add_test_request_to(&self, plan: &mut ToolSetupPlan) {
         plan.add_test_request(
             format!("packages of {}", self.host),
+            &self.file_host,
             format!("{}/simple/pip/", local_proxy_path_for_url(&self.host)),
         );
     }

@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use imirror_common::digest::Algorithm;
 use imirror_common::hashing::digest_of;
+use imirror_common::registry::host_serving_registry;
 
 use super::WRITTEN_BY_IMIRROR_COMMENT;
 use super::machine::{FileOrSymlink, is_reserved_for_imirror};
@@ -26,13 +27,22 @@ pub(super) struct ThirdPartyFileEdit {
 }
 
 /// A request that tests the local proxy after the setup.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct TestRequest {
-    /// The content that the request tests, such as "images of docker.io". The setup's output lists this text as cached
-    /// if a node serves the request.
-    pub(super) name: String,
+    /// The start of the name of the content that the request tests, such as "images of ".
+    pub(super) prefix: &'static str,
+    /// The rest of that name in parts, such as "docker.io", each with the host from which its files are downloaded.
+    pub(super) sources: Vec<(String, String)>,
     /// The path to request from the local proxy, with its leading slash.
     pub(super) path: String,
+}
+
+impl TestRequest {
+    /// Returns the text that the setup's output lists as cached if a node serves the request.
+    pub(super) fn name(&self) -> String {
+        let names: Vec<&str> = self.sources.iter().map(|(name, _)| name.as_str()).collect();
+        format!("{}{}", self.prefix, names.join(", "))
+    }
 }
 
 /// The files that the setup writes and edits to point one tool, such as podman, at the local proxy, and the requests
@@ -77,15 +87,23 @@ impl ToolSetupPlan {
         self.edits.push(ThirdPartyFileEdit { path: path.into(), text: Some(text) });
     }
 
-    pub(super) fn add_test_request(&mut self, name: impl Into<String>, path: impl Into<String>) {
-        self.test_requests.push(TestRequest { name: name.into(), path: path.into() });
+    /// Adds a request for `path`, which tests the content `name` whose files come from `host`.
+    pub(super) fn add_test_request(&mut self, name: impl Into<String>, host: &str, path: String) {
+        self.test_requests.push(TestRequest { prefix: "", sources: vec![(name.into(), host.to_owned())], path });
+    }
+
+    /// Adds one request that tests all these registries or image repositories.
+    pub(super) fn add_registry_test_request(&mut self, prefix: &'static str, locations: &[&str]) {
+        let host = |location: &str| host_serving_registry(location.split('/').next().unwrap_or_default()).to_owned();
+        let sources = locations.iter().map(|&location| (location.to_owned(), host(location))).collect();
+        self.test_requests.push(TestRequest { prefix, sources, path: "/v2/".to_owned() });
     }
 
     /// Adds a request that tests whether the node can serve files from `host` by a digest of this `algorithm`, which
     /// older nodes cannot.
     pub(super) fn add_by_digest_test_request(&mut self, name: String, algorithm: Algorithm, host: &str) {
         let hex = "00".repeat(algorithm.digest_len());
-        self.add_test_request(name, format!("/by-digest/{}:{hex}/{host}/", algorithm.name()));
+        self.add_test_request(name, host, format!("/by-digest/{}:{hex}/{host}/", algorithm.name()));
     }
 
     /// Records that `subject` bypasses the cache because something else has removed the `key` that an earlier setup of

@@ -140,7 +140,7 @@ fn plan_system_images(machine: &Machine, registries: &[&str], plan: &mut ToolSet
         &mirrored.values().fold("docker:\n".to_owned(), |text, lines| text + lines),
     );
     plan.add_imirror_file(SYSTEM_IMAGES_DROP_IN_PATH, &mirror_tables(mirrored.keys()));
-    mirrored.keys().for_each(|repository| plan.add_test_request(format!("system images from {repository}"), "/v2/"));
+    mirrored.keys().for_each(|repository| plan.add_registry_test_request("system images from ", &[repository]));
 }
 
 fn without_tag(image: &str) -> &str {

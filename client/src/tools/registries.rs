@@ -67,7 +67,7 @@ pub(super) fn select_unrestricted_registries(
         }
     }
     if !selected.is_empty() {
-        plan.add_test_request(format!("images of {}", selected.join(", ")), "/v2/");
+        plan.add_registry_test_request("images of ", &selected);
     }
     selected
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail, ensure};
 use imirror_common::privacy::{is_private_mirror_list_url, is_private_url};
+use imirror_common::url::Url;
 
 use super::environment::check_login_proxy_variables;
 use super::exclusions::EXCLUDED_REASON;
@@ -104,6 +105,7 @@ impl Tool for OstreeBasedTool {
                         }
                         plan.add_test_request(
                             remote.name,
+                            Url::parse(&servers[0]).as_ref().map_or("", Url::host),
                             format!("{}/config", local_proxy_path_for_url(servers[0].trim_end_matches('/'))),
                         );
                         plan.add_imirror_file(&list_path, &remote.format_mirror_list(&servers, true));

@@ -83,7 +83,7 @@ impl SetupRun<'_> {
                 Ok(proxy) => tool.plan(self.machine).and_then(|mut plan| {
                     units::check_settings_are_visible(self.machine, &plan.files)?;
                     ensure!(!tool.needs_restart(self.machine), "its service has not been restarted since the setup");
-                    plan.test_requests.retain(|request| !plan.new_remotes.contains(&request.name));
+                    plan.test_requests.retain(|request| !plan.new_remotes.contains(&request.name()));
                     proxy.test_tool_setup(tool, &plan, &mut report)
                 }),
                 Err(error) => Err(anyhow::anyhow!("{error:#}")),

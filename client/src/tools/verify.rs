@@ -6,9 +6,10 @@ use anyhow::{Context, Result, ensure};
 use super::host::RunningProxy;
 use super::journal::FileChange;
 use super::machine::Machine;
-use super::plan::ToolSetupPlan;
+use super::plan::{TestRequest, ToolSetupPlan};
 use super::report::{ReportLineKind, SetupReport};
 use super::{PROXY_ADDRESS, Tool, units};
+use crate::hosts_file::{HOSTS_FILE_PATH, addresses_in_hosts_file};
 
 pub(super) struct ProxyUnderTest<'a> {
     machine: &'a Machine<'a>,
@@ -60,6 +61,7 @@ impl<'a> ProxyUnderTest<'a> {
             self.machine.host.get(&url).with_context(|| format!("the local proxy does not respond to {path}"))
         };
         for request in &plan.test_requests {
+            let Some(request) = self.without_redirected_hosts(tool, request, report)? else { continue };
             let response = get(&request.path)?;
             let check_path = format!("/-/check{}", request.path);
             let mut check = get(&check_path)?;
@@ -83,11 +85,34 @@ impl<'a> ProxyUnderTest<'a> {
                 response.failure_reason()
             );
             match is_cached {
-                true => report.add(tool.name(), ReportLineKind::Cached, &request.name),
-                false => report.add(tool.name(), ReportLineKind::Skipped, format!("{}: {reason}", request.name)),
+                true => report.add(tool.name(), ReportLineKind::Cached, request.name()),
+                false => report.add(tool.name(), ReportLineKind::Skipped, format!("{}: {reason}", request.name())),
             }
         }
         Ok(())
+    }
+
+    /// Reports the sources that bypass the cache because of an entry in `/etc/hosts`, and returns the request for the
+    /// others, if there are any.
+    fn without_redirected_hosts(
+        &self,
+        tool: &dyn Tool,
+        request: &TestRequest,
+        report: &mut SetupReport,
+    ) -> Result<Option<TestRequest>> {
+        let (hosts_file, mut sources) = (self.machine.host_path_no_follow(HOSTS_FILE_PATH)?, Vec::new());
+        for (name, host) in &request.sources {
+            if !addresses_in_hosts_file(&hosts_file, host).is_empty() {
+                let check = self.machine.host.get(&format!("http://{}/-/check/hosts/{host}", self.proxy.address))?;
+                // The other checks deal with a node that the local proxy does not reach.
+                if let Some(reason) = check.error.filter(|reason| reason.starts_with(HOSTS_FILE_PATH)) {
+                    report.add(tool.name(), ReportLineKind::Skipped, format!("{}{name}: {reason}", request.prefix));
+                    continue;
+                }
+            }
+            sources.push((name.clone(), host.clone()));
+        }
+        Ok((!sources.is_empty()).then(|| TestRequest { sources, ..request.clone() }))
     }
 
     /// Returns whether the proxy under test is systemd's service, and a proxy in this process gets `path` from a node.

@@ -93,6 +93,37 @@ fn shell_and_perl_exclude_whole_hosts_and_path_components_in_any_case() {
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(&code), Stdio::null()), "11010");
 }
 
+#[test]
+#[ignore = "needs dash and busybox"]
+fn shell_and_perl_query_the_node_once_and_only_about_hosts_with_an_entry() {
+    let entries = "# Comment a.example.org\n192.0.2.1 b.example.org.uk xa.example.org # a.example.org\n\
+                   \t192.0.2.2\tb B.example.org\r\n192.0.2.3 c.example.org\n2001:db8::2 b.example.org#comment";
+    let urls = "http://a.example.org/x http://b.Example.org:81/x http://c.example.org/x http://c.example.org/y";
+    let expected = "0011/-/resolves/b.example.org?192.0.2.2,2001:db8::2 /-/resolves/c.example.org?192.0.2.3 ";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let shell_code = format!(
+        "{}HOSTS_FILE={} node=node:1; node_confirms() {{ printf '%s ' \"$1\" >&2; [ \"$1\" = \"${{1%.3}}\" ]; }}
+         for url in {urls}; do node_resolves_alike $url; printf $?; done",
+        installable_script_text("client.sh"),
+        file.path().display()
+    );
+    let perl_code = apt_transport_with_main(&format!(
+        "($node, $node_transport, $configuration, $HOSTS_FILE) = ('node:1', 1, '', '{}');
+         no warnings 'redefine';
+         *run_probe = sub {{ $_[0]->() }};
+         *response_matches = sub {{ print STDERR \"$_[1] \"; $_[1] !~ /[.]3$/ }};
+         print defined((route_request($_, ''))[0]) ? 0 : 1 for qw({urls});",
+        file.path().display()
+    ));
+    for block_list in [String::new(), "0.0.0.0 ads.example.org\n".repeat(200)] {
+        fs::write(&file, block_list + entries).unwrap();
+        for shell in SHELLS {
+            assert_eq!(run_with_interpreter(shell, &shell_code, Stdio::null()), expected, "{shell:?}");
+        }
+        assert_eq!(run_with_interpreter(&["perl"], &perl_code, Stdio::null()), expected);
+    }
+}
+
 /// apt retries a failed request, and would otherwise wait for the node's timeout each time.
 #[test]
 fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {

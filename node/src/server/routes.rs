@@ -33,6 +33,7 @@ use crate::web::api::{self, RequestSender};
 use crate::web::assets;
 use crate::web::binary;
 use crate::web::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
+use crate::web::resolves::{ConnectionEnds, compare_addresses};
 use crate::web::response::{method_not_allowed, text_response};
 use crate::web::setup;
 
@@ -214,6 +215,11 @@ impl ClientService {
                 let name = name.filter(|name| is_displayable_host_name(name)).map(str::to_owned);
                 self.telemetry.record_machine(self.clock.now(), client.address, machine_id_of_token(token), name);
                 text_response(StatusCode::OK, "text/plain", "")
+            }
+            Endpoint::Resolves => {
+                let lookup = self.proxy.components().upstreams.resolved_addresses(target.subpath());
+                let ends = ConnectionEnds { client: client.address, node: client.local.map(|local| local.ip()) };
+                compare_addresses(target.query, lookup, ends).await
             }
             Endpoint::BareSetupScript => setup::serve_setup_script(None).await,
             Endpoint::Binaries => binary::serve_binary_or_install_script(target.subpath(), &own_address).await,

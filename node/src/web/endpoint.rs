@@ -60,6 +60,7 @@ endpoints! {
     Metalink        "/-/metalink/*",      Offered("GET, HEAD"),               Network,  Any;
     AptMirrors      "/-/mirrors/*",       Offered("GET, HEAD"),               Network,  Any;
     Freshness       "/-/freshness/*",     Offered("GET, HEAD"),               Network,  Any;
+    Resolves        "/-/resolves/*",      Offered("GET, HEAD"),               Network,  Any;
 
     Lookup          "/-/api/lookup",      Unlisted("GET, HEAD"),              Local,    Own;
     Why             "/-/api/why",         Unlisted("GET, HEAD"),              Local,    Own;

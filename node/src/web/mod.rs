@@ -8,6 +8,7 @@ pub mod binary;
 pub mod endpoint;
 pub mod events;
 pub mod queries;
+pub(crate) mod resolves;
 pub(crate) mod response;
 pub mod setup;
 pub mod web_ui;

@@ -1,7 +1,7 @@
 //! The endpoints with which the setup script and administrators test the local proxy.
 //!
 //! `/-/health` returns the local proxy's name and version. `/-/check/PATH` reports whether the chosen node serves
-//! `/PATH`, without forwarding the content.
+//! `/PATH`, without forwarding the content, and `/-/check/hosts/HOST` whether it confirms the entry in `/etc/hosts`.
 
 use std::sync::Arc;
 
@@ -43,6 +43,10 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 /// Requests `path` from a node, to test whether that content can be cached. Returns `node` or `node HOST:PORT`, for the
 /// `imirror-source` response header.
 async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMap) -> Result<String, Failure> {
+    if let Some(host) = path.strip_prefix("/hosts/") {
+        let node = proxy.nodes.node_for_origin(None).await.map_err(Failure::declined)?;
+        return proxy.check_node_resolves_alike(&node, host).await.map(|()| format!("node {}", node.address()));
+    }
     let is_by_digest = path.strip_prefix("/by-digest").is_some_and(|rest| DigestRequest::parse(rest).is_ok());
     if is_by_digest {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("only-if-cached"));

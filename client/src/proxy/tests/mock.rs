@@ -250,6 +250,7 @@ impl MockNodeAndOrigin {
         Settings {
             nodes: NodeSettingsSource::Fixed(vec![self.node.address.to_string()]),
             exclusions: Default::default(),
+            hosts_file: Default::default(),
             cache_dir: None,
             upstream_proxies: crate::proxy::ProxyVariables::default(),
             tls: Some(self.tls.clone()),

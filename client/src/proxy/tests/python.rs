@@ -137,3 +137,28 @@ async fn installer_is_redirected_to_an_index_that_the_proxy_cannot_read() {
         assert!(received.header("imirror-error").contains(reason), "{:?}", received.headers);
     }
 }
+
+#[tokio::test]
+async fn file_bypasses_a_node_that_does_not_confirm_the_address_in_the_hosts_file() {
+    let (mocks, hex) = (MockNodeAndOrigin::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
+    let path = format!("/packages/{}/{}/{}/a.whl", &hex[..2], &hex[2..4], &hex[4..]);
+    mocks.node.set_replies(&mocks.proxied_origin_path(&path), [Reply::ok("wheel")]);
+    mocks.origin.set_replies(&path, [Reply::ok("wheel")]);
+    // The mock origin has no name, so its address stands in for one.
+    mocks.node.set_replies("/-/resolves/127.0.0.1", [Reply::ok("same"), Reply::status(409)]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let client =
+        ProxyClient::start_with_settings(Settings { hosts_file: file.path().into(), ..mocks.proxy_settings() });
+    for (hosts, source) in [
+        ("127.0.0.1 localhost\n192.0.2.1 127.0.0.10 # 127.0.0.1\n", "node"),
+        ("192.0.2.1\texample.org 127.0.0.1\r\n 2001:db8::1 127.0.0.1#comment", "node"),
+        ("192.0.2.2 127.0.0.1", "origin; /etc/hosts has an address"),
+    ] {
+        std::fs::write(&file, hosts).unwrap();
+        client.get(&mocks.proxied_origin_path(&path), &[]).await.assert_body_and_source(b"wheel", source);
+        assert_eq!(client.get("/-/check/hosts/127.0.0.1", &[]).await.status == 200, source == "node");
+    }
+    let requests = mocks.node.requests_containing("/-/resolves/");
+    let queries: Vec<_> = requests.iter().filter_map(|request| request.uri().query()).collect();
+    assert_eq!(queries, ["192.0.2.1,2001:db8::1", "192.0.2.2"]);
+}

@@ -185,7 +185,7 @@ fn other_registries_count_as_cached_only_with_the_containerd_store_of_docker() {
             TestMachine::with_files(&[FAKE_DOCKERD_BINARY, ("/usr/bin/docker", ""), ("/run/docker.pid", "1")]);
         machine.responses.borrow_mut().insert("/usr/bin/docker info --format {{.DriverStatus}}", status);
         let plan = crate::tools::Tool::plan(&crate::tools::docker::Docker, &machine.machine()).unwrap();
-        assert_eq!(plan.test_requests[0].name.contains("ghcr.io"), is_cached);
+        assert_eq!(plan.test_requests[0].name().contains("ghcr.io"), is_cached);
     }
 }
 
@@ -298,4 +298,14 @@ fn refresh_unit_watches_the_default_hosts_directories() {
     for tool in ["containerd", "docker"] {
         assert!(unit.contains(&format!("PathChanged=/etc/{tool}/certs.d/_default\n")), "{unit}");
     }
+}
+
+#[test]
+fn registry_is_reported_as_not_cached_if_the_node_does_not_confirm_its_address() {
+    let hosts = ("/etc/hosts", "192.0.2.1 ghcr.io quay.io");
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, hosts]);
+    machine.responses.borrow_mut().insert("http://127.0.0.1:3143/-/check/hosts/ghcr.io", "/etc/hosts has an address");
+    let report = machine.set_up(&["podman"]);
+    assert_reported(&report, "podman", ReportLineKind::Skipped, "images of ghcr.io: /etc/hosts has an address");
+    assert_reported(&report, "podman", ReportLineKind::Cached, "images of docker.io, quay.io, ");
 }

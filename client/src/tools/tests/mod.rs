@@ -227,7 +227,8 @@ impl Host for TestMachine {
             None => "",
         };
         let status = if body == FAILURE_BODY { 502 } else { 200 };
-        Ok(HttpResponse { status, error: None, body: body.to_owned() })
+        let error = url.contains("/-/check/hosts/").then(|| body.to_owned());
+        Ok(HttpResponse { status, error, body: body.to_owned() })
     }
 
     fn sleep(&self, _duration: std::time::Duration) {}

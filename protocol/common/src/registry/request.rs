@@ -61,7 +61,7 @@ impl RegistryRequest {
 }
 
 /// Translates Docker Hub's aliases to the host that serves its content. Any other registry name is returned unchanged.
-fn host_serving_registry(registry: &str) -> &str {
+pub fn host_serving_registry(registry: &str) -> &str {
     if DOCKER_HUB_NAMES.contains(&registry) { DOCKER_HUB_SERVER } else { registry }
 }
 

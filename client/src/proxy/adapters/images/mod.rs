@@ -77,7 +77,7 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 async fn serve_manifest_by_tag(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
     // Refuse the request if no node is available, so that podman uses the registry directly. podman downloads the whole
     // image from the mirror that served the first manifest.
-    proxy.nodes.node_for_origin(Some(url)).await.map_err(Failure::declined)?;
+    proxy.node_for_download(url).await?;
     let mut headers = forwardable_request_headers(request.headers());
     headers.entry(ACCEPT).or_insert(HeaderValue::from_static(MANIFEST_ACCEPT_HEADER));
     let response = proxy.fetch_anonymously(Method::HEAD, url, headers).await?.require_status(StatusCode::OK).await?;

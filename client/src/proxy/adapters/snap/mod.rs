@@ -93,7 +93,7 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 /// Serves the whole file. Declines a request to resume if there is no node, because the store can send just the rest.
 async fn deliver_file(proxy: &Arc<Proxy>, request: &Request, file: PublicFile) -> Result<Response, Failure> {
     if is_resume_request(request) {
-        proxy.nodes.node_for_origin(Some(&file.url)).await.map_err(Failure::declined)?;
+        proxy.node_for_download(&file.url).await?;
     }
     let content = VerifiableContent::requested_by_digest(file.digest, file.url);
     deliver_verified(proxy, request, VerifiableContent { length: Some(file.size), ..content }).await
