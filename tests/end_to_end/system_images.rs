@@ -25,12 +25,16 @@ for key in good wrong; do
   gpg --batch --passphrase '' --quick-generate-key $key@example.org ed25519 sign never
 done
 openssl ec -in good.key -pubout -out good.pub; gpg --export good@example.org >good.gpg
-mkdir -p /etc/containers/registries.d /ostree/deploy/os/deploy
+mkdir -p /etc/containers/registries.d
 echo '{"default": [{"type": "reject"}], "transports": {"docker": {
   "ghcr.io/lab": [{"type": "sigstoreSigned", "keyPath": "/mnt/good.pub"}],
   "quay.io/lab/core": [{"type": "signedBy", "keyType": "GPGKeys", "keyPath": "/mnt/good.gpg"}]}}}' >/etc/containers/policy.json
 echo 'docker: {ghcr.io/lab: {use-sigstore-attachments: true}, quay.io/lab/core: {lookaside: "https://example.org/signatures"}}' \
-  >/etc/containers/registries.d/os.yaml
+  >/etc/containers/registries.d/os.yaml"#;
+
+/// Deploys the images on a machine that was set up without any, as during the build of its image or before a rebase.
+const DEPLOY_SCRIPT: &str = r#"
+mount --bind -o ro /usr /usr; mkdir -p /ostree/deploy/os/deploy
 for image in ghcr.io/lab/blue quay.io/lab/core; do
   printf '[origin]\ncontainer-image-reference=ostree-image-signed:docker://%s:good\n' $image >/ostree/deploy/os/deploy/${image##*/}.origin
 done"#;
@@ -134,7 +138,12 @@ fn signed_system_images_are_cached_and_still_verified() {
     client.wait_for("the node is up", || client.shell_succeeds("curl -fso setup http://127.0.0.1:3142/-/setup"));
     let list_settings = || client.shell("find /etc/containers -type f -exec sha256sum {} + | sort");
     let before = list_settings();
-    let output = client.shell("sh setup --family podman");
+    // Without the watcher, only the refresh that stands for a boot can update the files.
+    let output = client.shell("sh setup --family podman; systemctl stop imirror-refresh.path imirror-refresh");
+    let status = client.shell(&format!("{DEPLOY_SCRIPT}; {SETUP} --status"));
+    assert!(!is_reported_as_cached(&status, IMAGES[0]) && status.contains("start imirror-refresh"), "{status}");
+    client.shell("systemctl start imirror-refresh");
+    client.wait_for("the refresh has ended", || !client.shell_succeeds("systemctl -q is-active imirror-refresh"));
     let layers = IMAGES.map(|image| publish(&origin, &client, image, "good"));
     let assert_downloads_after_pull = |expected: usize| {
         for (image, layer) in IMAGES.iter().zip(&layers) {
@@ -156,6 +165,6 @@ fn signed_system_images_are_cached_and_still_verified() {
     assert_downloads_after_pull(2);
     client.shell("systemctl stop imirror-proxy.socket imirror-proxy.service");
     assert_downloads_after_pull(3);
-    client.shell(&format!("{SETUP} --undo"));
+    client.shell(&format!("umount -l /usr; {SETUP} --undo"));
     assert_eq!(list_settings(), before);
 }

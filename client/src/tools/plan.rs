@@ -54,8 +54,8 @@ pub(super) struct ToolSetupPlan {
     pub(super) test_requests: Vec<TestRequest>,
     /// The container registries or OSTree remotes that bypass the cache, each as `SUBJECT: REASON`.
     pub(super) skipped: Vec<String>,
-    /// The remotes that bypass the cache until this plan is applied, by the names of their test requests.
-    pub(super) new_remotes: Vec<String>,
+    /// The content that bypasses the cache until this plan is applied: `SUBJECT: REASON` by the name of its test request.
+    pub(super) pending: BTreeMap<String, String>,
     /// Sentences that are printed if the setup changes the tool's settings.
     pub(super) notes: Vec<String>,
 }

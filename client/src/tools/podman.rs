@@ -3,6 +3,7 @@
 //! settings is left alone. If those settings only concern signatures, the system's own image still gets a mirror.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -19,13 +20,15 @@ use super::registries::{
 };
 use super::service_settings::ServiceFlagsAndEnvironment;
 use super::system_images::{
-    ATTACHMENTS_KEY, LOOKASIDE_KEYS, SIGNATURE_SETTINGS_PATH, is_within, parse_signature_scopes,
+    ATTACHMENTS_KEY, LOOKASIDE_KEYS, SIGNATURE_SETTINGS_PATH, is_image_based, is_within, parse_signature_scopes,
     signature_settings_for_mirror, system_images,
 };
 use super::{PROXY_ADDRESS, Tool};
 
 const REGISTRIES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
 const SYSTEM_IMAGES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror-system.conf";
+
+const SYSTEM_IMAGES_PREFIX: &str = "system images from ";
 
 /// The directories that hold the machine-wide container settings and root's own.
 const CONFIG_DIRECTORIES: [&str; 4] =
@@ -73,10 +76,14 @@ impl Tool for Podman {
         let mut restrictions = read_registry_restrictions(machine)?;
         restrictions.extend(read_restrictions(machine, SIGNATURE_FILES)?);
         let registries = select_unrestricted_registries(machine, self.name(), &restrictions, &mut plan);
-        if !registries.is_empty() {
-            plan.add_imirror_file(REGISTRIES_DROP_IN_PATH, &mirror_tables(registries.iter()));
+        let system_mirrors = select_system_repositories(machine, &registries);
+        if registries.is_empty() && system_mirrors.is_empty() && !is_image_based(machine) {
+            return Ok(plan);
         }
-        plan_system_images(machine, &registries, &mut plan);
+        // A refresh writes only files that the setup has installed, so even empty ones are needed. A machine can get its
+        // system image later, and cannot repeat the setup if /usr is read-only.
+        plan.add_imirror_file(REGISTRIES_DROP_IN_PATH, &mirror_tables(registries));
+        plan_system_images(machine, &system_mirrors, &mut plan);
         Ok(plan)
     }
 
@@ -113,34 +120,45 @@ impl Tool for Podman {
 }
 
 /// Returns the tables that make the local proxy a mirror of each registry or repository.
-fn mirror_tables<'a>(locations: impl Iterator<Item = &'a &'a str>) -> String {
+fn mirror_tables(locations: impl IntoIterator<Item = impl Display>) -> String {
     let table = |location| {
         format!(
             "[[registry]]\nlocation = \"{location}\"\n\
              [[registry.mirror]]\nlocation = \"{PROXY_ADDRESS}/{location}\"\ninsecure = true\n"
         )
     };
-    locations.map(table).collect::<Vec<_>>().join("\n")
+    locations.into_iter().map(table).collect::<Vec<_>>().join("\n")
 }
 
-/// Adds mirrors for the system images that are not in one of the mirrored `registries`. An image-based system gets both
-/// files even if they are empty, because a refresh after a rebase writes only files that the setup has installed.
-fn plan_system_images(machine: &Machine, registries: &[&str], plan: &mut ToolSetupPlan) {
+/// Returns the signature settings for each repository of a system image that can have a mirror, and is not in one of
+/// the mirrored `registries`.
+fn select_system_repositories(machine: &Machine, registries: &[&str]) -> BTreeMap<String, String> {
     let images = system_images(machine);
     let repositories = images.iter().map(|image| without_tag(image));
-    let mirrored: BTreeMap<&str, String> = repositories
+    repositories
         .filter(|repository| !registries.iter().any(|registry| is_within(repository, registry)))
-        .filter_map(|repository| Some((repository, plan_repository(machine, repository).ok()?)))
-        .collect();
-    if images.is_empty() || registries.is_empty() && mirrored.is_empty() {
-        return;
+        .filter_map(|repository| Some((repository.to_owned(), plan_repository(machine, repository).ok()?)))
+        .collect()
+}
+
+fn plan_system_images(machine: &Machine, mirrors: &BTreeMap<String, String>, plan: &mut ToolSetupPlan) {
+    let settings = mirrors.values().fold("docker:\n".to_owned(), |text, lines| text + lines);
+    plan.add_imirror_file(SIGNATURE_SETTINGS_PATH, &settings);
+    plan.add_imirror_file(SYSTEM_IMAGES_DROP_IN_PATH, &mirror_tables(mirrors.keys()));
+    let is_installed = |path, text: &str| machine.read_lossy(path).is_ok_and(|installed| installed.contains(text));
+    let remedy = match machine.exists(SYSTEM_IMAGES_DROP_IN_PATH) {
+        true => "Reboot, or run `systemctl start imirror-refresh`",
+        false => "Run `imirror-setup`",
+    };
+    for (repository, settings) in mirrors {
+        plan.add_registry_test_request(SYSTEM_IMAGES_PREFIX, &[repository]);
+        if !is_installed(SYSTEM_IMAGES_DROP_IN_PATH, &mirror_tables([repository]))
+            || !is_installed(SIGNATURE_SETTINGS_PATH, settings)
+        {
+            let name = format!("{SYSTEM_IMAGES_PREFIX}{repository}");
+            plan.pending.insert(name.clone(), format!("{name}: the mirror has not followed this image yet. {remedy}"));
+        }
     }
-    plan.add_imirror_file(
-        SIGNATURE_SETTINGS_PATH,
-        &mirrored.values().fold("docker:\n".to_owned(), |text, lines| text + lines),
-    );
-    plan.add_imirror_file(SYSTEM_IMAGES_DROP_IN_PATH, &mirror_tables(mirrored.keys()));
-    mirrored.keys().for_each(|repository| plan.add_registry_test_request("system images from ", &[repository]));
 }
 
 fn without_tag(image: &str) -> &str {

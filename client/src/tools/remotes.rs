@@ -101,7 +101,9 @@ impl Tool for OstreeBasedTool {
                     }
                     Ok(servers) => {
                         if remote.generated_mirror_list_path().is_none() {
-                            plan.new_remotes.push(remote.name.to_owned());
+                            let reason = "it was added or enabled after the setup. Run `imirror-setup` to add it";
+                            let line = format!("{} remote [{}]: {reason}", self.name, remote.name);
+                            plan.pending.insert(remote.name.to_owned(), line);
                         }
                         plan.add_test_request(
                             remote.name,

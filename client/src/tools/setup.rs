@@ -58,9 +58,8 @@ impl SetupRun<'_> {
                     ToolSetupPlan::default()
                 });
                 plan.skipped.iter().for_each(|skipped| report.add(name, ReportLineKind::Skipped, skipped));
-                for remote in plan.new_remotes.iter().filter(|_| is_set_up && self.skips_failed_tools) {
-                    let reason = "it was added or enabled after the setup. Run `imirror-setup` to add it";
-                    report.add(name, ReportLineKind::Skipped, format!("{name} remote [{remote}]: {reason}"));
+                for line in plan.pending.values().filter(|_| is_set_up && self.skips_failed_tools) {
+                    report.add(name, ReportLineKind::Skipped, line);
                 }
                 plans.push((tool, plan));
             }
@@ -83,7 +82,7 @@ impl SetupRun<'_> {
                 Ok(proxy) => tool.plan(self.machine).and_then(|mut plan| {
                     units::check_settings_are_visible(self.machine, &plan.files)?;
                     ensure!(!tool.needs_restart(self.machine), "its service has not been restarted since the setup");
-                    plan.test_requests.retain(|request| !plan.new_remotes.contains(&request.name()));
+                    plan.test_requests.retain(|request| !plan.pending.contains_key(&request.name()));
                     proxy.test_tool_setup(tool, &plan, &mut report)
                 }),
                 Err(error) => Err(anyhow::anyhow!("{error:#}")),

@@ -19,6 +19,11 @@ pub(super) const ATTACHMENTS_KEY: &str = "use-sigstore-attachments";
 /// The key for the URL of a signature server, and its earlier name.
 pub(super) const LOOKASIDE_KEYS: [&str; 2] = ["lookaside", "sigstore"];
 
+/// Returns whether this system can get its updates as an image, even if it is still being built and has none yet.
+pub(super) fn is_image_based(machine: &Machine) -> bool {
+    ["/ostree", "/sysroot", "/usr/bin/bootc", "/usr/bin/rpm-ostree"].into_iter().any(|path| machine.exists(path))
+}
+
 /// Returns the images from which bootc or rpm-ostree updates this system, as `REGISTRY/NAME[:TAG]`.
 pub(super) fn system_images(machine: &Machine) -> BTreeSet<String> {
     let references = DEPLOYMENT_ORIGIN_GLOBS.map(|pattern| machine.ini_values(pattern, "container-image-reference"));

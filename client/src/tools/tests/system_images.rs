@@ -43,6 +43,29 @@ fn refresh_follows_a_rebase() {
 }
 
 #[test]
+fn first_system_image_is_mirrored_by_a_refresh_and_not_reported_as_cached_before() {
+    let all_signed = ("/etc/containers/policy.json", r#"{"default": [{"type": "sigstoreSigned"}]}"#);
+    for files in [&[EMPTY_REGISTRIES_CONF][..], &[all_signed, ("/usr/bin/bootc", "")]] {
+        let machine = TestMachine::with_files(files);
+        machine.set_up(&["podman"]);
+        for path in [ORIGIN, SETTINGS] {
+            machine.write(path, &signed_system().read(path));
+        }
+        let status = || {
+            machine.with_setup_run(&[], true, |run| {
+                let (report, _) = SetupRun { skips_failed_tools: true, ..*run }.set_up().unwrap();
+                let cached = run.status().line_texts("podman", ReportLineKind::Cached).concat();
+                (cached.contains("from ghcr.io/a/os"), report.to_string().contains("start imirror-refresh"))
+            })
+        };
+        assert_eq!(status(), (false, true));
+        machine.refresh();
+        assert_eq!(status(), (true, false));
+        assert!(machine.read(OWN_MIRRORS).contains("3143/ghcr.io/a/os"));
+    }
+}
+
+#[test]
 fn refresh_drops_the_mirror_after_a_ban_or_unsupported_signature_settings() {
     let other = "/etc/containers/registries.d/other.yaml";
     for (path, text) in [
