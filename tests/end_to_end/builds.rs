@@ -153,6 +153,8 @@ fn podman_builds_the_same_image_with_the_cache_and_whatever_is_broken() {
     let status = lab.host.shell(&format!("sh setup --no-binary --family all; {SETUP} --status; {SETUP} --undo"));
     assert!(status.contains("Not cached: packages in image builds") && status.contains("and chroots"), "{status}");
     lab.set_up();
+    // podman 6 reads this file instead of the drop-in that selects the wrapper, unless root runs it.
+    lab.host.shell("cd /etc/containers; for file in $(ls containers.conf.d); do test \"$(cut -c 1 containers.rootless.conf.d/$file | uniq)\" = '#'; done");
     lab.assert_second_build_is_cached();
     let image = lab.build(APT_STEP);
     let assert_bypass = |lab: &BuildFixture, change: &str| {

@@ -6,6 +6,9 @@ FAMILIES="$FAMILIES builds"
 builds_place=/etc
 BUILDS=$HERE/builds
 PODMAN_RUNTIMES=/etc/containers/containers.conf.d/00-imirror.conf
+# podman 6 reads the system's drop-ins after a user's own containers.conf, so ours would replace that user's path to a
+# runtime. For users other than root, it reads this empty file instead. Earlier versions let the user win by themselves.
+PODMAN_ROOTLESS_RUNTIMES=/etc/containers/containers.rootless.conf.d/00-imirror.conf
 DOCKER_DROP_IN=docker.service.d/00-imirror.conf
 # Where podman looks for a runtime, in its order.
 RUNTIME_DIRECTORIES='/usr/bin /usr/sbin /usr/local/bin /usr/local/sbin /sbin /bin'
@@ -24,7 +27,8 @@ builds_files() {
   has_program podman dockerd || leave 'builds: neither podman nor Docker is installed' Skipped
   if has_program podman; then
     add_builder podman '^[^#]*(crun|runc)"? *=' \
-      /usr/share/containers/containers.conf /etc/containers/containers.conf /etc/containers/containers.conf.d
+      /usr/share/containers/containers.conf /etc/containers/containers.conf /etc/containers/containers.conf.d \
+      /root/.config/containers/containers.conf
   fi
   if has_program dockerd; then
     add_builder docker '^([^#]*[ ="])?(PATH|DOCKER_BUILDKIT_RUNC_COMMAND)=' /etc/default/docker /etc/sysconfig/docker \
@@ -88,6 +92,8 @@ stage_podman_runtime() {
     # shellcheck disable=SC2086
     runtimes="$runtimes$newline$runtime = [\"$BUILDS/podman/$runtime\"$(printf ", \"%s/$runtime\"" $RUNTIME_DIRECTORIES)]"
   done
+  write $PODMAN_ROOTLESS_RUNTIMES 644 say "# $OURS; $SELF --undo deletes it.
+# This empty file keeps podman 6 from overriding the settings of users."
   write $PODMAN_RUNTIMES 644 say "# $OURS; $SELF --undo deletes it.${newline}[engine.runtimes]$runtimes"
 }
 
@@ -118,6 +124,10 @@ check_podman_runtime() {
     "$BUILDS"/*) ready 'podman build' ;;
     ?*) leave "podman build: its runtime is $runtime" ;;
     *) why="\`podman info\` has failed: $(sed -n '$p' "$work/error")" && return 1 ;;
+  esac
+  case $(podman --version </dev/null 2>/dev/null) in
+    'podman version '[1-5].*) ;;
+    *) leave "rootless podman build: since version 6, the wrapper would override a user's own runtime" ;;
   esac
 }
 

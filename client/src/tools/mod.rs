@@ -128,6 +128,11 @@ trait Tool {
     /// tool is then removed.
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan>;
 
+    /// Returns `SUBJECT: REASON` for a use of the tool that its setup does not cover. This may run the tool.
+    fn uncached_use(&self, _machine: &Machine) -> Option<&'static str> {
+        None
+    }
+
     /// Returns the file of the plan that would break the tool without the other files. It is written last and deleted
     /// first.
     fn dependent_file(&self) -> Option<&'static str> {

@@ -13,7 +13,7 @@ use super::environment::{check_https_proxy_is_not_bypassed, check_login_https_pr
 use super::formats::shell::split_assignment;
 use super::formats::toml::parse_toml;
 use super::formats::{array_elements, array_strings, object_entries, parse_json};
-use super::machine::Machine;
+use super::machine::{Machine, split_path};
 use super::plan::ToolSetupPlan;
 use super::registries::{
     MirrorRestriction, check_is_unrestricted, read_certs_d_restrictions, select_unrestricted_registries,
@@ -27,6 +27,12 @@ use super::{PROXY_ADDRESS, Tool};
 
 const REGISTRIES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
 const SYSTEM_IMAGES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror-system.conf";
+
+/// podman 6 reads the system's drop-ins after a user's own `registries.conf`, so ours would replace that user's ban or
+/// mirror. For users other than root, it reads a file of the same name in this directory instead, which the setup leaves
+/// empty. Earlier versions ignore the directory, and let a user's settings win by themselves.
+const ROOTLESS_DROP_IN_DIRECTORY: &str = "/etc/containers/registries.rootless.conf.d";
+const ROOTLESS_DROP_IN_TEXT: &str = "# This empty file keeps podman 6 from overriding the settings of users.\n";
 
 const SYSTEM_IMAGES_PREFIX: &str = "system images from ";
 
@@ -84,7 +90,17 @@ impl Tool for Podman {
         // system image later, and cannot repeat the setup if /usr is read-only.
         plan.add_imirror_file(REGISTRIES_DROP_IN_PATH, &mirror_tables(registries));
         plan_system_images(machine, &system_mirrors, &mut plan);
+        for (_, name) in [REGISTRIES_DROP_IN_PATH, SYSTEM_IMAGES_DROP_IN_PATH].map(split_path) {
+            plan.add_imirror_file(format!("{ROOTLESS_DROP_IN_DIRECTORY}/{name}"), ROOTLESS_DROP_IN_TEXT);
+        }
         Ok(plan)
+    }
+
+    fn uncached_use(&self, machine: &Machine) -> Option<&'static str> {
+        let output = machine.host.run(&[&machine.find_program("podman")?, "--version"]).ok()?;
+        let major: u32 = output.strip_prefix("podman version ")?.split('.').next()?.parse().ok()?;
+        (major >= 6)
+            .then_some("images of rootless podman: since version 6, the mirror would override a user's own settings")
     }
 
     fn dependent_file(&self) -> Option<&'static str> {
@@ -115,6 +131,7 @@ impl Tool for Podman {
             "/etc/containers/certs.d",
             "/etc/containers/registries.conf.d",
             "/etc/containers/registries.d",
+            "/root/.config/containers",
         ]
     }
 }

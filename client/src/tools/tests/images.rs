@@ -309,3 +309,20 @@ fn registry_is_reported_as_not_cached_if_the_node_does_not_confirm_its_address()
     assert_reported(&report, "podman", ReportLineKind::Skipped, "images of ghcr.io: /etc/hosts has an address");
     assert_reported(&report, "podman", ReportLineKind::Cached, "images of docker.io, quay.io, ");
 }
+
+#[test]
+fn podman_6_reads_no_mirror_for_a_user_other_than_root_and_the_report_says_so() {
+    for (version, is_reported) in [("podman version 5.8.1\n", false), ("podman version 6.0.0\n", true)] {
+        let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, ("/usr/bin/podman", "")]);
+        machine.responses.borrow_mut().insert("/usr/bin/podman --version", version);
+        machine.assert_setup_and_undo_round_trip(&["podman"], |report| {
+            assert_eq!(report.to_string().contains("rootless podman"), is_reported, "{report}");
+            let drop_ins = machine.machine().glob("/etc/containers/registries.conf.d/*");
+            assert_eq!(drop_ins.len(), 2);
+            for path in drop_ins {
+                let replacement = machine.read(&path.replace(".conf.d", ".rootless.conf.d"));
+                assert!(replacement.lines().all(|line| line.starts_with('#')), "{replacement}");
+            }
+        });
+    }
+}
