@@ -20,11 +20,13 @@ map_list() {
 map_list_within() { # CONNECT_SECONDS SECONDS
   url_of_file "$list_on_node" ''
   # The node and this machine download the list at the same time. The node's status and mirrors come before the `|`.
+  # A final dot protects the newlines at the end of the list, which dnf saves in its cache.
   lists=$({ request "$2" "$file_url" && print_mirrors "$answer"; printf %s "$code"; } | {
-    text=$(run_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 "$list") || text=''
+    text=$(run_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 "$list" && printf .) || text=''
     cat && printf '|%s' "$text"
   })
-  node_mirrors=${lists%%|*} list_text=${lists#*|} why='its mirror list cannot be downloaded or has no usable mirror'
+  node_mirrors=${lists%%|*} list_text=${lists#*|} list_text=${list_text%.}
+  why='its mirror list cannot be downloaded or has no usable mirror'
   [ -n "$list_text" ] || case $node_mirrors in
     '') return 1 ;;
     *://*) answer=$node_mirrors ;;
@@ -62,10 +64,11 @@ write_list_copy() {
   if [ -n "$metalink" ] || case $list$list_text in *metalink*'<metalink'*) ;; *) false ;; esac; then
     list_key=metalink url=$(printf %s "$at" | sed -e 's/&/&amp;/g' -e 's/[\\&|]/\\&/g')
     repeat_for_connections "<url protocol=\"http\" type=\"http\" preference=\"100\">$url</url>"
-    list_text=$(printf %s "$list_text" | sed "s|<resources[^>]*>|&\\n$repeated<!-- imirror -->\\n|")
+    list_text=$(printf %s. "$list_text" | sed "s|<resources[^>]*>|&\\n$repeated<!-- imirror -->\\n|")
+    list_text=${list_text%.}
   else
     repeat_for_connections "# imirror$newline$at$newline"
     list_key=mirrorlist list_text=$repeated$list_text
   fi
-  mkdir -p "$cachedir" && printf '%s\n' "$list_text" >"$list_copy.$$" && mv -f "$list_copy.$$" "$list_copy"
+  mkdir -p "$cachedir" && printf %s "$list_text" >"$list_copy.$$" && mv -f "$list_copy.$$" "$list_copy"
 } 2>/dev/null

@@ -9,7 +9,7 @@ case $1 in
   --restore-lists)
     # dnf saves each mirror list with the metadata, and prints package URLs with the first mirror of the saved list.
     grep -l -e '^# imirror$' -e '<!-- imirror -->' "$2"/*/mirrorlist "$2"/*/metalink.xml | while IFS= read -r file; do
-      sed -i -e '/^# imirror$/{N;d;}' -e '/<!-- imirror -->/d' "$file"
+      sed -i -e '/^# imirror$/{N;d;}' -e '/<resources[^>]*>$/{N;N;s/\n.*<!-- imirror -->\n//;}' "$file"
     done
     ;;
   --record-links)
