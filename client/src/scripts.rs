@@ -62,7 +62,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("dnf-cache", sources!("dnf/repair_cache.sh")),
     ("dnf4.py", sources!("dnf/dnf4_plugin.py")),
     ("dnf5", sources!("dnf/dnf5_action.sh")),
-    ("dnf5-in-front", sources!("dnf/dnf5_wrapper.sh")),
+    ("dnf5-in-front", sources!("dnf/dnf5_options.sh", "dnf/dnf5_wrapper.sh")),
     (
         "dnf-copies",
         sources!("shared/write_back.sh", "dnf/parse_config.sh", "dnf/service_changes.sh", "dnf/repo_copies.sh"),
@@ -84,8 +84,10 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),
     ("build-runtime", sources!("builds/runtime.sh")),
     ("build-prepare", sources!("builds/prepare.sh")),
-    ("build-enter", sources!("builds/enter.sh")),
-    ("build-dnf", sources!("shared/wrapper.sh", "dnf/remove_result.sh", "builds/dnf_wrapper.sh")),
+    ("build-functions", sources!("builds/functions.sh")),
+    ("build-bash-env", sources!("builds/bash_env.sh")),
+    ("build-run", sources!("shared/wrapper.sh", "dnf/remove_result.sh", "dnf/dnf5_options.sh", "builds/run.sh")),
+    ("build-dnf4.py", sources!("builds/dnf4_launcher.py")),
 ];
 
 /// The wrapper that `imirror client exec` puts in front of go, pixi and conda, with placeholders for its settings.

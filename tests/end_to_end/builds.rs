@@ -1,6 +1,9 @@
-//! Tests `--family builds` with real podman and Docker and unchanged Dockerfiles.
+//! Tests `--family builds` with real podman and Docker and unchanged Dockerfiles. The steps in `tests/fixtures/builds`
+//! must produce the same files with and without it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::process::Command;
 
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
@@ -9,7 +12,7 @@ use imirror_tests::origin::Origin;
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
-use crate::clients::create_rpm_repository;
+use crate::clients::{create_rpm_repository, run_command};
 use crate::mirror_list_urls::metalink_page;
 use crate::republished::SigningKey;
 use crate::setup::{ClientDistribution, signed_deb_repository};
@@ -17,10 +20,29 @@ use crate::setup_wrappers::{FAKE_APK_SCRIPT, apk_repository};
 
 pub(super) const SETUP: &str = "/usr/local/sbin/imirror-setup";
 const APT_STEP: &str = "RUN apt-get update && apt-get install -y imirror-hello && rm -r /var/log/* /var/cache/apt";
-const OTHER_STEPS: &str = r#"RUN ["dnf5", "-y", "--releasever=1", "install", "imirror-hello"]
-RUN apk update && apk add second && test -z "$(find /var/cache/libdnf5 -name 'imirror-*' -o -type l)"
-USER nobody
-RUN cd /tmp && apt-get download imirror-hello && ! command -v microdnf"#;
+
+/// Each base image, with its steps for the comparison.
+const AWKWARD_BUILDS: [(&str, &str); 2] =
+    [("base", include_str!("../fixtures/builds/base.steps")), ("dnf4", include_str!("../fixtures/builds/dnf4.steps"))];
+
+/// Describes every file of an image, and prints what its steps have seen. The manual lists the two variables. Logs,
+/// databases and keyrings contain times, so only their names are compared.
+const DESCRIBE_IMAGE_SCRIPT: &str = r#"
+test ! -e /dev/.imirror; unset IFS; cd /
+find . -xdev -printf '%p %M %U %l\n'
+find etc guest root tmp usr/local var -type f ! -path '*/log/*' ! -name '*.sqlite*' ! -name '*cache.bin' ! -name 'host*' \
+  ! -path '*/pubring/*' ! -name '*.lock' -exec md5sum {} + 2>/dev/null || :
+grep -rz '' seen | tr '\0' '\n' | grep -v -e :HOSTNAME= -e ^HOSTNAME= -e ^seen/environment:APT_CONFIG= -e ^seen/environment:BASH_ENV="#;
+
+/// Builds the program `apk`, which runs a script. A hook leaves a package manager alone that is a script itself. Then
+/// packs this machine's dnf 4 with the packages that it and the hook need.
+const PACK_SCRIPT: &str = r#"
+echo 'int execv(); int main(int count, char **words) { return execv("/usr/sbin/fake-apk", words); }' | cc -w -xc -o image/usr/sbin/apk -
+packages=$(apt-cache depends --recurse --installed --important dnf base-files coreutils curl dash findutils grep sed | grep '^[a-z]')
+{ dpkg -L $packages 2>/dev/null; echo /etc/passwd; echo /lib64; } | sed -E 's,^/(s?bin|lib|lib64)/,/usr&,' | sort -u |
+  grep -Ev '^[^/]|^/etc/dnf|^/usr/share/(doc|info|locale|man|perl|zoneinfo)|/gconv|-gnu/perl' |
+  tar -cf dnf4.tar --no-recursion --ignore-failed-read -T - 2>/dev/null
+cd image; find key.asc etc seen -type f | tar -rf ../dnf4.tar -T -"#;
 
 /// Makes the builders work inside a test machine, and packs the system at `$system` with the files in `image/`.
 const PREPARE_SCRIPT: &str = r#"
@@ -29,7 +51,7 @@ mount -t tmpfs tmpfs /var/tmp
 echo '{"bridge": "none", "iptables": false, "ip6tables": false, "ip-forward": false}' >/etc/docker/daemon.json
 printf '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=1024", "nproc=4096"]\n[engine]\ncgroup_manager = "cgroupfs"\n' \
   >/etc/containers/containers.conf
-chmod 755 image/usr/sbin/apk
+chmod 755 image/usr/sbin/fake-apk
 mount --mkdir -t tmpfs tmpfs /layer; cp -r image/* /layer
 mount --mkdir -t overlay -o "lowerdir=/layer:$system" overlay /base
 tar -cf /tmp/base.tar -C /base --exclude=./dev/* --exclude=local.conf --exclude=./usr/share/doc \
@@ -40,7 +62,7 @@ pub(super) fn build_host_root() -> PathBuf {
     ClientDistribution::Today.root().with_file_name("build-host")
 }
 
-/// A node, signed HTTPS repositories for apt, dnf and apk, and a host whose builder has the image `base`.
+/// A node, signed HTTPS repositories for apt, dnf and apk, and a host whose builder has the images `base` and `dnf4`.
 struct BuildFixture {
     host: Machine,
     builder: &'static str,
@@ -78,18 +100,23 @@ impl BuildFixture {
             ("etc/rpm/macros", "%_pkgverify_level digest\n".into()),
             ("etc/apk/repositories", format!("{url}/v3.20/main\n").into()),
             ("etc/ssl/certs/ca-certificates.crt", authority.pem().into()),
-            ("usr/sbin/apk", FAKE_APK_SCRIPT.into()),
+            ("usr/sbin/fake-apk", FAKE_APK_SCRIPT.into()),
+            ("etc/dnf/dnf.conf", "[main]\n".into()),
+            ("etc/dnf/vars/releasever", "1\n".into()),
+            ("seen/status", Vec::new()),
         ] {
             let path = host.shared_dir().join("image").join(path);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, content).unwrap();
         }
+        run_command(Command::new("sh").args(["-ec", PACK_SCRIPT]).current_dir(host.shared_dir()));
         let bundle = host.shared_dir().join("image/etc/ssl/certs/ca-certificates.crt");
         let mut node = Node::on_host(lan.host(0), "node", "").with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
         node.run();
         host.shell(&format!(
             "system='{}'{PREPARE_SCRIPT}; cp -r image/etc/apt image/etc/ssl /etc; mkdir context
-             curl -fsSo setup http://{}/-/setup; {builder} import /tmp/base.tar base; rm /tmp/base.tar",
+             curl -fsSo setup http://{}/-/setup; {builder} import /tmp/base.tar base; {builder} import dnf4.tar dnf4
+             rm /tmp/base.tar dnf4.tar",
             system.display(),
             node.address()
         ));
@@ -102,9 +129,13 @@ impl BuildFixture {
         self.host.shell("systemd-run -qd -p Type=oneshot -p Delegate=yes sh -ec 'sh -e script >out 2>log' || { cat out log; false; }; cat out")
     }
 
-    /// Builds an image without the layer cache, and returns its ID.
     fn build(&self, steps: &str) -> String {
-        std::fs::write(self.host.shared_dir().join("context/Dockerfile"), format!("FROM base\n{steps}\n")).unwrap();
+        self.build_from("base", steps)
+    }
+
+    /// Builds an image without the layer cache, and returns its ID.
+    fn build_from(&self, base: &str, steps: &str) -> String {
+        std::fs::write(self.host.shared_dir().join("context/Dockerfile"), format!("FROM {base}\n{steps}\n")).unwrap();
         let options = if self.builder == "podman" { "--timestamp 0 --layers=false" } else { "" };
         self.run_as_service(&format!(
             "{} build {options} --no-cache --network host --iidfile id context >&2; cat id",
@@ -137,12 +168,29 @@ impl BuildFixture {
         assert!(status.lines().any(is_cached), "{status}");
     }
 
-    fn assert_second_build_is_cached(&self) {
-        for _ in 0..2 {
-            self.build(&format!("{APT_STEP}\n{OTHER_STEPS}"));
-            assert_eq!(self.downloads(), [1; 3]);
-        }
-        self.run_as_service(&format!("{} run --rm --network host base test ! -e /dev/.imirror", self.builder));
+    /// Builds the images of [`AWKWARD_BUILDS`], and returns the lines that describe them.
+    fn build_and_describe_images(&self) -> BTreeSet<String> {
+        std::fs::write(self.host.shared_dir().join("describe"), DESCRIBE_IMAGE_SCRIPT).unwrap();
+        let describe = |(base, steps)| {
+            let image = self.build_from(base, steps);
+            let text =
+                self.run_as_service(&format!("{} run -i --rm --network host {image} sh -e <describe", self.builder));
+            assert!(text.contains("./usr/share/hello/data") && text.contains("seen/status"), "{base}");
+            text.lines().map(|line| format!("{base}: {line}")).collect::<Vec<_>>()
+        };
+        AWKWARD_BUILDS.into_iter().flat_map(describe).collect()
+    }
+
+    /// Builds the images before and after the setup. They must be the same, and all steps of the second build together
+    /// must take each package from upstream once.
+    fn set_up_and_compare_images(&self) {
+        let without = self.build_and_describe_images();
+        let direct_downloads = self.downloads();
+        self.set_up();
+        let with = self.build_and_describe_images();
+        let [missing, added] = [without.difference(&with), with.difference(&without)].map(Vec::from_iter);
+        assert!(missing.is_empty() && added.is_empty(), "missing: {missing:#?}\nadded: {added:#?}");
+        assert_eq!((direct_downloads, self.downloads()), ([2, 3, 1], [3, 4, 2]));
     }
 }
 
@@ -152,11 +200,19 @@ fn podman_builds_the_same_image_with_the_cache_and_whatever_is_broken() {
     let mut lab = BuildFixture::new("podman");
     let status = lab.host.shell(&format!("sh setup --no-binary --family all; {SETUP} --status; {SETUP} --undo"));
     assert!(status.contains("Not cached: packages in image builds") && status.contains("and chroots"), "{status}");
-    lab.set_up();
+    lab.set_up_and_compare_images();
     // podman 6 reads this file instead of the drop-in that selects the wrapper, unless root runs it.
     lab.host.shell("cd /etc/containers; for file in $(ls containers.conf.d); do test \"$(cut -c 1 containers.rootless.conf.d/$file | uniq)\" = '#'; done");
-    lab.assert_second_build_is_cached();
+    let status = lab.host.shell(&format!("{SETUP} --status --family builds"));
+    assert!(status.contains("--isolation chroot") && !status.contains("pasta"), "{status}");
+    let port = lab.node.address().rsplit(':').next().unwrap().parse::<u16>().unwrap();
+    let own_node =
+        lab.host.host().run_in_network_namespace(|| std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
+    let status = lab.host.shell(&format!("{SETUP} --status --family builds"));
+    assert!(status.contains("Not cached: podman build with pasta"), "{status}");
+    drop(own_node);
     let image = lab.build(APT_STEP);
+    assert_eq!(lab.downloads()[0], 3);
     let assert_bypass = |lab: &BuildFixture, change: &str| {
         lab.host.shell(change);
         let before = lab.downloads()[0];
@@ -166,7 +222,8 @@ fn podman_builds_the_same_image_with_the_cache_and_whatever_is_broken() {
     assert_bypass(&lab, "true");
     lab.node.run();
     assert_bypass(&lab, "echo 10.77.0.254 >/usr/local/lib/imirror/exclusions");
-    assert_bypass(&lab, "cd /usr/local/lib/imirror; rm exclusions; echo 'if (' >builds/hooks/enter");
+    assert_bypass(&lab, "cd /usr/local/lib/imirror; rm exclusions; echo 'if (' | tee builds/step/imirror[237]");
+    lab.build("RUN dnf5 --version && bash -c 'dnf5 --version'");
     assert_bypass(&lab, "rm -r /usr/local/lib/imirror/builds");
 
     let output = lab.host.shell(&format!(
@@ -178,11 +235,10 @@ fn podman_builds_the_same_image_with_the_cache_and_whatever_is_broken() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn docker_builds_with_the_cache_and_without_a_restart_after_the_undo() {
+fn docker_builds_the_same_image_with_the_cache_and_without_a_restart_after_the_undo() {
     let lab = BuildFixture::new("docker");
-    lab.set_up();
-    lab.assert_second_build_is_cached();
+    lab.set_up_and_compare_images();
     assert_eq!(lab.host.shell(&format!("{SETUP} --undo >&2; find /etc /usr/local -name '*imirror*'")), "");
     lab.build(APT_STEP);
-    assert_eq!(lab.downloads(), [2, 1, 1]);
+    assert_eq!(lab.downloads(), [4, 4, 2]);
 }

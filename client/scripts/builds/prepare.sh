@@ -1,4 +1,4 @@
 
 # --- Chooses a node on the build host, and adds the hooks to the build step whose OCI bundle is the argument.
 
-[ -x "$HERE/builds/hooks/enter" ] && find_node && exec timeout 5 "$HERE/imirror" client build-step "$1" "$node"
+find_node && exec timeout 5 "$HERE/imirror" client build-step --hooks "$HERE/builds/step" "$1" "$node"

@@ -12,17 +12,23 @@ PODMAN_ROOTLESS_RUNTIMES=/etc/containers/containers.rootless.conf.d/00-imirror.c
 DOCKER_DROP_IN=docker.service.d/00-imirror.conf
 # Where podman looks for a runtime, in its order.
 RUNTIME_DIRECTORIES='/usr/bin /usr/sbin /usr/local/bin /usr/local/sbin /sbin /bin'
+# The files that a step sees in /dev/.imirror. They are read-only, so a step would fail if it deleted all files with a
+# name such as `*.pl` or `*dnf*`. Each is therefore named after its position in this list: imirror1, imirror2 and so on.
+# src/build_step.rs knows the first three. A name must come before any name that is a prefix of it.
+STEP_FILES='apt.conf functions bash-env run apt/https apt/http apt/transport.pl apk dnf-cache dnf-copies
+  dnf-repositories dnf4-launcher dnf4-plugin microdnf'
 
 # Stages the hooks, and the wrappers for each builder whose runtime has its default settings.
 # Reads $binary, $alive. Sets $builders, and $obstacle if the hooks cannot work.
 builds_files() {
   builders=''
-  if [ -z "$binary" ] || ! "$binary" client build-step --help </dev/null >/dev/null 2>&1; then
+  if [ -z "$binary" ] || ! "$binary" client build-step --help </dev/null 2>/dev/null | grep -q -e --hooks; then
     obstacle='this needs the imirror binary of this version'
     return
   fi
-  case $alive in
-    127.* | localhost:* | '[::1]':*) obstacle="a build step cannot reach the node at $alive" && return ;;
+  find_host "$alive" && find_addresses
+  case ${addresses:-$alive} in
+    127.* | ::1* | localhost:* | '[::1]':*) obstacle="a build step cannot reach the node at $alive" && return ;;
   esac
   has_program podman dockerd || leave 'builds: neither podman nor Docker is installed' Skipped
   if has_program podman; then
@@ -40,7 +46,7 @@ builds_files() {
   write "$BUILDS/prepare" 755 shell_program build-prepare
   for builder in $builders; do "stage_${builder}_runtime"; done
   is_listed builds "$known_families" || note "builds: This applies to the builds of all users. A step can see the \
-node's address and a changed APT_CONFIG or PATH, and dnf records the address in the image's log and history."
+node's address and the variables APT_CONFIG and BASH_ENV, and dnf records the address in the image's log and history."
 }
 
 # Succeeds if one of the programs is installed.
@@ -62,24 +68,29 @@ add_builder() { # NAME PATTERN PATH…
 }
 
 # Stages the directory that a step sees as /dev/.imirror.
-# Reads $family.
+# Reads $family, $HERE, $RUN. Sets $step_paths, the sed commands that translate paths for a step.
 stage_step_hooks() {
-  hooks=$BUILDS/hooks
-  write "$hooks/apt/transport.pl" 644 for_step program apt.pl
-  for scheme in http https; do write "$hooks/apt/$scheme" 755 for_step apt_launcher "$scheme"; done
-  write "$hooks/apt.conf" 644 for_step apt_settings
-  write "$hooks/dnf-plugins/imirror.py" 644 for_step program dnf4.py
-  for hook in apk dnf-cache dnf-copies dnf-repositories dnf5-in-front microdnf build-dnf; do
-    write "$hooks/${hook#build-}" 755 for_step shell_program "$hook"
-  done
-  for hook in nodes exclusions; do write_link "$hooks/$hook" "/dev/.imirror-run/$hook"; done
-  write "$hooks/enter" 755 for_step program build-enter
+  step_paths="s,[$]HERE/,$HERE/,g" position=0
+  for hook in $STEP_FILES; do step_paths="$step_paths; s,$HERE/$hook,/dev/.imirror/imirror$((position += 1)),g"; done
+  for hook in nodes exclusions; do step_paths="$step_paths; s,$HERE/$hook,/dev/.imirror-run/$hook,g"; done
+  step_paths="$step_paths; s,$HERE,/dev/.imirror,g; s,$RUN,/dev/.imirror-run/client,g"
+  position=0
+  for hook in $STEP_FILES; do write "$BUILDS/step/imirror$((position += 1))" 755 print_step_file "$hook"; done
 }
 
-# Prints the output of COMMAND with the paths of a build step, and for any image's shell.
-# Reads $HERE, $RUN.
-for_step() { # COMMAND…
-  "$@" | sed -e '1s,^#!/usr/bin/env .*,#!/bin/sh,' -e "s,$HERE,/dev/.imirror,g" -e "s,$RUN,/dev/.imirror-run/client,g"
+# Prints a file of $STEP_FILES with the paths of a build step, and for any image's shell.
+# Reads $step_paths.
+print_step_file() { # NAME
+  case $1 in
+    apt.conf) apt_settings ;;
+    apt/transport.pl) program apt.pl ;;
+    apt/*) apt_launcher "${1#*/}" ;;
+    functions | bash-env) program "build-$1" ;;
+    run) shell_program build-run ;;
+    dnf4-launcher) program build-dnf4.py ;;
+    dnf4-plugin) program dnf4.py ;;
+    *) shell_program "$1" ;;
+  esac | sed -e '1s,^#!/usr/bin/env .*,#!/bin/sh,' -e "$step_paths"
 }
 
 # Puts a wrapper first in podman's list of paths for each installed runtime. podman skips a path that does not exist.
@@ -108,14 +119,23 @@ Environment=PATH=$BUILDS/docker:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bi
 # Reports which builders use the wrapper.
 # Reads $builders. Sets $why if it fails.
 builds_check() {
+  why='its hooks are missing or belong to an earlier version'
+  [ -e "$BUILDS/step/imirror1" ] || return
   why='SELinux does not let a container run the hooks'
-  selinux_lets_containers_run "$BUILDS/hooks/enter" || return
+  selinux_lets_containers_run "$BUILDS/step/imirror1" || return
   why="programs in $BUILDS cannot be executed"
   [ -x "$BUILDS/prepare" ] || return
   for builder in $builders; do "check_${builder}_runtime" || return; done
 }
 
-# Fails if podman does not work with the wrapper. Sets $why.
+# Succeeds if a program on this machine listens on a TCP port.
+# Uses no variables.
+is_listening() { # PORT
+  grep -qs ":$(printf %04X "$1") 0*:0000 0A " /proc/net/tcp /proc/net/tcp6
+}
+
+# Fails if podman does not work with the wrapper, and names the builds that bypass it.
+# Reads $alive. Sets $why.
 check_podman_runtime() {
   # A temporary storage keeps podman from creating its own, which would fix the choice of the storage driver.
   runtime=$(timeout 60 podman --storage-driver=vfs --root="$work/root" --runroot="$work/run" --tmpdir="$work/tmp" \
@@ -125,6 +145,9 @@ check_podman_runtime() {
     ?*) leave "podman build: its runtime is $runtime" ;;
     *) why="\`podman info\` has failed: $(sed -n '$p' "$work/error")" && return 1 ;;
   esac
+  leave 'podman build with --isolation chroot: it starts no runtime'
+  [ -z "$alive" ] || ! is_listening "${alive##*:}" ||
+    leave 'podman build with pasta as its network, while it uses the node on this machine: a step cannot reach its host'
   case $(podman --version </dev/null 2>/dev/null) in
     'podman version '[1-5].*) ;;
     *) leave "rootless podman build: since version 6, the wrapper would override a user's own runtime" ;;

@@ -86,8 +86,8 @@ check_and_print() {
 # Reads $id, $list, $proxy, $cachedir. Sets $at and the variables of `map_list`, and $why if it fails.
 check_repository() {
   use_network_settings
-  # In a build step, the wrapper cleans the directories in this list afterwards.
-  [ ! -w "$RUN/dnf-caches" ] || printf '%s\n' "$cachedir" >>"$RUN/dnf-caches"
+  # In a build step, builds/run.sh cleans the directories in this list afterwards.
+  [ ! -w "$RUN/step-directories" ] || printf '%s\n' "$cachedir" >>"$RUN/step-directories"
   if [ -n "$list" ] || [ -z "$at" ]; then
     if [ -n "$list" ]; then map_list || return; fi
     probe_repository || at=''

@@ -116,6 +116,8 @@ set_up() {
   stage_file_list
   stage_shared_files
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
+  # The hooks of build steps must match the binary, which any run can replace.
+  if is_listed builds "$known_families" && ! is_listed builds "${families:-$FAMILIES}"; then prepare builds; fi
   end_earlier
   remove_obsolete_files
   if [ -n "$dry_run" ]; then

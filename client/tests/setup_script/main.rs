@@ -3,6 +3,7 @@
 
 mod automation;
 mod binary;
+mod build_steps;
 mod choices;
 mod earlier;
 mod programs;

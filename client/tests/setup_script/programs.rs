@@ -15,7 +15,7 @@ use crate::{SHELLS, start_fake_node};
 const CLIENT_DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 const COMMON_SHELL_PREFIX_NAMES: [&str; 2] = ["environment.sh", "client.sh"];
 
-fn installable_script_text(name: &str) -> &'static str {
+pub(crate) fn installable_script_text(name: &str) -> &'static str {
     INSTALLABLE_SCRIPTS.iter().find(|(known, _)| *known == name).unwrap().1
 }
 
