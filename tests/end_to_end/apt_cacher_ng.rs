@@ -43,7 +43,7 @@ fn run_clients(host: &Host, dir: &Path) {
     }
 }
 
-/// Starts a machine on which apt-cacher-ng runs as a service with its packaged settings and two remapping rules.
+/// Starts a machine on which apt-cacher-ng runs as a service with its packaged settings and some remapping rules.
 fn start_server(lan: &Lan, authority: &CertificateAuthority) -> Machine {
     let machine = Machine::start(lan.host(0), "server");
     let unpacked = source_tree_path("target/apt-cacher-ng");
@@ -60,6 +60,7 @@ fn start_server(lan: &Lan, authority: &CertificateAuthority) -> Machine {
          echo http://alias.example.org/merged/ | gzip > /etc/apt-cacher-ng/lab_mirrors.gz
          printf '%s\\n' 'CAfile: /etc/ssl/certs/ca-certificates.crt' 'AllowUserPorts: 80 443' \\
              'Remap-lab: /remapped ; http://{MIRROR}/remapped' \\
+             'Remap-paid: /paid ; http://{MIRROR}/hV7sQ2pLx9KdTz4R/debian' \\
              'Remap-both: file:lab_mirror*.gz ; http://{MIRROR}/merged' > /etc/apt-cacher-ng/lab.conf
          systemctl daemon-reload
          systemctl enable --now apt-cacher-ng",
@@ -99,11 +100,9 @@ fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
         assert!(!refused.status.success() && steps.contains("apt-cacher-ng is using the node's port"), "{steps}");
         machine.shell("systemctl is-active apt-cacher-ng; test ! -e /etc/imirror/conf.d/apt-cacher-ng.toml");
         let commands: Vec<&str> = steps.split("\n\n").filter(|paragraph| paragraph.starts_with("sudo ")).collect();
-        // The service must be able to read the settings in the mode that they have with a password.
-        let commands = commands
-            .join("\n")
-            .replace("--convert-apt-cacher-ng", "--convert-apt-cacher-ng; chmod 640 /etc/imirror/conf.d/*");
-        let output = machine.shell(&format!("sudo() {{ \"$@\"; }}\n{commands}"));
+        let output = machine.shell(&format!("sudo() {{ \"$@\"; }}\n{}", commands.join("\n")));
+        // One rule has an access token, which only root and the service may read.
+        assert_eq!(machine.shell("stat -c '%a %G' /etc/imirror/conf.d/apt-cacher-ng.toml"), "640 imirror\n");
         assert!(output.contains("6 imported"), "{steps}\n{output}");
     };
     follow_steps("./imirror install");

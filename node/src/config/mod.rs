@@ -9,6 +9,7 @@ pub mod keys;
 mod load;
 mod mistakes;
 pub mod raw;
+mod secrets;
 mod section;
 mod site_settings;
 mod sources;
@@ -30,6 +31,7 @@ use section::{ConfigKeyReader, InvalidValue, section};
 pub use load::{
     CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, is_valid_toml, load, public_socket_path,
 };
+pub use secrets::contains_secret;
 pub use section::{Key, KeyScope, ValueKind};
 pub use site_settings::{SettingsCopy, SiteSettings};
 pub use sources::ConfigSources;

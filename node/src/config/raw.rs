@@ -47,6 +47,17 @@ pub enum RawValue {
     Numbers(Vec<i64>),
 }
 
+impl RawValue {
+    /// Returns the string or the strings in this value.
+    pub(super) fn texts(&self) -> &[String] {
+        match self {
+            Self::Text(text) => std::slice::from_ref(text),
+            Self::Texts(texts) => texts,
+            Self::Number(_) | Self::Flag(_) | Self::Numbers(_) => &[],
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
     pub value: RawValue,

@@ -20,6 +20,8 @@ pub enum FileMode {
     /// Only the owner can read the file. A file that root writes is given to the owner of its directory, so that the
     /// service user can read the file.
     Private,
+    /// Only the owner and the group with this ID can read the file.
+    ForGroup(u32),
 }
 
 /// What a power cut can do to a file that has just been replaced.
@@ -65,6 +67,10 @@ fn create_new_file(path: &Path, dir: &Path, mode: FileMode) -> io::Result<File> 
     let file = File::options().write(true).create_new(true).mode(initial_bits).open(path)?;
     match mode {
         FileMode::Exact(bits) => file.set_permissions(Permissions::from_mode(bits))?,
+        FileMode::ForGroup(group) => {
+            fchown(&file, None, Some(group))?;
+            file.set_permissions(Permissions::from_mode(0o640))?;
+        }
         FileMode::Private if rustix::process::geteuid().is_root() => {
             let dir = fs::metadata(dir)?;
             if dir.uid() != file.metadata()?.uid() {

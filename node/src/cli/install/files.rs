@@ -9,6 +9,9 @@ use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
+use super::SERVICE_DIRS;
+use super::machine::{SERVICE_USER, User};
+use crate::config;
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
 use crate::web::setup;
@@ -175,9 +178,20 @@ impl ReplacedFiles {
 pub(in crate::cli) fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
-    let is_executable =
-        ["usr/bin/imirror", "imirror-client/imirror", "sbin/imirror-setup"].iter().any(|name| path.ends_with(name));
-    replace_file(path, bytes, FileMode::Exact(if is_executable { 0o755 } else { 0o644 }), Durability::Synced)
+    replace_file(path, bytes, file_mode(path, bytes), Durability::Synced)
+}
+
+/// Derives a file's permissions from its name and content, so that a rollback also restores them.
+fn file_mode(path: &Path, bytes: &[u8]) -> FileMode {
+    if ["usr/bin/imirror", "imirror-client/imirror", "sbin/imirror-setup"].iter().any(|name| path.ends_with(name)) {
+        return FileMode::Exact(0o755);
+    }
+    if path.extension().is_none_or(|it| it != "toml") || !config::contains_secret(&String::from_utf8_lossy(bytes)) {
+        return FileMode::Exact(0o644);
+    }
+    // If the service's user does not exist yet, `deploy/tmpfiles.d/imirror.conf` sets the group later.
+    let user = path.starts_with(SERVICE_DIRS[0]).then(|| User::look_up(SERVICE_USER)).flatten();
+    user.map_or(FileMode::Exact(0o640), |user| FileMode::ForGroup(user.group))
 }
 
 /// Removes a file if it exists, and then any parent directories that are empty, as package managers do.

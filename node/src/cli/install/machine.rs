@@ -87,6 +87,7 @@ pub(super) fn require_root() -> anyhow::Result<()> {
 pub(super) struct User {
     pub(super) name: String,
     pub(super) id: u32,
+    pub(super) group: u32,
     pub(super) home: PathBuf,
 }
 
@@ -95,7 +96,12 @@ impl User {
     pub(super) fn look_up(name: &str) -> Option<Self> {
         let line = command_output("getent", &["passwd", "--", name])?;
         let mut fields = line.trim().split(':');
-        Some(Self { name: fields.next()?.into(), id: fields.nth(1)?.parse().ok()?, home: fields.nth(2)?.into() })
+        Some(Self {
+            name: fields.next()?.into(),
+            id: fields.nth(1)?.parse().ok()?,
+            group: fields.next()?.parse().ok()?,
+            home: fields.nth(1)?.into(),
+        })
     }
 }
 

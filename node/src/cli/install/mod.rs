@@ -252,11 +252,7 @@ fn convert_apt_cacher_ng() -> anyhow::Result<String> {
     use apt_cacher_ng::{CONFIG_DIR, DROP_IN_PATH, write_converted_settings};
     machine::require_root()?;
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
-    let message = write_converted_settings(Path::new(CONFIG_DIR), Path::new(DROP_IN_PATH))
-        .with_context(|| format!("cannot write {DROP_IN_PATH}"))?;
-    // If the group does not exist yet, the installation sets it later.
-    let _ = run_system_tool("chgrp", &[machine::SERVICE_USER, DROP_IN_PATH]);
-    Ok(message)
+    write_converted_settings(Path::new(CONFIG_DIR), Path::new(DROP_IN_PATH))
 }
 
 /// Returns whether installing would change nothing: the service already runs this binary, has joined the site (cluster)

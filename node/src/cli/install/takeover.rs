@@ -271,7 +271,8 @@ mod tests {
             fs::create_dir_all(directory.join("objects")).unwrap();
             fs::write(directory.join("objects/a"), text).unwrap();
         }
-        let user = User { name: "student".into(), id: rustix::process::geteuid().as_raw(), home: dir.path().into() };
+        let user =
+            User { name: "student".into(), id: rustix::process::geteuid().as_raw(), group: 0, home: dir.path().into() };
         let mut takeover = Takeover { user, moves: Vec::new() };
         takeover.back_up_service_dir(&service).unwrap();
         takeover.move_dir_contents(&user_dir, &service).unwrap();
@@ -288,8 +289,12 @@ mod tests {
         fs::create_dir_all(foreign.join("data")).unwrap();
         fs::create_dir(&service).unwrap();
         std::os::unix::fs::symlink(&foreign, &link).unwrap();
-        let user =
-            User { name: "student".into(), id: rustix::process::geteuid().as_raw() + 1, home: dir.path().into() };
+        let user = User {
+            name: "student".into(),
+            id: rustix::process::geteuid().as_raw() + 1,
+            group: 0,
+            home: dir.path().into(),
+        };
         let error = Takeover { user, moves: Vec::new() }.move_dir_contents(&link, &service).unwrap_err();
         assert!(error.to_string().contains("does not belong to user student"), "{error}");
         assert!(foreign.join("data").exists());

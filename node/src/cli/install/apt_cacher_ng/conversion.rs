@@ -1,6 +1,7 @@
 //! Converts apt-cacher-ng's settings into a node's, and names every setting that is not carried over.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use imirror_common::proxy_url::ProxyUrl;
@@ -16,7 +17,38 @@ const PACKAGED_RULES: [&str; 11] =
     ["alxrep", "cygwin", "debrep", "epel", "fedora", "gentoo", "klxrep", "secdeb", "sfnet", "slrep", "uburep"];
 
 /// The options that the steps take into account.
-const CONVERTED_OPTIONS: [&str; 5] = ["cachedir", "maxdlspeed", "passthroughpattern", "proxy", "supportdir"];
+const CONVERTED_OPTIONS: [&str; 7] =
+    ["bindaddress", "cachedir", "maxdlspeed", "passthroughpattern", "port", "proxy", "supportdir"];
+
+/// The options that select the files that apt-cacher-ng serves.
+const FILE_PATTERN_OPTIONS: [&str; 8] = [
+    "pfilepattern",
+    "pfilepatternex",
+    "spfilepattern",
+    "spfilepatternex",
+    "svfilepattern",
+    "svfilepatternex",
+    "vfilepattern",
+    "vfilepatternex",
+];
+
+/// The other options whose loss clients notice, each with the consequence.
+const NOTICEABLE_OPTIONS: [(&[&str], &str); 7] = [
+    (&["cafile", "capath"], "The node trusts only this machine's certificate authorities."),
+    (&["forcemanaged"], "The node serves every repository. To restrict the servers, set `[upstream] hosts`."),
+    (&["localdirs"], "The node does not serve local directories. Publish them with a web server."),
+    (&["offlinemode"], "The node contacts upstream. To prevent that, set `[upstream] uplink = false`."),
+    (&["nosslchecks"], "The node refuses servers with an invalid certificate."),
+    (&["requestappendix", "useragent"], "A server or proxy that requires these headers will refuse the node."),
+    (&["usewrap"], "The node ignores hosts.allow and hosts.deny. To restrict the clients, set `[clients] allow`."),
+];
+
+/// The values with which such an option changes nothing for clients: off, the system's certificates, and the manual.
+const HARMLESS_VALUES: [&str; 4] =
+    ["0", "/etc/ssl/certs", "/etc/ssl/certs/ca-certificates.crt", "acng-doc /usr/share/doc/apt-cacher-ng"];
+
+const DEFAULT_PORT: u16 = 3142;
+const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
 /// The default of `PassThroughPattern`, from `acng.conf`.
 const DEFAULT_TUNNEL_PATTERN: &str = r"^(bugs\.debian\.org|changelogs\.ubuntu\.com):443$";
@@ -27,42 +59,42 @@ const DEFAULT_PROXY_PORT: u16 = 80;
 /// Lists are wrapped at this width, because a rule can have hundreds of mirrors.
 const LINE_WIDTH: usize = 160;
 
-/// A node's configuration, and notes about the settings that need the operator's attention.
+/// A node's configuration, and a report on the settings that it lacks.
+#[derive(Default)]
 pub(super) struct Conversion {
     pub(super) toml: String,
+    /// The differences that clients will notice.
+    pub(super) warnings: Vec<String>,
     pub(super) notes: Vec<String>,
 }
 
 impl Conversion {
     pub(super) fn of(settings: &Settings) -> Self {
-        let mut converter = Converter { settings, config: Table::new(), notes: Vec::new(), dropped: BTreeSet::new() };
+        let (config, result, dropped) = Default::default();
+        let mut converter = Converter { settings, config, result, dropped };
+        converter.convert_address();
         converter.convert_upstream();
         converter.convert_restrictions();
         settings.rules.iter().for_each(|(rule, lines)| converter.convert_rule(rule, lines));
-        let Converter { config, mut notes, mut dropped, .. } = converter;
-        if let Some(addresses) = settings.option("bindaddress") {
-            notes.push(format!("apt-cacher-ng listens only on {addresses}. To restrict the node too, set `listen`."));
-        }
-        // Only the names are shown, because a value can be a password.
-        let others = settings.options.iter().filter(|(key, _)| !CONVERTED_OPTIONS.contains(&key.as_str()));
-        dropped.extend(others.map(|(_, (name, _))| name.clone()));
+        converter.report_other_options();
+        let Converter { config, mut result, dropped, .. } = converter;
         if !dropped.is_empty() {
-            notes.push(format!("These options are not carried over: {}.", Vec::from_iter(dropped).join(", ")));
+            result.notes.push(format!("These options are not carried over: {}.", Vec::from_iter(dropped).join(", ")));
         }
-        Self { toml: config.to_string().lines().filter(|line| !line.is_empty()).map(wrap_list).collect(), notes }
+        Self { toml: config.to_string().lines().filter(|line| !line.is_empty()).map(wrap_list).collect(), ..result }
     }
 }
 
 struct Converter<'a> {
     settings: &'a Settings,
     config: Table,
-    notes: Vec<String>,
-    /// The names of the options that are not carried over.
+    result: Conversion,
+    /// The names of the options that are not carried over, and that clients will not miss.
     dropped: BTreeSet<String>,
 }
 
 impl Converter<'_> {
-    /// Sets the key that replaces `option`. If a node would refuse the value, reports the option as dropped instead.
+    /// Sets the key that replaces `option`. If a node would refuse the value, reports the option as lost instead.
     fn set(&mut self, option: &str, section: &str, key: &str, value: impl Into<Value>) {
         let mut config = self.config.clone();
         if let Value::Table(section) = config.entry(section).or_insert(Table::new().into()) {
@@ -70,7 +102,53 @@ impl Converter<'_> {
         }
         match config::is_valid_toml(&config.to_string()) {
             true => self.config = config,
-            false => _ = self.dropped.insert(format!("{option} (not valid as `{section}.{key}`)")),
+            false => self.report_loss(option, &format!("It is not valid as `{section}.{key}`.")),
+        }
+    }
+
+    fn report_loss(&mut self, subject: &str, explanation: &str) {
+        let warning = format!("{subject} is not carried over. {explanation}");
+        if !self.result.warnings.contains(&warning) {
+            self.result.warnings.push(warning);
+        }
+    }
+
+    /// Shows only the names of the options, because a value can be a password.
+    fn report_other_options(&mut self) {
+        let file_advice = "The node refuses files that it does not recognise as repository content. If clients need \
+                           them, set `[clients] repositories_only = false`.";
+        let file_patterns = (!self.serves_all_files()).then_some((&FILE_PATTERN_OPTIONS[..], file_advice));
+        for (key, (name, value)) in &self.settings.options {
+            let loss = NOTICEABLE_OPTIONS.into_iter().chain(file_patterns).find(|(keys, _)| keys.contains(&&**key));
+            match loss.filter(|_| !value.is_empty() && !HARMLESS_VALUES.contains(&&**value)) {
+                Some((_, explanation)) => self.report_loss(name, explanation),
+                None if CONVERTED_OPTIONS.contains(&&**key) => {}
+                None => _ = self.dropped.insert(name.clone()),
+            }
+        }
+    }
+
+    fn convert_address(&mut self) {
+        let port = self.settings.option("port").map_or(Some(DEFAULT_PORT), |port| port.parse().ok());
+        let port = port.filter(|port| *port != 0).unwrap_or_else(|| {
+            self.report_loss("Port", "It is not a valid port, so the node listens on 3142.");
+            DEFAULT_PORT
+        });
+        if port < UNPRIVILEGED_PORT_MIN {
+            self.result.warnings.push(format!(
+                "Port {port} is privileged, and the service does not run as root. Before you start it, set the kernel \
+                 parameter net.ipv4.ip_unprivileged_port_start to {port}."
+            ));
+        }
+        let any = IpAddr::from(Ipv6Addr::UNSPECIFIED);
+        let address = self.settings.option("bindaddress").map_or(Ok(any), str::parse).unwrap_or_else(|_| {
+            let advice = "It is not a single IP address, so the node listens on all addresses. To restrict the node, \
+                          set `listen` or `[clients] allow`.";
+            self.report_loss("BindAddress", advice);
+            any
+        });
+        if (address, port) != (any, DEFAULT_PORT) {
+            self.config.insert("listen".into(), SocketAddr::new(address, port).to_string().into());
         }
     }
 
@@ -80,7 +158,8 @@ impl Converter<'_> {
                 self.set("Proxy", "upstream", "proxy", proxy.to_full_url(DEFAULT_PROXY_PORT));
             }
             Some(Err(error)) => {
-                self.notes.push(format!("Proxy {error}. Set `[upstream] proxy`, or the node will connect directly."));
+                let advice = format!("It {error}. Set `[upstream] proxy`, or the node will connect directly.");
+                self.report_loss("Proxy", &advice);
             }
             None => {}
         }
@@ -89,27 +168,32 @@ impl Converter<'_> {
         }
     }
 
+    fn serves_all_files(&self) -> bool {
+        let matches_all = |pattern: &str| matches!(pattern.trim_matches(['^', '$', '(', ')']), "." | ".*" | ".+");
+        FILE_PATTERN_OPTIONS.iter().filter_map(|name| self.settings.option(name)).any(matches_all)
+    }
+
     /// Makes the node refuse the requests and tunnels that apt-cacher-ng refuses.
     fn convert_restrictions(&mut self) {
-        let file_patterns = ["pfilepattern", "pfilepatternex", "vfilepattern", "vfilepatternex"];
-        let matches_all = |pattern: &str| matches!(pattern.trim_matches(['^', '$', '(', ')']), "." | ".*" | ".+");
-        if !file_patterns.iter().filter_map(|name| self.settings.option(name)).any(matches_all) {
+        if !self.serves_all_files() {
             self.set("PFilePattern", "clients", "repositories_only", true);
-            self.notes.push(
+            self.result.notes.push(
                 "Like apt-cacher-ng, the node will refuse web pages. For a general proxy, remove [clients].".into(),
             );
         }
         let pattern = self.settings.option("passthroughpattern").unwrap_or(DEFAULT_TUNNEL_PATTERN);
         let destinations = tunnel_pattern::destinations(pattern).unwrap_or_else(|| {
-            self.notes.push(
-                "PassThroughPattern is not a simple list of hosts, so it is not carried over, and all tunnels will be \
-                 refused. Add its hosts to `connect_hosts` and its ports to `connect_ports`."
-                    .into(),
+            self.report_loss(
+                "PassThroughPattern",
+                "It is not a simple list of hosts, so all tunnels will be refused. Add its hosts to `connect_hosts` \
+                 and its ports to `connect_ports`.",
             );
             Vec::new()
         });
         if destinations.iter().any(|(_, port)| port.is_none()) {
-            self.notes.push("PassThroughPattern allows any port. Add those that you need to `connect_ports`.".into());
+            self.result
+                .warnings
+                .push("PassThroughPattern allows any port. Add those that you need to `connect_ports`.".into());
         }
         let (hosts, ports): (BTreeSet<_>, BTreeSet<_>) =
             destinations.into_iter().map(|(host, port)| (host, i64::from(port.unwrap_or(443)))).unzip();
@@ -123,7 +207,7 @@ impl Converter<'_> {
         let words =
             |field| lines.iter().filter_map(move |line| line.split(';').nth(field)).flat_map(str::split_whitespace);
         if words(2).next().is_some() {
-            self.dropped.insert(format!("the flags of {option}"));
+            self.report_loss(&format!("The third field of {option}"), "The node ignores its proxy and other flags.");
         }
         // A rule without backends only merges the caches of mirrors, which a node does by itself.
         if words(1).next().is_none() {
@@ -140,7 +224,9 @@ impl Converter<'_> {
         aliases.retain(|alias| !upstreams.contains(alias));
         let paths = words(0).filter(|word| word.starts_with('/')).map(|path| path.trim_matches('/').to_owned());
         let (mut names, invalid): (Vec<_>, Vec<_>) = paths.partition(|name| units::is_repo_name(name));
-        self.dropped.extend(invalid.iter().map(|name| format!("/{name} in {option} (not a valid repository name)")));
+        for name in invalid {
+            self.report_loss(&format!("/{name} in {option}"), "It is not a valid repository name.");
+        }
         if names.is_empty() {
             names.push(rule.replace('.', "-"));
         }
@@ -158,12 +244,14 @@ impl Converter<'_> {
         let mut bases = Vec::new();
         for word in words {
             let urls = self.settings.urls(word);
-            self.dropped.extend(urls.is_empty().then(|| format!("{word} in {option} (no URLs found)")));
+            if urls.is_empty() {
+                self.report_loss(&format!("{word} in {option}"), "No URLs were found in it.");
+            }
             for url in urls {
                 match units::parse_base_url(&url) {
                     Some(base) if bases.contains(&base) => {}
                     Some(base) => bases.push(base),
-                    None => _ = self.dropped.insert(format!("a URL in {option} (it has a password or is malformed)")),
+                    None => self.report_loss(&format!("A URL in {option}"), "It has a password or is malformed."),
                 }
             }
         }

@@ -13,8 +13,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Context, ensure};
+
+use super::write_file_atomically;
 use crate::cli::UsageError;
-use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::net;
 use crate::telemetry::text::{quote_for_shell, replace_control_characters};
 use conversion::Conversion;
@@ -92,12 +94,22 @@ pub(super) fn switching_steps(config_dir: &Path, install_command: Option<&str>) 
 }
 
 /// Converts the settings in `config_dir`, writes them to `file`, and returns a message for the user.
-pub(super) fn write_converted_settings(config_dir: &Path, file: &Path) -> io::Result<String> {
+///
+/// # Errors
+/// Fails without a change if there are no settings, because `file` may have those of an earlier conversion.
+pub(super) fn write_converted_settings(config_dir: &Path, file: &Path) -> anyhow::Result<String> {
     let settings = Settings::read(config_dir);
-    let Conversion { toml, notes } = Conversion::of(&settings);
-    let has_password = settings.option("proxy").is_some_and(|proxy| proxy.contains('@'));
-    file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    replace_file(file, toml.as_bytes(), FileMode::Exact(if has_password { 0o640 } else { 0o644 }), Durability::Synced)?;
-    let notes: String = notes.iter().map(|note| format!("Note: {}\n", replace_control_characters(note))).collect();
-    Ok(format!("Wrote the settings of apt-cacher-ng to {}.\n{notes}", file.display()))
+    ensure!(
+        !settings.options.is_empty() || !settings.rules.is_empty(),
+        "nothing was changed, because {}/*.conf has no settings. Run this command on the machine that has the \
+         configuration of apt-cacher-ng, or copy that directory to this machine.",
+        config_dir.display()
+    );
+    let Conversion { toml, warnings, notes } = Conversion::of(&settings);
+    write_file_atomically(file, toml.as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
+    let list = |label: &str, lines: Vec<String>| -> String {
+        lines.iter().map(|line| format!("{label}: {}\n", replace_control_characters(line))).collect()
+    };
+    let (warnings, notes) = (list("Warning", warnings), list("Note", notes));
+    Ok(format!("Wrote the settings of apt-cacher-ng to {}.\n{warnings}{notes}", file.display()))
 }

@@ -39,6 +39,27 @@ fn missing_configuration_yields_the_default_steps() {
 }
 
 #[test]
+fn port_is_kept_and_losses_that_clients_notice_come_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("a.toml");
+    let convert = |settings: &str| {
+        fs::write(dir.path().join("acng.conf"), settings).unwrap();
+        (write_converted_settings(dir.path(), &file).unwrap(), fs::read_to_string(&file).unwrap())
+    };
+    let (report, toml) = convert("ExThreshold: 4\nPort: 8080\nPfilePatternEx: \\.tgz$\nOfflinemode: 0");
+    assert!(toml.starts_with("listen = \"[::]:8080\"\n"), "{toml}");
+    assert!(report.lines().nth(1).unwrap().starts_with("Warning: PfilePatternEx is not carried over"), "{report}");
+    assert!(report.ends_with("not carried over: ExThreshold, Offlinemode.\n"), "{report}");
+    assert!(convert("BindAddress: 192.0.2.1").1.starts_with("listen = \"192.0.2.1:3142\"\n"));
+    let (report, toml) = convert("Port: http\nBindAddress: localhost 192.0.2.1");
+    assert!(report.matches("Warning").count() == 2 && !toml.contains("listen"), "{report}");
+
+    fs::remove_file(dir.path().join("acng.conf")).unwrap();
+    assert!(write_converted_settings(dir.path(), &file).is_err());
+    assert_eq!(fs::read_to_string(&file).unwrap(), toml);
+}
+
+#[test]
 fn tunnel_pattern_is_converted_only_if_it_lists_hosts() {
     for (pattern, expected) in [
         (r"^(a|b)\.example\.org:443$", Some("a.example.org:443 b.example.org:443")),
