@@ -5,7 +5,7 @@ use std::process::Command;
 use imirror_tests::http::Connection;
 use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::squid::Squid;
 use imirror_tests::terminal::Terminal;
@@ -196,8 +196,9 @@ fn changed_setting_awaits_a_restart_and_then_differs_until_it_is_acknowledged() 
     for node in &site {
         node.wait_for(|| shows(node, "lab1 differs from lab2 in `upstream.http2`"));
     }
-    let command = format!("imirror site copy-settings {}", site[1].address());
-    site[0].wait_for(|| ["Healthy", &command].iter().all(|text| page(&site[0], "/-/").contains(text)));
+    site[0].wait_for(|| {
+        ["Healthy", "Decide which server is right"].iter().all(|text| page(&site[0], "/-/").contains(text))
+    });
     edit_config(&site[1], "[site]", "[site]\nown_settings = ['upstream']");
     site[1].stop();
     site[1].run();
@@ -219,6 +220,30 @@ fn join_that_cannot_copy_the_settings_says_why_and_still_joins() {
         assert!(output.contains(reason) && output.contains("is part of site"), "{output}");
     }
     assert_eq!(live_node_count(&first), 1);
+}
+
+#[test]
+fn repeated_join_completes_a_failed_copy_and_then_copies_no_more() {
+    let mut first = Node::start(&[], "[clients]\nrepositories_only = true");
+    let token = std::fs::read_to_string(first.dir().join("state/token")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (state, settings) = (dir.path().join("state"), dir.path().join("imirror/conf.d/00-from-site.toml"));
+    std::fs::create_dir_all(settings.parent().unwrap()).unwrap();
+    std::fs::write(dir.path().join("imirror/imirror.toml"), format!("state_dir = {state:?}")).unwrap();
+    // Root would use /etc/imirror. In a user namespace without a mapping, the command runs as an ordinary user.
+    let join = |node: &str| {
+        let is_root = rustix::process::geteuid().is_root();
+        let mut command = Command::new(if is_root { "unshare" } else { "env" });
+        command.args(is_root.then_some("--user")).arg(imirror_binary()).args(["join", token.trim(), "--node", node]);
+        run_command(command.env("XDG_CONFIG_HOME", dir.path()));
+        std::fs::read_to_string(&settings).unwrap()
+    };
+    let stranger = Node::start(&[], "");
+    assert!(join(&stranger.address()).contains(r#""is_complete":false"#));
+    let copied = join(&first.address());
+    assert!(copied.contains("clients.repositories_only = true") && copied.contains(&first.address()), "{copied}");
+    first.stop();
+    assert_eq!(join(&stranger.address()), copied);
 }
 
 #[test]

@@ -394,7 +394,8 @@ pub(super) enum SiteCommand {
     /// Copy the site-wide settings from another server.
     ///
     /// Replaces conf.d/00-from-site.toml with the settings that the other server is running with, and shows them. Keys
-    /// that are set on this machine keep their values, and passwords are not copied. Restart the node afterwards.
+    /// that are set on this machine or cannot be copied, such as passwords, keep their values. Restart the node
+    /// afterwards.
     #[command(after_help = "Example:\n  sudo imirror site copy-settings 192.0.2.1:3142")]
     CopySettings {
         /// The server to copy from.

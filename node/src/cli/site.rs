@@ -300,6 +300,9 @@ pub(super) fn join_site(
         None if is_new => {
             format!("This machine is part of site {id}. Start the node: {}\n", node_start_command(loaded))
         }
+        Some(running) if !running.settings.awaiting_restart.is_empty() => {
+            format!("This machine is part of site {id}. Restart the node: {}\n", node_restart_hint(loaded))
+        }
         _ => format!("This machine is already part of site {id}.\n"),
     };
     Ok(settings + &next_step)

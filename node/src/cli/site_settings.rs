@@ -2,24 +2,23 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use imirror_protocol::token::Token;
 
 use super::screen::truncate;
 use super::{install, sanitise_for_terminal, site};
 use crate::cluster::joining::request_site_settings;
-use crate::config::{LoadedConfig, SettingsCopy};
+use crate::config::{CopyRecord, LoadedConfig, SettingsCopy};
 use crate::telemetry::text::quote_for_shell;
 
-const FILE_HEADER: &str = "# Copied from another server of the site. \"imirror site copy-settings\" replaces this file.\n\
-                           # To change a key, set it in any other configuration file.\n";
 /// A repository can have hundreds of aliases, which would push the notes off the screen.
 const SHOWN_SETTING_WIDTH_MAX: usize = 150;
 
-/// Copies the settings if this server is new to the site of `token`, and returns a message for the user. A failure is
-/// only a warning, because a machine may be prepared while its site is out of reach.
+/// Copies the settings if this server is new to the site of `token` or still lacks them, and returns a message for the
+/// user. A failure is not an error, because a machine may be prepared while its site is out of reach. It is recorded
+/// instead, and the node raises an alarm.
 ///
 /// Call this before saving the token. An interrupted join then leaves no member without the site's restrictions, and
 /// can be repeated.
@@ -27,14 +26,19 @@ pub(super) fn copy_for_join(
     loaded: &LoadedConfig,
     token: &Token,
     node: Option<SocketAddr>,
-    write: impl FnOnce(&Path, &[u8]) -> io::Result<()>,
+    mut write: impl FnMut(&Path, &[u8]) -> io::Result<()>,
 ) -> String {
-    if loaded.config.is_workstation() || loaded.config.site.token.as_ref() == Some(token) {
+    let unfinished = loaded.sources.copy_record().filter(|record| !record.is_complete);
+    if loaded.config.is_workstation() || loaded.config.site.token.as_ref() == Some(token) && unfinished.is_none() {
         return String::new();
     }
-    let node = node.or_else(|| loaded.config.site.seeds.iter().find_map(|seed| site::resolve_node(seed).ok()));
-    let copied = node.context("the command has no --node").and_then(|node| copy(loaded, token, node, write));
+    let mut known_nodes = unfinished.iter().map(|record| &record.address).chain(&loaded.config.site.seeds);
+    let node = node.or_else(|| known_nodes.find_map(|node| site::resolve_node(node).ok()));
+    let copied = node.context("the command has no --node").and_then(|node| copy(loaded, token, node, &mut write));
     copied.unwrap_or_else(|error| {
+        let record = CopyRecord { address: node.map(|it| it.to_string()).unwrap_or_default(), ..CopyRecord::default() };
+        // If the file cannot be written, the warning has to suffice.
+        let _ = save(loaded, &record, &loaded.sources.copied_lines(|_| true), write);
         sanitise_for_terminal(&format!(
             "Warning: the site's settings were not copied: {error:#}\n\
              This node may lack the site's proxy, restrictions and repositories. Copy them manually, or run \
@@ -60,21 +64,33 @@ fn copy(
     write: impl FnOnce(&Path, &[u8]) -> io::Result<()>,
 ) -> anyhow::Result<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let copy = runtime.block_on(request_site_settings(token, node))?.copy_for(loaded);
-    let SettingsCopy { toml, notes } =
-        copy.context("this machine extends a repository that the site no longer has. Check its [repos] settings")?;
+    let settings = runtime.block_on(request_site_settings(token, node))?;
+    let SettingsCopy { toml, notes } = settings
+        .copy_for(loaded)
+        .context("this machine extends a repository that the site no longer has. Check its [repos] settings")?;
     let notes: String = notes.into_iter().map(|note| note + "\n").collect();
-    let file = loaded.sources.copied_settings_file();
-    if toml.is_empty() && !file.as_deref().is_some_and(Path::exists) {
-        return Ok(sanitise_for_terminal(&format!("{node} has no settings to copy.\n{notes}")));
-    }
-    let file = file.with_context(|| {
-        format!("the node reads only the file that --config names. Add these keys to it:\n{toml}{notes}")
-    })?;
+    let record = CopyRecord { address: node.to_string(), name: settings.name, is_complete: true };
+    let report = match save(loaded, &record, &toml, write)? {
+        _ if toml.is_empty() => format!("{node} has no settings to copy.\n"),
+        Some(file) => {
+            let shown = toml.lines().map(|line| format!("  {}\n", truncate(line, SHOWN_SETTING_WIDTH_MAX)));
+            format!("Copied the site's settings from {node} to {}:\n{}", file.display(), shown.collect::<String>())
+        }
+        None => bail!("the node reads only the file that --config names. Add these keys to it:\n{toml}{notes}"),
+    };
+    Ok(sanitise_for_terminal(&(report + &notes)))
+}
+
+/// Writes the file of copied settings, and returns its path. Returns `None` if the node does not read that file.
+fn save(
+    loaded: &LoadedConfig,
+    record: &CopyRecord,
+    toml: &str,
+    write: impl FnOnce(&Path, &[u8]) -> io::Result<()>,
+) -> anyhow::Result<Option<PathBuf>> {
+    let Some(file) = loaded.sources.copied_settings_file() else { return Ok(None) };
     // In the container image, the file is a link into a volume.
     let target = file.read_link().map_or(file.clone(), |target| file.with_file_name("").join(target));
-    write(&target, format!("{FILE_HEADER}{toml}").as_bytes())
-        .with_context(|| format!("cannot write {}", file.display()))?;
-    let shown: String = toml.lines().map(|line| format!("  {}\n", truncate(line, SHOWN_SETTING_WIDTH_MAX))).collect();
-    Ok(sanitise_for_terminal(&format!("Copied the site's settings from {node} to {}:\n{shown}{notes}", file.display())))
+    write(&target, record.file_content(toml).as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
+    Ok(Some(file))
 }

@@ -4,6 +4,7 @@
 //! `load` finds the files, variables and flags to read, and `raw` collects their raw values. `section` converts the raw
 //! values to the types below, and `keys` looks up keys by name.
 
+mod copy_record;
 mod environment;
 pub mod keys;
 mod load;
@@ -28,6 +29,7 @@ use crate::os::net;
 use raw::RawSettings;
 use section::{ConfigKeyReader, InvalidValue, section};
 
+pub use copy_record::CopyRecord;
 pub use load::{
     CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, is_valid_toml, load, public_socket_path,
 };
@@ -111,7 +113,7 @@ section! {
             "another node's host, with an optional port, such as \"lab2.example.org\" or \"[2001:db8::2]:3142\"",
         );
         /// Site-wide keys or sections in which this node deliberately differs from the other servers, for example
-        /// ["upstream.proxy", "repos.lab"]. They are neither reported nor copied from another node.
+        /// ["upstream.proxy", "repos.lab"]. They are not reported, and not copied from or to another node.
         Machine own_settings: Vec<String> = [], |key| key.parse_text_list(
             keys::parse_key_or_section,
             "the name of a key or a section, such as \"upstream.proxy\" or \"clients\"",
@@ -361,6 +363,12 @@ pub enum Role {
 impl Config {
     pub fn is_workstation(&self) -> bool {
         self.role == Role::Workstation
+    }
+
+    /// Returns the site-wide keys and sections in which this node deliberately differs from the other servers.
+    pub fn own_settings(&self) -> Vec<String> {
+        let unused_proxy = (!self.upstream.uplink).then(|| "upstream.proxy".into());
+        self.site.own_settings.iter().cloned().chain(unused_proxy).collect()
     }
 
     /// Returns the TCP address for clients. It is `listen`, except on a workstation that allows no other machine.

@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::mistakes::pasted_character_hint;
 use super::surroundings::COPIED_SETTINGS_FILE;
-use super::{Key, ValueKind, keys};
+use super::{Key, ValueKind, keys, units};
 
 /// Where a configuration value was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,9 +31,13 @@ impl SettingOrigin {
     pub(super) fn is_administrator(&self) -> bool {
         match self {
             Self::Default | Self::Derived(_) => false,
-            Self::File(path, _) => !path.ends_with(COPIED_SETTINGS_FILE),
+            Self::File(..) => !self.is_copy(),
             Self::Variable(_) | Self::Flag(_) => true,
         }
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        matches!(self, Self::File(path, _) if path.ends_with(COPIED_SETTINGS_FILE))
     }
 }
 
@@ -249,6 +253,16 @@ impl TomlReader<'_> {
         let before = self.text.as_bytes().get(..at).unwrap_or(self.text.as_bytes());
         SettingOrigin::File(self.path.clone(), before.iter().filter(|b| **b == b'\n').count() + 1)
     }
+}
+
+/// Formats a setting as a line of a file, or returns `None` if a part is malformed. Both parts are parsed first, so
+/// that a setting from a peer cannot smuggle in another key.
+pub(super) fn toml_line(key: &str, value: &str) -> Option<String> {
+    let quote = |part: &str| {
+        units::is_repo_name(part).then(|| if part.contains('+') { format!("\"{part}\"") } else { part.into() })
+    };
+    let parts: Vec<String> = key.split('.').map(quote).collect::<Option<_>>()?;
+    Some(format!("{} = {}\n", parts.join("."), value.parse::<toml::Value>().ok()?))
 }
 
 fn unknown_key_message(name: &str) -> String {

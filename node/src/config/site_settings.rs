@@ -1,19 +1,31 @@
 //! The settings that belong to a site: which of them a server reveals to other members, and which of those another
 //! server takes over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use imirror_common::privacy::is_private_mirror_list_url;
+use imirror_common::url::Url;
 use serde::{Deserialize, Serialize};
 
-use super::raw::{RawSettings, RawValue};
-use super::{Config, KeyScope, LoadedConfig, is_valid_toml, keys, units};
+use super::raw::{RawSettings, toml_line};
+use super::secrets::is_secret;
+use super::{Config, KeyScope, LoadedConfig, is_valid_toml, keys};
 
 /// A server's site-wide keys that do not have their default, each with its value in TOML syntax. Nodes of all versions
-/// exchange this as JSON. A value is `None` if it is withheld, because every workstation can request it.
+/// exchange this as JSON. A value is `None` if it is withheld: it is a secret, which every workstation could request,
+/// or it is right only for this machine.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SiteSettings {
     values: BTreeMap<String, Option<String>>,
+    /// The server's name. Earlier versions send neither this field nor the next.
+    #[serde(default)]
+    pub name: String,
+    /// The keys and sections in which the server deliberately differs, so that it does not know the site's values.
+    #[serde(default)]
+    own: Vec<String>,
+    /// The site-wide keys that are set on this machine, where a copy would not change them.
+    #[serde(skip)]
+    pub local: BTreeSet<String>,
 }
 
 /// What a server takes over from another server's [`SiteSettings`].
@@ -28,88 +40,92 @@ pub struct SettingsCopy {
 impl SiteSettings {
     pub(super) fn of(raw: &RawSettings, config: &Config) -> Self {
         let defaults = RawSettings::defaults().settings;
-        let mut values = BTreeMap::new();
+        let mut site = Self { name: config.name.clone(), own: config.own_settings(), ..Self::default() };
         for (key, setting) in raw.settings.iter().filter(|(key, _)| is_site_wide(key)) {
-            let is_withheld = match (key.as_str(), &setting.value) {
+            site.local.extend(setting.origin.is_administrator().then(|| key.clone()));
+            let depends_on_machine = match (key.as_str(), &setting.value) {
                 (_, value) if defaults.get(key).is_some_and(|default| default.value == *value) => continue,
                 ("upstream.proxy", _) => {
                     let Some(proxy) = &config.upstream.proxy else { continue };
-                    let is_local = proxy.host == "localhost"
-                        || proxy.host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
                     // A file cannot express the exceptions in `no_proxy`.
-                    proxy.credentials.is_some() || is_local || !config.upstream.no_proxy.is_empty()
+                    is_loopback(&proxy.host) || !config.upstream.no_proxy.is_empty()
                 }
-                (_, RawValue::Text(text)) => is_secret_url(text),
-                (_, RawValue::Texts(texts)) => texts.iter().any(|text| is_secret_url(text)),
-                _ => false,
+                (_, value) => value.texts().iter().any(|it| Url::parse(it).is_ok_and(|url| is_loopback(url.host()))),
             };
-            values.insert(key.clone(), (!is_withheld).then(|| setting.value.to_string()));
+            let is_withheld =
+                depends_on_machine || is_secret(key, &setting.value) || keys::is_covered_by(key, &site.own);
+            site.values.insert(key.clone(), (!is_withheld).then(|| setting.value.to_string()));
         }
-        Self { values }
+        site
     }
 
-    /// Returns a short hash of each value, by which servers compare their settings. All withheld values look alike.
+    /// Returns a short hash of each value, by which servers compare their settings.
     pub fn fingerprints(&self) -> BTreeMap<String, String> {
-        let hash = |value: Option<&str>| blake3::hash(value.unwrap_or_default().as_bytes()).to_hex()[..8].to_owned();
-        self.values.iter().map(|(key, value)| (key.clone(), hash(value.as_deref()))).collect()
+        self.values.iter().map(|(key, value)| (key.clone(), Self::fingerprint(value.as_deref()))).collect()
     }
 
-    /// Decides which of these settings the machine with the configuration `own` takes over. Returns `None` if they
-    /// would make that configuration invalid.
+    /// Returns the fingerprint of a value. All withheld values look alike.
+    pub fn fingerprint(value: Option<&str>) -> String {
+        blake3::hash(value.unwrap_or_default().as_bytes()).to_hex()[..8].to_owned()
+    }
+
+    /// Decides which of these settings the machine with the configuration `own` takes over. A setting that cannot be
+    /// copied keeps the value of an earlier copy. Returns `None` if the result would make that configuration invalid.
     pub fn copy_for(&self, own: &LoadedConfig) -> Option<SettingsCopy> {
-        let mut copy = SettingsCopy::default();
+        let (mut copy, mut uncopied) = (SettingsCopy::default(), self.own.clone());
         let (known, unknown): (Vec<_>, Vec<_>) = self.values.iter().partition(|(key, _)| is_site_wide(key));
         let unsupported = |name: &str| {
             format!("Not copied: this version of imirror does not support the site's `{name}`. Upgrade this node.")
         };
         copy.notes.extend(unknown.iter().map(|(key, _)| unsupported(key)));
+        copy.notes.extend(self.own.iter().map(|name| {
+            format!("Not copied: {} has its own `{name}`. If the site sets it, copy from another server.", self.name)
+        }));
+        let (own_settings, mut copied) = (own.config.own_settings(), Vec::new());
         for settings in known.chunk_by(|a, b| unit_of(a.0) == unit_of(b.0)) {
             let unit = unit_of(settings[0].0);
-            let is_own = |key: &str| {
-                own.sources.is_set_by_administrator(key) || keys::is_covered_by(key, &own.config.site.own_settings)
-            };
+            let is_own =
+                |key: &str| own.sources.is_set_by_administrator(key) || keys::is_covered_by(key, &own_settings);
             let lines: Option<String> = settings.iter().map(|(key, value)| toml_line(key, value.as_ref()?)).collect();
             if ["", ".upstreams", ".metalink"].iter().any(|key| is_own(&format!("{unit}{key}"))) {
                 copy.notes.push(format!("Not copied: this machine keeps its own `{unit}`."));
-            } else if settings.iter().any(|(_, value)| value.is_none()) {
-                copy.notes.push(format!(
-                    "Set `{unit}` manually, because it contains a secret or depends on the other machine."
-                ));
             } else if let Some(lines) = lines.filter(|lines| is_valid_toml(lines)) {
                 copy.toml += &lines;
+                copied.push(unit);
                 if let Some(Some(path)) = self.values.get(&format!("{unit}.keyring")) {
                     copy.notes.push(format!(
                         "Copy the file {path} manually. Without it, this node serves no metadata of `{unit}`."
                     ));
                 }
-            } else {
-                copy.notes.push(unsupported(unit));
+            } else if !keys::is_covered_by(unit, &self.own) {
+                uncopied.push(unit.into());
+                let is_withheld = settings.iter().any(|(_, value)| value.is_none());
+                copy.notes.push(if is_withheld { manual_setting_note(unit) } else { unsupported(unit) });
             }
         }
+        copy.toml +=
+            &own.sources.copied_lines(|key| keys::is_covered_by(key, &uncopied) && !copied.contains(&unit_of(key)));
         own.sources.is_valid_with_copied_settings(&copy.toml).then_some(copy)
     }
+}
+
+fn manual_setting_note(name: &str) -> String {
+    let example =
+        if name == "upstream.proxy" { " For the service, run `sudo imirror install --proxy URL`." } else { "" };
+    format!("Set `{name}` manually, because it contains a secret or depends on the other machine.{example}")
 }
 
 fn is_site_wide(key: &str) -> bool {
     keys::find_key(key).is_some_and(|key| key.scope == KeyScope::Site)
 }
 
-fn is_secret_url(text: &str) -> bool {
-    text.contains("://") && is_private_mirror_list_url(text)
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 /// Returns the name of the settings that are copied together with `key`: its repository, or else the key alone.
 fn unit_of(key: &str) -> &str {
     key.rsplit_once('.').filter(|_| key.starts_with("repos.")).map_or(key, |(repo, _)| repo)
-}
-
-/// Formats a setting from a peer. Both parts are parsed first, so that neither can smuggle in another key.
-fn toml_line(key: &str, value: &str) -> Option<String> {
-    let quote = |part: &str| {
-        units::is_repo_name(part).then(|| if part.contains('+') { format!("\"{part}\"") } else { part.into() })
-    };
-    let parts: Vec<String> = key.split('.').map(quote).collect::<Option<_>>()?;
-    Some(format!("{} = {}\n", parts.join("."), value.parse::<toml::Value>().ok()?))
 }
 
 #[cfg(test)]
@@ -160,6 +176,30 @@ mod tests {
     }
 
     #[test]
+    fn setting_that_cannot_be_copied_keeps_its_earlier_value() {
+        let earlier = "repos.a.upstreams = [\"http://example.org\"]\nupstream.proxy = \"example.org:3128\"\n";
+        for (first, expected) in [
+            ("upstream.proxy = 'ann:sesame@example.org'\nrepos.a.upstreams = ['http://[::1]:8080']", earlier),
+            ("upstream.proxy = 'example.net'\nsite.own_settings = ['upstream.proxy', 'repos']", earlier),
+            ("upstream.uplink = false\nrepos.a.metalink = 'http://localhost/list'", earlier),
+            ("", ""),
+        ] {
+            let sent = serde_json::to_string(&load_files(first, "").site_settings).unwrap();
+            assert!(!sent.contains("example.net"), "an earlier version would copy it: {sent}");
+            let copy = serde_json::from_str::<SiteSettings>(&sent).unwrap().copy_for(&load_files("", earlier)).unwrap();
+            assert_eq!((copy.toml.as_str(), copy.notes.len()), (expected, expected.lines().count()), "{first}");
+        }
+    }
+
+    #[test]
+    fn workstation_ignores_what_it_has_copied_as_a_server() {
+        let copied =
+            "clients.allow = ['192.0.2.0/24']\nupstream.http2 = false\nrepos.a.metalink = 'http://example.org'";
+        let config = load_files("role = 'workstation'", copied).config;
+        assert!(!config.clients.permits([192, 0, 2, 1].into()) && config.upstream.http2 && config.repos.is_empty());
+    }
+
+    #[test]
     fn unknown_and_invalid_settings_are_named_and_the_rest_is_copied() {
         for (key, value) in [
             ("clients.later", "1"),
@@ -169,7 +209,8 @@ mod tests {
             ("repos.a.upstreams = ['http://example.org']\nstate_dir = '/etc'\n#.aliases", "[]"),
         ] {
             let values = [(key, value), ("prefetch.enabled", "true")].map(|(key, it)| (key.into(), Some(it.into())));
-            let copy = SiteSettings { values: values.into() }.copy_for(&load_files("", "")).unwrap();
+            let copy =
+                SiteSettings { values: values.into(), ..Default::default() }.copy_for(&load_files("", "")).unwrap();
             assert_eq!((copy.toml.as_str(), copy.notes.len()), ("prefetch.enabled = true\n", 1), "{key}");
         }
     }

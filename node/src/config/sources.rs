@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::raw::{ConfigProblem, RawSettings, Setting, SettingOrigin};
+use super::raw::{ConfigProblem, RawSettings, Setting, SettingOrigin, toml_line};
 use super::surroundings::COPIED_SETTINGS_FILE;
-use super::{CommandLineOverrides, Config, ProcessEnvironment, mistakes};
+use super::{CommandLineOverrides, Config, CopyRecord, ProcessEnvironment, mistakes};
 
 /// The places from which a configuration was loaded.
 pub struct ConfigSources {
@@ -31,6 +31,19 @@ impl ConfigSources {
     }
 
     fn read_current(&self) -> (RawSettings, Vec<PathBuf>) {
+        let (mut raw, mut files) = self.read_files_and_overrides();
+        if raw.is_workstation() {
+            // The machine may have been a server, whose copied settings would open it to the site's clients.
+            files.retain(|path| !path.ends_with(COPIED_SETTINGS_FILE));
+            raw.repos.retain(|_, origin| !origin.is_copy());
+            raw.settings.retain(|_, setting| !setting.origin.is_copy());
+            raw.settings = self.defaults.settings.clone().into_iter().chain(raw.settings).collect();
+            set_workstation_defaults(&mut raw);
+        }
+        (raw, files)
+    }
+
+    fn read_files_and_overrides(&self) -> (RawSettings, Vec<PathBuf>) {
         let (mut raw, Self { overrides, process_env, .. }) = (self.defaults.clone(), self);
         let files = match &overrides.file {
             Some(path) => {
@@ -55,9 +68,6 @@ impl ConfigSources {
         raw.read_environment_variables(&process_env.variables);
         for (flag, key, value) in &overrides.settings {
             raw.read_flag_or_variable(key, value, SettingOrigin::Flag(flag.clone()));
-        }
-        if raw.is_workstation() {
-            set_workstation_defaults(&mut raw);
         }
         (raw, files)
     }
@@ -84,8 +94,22 @@ impl ConfigSources {
         Some(dir.filter(|_| self.overrides.file.is_none())?.join(COPIED_SETTINGS_FILE))
     }
 
-    pub(super) fn is_set_by_administrator(&self, key: &str) -> bool {
-        self.loaded.get(key).is_some_and(|setting| setting.origin.is_administrator())
+    /// Reads the record of the settings that were copied from the site, if there is one.
+    pub fn copy_record(&self) -> Option<CopyRecord> {
+        CopyRecord::parse(&std::fs::read_to_string(self.copied_settings_file()?).ok()?)
+    }
+
+    /// Returns the copied settings that are in effect and whose keys satisfy `is_selected`, as lines of a file.
+    pub fn copied_lines(&self, is_selected: impl Fn(&str) -> bool) -> String {
+        let copied = self.loaded.iter().filter(|(key, setting)| setting.origin.is_copy() && is_selected(key));
+        copied.filter_map(|(key, setting)| toml_line(key, &setting.value.to_string())).collect()
+    }
+
+    /// Returns whether a file or a variable sets `key` for this machine. A flag applies only to one command.
+    pub fn is_set_by_administrator(&self, key: &str) -> bool {
+        let is_lasting =
+            |origin: &SettingOrigin| origin.is_administrator() && !matches!(origin, SettingOrigin::Flag(_));
+        self.loaded.get(key).is_some_and(|setting| is_lasting(&setting.origin))
     }
 
     /// Returns whether the configuration would be valid with `text` as the settings that are copied from the site.

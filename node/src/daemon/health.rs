@@ -72,7 +72,9 @@ impl Components {
         let changed = self.config_sources.changed_keys();
         SettingsStatus {
             fingerprints: (!self.config.is_workstation()).then(|| self.site_settings.fingerprints()),
-            own: self.config.site.own_settings.clone(),
+            own: self.config.own_settings(),
+            local: self.site_settings.local.clone(),
+            copy: self.config_sources.copy_record().filter(|_| !self.config.is_workstation()),
             has_no_uplink: !self.config.upstream.uplink,
             is_invalid: changed.is_none(),
             awaiting_restart: changed.unwrap_or_default(),

@@ -18,6 +18,8 @@ pub enum ProblemKind {
     Identity,
     Down,
     Unreachable,
+    /// A server may serve what the site's rules forbid.
+    Rules,
     Restart,
     Mismatch,
     Settings,
@@ -42,6 +44,7 @@ impl ProblemKind {
             Self::Identity => "identity",
             Self::Down => "down",
             Self::Unreachable => "unreachable",
+            Self::Rules => "rules",
             Self::Restart => "restart",
             Self::Mismatch => "mismatch",
             Self::Settings => "settings",
@@ -152,7 +155,7 @@ impl Status {
 }
 
 fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(settings.restart_problem(node));
+    let mut problems = Vec::from_iter(settings.restart_problem(node).into_iter().chain(settings.copy_problem(node)));
     let mut add = |kind, summary, reason: &str, advice: &str| {
         problems.push(Problem::new(kind, node, summary, advice).because(reason))
     };

@@ -6,7 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Problem, ProblemKind, Status};
 use crate::config::keys::is_covered_by;
+use crate::config::{CopyRecord, SiteSettings};
 use crate::telemetry::text::quote_for_shell;
+
+/// The keys and sections that restrict clients. If servers differ in them, one serves what another forbids.
+const RESTRICTIONS: [&str; 3] = ["clients", "upstream.hosts", "upstream.through_peers"];
 
 /// The state of a node's settings, without their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +21,12 @@ pub struct SettingsStatus {
     pub fingerprints: Option<BTreeMap<String, String>>,
     /// The keys and sections in which the node deliberately differs.
     pub own: Vec<String>,
+    /// The site-wide keys that are set on the node's machine, where a copy would not change them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub local: BTreeSet<String>,
+    /// The origin of the server's copied settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy: Option<CopyRecord>,
     /// The keys that have changed in the files since the node started.
     pub awaiting_restart: BTreeSet<String>,
     /// Whether the node is declared to have no uplink.
@@ -42,40 +52,136 @@ impl SettingsStatus {
         let keys = list_keys(&self.awaiting_restart)?;
         Some(problem(format!("{node} needs a restart"), advice).because(&format!("{keys} changed")))
     }
+
+    /// Returns a problem if the server with the name `node` has joined without receiving the site's settings.
+    pub(super) fn copy_problem(&self, node: &str) -> Option<Problem> {
+        let source = &self.copy.as_ref().filter(|copy| copy.has_failed())?.address;
+        let advice = format!(
+            "It may serve what the site forbids. Repeat the join on {node}, or run `sudo imirror site copy-settings \
+             {}` there",
+            quote_for_shell(source)
+        );
+        let summary = format!("{node} has not copied the site's settings");
+        Some(Problem::new(ProblemKind::Rules, node, summary, &advice))
+    }
+}
+
+/// A server whose settings can be compared.
+struct Server<'a> {
+    name: &'a str,
+    address: &'a str,
+    values: &'a BTreeMap<String, String>,
+    settings: &'a SettingsStatus,
+}
+
+impl Server<'_> {
+    fn has_copied_from(&self, other: &Self) -> bool {
+        self.settings.copy.as_ref().is_some_and(|copy| copy.name == other.name || copy.address == other.address)
+    }
+
+    fn difference_from(&self, model: &Self) -> Option<Problem> {
+        let is_compared =
+            |key: &str| !is_covered_by(key, &self.settings.own) && !is_covered_by(key, &model.settings.own);
+        let keys = self.values.keys().chain(model.values.keys());
+        let keys: BTreeSet<String> =
+            keys.filter(|key| self.values.get(*key) != model.values.get(*key) && is_compared(key)).cloned().collect();
+        let summary = format!("{} differs from {} in {}", self.name, model.name, list_keys(&keys)?);
+        let restrictions = RESTRICTIONS.map(String::from);
+        let is_restriction = keys.iter().any(|key| is_covered_by(key, &restrictions));
+        let kind = if is_restriction { ProblemKind::Rules } else { ProblemKind::Settings };
+        let advice =
+            self.advise(model, keys) + "If the difference is deliberate, add the keys to `[site] own_settings`";
+        Some(Problem::new(kind, self.name, summary, &advice))
+    }
+
+    /// Names a direction only if this server has nothing but an outdated copy of the model's values. In any other case,
+    /// either server can have the administrator's latest change.
+    fn advise(&self, model: &Self, keys: BTreeSet<String>) -> String {
+        let withheld = SiteSettings::fingerprint(None);
+        let is_withheld = |key: &String| [self, model].iter().any(|it| it.values.get(key) == Some(&withheld));
+        let (manual, copyable): (BTreeSet<_>, BTreeSet<_>) = keys.into_iter().partition(is_withheld);
+        let is_outdated_copy =
+            self.has_copied_from(model) && !model.has_copied_from(self) && copyable.is_disjoint(&self.settings.local);
+        let copying = match (copyable.is_empty(), is_outdated_copy) {
+            (true, _) => String::new(),
+            (false, true) => format!(
+                "To copy the settings of {}, run `sudo imirror site copy-settings {}` on {}. ",
+                model.name,
+                quote_for_shell(model.address),
+                self.name
+            ),
+            (false, false) => "Decide which server is right. Edit the other one's files, or run `sudo imirror site \
+                               copy-settings ADDRESS` there. "
+                .into(),
+        };
+        let manual = list_keys(&manual)
+            .map(|keys| format!("Set {keys} manually, because a secret or a loopback address is never copied. "));
+        copying + &manual.unwrap_or_default()
+    }
 }
 
 impl Status {
-    /// Returns a note for each server that differs from the model. The model is the server that sets the most keys,
-    /// because the usual mistake is a missing setting. All nodes choose the same model.
+    /// Returns a problem for each server that differs from the model. The model is a server that has copied nothing,
+    /// and among those the one that sets the most keys. All nodes choose the same model.
     pub(super) fn setting_differences(&self) -> Vec<Problem> {
         let peers =
             self.site.nodes.iter().filter_map(|it| Some((&it.name, &it.address, &it.report.as_ref()?.settings)));
         let nodes = peers.chain([(&self.node.name, &self.node.address, &self.settings)]);
-        let mut servers: Vec<_> =
-            nodes.filter_map(|(name, address, it)| Some((name, address, it.fingerprints.as_ref()?, &it.own))).collect();
-        servers.sort_by_key(|(name, _, values, own)| {
-            let shared_keys = values.keys().filter(|key| !is_covered_by(key, own)).count();
-            (std::cmp::Reverse(shared_keys), own.len(), *name)
+        let mut servers: Vec<_> = nodes
+            .filter_map(|(name, address, settings)| {
+                Some(Server { name, address, values: settings.fingerprints.as_ref()?, settings })
+            })
+            .collect();
+        servers.sort_by_key(|Server { name, values, settings, .. }| {
+            let shared_keys = values.keys().filter(|key| !is_covered_by(key, &settings.own)).count();
+            (settings.copy.is_some(), std::cmp::Reverse(shared_keys), settings.own.len(), *name)
         });
-        let Some(((model, address, model_values, model_own), others)) = servers.split_first() else {
-            return Vec::new();
-        };
-        let notes = others.iter().filter_map(|(name, _, values, own)| {
-            let keys = values.keys().chain(model_values.keys()).filter(|key| {
-                values.get(*key) != model_values.get(*key) && !is_covered_by(key, own) && !is_covered_by(key, model_own)
-            });
-            let summary = format!("{name} differs from {model} in {}", list_keys(&keys.cloned().collect())?);
-            let advice = format!(
-                "To copy the settings of {model}, run `sudo imirror site copy-settings {}` on {name}. If the \
-                 difference is deliberate, add the keys to `[site] own_settings` there",
-                quote_for_shell(address)
-            );
-            Some(Problem::new(ProblemKind::Settings, name, summary, &advice))
-        });
-        notes.collect()
+        let Some((model, others)) = servers.split_first() else { return Vec::new() };
+        others.iter().filter_map(|server| server.difference_from(model)).collect()
     }
 }
 
 fn list_keys(keys: &BTreeSet<String>) -> Option<String> {
     (!keys.is_empty()).then(|| Vec::from_iter(keys.iter().map(|key| format!("`{key}`"))).join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::status::PeerStatusReport;
+
+    /// Returns the problem of a site in which lab2 has copied from lab1. `None` is a withheld value.
+    fn difference(key: &str, values: [Option<Option<&str>>; 2], is_set_on_lab2: bool) -> Problem {
+        let [first, second] = values.map(|value| SettingsStatus {
+            fingerprints: Some(value.map(|it| (key.into(), SiteSettings::fingerprint(it))).into_iter().collect()),
+            ..SettingsStatus::default()
+        });
+        let copy = Some(CopyRecord { name: "lab1".into(), ..CopyRecord::default() });
+        let settings =
+            SettingsStatus { copy, local: is_set_on_lab2.then(|| key.into()).into_iter().collect(), ..second };
+        let mut status = Status { settings: first, ..Status::example() };
+        let mut other = status.site.nodes[0].clone();
+        (other.name, other.report) = ("lab2".into(), Some(PeerStatusReport { settings, ..Default::default() }));
+        status.site.nodes.push(other);
+        status.setting_differences().remove(0)
+    }
+
+    #[test]
+    fn advice_spreads_a_change_or_names_no_direction() {
+        let (value, withheld) = (Some(Some("a")), Some(None));
+        for (values, is_set_on_lab2, expected) in [
+            ([value, None], false, "To copy the settings of lab1"),
+            ([None, value], false, "To copy the settings of lab1"),
+            ([None, value], true, "Decide which server is right"),
+            ([withheld, value], false, "Set `upstream.proxy` manually"),
+        ] {
+            let problem = difference("upstream.proxy", values, is_set_on_lab2);
+            assert!(problem.advice.starts_with(expected) && !problem.kind.is_alarm(), "{problem:?}");
+        }
+    }
+
+    #[test]
+    fn different_restriction_is_an_alarm() {
+        assert!(difference("clients.repositories_only", [Some(Some("true")), None], false).kind.is_alarm());
+    }
 }
