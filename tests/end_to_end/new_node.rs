@@ -180,6 +180,15 @@ fn site_without_any_uplink_reports_the_cause_and_sends_no_request_in_a_loop() {
 }
 
 #[test]
+fn doctor_of_a_server_without_an_uplink_tests_a_named_repository_through_a_peer() {
+    let origin = Origin::start();
+    let settings = |index| format!("uplink = {}\n[repos.lab]\nupstreams = ['{}']", index == 0, origin.url("/lab"));
+    let site = start_site_at_addresses(&[(); 2].map(|()| reserve_loopback_port()), &[origin.address()], settings);
+    let expected = format!("ok    downloads       the node reaches {}", origin.address());
+    site[1].wait_for(|| all_output(site[1].command(&["doctor"])).contains(&expected));
+}
+
+#[test]
 fn changed_setting_awaits_a_restart_and_then_differs_until_it_is_acknowledged() {
     let mut site = start_site(2, &Origin::start());
     let shows = |node: &Node, text: &str| all_output(node.command(&["status"])).contains(text);

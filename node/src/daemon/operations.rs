@@ -200,6 +200,19 @@ impl NodeQueries for Components {
 }
 
 impl OperatorCommands for Components {
+    fn check_uplink(&self) -> BoxFuture<'_, status::UplinkCheck> {
+        Box::pin(async move {
+            self.refresh_peer_status_reports().await;
+            let status = self.status();
+            let is_isolated = !self.config.upstream.uplink && !status.has_peers();
+            // A peer's repositories count only if this node trusts its peers.
+            let repos = if self.config.is_workstation() { status.repos.iter().collect() } else { status.site_repos() };
+            let urls = repos.into_iter().filter(|_| !is_isolated).flat_map(RepositoryStatus::urls);
+            let urls: Vec<_> = urls.filter_map(|url| Url::parse(url).ok()).collect();
+            self.proxy.components().upstreams.check_uplink(&self.config.upstream, &urls).await
+        })
+    }
+
     fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
         Box::pin(self.statistics.remove_from_roster(node))
     }

@@ -8,6 +8,7 @@ mod problems;
 mod results;
 mod settings;
 mod site;
+mod uplink;
 mod why;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ pub use results::{
 };
 pub use settings::SettingsStatus;
 pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
+pub use uplink::{ParentProxyCheck, UplinkCheck};
 pub use why::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
 /// The complete status of a running node.
@@ -480,6 +482,15 @@ pub struct RepositoryStatus {
 }
 
 impl RepositoryStatus {
+    /// Returns URLs on the servers from which the repository is downloaded.
+    pub fn urls(&self) -> Vec<&String> {
+        let mut urls: Vec<&String> = self.upstreams.iter().chain(&self.metalink).collect();
+        if urls.is_empty() {
+            urls.extend(self.roots.iter().map(|top_level| &top_level.url));
+        }
+        urls
+    }
+
     /// Returns when the repository's newest metadata was published.
     pub fn newest_publication_time(&self) -> Option<Timestamp> {
         let published = self.roots.iter().filter_map(|top_level| top_level.made).max();

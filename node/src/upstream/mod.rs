@@ -40,6 +40,7 @@ mod requester;
 mod resolve;
 mod stream;
 mod tls;
+mod uplink_check;
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -57,23 +57,16 @@ pub(super) fn name_proxy_in_fault(name: &str, fault: Fault) -> Fault {
 }
 
 impl UpstreamClient {
-    /// Checks that the parent proxy accepts requests from this node.
+    /// Returns whether the parent proxy's access rules allow this node to request a URL on `server`.
     ///
     /// # Errors
-    /// Fails if the proxy is unreachable or rejects the node.
-    pub async fn probe_parent_proxy(&self, parent: &ParentProxy, timeout: Duration) -> Result<(), Fault> {
-        // Probe with a URL on the proxy's own host, whose name the proxy can resolve even if other DNS lookups fail.
-        self.probe_parent_with_destination(parent, &format_host_and_port(&parent.host, parent.port), timeout).await
-    }
-
-    /// Like `probe_parent_proxy`, but the probe requests a URL on `server`, because the proxy may allow only certain
-    /// destinations.
-    pub(super) async fn probe_parent_with_destination(
+    /// Fails if the proxy is unreachable or rejects the login.
+    pub(super) async fn probe_parent_proxy(
         &self,
         parent: &ParentProxy,
         server: &str,
         time_limit: Duration,
-    ) -> Result<(), Fault> {
+    ) -> Result<bool, Fault> {
         let mut stream = self.0.connector.dial_parent(parent, ConnectDeadline::after(time_limit)).await?;
         let mut head = vec![0; PROXY_RESPONSE_HEADER_BYTES_MAX];
         let exchange = async {
@@ -118,17 +111,11 @@ fn build_probe_request(parent: &ParentProxy, server: &str) -> String {
     )
 }
 
-/// Interprets the parent proxy's response to the probe request, and fails with the reason if the proxy rejects this
-/// node.
-fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
+/// Interprets the parent proxy's response to the probe request, for [`UpstreamClient::probe_parent_proxy`].
+fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<bool, Fault> {
     let reason = match parse_status_code(head) {
-        Some(403) => {
-            let detail = "its access rules deny this machine or allow only some servers (403). In squid.conf, the line that \
-             allows this machine must come before `http_access deny all`";
-            return Err(proxy_access_denied_fault(parent, detail.into()));
-        }
         Some(407) => explain_407(parent, auth_challenges(head)),
-        Some(_) => return Ok(()),
+        Some(status) => return Ok(status != 403),
         None if head.is_empty() => {
             return Err(proxy_access_denied_fault(parent, "the proxy closed the connection without a response".into()));
         }
@@ -317,7 +304,7 @@ mod tests {
         assert!(
             message_for(&some, others).contains("Negotiate or NTLM authentication (407), but nodes support only Basic")
         );
-        assert_eq!(check_probe_response(&none, b"HTTP/1.1 504 Gateway Timeout\r\n\r\n"), Ok(()));
+        assert_eq!(check_probe_response(&none, b"HTTP/1.1 504 Gateway Timeout\r\n\r\n"), Ok(true));
         assert!(build_probe_request(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
     }
 

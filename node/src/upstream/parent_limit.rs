@@ -87,7 +87,7 @@ impl UpstreamClient {
     async fn does_parent_refuse_probe(&self, parent: &ParentProxy, host: &str) -> bool {
         let accepted_host = self.0.connector.last_host_accepted_by_parent();
         let server = format_host_and_port(accepted_host.as_deref().unwrap_or(host), 80);
-        let probed = self.probe_parent_with_destination(parent, &server, PARENT_PROBE_TIMEOUT).await;
-        probed.is_err_and(|fault| fault.retry == RetryPolicy::SameSource)
+        let probed = self.probe_parent_proxy(parent, &server, PARENT_PROBE_TIMEOUT).await;
+        probed.map_or_else(|fault| fault.retry == RetryPolicy::SameSource, |is_allowed| !is_allowed)
     }
 }

@@ -140,6 +140,7 @@ async fn run_operator_command(
 ) -> Response<Bytes> {
     match (endpoint, method) {
         (Endpoint::BinaryInfo, _) => json_or_error_response(binary::describe_served_binaries().await),
+        (Endpoint::CheckUplink, _) => json_response(&commands.check_uplink().await),
         (Endpoint::RemoveNode, _) => {
             let node = (query != "self").then(|| form_parameter(query, "node").unwrap_or_default());
             json_or_error_response(commands.remove_node(node).await)
@@ -314,6 +315,9 @@ pub(crate) mod tests {
     }
 
     impl OperatorCommands for FakeNode {
+        fn check_uplink(&self) -> BoxFuture<'_, UplinkCheck> {
+            Box::pin(std::future::ready(UplinkCheck::default()))
+        }
         fn remove_node(&self, _: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
             self.changes.fetch_add(1, Ordering::Relaxed);
             Box::pin(std::future::ready(Ok(RemovedNode::default())))

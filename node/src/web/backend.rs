@@ -12,8 +12,8 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
     Audience, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health,
-    ImportProgress, PrefetchPackageStatus, PurgeSummary, RemovedClient, RemovedNode, Status, UrlLookupResult,
-    WhyCommandResult,
+    ImportProgress, PrefetchPackageStatus, PurgeSummary, RemovedClient, RemovedNode, Status, UplinkCheck,
+    UrlLookupResult, WhyCommandResult,
 };
 
 /// Reads the state of the node and its site.
@@ -55,6 +55,8 @@ pub trait NodeQueries: Send + Sync {
 
 /// The commands that only root and the node's user can run.
 pub trait OperatorCommands: Send + Sync {
+    /// Tests the route to upstream with a repository that the site knows.
+    fn check_uplink(&self) -> BoxFuture<'_, UplinkCheck>;
     /// Removes the node with this name, address or ID from the site's list of nodes. `None` stands for this node.
     fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>>;
     /// Removes the client with this host name, address or machine ID from the lists of all nodes that are up.

@@ -66,6 +66,7 @@ endpoints! {
     Why             "/-/api/why",         Unlisted("GET, HEAD"),              Local,    Own;
 
     BinaryInfo      "/-/api/program",     Unlisted("GET, HEAD"),              Operator, Own;
+    CheckUplink     "/-/api/check-uplink", Unlisted("POST"),                  Operator, Own;
     RemoveNode      "/-/api/remove-node", Unlisted("POST"),                   Operator, Own;
     RemoveClient    "/-/api/remove-client", Unlisted("POST"),                 Operator, Own;
     Purge           "/-/api/purge",       Unlisted("POST"),                   Operator, Own;

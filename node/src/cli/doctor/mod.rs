@@ -4,6 +4,7 @@
 mod network;
 mod running;
 mod service;
+mod uplink;
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
@@ -17,13 +18,13 @@ use super::screen::format_bytes;
 use super::{control, detect, install, readers, site};
 use crate::cli::install::apt_cacher_ng;
 use crate::config::{Config, LoadedConfig};
-use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::disk::{self, DiskSpace};
 use crate::repository::signature;
 use crate::server::front::CentralProxyClient;
 use crate::telemetry::text::replace_control_characters;
 use crate::upstream::{ListenAddress, UpstreamClient};
+pub(super) use uplink::check_parent_proxy;
 
 /// The lowest open file limit that `imirror doctor` accepts without a warning. This many descriptors cover the upstream
 /// connections and the files being served, with some headroom.
@@ -37,9 +38,6 @@ const UDP_PROBED_NODES_MAX: usize = 8;
 /// How long `imirror doctor` waits for another node or a name server to respond.
 const NETWORK_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const UDP_PROBE_ATTEMPTS: usize = 2;
-
-/// How long `imirror doctor` waits for the parent proxy to respond.
-const PARENT_PROXY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The column in which the text and the advice of a finding start.
 pub(super) const TEXT_COLUMN: usize = 22;
@@ -129,7 +127,9 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         check_system_date(Clock::system().now().unix_seconds()),
         check_ca_certificates(),
         name_servers_finding(config, &servers, &unresponsive),
-        check_parent_proxy(config),
+    ];
+    findings.extend(uplink::check_uplink(config));
+    findings.extend([
         check_udp_buffers(
             std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default().trim().parse().ok(),
         ),
@@ -139,7 +139,7 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
             true => ok_finding("UDP to nodes", "not checked, because a workstation's peers may all be off"),
             false => check_udp_to_nodes(&known_node_addresses(config)),
         },
-    ];
+    ]);
     findings.extend(check_central_proxy(config));
     if is_running {
         findings.extend(running::check_running_node(&config.socket));
@@ -379,36 +379,17 @@ fn responds_to_dns_query(server: &str) -> bool {
     addresses.is_ok_and(|mut addresses| addresses.any(|address| responds_over_udp(address, &ROOT_NS_QUERY_PACKET)))
 }
 
-/// Checks that the parent proxy accepts requests. The check uses the same HTTP client as the node, so it covers TLS
-/// too.
-fn check_parent_proxy(config: &Config) -> Finding {
-    let Some(proxy) = &config.upstream.proxy else { return ok_finding("parent proxy", "none configured") };
-    if !config.upstream.uplink {
-        return ok_finding("parent proxy", "not used because this node has no uplink");
-    }
-    match block_on_proxy_probe(async {
-        upstream_http_client(config).probe_parent_proxy(proxy, PARENT_PROXY_TIMEOUT).await
-    }) {
-        Ok(()) => ok_finding("parent proxy", format!("{}:{} accepts requests from this node", proxy.host, proxy.port)),
-        Err(error) => failure_finding(
-            "parent proxy",
-            error,
-            "All downloads go through this proxy. Check `[upstream] proxy` or the http_proxy variable.",
-        ),
-    }
-}
-
 /// Checks that the central proxy (the existing proxy in `[central_proxy] address`) accepts the client requests that
 /// this node forwards to it.
 fn check_central_proxy(config: &Config) -> Option<Finding> {
     let address = config.central_proxy.address.as_ref()?;
-    let result = block_on_proxy_probe(async {
+    let result = block_on_probe(async {
         match CentralProxyClient::new(&config.central_proxy, upstream_http_client(config)) {
             Some(central) => central.check_reachable_and_accepts_node().await,
             None => Ok(()),
         }
     });
-    Some(match result {
+    Some(match result.and_then(|result| result.map_err(|fault| fault.to_string())) {
         Ok(()) => ok_finding("central proxy", format!("{address} accepts this node")),
         Err(error) => failure_finding(
             "central proxy",
@@ -424,13 +405,13 @@ fn upstream_http_client(config: &Config) -> UpstreamClient {
     UpstreamClient::new(&config.upstream, listen_address, Clock::system())
 }
 
-fn block_on_proxy_probe(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String> {
+pub(super) fn block_on_probe<T>(probe: impl Future<Output = T>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let result = runtime.block_on(probe);
     // Dropping the runtime normally would wait for a DNS lookup that is still blocked.
     runtime.shutdown_background();
-    result.map_err(|fault| fault.to_string())
+    Ok(result)
 }
 
 fn check_udp_buffers(limit: Option<u64>) -> Finding {
@@ -553,7 +534,7 @@ mod tests {
         let direct = test_config(&[]);
         let failures = [
             check_listen_port(&config, false),
-            check_parent_proxy(&config),
+            uplink::check_uplink(&config).remove(0),
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 1 << 20 })),
             check_disk_space(None),
             check_system_date(0),
@@ -582,7 +563,6 @@ mod tests {
         assert!(!has_no_failed_check(&failures) && has_no_failed_check(&warnings));
         let passed = [
             check_listen_port(&config, true),
-            check_parent_proxy(&direct),
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 50 << 30 })),
             check_system_date(PLAUSIBLE_UNIX_TIME_MIN),
             check_open_file_limit(Some(65_536)),

@@ -1,0 +1,89 @@
+//! Checks the route to upstream. A running node makes the requests itself, with its own settings and permissions.
+
+use std::time::Duration;
+
+use super::{Finding, block_on_probe, failure_finding, ok_finding, upstream_http_client, warning_finding};
+use crate::cli::{control, parse_node_response};
+use crate::config::Config;
+use crate::content::Url;
+use crate::telemetry::status::{ParentProxyCheck, UplinkCheck};
+use crate::web::endpoint::Endpoint;
+
+/// The node gives up sooner than this.
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) fn check_uplink(config: &Config) -> Vec<Finding> {
+    let path = Endpoint::CheckUplink.path();
+    let of_node = control::request_with_timeout(&config.socket, "POST", path, Some(NODE_RESPONSE_TIMEOUT));
+    // The node can be stopped, or of an earlier version.
+    let without_node = |_| UplinkCheck { proxy: check_parent_proxy(config, Vec::new()), download: None };
+    uplink_findings(of_node.and_then(parse_node_response).unwrap_or_else(without_node))
+}
+
+/// Tests the parent proxy in `config` from this process, with the named repositories and `urls`.
+pub(in crate::cli) fn check_parent_proxy(config: &Config, mut urls: Vec<Url>) -> ParentProxyCheck {
+    let named = config.repos.values().flat_map(|repo| repo.upstreams.iter().chain(&repo.metalink));
+    urls.splice(..0, named.filter_map(|url| Url::parse(url).ok()));
+    block_on_probe(async { upstream_http_client(config).check_parent_proxy(&config.upstream, &urls).await })
+        .unwrap_or_else(ParentProxyCheck::Failed)
+}
+
+fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck) -> Vec<Finding> {
+    use ParentProxyCheck::*;
+    let subject = "parent proxy";
+    let proxy = match (proxy, &download) {
+        (NotConfigured, _) => ok_finding(subject, "none configured"),
+        (NotUsed, _) => ok_finding(subject, "not used because this node has no uplink"),
+        (Accepted(address), _) | (Denied(address), Some(Ok(_))) => {
+            ok_finding(subject, format!("{address} accepts requests from this node"))
+        }
+        (Denied(address), None) => ok_finding(
+            subject,
+            format!("{address} denies the test request (403), as expected if it allows only listed hosts"),
+        ),
+        (Denied(address), Some(Err(_))) => failure_finding(
+            subject,
+            format!("{address} denies requests for the site's repositories (403)"),
+            "Ask the proxy's administrator to allow them for this machine. In squid.conf, that line must come before \
+             `http_access deny all`.",
+        ),
+        (Failed(reason), _) => failure_finding(
+            subject,
+            reason,
+            "Correct `[upstream] proxy` or the http_proxy variable. If this machine is meant to have no uplink, set \
+             `[upstream] uplink = false`.",
+        ),
+    };
+    let download = match download {
+        None => ok_finding("downloads", "not tested, because the test needs a running node and a known repository"),
+        Some(Ok(server)) => ok_finding("downloads", format!("the node reaches {server}")),
+        Some(Err(reason)) => warning_finding(
+            "downloads",
+            format!("this node cannot reach the site's repositories: {reason}"),
+            "Check this machine's uplink and firewall. If it needs a proxy, run `sudo imirror install --proxy URL`.",
+        ),
+    };
+    let is_proxy_broken = proxy.describe_problem().is_some() && download.describe_problem().is_none();
+    if is_proxy_broken { vec![proxy] } else { vec![proxy, download] }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Verdict::{Fail, Ok as Pass, Warn};
+    use super::*;
+
+    #[test]
+    fn denied_test_request_fails_only_if_a_known_repository_is_denied_too() {
+        let (denied, works, fails) = (ParentProxyCheck::Denied("p".into()), Ok("a".to_owned()), Err("b".to_owned()));
+        for (proxy, download, expected) in [
+            (denied.clone(), None, &[Pass, Pass][..]),
+            (denied.clone(), Some(works), &[Pass, Pass]),
+            (denied, Some(fails.clone()), &[Fail, Warn]),
+            (ParentProxyCheck::NotConfigured, Some(fails), &[Pass, Warn]),
+            (ParentProxyCheck::Failed("407".into()), None, &[Fail]),
+        ] {
+            let findings = uplink_findings(UplinkCheck { proxy, download });
+            assert_eq!(Vec::from_iter(findings.iter().map(|it| it.verdict)), expected, "{findings:?}");
+        }
+    }
+}
