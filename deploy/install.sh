@@ -12,9 +12,11 @@ fail() {
   exit 1
 }
 
-get() { # URL FILE
+get() ( # URL FILE
+  # If the binaries come from a node, bypass any proxy, because the node is on the local network.
+  case $FROM in */-/program) unset http_proxy all_proxy ALL_PROXY ;; esac
   if command -v curl >/dev/null; then curl -fsSLo "$2" "$1"; else wget -qO "$2" "$1"; fi
-}
+)
 
 checksum() { # TARGET
   echo "$PROGRAMS" | sed -n "s/ $1\$//p"
@@ -53,8 +55,6 @@ main() {
   [ -n "$(checksum "$machine")" ] ||
     fail "this machine is ${targets%% *}, and $FROM has binaries for $(echo "$PROGRAMS" | sed 's/.* //' | tr '\n' ' ')only"
   [ "$(id -u)" = 0 ] || command -v sudo >/dev/null || fail "the installation requires root, and sudo is not available. Run this command as root."
-  # If the binaries come from a node, bypass any proxy, because the node is on the local network.
-  case $FROM in */-/program) unset http_proxy all_proxy ALL_PROXY ;; esac
   directory=$(mktemp -d) && cd "$directory" || exit
   trap 'rm -r "$directory"' EXIT
   trap 'exit 1' HUP INT TERM

@@ -23,6 +23,7 @@ mod discovery;
 mod disk;
 mod downloads;
 mod exec;
+mod first_node;
 mod following;
 mod forwarding_loops;
 mod histories;

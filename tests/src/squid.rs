@@ -26,6 +26,11 @@ pub struct Squid {
 impl Squid {
     /// Starts a Squid that allows all requests with these credentials, which must not need escaping.
     pub fn start(user: &str, password: &str) -> Self {
+        Self::start_with_login(user, password, "")
+    }
+
+    /// Like [`Self::start`], but `lines` comes before the rule that requires the credentials.
+    pub fn start_with_login(user: &str, password: &str, lines: &str) -> Self {
         let mut squid = Self::new();
         let helper = squid.dir().join("passwords");
         let script = format!(
@@ -35,7 +40,7 @@ impl Squid {
         std::fs::set_permissions(&helper, Permissions::from_mode(0o755)).unwrap();
         squid.configure(&format!(
             "cache deny all\nauth_param basic program {}\nauth_param basic children 2 startup=1\n\
-             auth_param basic realm lab\nacl known proxy_auth REQUIRED\nhttp_access allow known\n",
+             auth_param basic realm lab\nacl known proxy_auth REQUIRED\n{lines}\nhttp_access allow known\n",
             helper.display()
         ));
         squid.run();

@@ -176,8 +176,12 @@ pub(super) enum Command {
     ///
     /// Installs this binary with the same files as the deb and RPM packages, and starts the service. An upgrade keeps
     /// the configuration, identity and cache. If the installation fails, its changes are reverted. Requires root.
+    ///
+    /// Options such as --proxy and --set are saved in /etc/imirror/conf.d/install.toml. Repeat the command to change a
+    /// setting, even if imirror was installed from a package. If the machine reaches its repositories only through its
+    /// own proxy, the service gets that proxy.
     #[command(
-        after_help = "Examples:\n  sudo imirror install\n  sudo imirror install --join -\n  sudo imirror install --workstation"
+        after_help = "Examples:\n  sudo imirror install\n  sudo imirror install --proxy http://proxy.example.org:3128 --cache-size 200GiB\n  sudo imirror install --join -\n  sudo imirror install --workstation"
     )]
     Install(install::InstallArgs),
     /// Remove the service and its data.

@@ -185,7 +185,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             write_stdout(&site::delete_former_signing_keys(&load_for_site()?)?)?
         }
         Command::Join { token, node, yes } => write_stdout(&site::join_site(&load_for_site()?, &token, node, yes)?)?,
-        Command::Install(options) => write_stdout(&install::install(&Arguments::command(), &options, load)?)?,
+        Command::Install(options) => {
+            write_stdout(&install::install(&Arguments::command(), &options, overrides(&settings)?)?)?
+        }
         Command::Uninstall { keep, yes } => write_stdout(&install::uninstall(&Arguments::command(), keep, yes)?)?,
         Command::Lookup { url, output } => {
             let path = Endpoint::Lookup.with_query(&percent_encode(&url));
@@ -285,6 +287,10 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
 }
 
 fn load_config(settings: &ConfigFlags, environment: &ProcessEnvironment) -> anyhow::Result<LoadedConfig> {
+    Ok(config::load(&overrides(settings)?, environment)?)
+}
+
+fn overrides(settings: &ConfigFlags) -> Result<CommandLineOverrides, UsageError> {
     let mut overrides =
         CommandLineOverrides { file: settings.config.clone(), socket: settings.socket.clone(), settings: Vec::new() };
     let mut set = |flag: &str, key: &str, value: &Option<String>| {
@@ -303,7 +309,7 @@ fn load_config(settings: &ConfigFlags, environment: &ProcessEnvironment) -> anyh
     set("--state-dir", "state_dir", &settings.state_dir);
     set("--cache-size", "cache_size", &settings.cache_size);
     set("--proxy", "upstream.proxy", &settings.proxy);
-    Ok(config::load(&overrides, environment)?)
+    Ok(overrides)
 }
 
 /// Loads the configuration for `imirror config`. A user without a node or files of their own gets that of the service.

@@ -44,6 +44,9 @@ pub(super) struct SiteInfo {
     lines: InstallAndSetupCommands,
     #[serde(skip)]
     is_workstation: bool,
+    /// Whether a new server cannot copy this node's proxy.
+    #[serde(skip)]
+    is_proxy_withheld: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -69,12 +72,13 @@ impl SiteInfo {
             token: token_text,
             lines: InstallAndSetupCommands::default(),
             is_workstation: false,
+            is_proxy_withheld: false,
         })
     }
 }
 
 pub(super) fn format_site_info(info: &SiteInfo) -> String {
-    let SiteInfo { id, key, token, join, lines, is_workstation } = info;
+    let SiteInfo { id, key, token, join, lines, is_workstation, is_proxy_withheld } = info;
     let join = match is_workstation {
         true => format!(
             "To add a machine, copy the imirror binary to it, and run this in the binary's directory:\n\n\
@@ -82,10 +86,18 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
         ),
         false => format!("To add another machine, run this on it: {join}"),
     };
+    let install_label = format!(
+        "{}For a machine without an uplink, append `--set upstream.uplink=false` to the next command.\n\
+         To install or upgrade a node on another machine without an imirror package, run this on it",
+        match is_proxy_withheld {
+            true => "This node's proxy is not copied, so append `--proxy URL` to the next command.\n",
+            false => "",
+        }
+    );
     let instructions = [
         ("To set up a client, run this on it", &lines.client),
         ("To set up a client and verify the script first, run this instead", &lines.client_checked),
-        ("To install or upgrade a node on another machine without an imirror package, run this on it", &lines.install),
+        (&install_label, &lines.install),
     ];
     let instructions =
         instructions.iter().filter_map(|(label, line)| Some(format!("\n{label}:\n\n{}\n", line.as_ref()?)));
@@ -123,6 +135,7 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
             } else if let Some((node, lines)) = install_and_setup_commands(&loaded.config.socket, &token) {
                 info.join += &node_option(node);
                 info.lines = lines;
+                info.is_proxy_withheld = loaded.site_settings.is_withheld("upstream.proxy");
             }
             Ok(info)
         }
@@ -186,7 +199,7 @@ fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(String, I
 
 /// Builds the shell command that downloads the installation script, verifies its checksum and runs it. The script
 /// contains the digest of the imirror binary, so the binary is verified too. The site token is passed on standard
-/// input, because other users can see a process's arguments.
+/// input, because other users can see a process's arguments. Options for `imirror install` can be appended.
 pub(super) fn node_install_command(token: &str, node: &str, binary_info: &BinaryInfo) -> String {
     let sha256 = Sha256::digest(binary::install_script(binary_info, node));
     let steps = [
@@ -194,14 +207,13 @@ pub(super) fn node_install_command(token: &str, node: &str, binary_info: &Binary
         "set -f",
         r#"no() { echo "imirror: $*" >&2; exit 1; }"#,
         &format!("u={}", binary::install_script_url(node)),
-        "unset http_proxy all_proxy ALL_PROXY",
-        r#"s=$(if command -v curl >/dev/null; then curl -fsS $u; else wget -qO- $u; fi) || no "cannot fetch $u""#,
+        r#"s=$(unset http_proxy all_proxy ALL_PROXY; if command -v curl >/dev/null; then curl -fsS $u; else wget -qO- $u; fi) || no "cannot fetch $u""#,
         &format!(
             r#"[ "$(printf "%s\n" "$s" | sha256sum)" = "{sha256:x}  -" ] || no "$u does not match the checksum in this command. Get a new command from imirror site show""#
         ),
-        &format!(r#"sh -c "$s" sh --join - --node {node}"#),
+        &format!(r#"sh -c "$s" sh --join - --node {node} "$@""#),
     ];
-    format!("echo {token} | sh -c '{}'", steps.join("; "))
+    format!("echo {token} | sh -c '{}' sh", steps.join("; "))
 }
 
 /// Parses the `HOST:PORT` of a node. IPv4 is preferred, because containers often publish their ports only there.

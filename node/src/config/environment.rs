@@ -11,7 +11,8 @@ use super::units::{self, DEFAULT_HTTP_PROXY_PORT};
 use crate::os::net;
 
 /// The proxy variables in order of precedence. The first usable one sets the parent proxy for all requests.
-const PROXY_VARIABLES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
+pub const PROXY_VARIABLES: [&str; 6] =
+    ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
 /// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
 /// `no_proxy`. An invalid or unsupported proxy URL causes only a warning, because it may be meant for other programs.

@@ -10,6 +10,7 @@ pub mod keys;
 mod load;
 mod mistakes;
 pub mod raw;
+mod saved;
 mod secrets;
 mod section;
 mod site_settings;
@@ -30,9 +31,11 @@ use raw::RawSettings;
 use section::{ConfigKeyReader, InvalidValue, section};
 
 pub use copy_record::CopyRecord;
+pub use environment::PROXY_VARIABLES;
 pub use load::{
     CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, is_valid_toml, load, public_socket_path,
 };
+pub use saved::SavedSettings;
 pub use secrets::contains_secret;
 pub use section::{Key, KeyScope, ValueKind};
 pub use site_settings::{SettingsCopy, SiteSettings};
@@ -57,11 +60,11 @@ section! {
         /// port is 3142.
         Machine public_address: Option<HostPort> = unset like "cache.example.org:3142",
             |key| key.parse_optional(units::parse_public_address, "a host with an optional port, without http://");
-        /// The directory for the site token, node identity and access log. If you change it, add the new directory to
-        /// ReadWritePaths= with "systemctl edit imirror".
+        /// The directory for the site token, node identity and access log. For the service, change it with
+        /// "imirror install", which permits writing to it.
         Machine state_dir: PathBuf = unset like "/var/lib/imirror", ConfigKeyReader::parse_dir;
-        /// The cache directory. If you change it, add the new directory to ReadWritePaths= with
-        /// "systemctl edit imirror".
+        /// The cache directory. For the service, change it with
+        /// "imirror install", which permits writing to it.
         Machine cache_dir: PathBuf = unset like "/var/cache/imirror", ConfigKeyReader::parse_dir;
         /// The maximum size of the cache, or a share of the file system such as "80%". The node always leaves 5% of the
         /// file system or 1GiB free, whichever is less. The default is limited to 80% of the file system.

@@ -59,6 +59,11 @@ impl SiteSettings {
         site
     }
 
+    /// Returns whether `key` has a value that other servers cannot copy.
+    pub fn is_withheld(&self, key: &str) -> bool {
+        self.values.get(key).is_some_and(Option::is_none)
+    }
+
     /// Returns a short hash of each value, by which servers compare their settings.
     pub fn fingerprints(&self) -> BTreeMap<String, String> {
         self.values.iter().map(|(key, value)| (key.clone(), Self::fingerprint(value.as_deref()))).collect()

@@ -244,7 +244,7 @@ pub fn parse_upstream_allow_entry(text: &str) -> Option<AllowedDestination> {
 }
 
 /// The port that curl assumes for an `http://` proxy URL without a port.
-pub(super) const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
+pub const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
 
 /// Parses the parent proxy's URL. As in curl, the default port is 1080, or 443 for an HTTPS proxy.
 pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {

@@ -138,6 +138,7 @@ fn every_deploy_readme_section_with_commands_has_a_test() {
         "Fedora, openSUSE and derivatives",
         "A second node",
         "A cache on another disk",
+        "Settings and a proxy",
         "Socket activation",
     ];
     for heading in &headings {

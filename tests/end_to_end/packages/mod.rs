@@ -588,7 +588,7 @@ fn rpm_package_works_from_installation_to_removal() {
          {other}
          systemctl enable --now imirror"
     ));
-    documented_commands::<6>("A cache on another disk").iter().for_each(|line| drop(fixture.machine.shell(line)));
+    documented_commands::<1>("A cache on another disk").iter().for_each(|line| drop(fixture.machine.shell(line)));
     fixture.status();
     assert!(fixture.machine.path("/srv/imirror/index.redb").exists());
     // Simulate a cache disk that is not mounted.

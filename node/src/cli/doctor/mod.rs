@@ -128,7 +128,7 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         check_ca_certificates(),
         name_servers_finding(config, &servers, &unresponsive),
     ];
-    findings.extend(uplink::check_uplink(config));
+    findings.extend(uplink::check_uplink(config, is_service));
     findings.extend([
         check_udp_buffers(
             std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default().trim().parse().ok(),
@@ -436,7 +436,7 @@ fn check_udp_buffers(limit: Option<u64>) -> Finding {
 
 /// Returns the addresses of other nodes: those in `[site] seeds`, followed by those of earlier peers, which the node
 /// has saved in the file `peers` in its state directory.
-fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
+pub(super) fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
     let saved_peers = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
     let addresses = config.site.seeds.iter().map(String::as_str).chain(saved_peers.lines());
     addresses.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(UDP_PROBED_NODES_MAX).collect()
@@ -534,7 +534,7 @@ mod tests {
         let direct = test_config(&[]);
         let failures = [
             check_listen_port(&config, false),
-            uplink::check_uplink(&config).remove(0),
+            uplink::check_uplink(&config, false).remove(0),
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 1 << 20 })),
             check_disk_space(None),
             check_system_date(0),

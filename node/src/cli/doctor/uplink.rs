@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{Finding, block_on_probe, failure_finding, ok_finding, upstream_http_client, warning_finding};
+use crate::cli::install::parent_proxy::{ProxyCandidate, lacks_direct_route};
 use crate::cli::{control, parse_node_response};
 use crate::config::Config;
 use crate::content::Url;
@@ -12,12 +13,21 @@ use crate::web::endpoint::Endpoint;
 /// The node gives up sooner than this.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) fn check_uplink(config: &Config) -> Vec<Finding> {
+pub(super) fn check_uplink(config: &Config, is_service: bool) -> Vec<Finding> {
     let path = Endpoint::CheckUplink.path();
     let of_node = control::request_with_timeout(&config.socket, "POST", path, Some(NODE_RESPONSE_TIMEOUT));
     // The node can be stopped, or of an earlier version.
     let without_node = |_| UplinkCheck { proxy: check_parent_proxy(config, Vec::new()), download: None };
-    uplink_findings(of_node.and_then(parse_node_response).unwrap_or_else(without_node))
+    let check: UplinkCheck = of_node.and_then(parse_node_response).unwrap_or_else(without_node);
+    let may_need_proxy = check.proxy == ParentProxyCheck::NotConfigured && !matches!(check.download, Some(Ok(_)));
+    let candidate = (is_service && config.upstream.uplink && may_need_proxy).then(|| ProxyCandidate::find(None));
+    match candidate.flatten().filter(|_| lacks_direct_route()) {
+        Some(proxy) => {
+            let found = format!("none configured, but no repository is reachable directly, and {}", proxy.describe());
+            vec![Finding { advice: proxy.advice(), ..warning_finding("parent proxy", found, "") }]
+        }
+        None => uplink_findings(check),
+    }
 }
 
 /// Tests the parent proxy in `config` from this process, with the named repositories and `urls`.

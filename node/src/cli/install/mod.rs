@@ -3,7 +3,11 @@
 
 pub(super) mod apt_cacher_ng;
 mod files;
+mod interruption;
 mod machine;
+mod machine_proxy;
+pub(super) mod parent_proxy;
+mod settings;
 pub(super) mod takeover;
 mod workstation;
 
@@ -18,7 +22,7 @@ use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
 use super::{control, doctor, readers, request_node_api, site, site_settings};
-use crate::config::{Config, LoadedConfig};
+use crate::config::{CommandLineOverrides, Config, LoadedConfig};
 use crate::telemetry::status::Status;
 use crate::telemetry::text::quote_for_shell;
 use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
@@ -26,6 +30,7 @@ use crate::web::endpoint::Endpoint;
 use crate::web::setup;
 use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
 pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically};
+use interruption::InterruptionGuard;
 pub(super) use machine::is_unreadable_for_service;
 use machine::{PackageManager, User, command_output, run_system_tool};
 use takeover::{ManuallyStartedNode, Takeover};
@@ -74,6 +79,20 @@ pub(super) struct InstallArgs {
 }
 
 impl InstallArgs {
+    /// Returns whether the command installs a node, which then gets the settings on the command line.
+    pub(super) fn installs_node(&self) -> bool {
+        !self.apply_role && !self.convert_apt_cacher_ng && !self.client
+    }
+
+    pub(super) fn applies_role(&self) -> bool {
+        self.apply_role
+    }
+
+    /// Returns the IDs of this command's own options that have no effect in its mode.
+    pub(super) fn unused_options(&self) -> &'static [&'static str] {
+        if self.installs_node() && self.root.is_none() { &[] } else { &["yes", "other_binaries"] }
+    }
+
     /// Returns the command with which the user has started the installation, without its options.
     fn command(&self) -> String {
         match &self.from {
@@ -99,16 +118,18 @@ struct StateBeforeInstall {
     was_installed: bool,
     token: Option<Token>,
     had_user: bool,
-    existing_dirs: Vec<&'static str>,
+    /// The directories that the installation will create.
+    missing_dirs: Vec<PathBuf>,
 }
 
 impl StateBeforeInstall {
-    fn capture(loaded: LoadedConfig) -> Self {
+    fn capture(loaded: LoadedConfig, custom_dirs: &[PathBuf]) -> Self {
+        let dirs = SERVICE_DIRS.into_iter().map(PathBuf::from).chain(custom_dirs.iter().cloned());
         Self {
             was_installed: Path::new(SYSTEMD_UNIT_PATH).exists(),
             token: loaded.config.site.token,
             had_user: User::look_up(machine::SERVICE_USER).is_some(),
-            existing_dirs: SERVICE_DIRS.into_iter().filter(|dir| Path::new(dir).exists()).collect(),
+            missing_dirs: dirs.filter(|dir| dir.try_exists().is_ok_and(|exists| !exists)).collect(),
         }
     }
 
@@ -131,45 +152,60 @@ impl StateBeforeInstall {
             site::save_token_if_changed(&load()?, token)?;
         }
         if self.was_installed {
-            return run_system_tool("systemctl", &["restart", SERVICE_UNIT_NAME]);
+            return restart_service();
         }
-        remove_dirs(SERVICE_DIRS.into_iter().filter(|dir| !self.existing_dirs.contains(dir)))?;
+        remove_dirs(&self.missing_dirs)?;
         if self.had_user { Ok(()) } else { remove_service_user().map(drop) }
     }
 }
 
 /// Installs the running binary as a service, replacing any other version, and returns a summary for the user. A failed
-/// installation is rolled back.
-pub(super) fn install(
-    command: &Command,
-    options: &InstallArgs,
-    load: impl Fn() -> anyhow::Result<LoadedConfig>,
-) -> anyhow::Result<String> {
+/// installation is rolled back. The settings in `flags` are saved for the service.
+pub(super) fn install(command: &Command, options: &InstallArgs, flags: CommandLineOverrides) -> anyhow::Result<String> {
     if options.apply_role {
-        return workstation::apply_role(&load()?.config).map(|()| String::new());
+        let loaded = crate::config::load(&flags, &crate::config::ProcessEnvironment::capture())?;
+        return workstation::apply_role(&loaded.config).map(|()| String::new());
     }
     if options.convert_apt_cacher_ng {
         return convert_apt_cacher_ng();
     }
-    if let Some(root) = &options.root {
-        if options.workstation {
-            return workstation::install_under_root(root, command, options);
-        }
-        if options.join.is_some() {
-            return Err(super::UsageError("--join can be combined with --root only for a --workstation".into()).into());
-        }
-        let written =
-            if options.client { files::stage_client_package(root) } else { files::stage_node_package(root, command) };
-        written.with_context(|| format!("cannot write to {}", root.display()))?;
-        return Ok(String::new());
+    let flags = CommandLineOverrides { file: None, socket: None, ..flags };
+    match &options.root {
+        Some(root) => install_under_root(root, command, options, &flags),
+        None => install_service(command, options, &flags),
     }
+}
+
+fn install_under_root(
+    root: &Path,
+    command: &Command,
+    options: &InstallArgs,
+    flags: &CommandLineOverrides,
+) -> anyhow::Result<String> {
+    if options.join.is_some() && !options.workstation {
+        return Err(super::UsageError("--join can be combined with --root only for a --workstation".into()).into());
+    }
+    let saved = if options.installs_node() { settings::save_under_root(root, flags)? } else { String::new() };
+    if options.workstation {
+        return Ok(saved + &workstation::install_under_root(root, command, options)?);
+    }
+    let written =
+        if options.client { files::stage_client_package(root) } else { files::stage_node_package(root, command) };
+    written.with_context(|| format!("cannot write to {}", root.display()))?;
+    Ok(saved)
+}
+
+fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLineOverrides) -> anyhow::Result<String> {
+    let load = || settings::load_as_service(&CommandLineOverrides::default());
     machine::check_installable()?;
     let package_manager = PackageManager::owner_of_installed_binary();
-    if load().is_ok_and(|loaded| apt_cacher_ng::is_listening(loaded.config.listen)) {
+    let planned = settings::load_as_service(flags).map(|loaded| loaded.config);
+    if planned.as_ref().is_ok_and(|planned| apt_cacher_ng::is_listening(planned.listen)) {
         let command = (package_manager.is_none() || options.workstation).then(|| options.command());
         bail!(apt_cacher_ng::switching_steps(Path::new(apt_cacher_ng::CONFIG_DIR), command.as_deref()));
     }
-    if let Some(package_manager) = package_manager.filter(|_| options.take_over.is_none() && !options.workstation) {
+    let changes_node = options.take_over.is_some() || options.workstation || !flags.settings.is_empty();
+    if let Some(package_manager) = package_manager.filter(|_| !changes_node) {
         bail!(
             "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `sudo imirror \
              join TOKEN` and `sudo systemctl restart imirror`. To remove imirror, run {}",
@@ -177,7 +213,10 @@ pub(super) fn install(
         );
     }
     let token = options.join.as_deref().map(site::read_token).transpose()?;
-    let loaded = load()?;
+    // The flags may correct a configuration that is invalid without them.
+    let (planned, loaded) = (planned?, load().or_else(|_| settings::load_as_service(flags))?);
+    let custom_dirs = settings::dirs_to_prepare(flags, &planned)?;
+    parent_proxy::check_given(flags, &planned, options.node)?;
     site::confirm_change_of_site_or_role(&loaded.config, token.as_ref(), options.workstation, options.yes)?;
     let (user_node, skipped_user) =
         choose_node_to_take_over(options, loaded.config.state_dir.join("node.key").exists())?;
@@ -185,15 +224,19 @@ pub(super) fn install(
         takeover::stop_node_started_by_root(&loaded.config.socket)?;
     }
     if user_node.is_none() {
-        ensure_listen_port_is_free(&loaded.config, options)?;
+        ensure_listen_port_is_free(&planned, options)?;
     }
     let is_running = user_node.is_none() && is_service_up_to_date(&loaded.config, token.as_ref(), options.node);
     // Set the umask, so that the installed files get the same permissions as those from the packages.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     // The lock makes the unit that starts with the node leave the setup to this command, which shows its messages.
     let client_setup_lock = options.workstation.then(workstation::lock_client_setup).transpose()?;
-    let (previous, mut replaced, mut takeover) = (StateBeforeInstall::capture(loaded), ReplacedFiles::default(), None);
-    let mut settings = None;
+    // A node with a new state directory stays in its site.
+    let moved_token = loaded.config.site.token.clone().filter(|_| planned.state_dir != loaded.config.state_dir);
+    let previous = StateBeforeInstall::capture(loaded, custom_dirs.as_deref().unwrap_or_default());
+    let (mut replaced, mut takeover, mut report) =
+        (ReplacedFiles::default(), None, settings::unsaved_variable_warnings());
+    let interruption = InterruptionGuard::new().context("cannot handle signals")?;
     let mut install = || {
         if let Some(user_node) = &user_node {
             stop_service()?;
@@ -205,10 +248,16 @@ pub(super) fn install(
         if options.workstation {
             workstation::install_role_file(&mut replaced)?;
         }
+        // A file with a password needs the service's group.
+        run_system_tool("systemd-sysusers", &["imirror.conf"])?;
+        custom_dirs.as_ref().map_or(Ok(()), |dirs| settings::prepare_dirs(dirs, &mut replaced))?;
+        report += &settings::save(flags, &mut replaced)?;
         if let Some(token) = &token {
             let write = |path: &Path, bytes: &[u8]| replaced.install(path.into(), bytes);
-            settings = Some(site_settings::copy_for_join(&load()?, token, options.node, write));
+            report += &site_settings::copy_for_join(&load()?, token, options.node, write);
         }
+        report += &parent_proxy::adopt_from_machine(&load()?, options.node, &mut replaced)?;
+        interruption.check()?;
         // Decide on a restart before installing the binaries for other architectures. The node reads those binaries
         // from disk on demand, so changing them needs no restart.
         let needs_restart = !is_running || !replaced.is_empty();
@@ -218,18 +267,21 @@ pub(super) fn install(
                 .with_context(|| format!("cannot update {OTHER_ARCHITECTURES_DIR}"))?;
         }
         match needs_restart {
-            true => set_up_and_start_service(&load, token.as_ref(), options.node)?,
+            true => set_up_and_start_service(load, token.as_ref().or(moved_token.as_ref()), options.node)?,
             false => run_system_tool("systemctl", &["enable", SERVICE_UNIT_NAME])?,
         }
         anyhow::Ok(needs_restart)
     };
-    match install() {
+    let result = install();
+    // A signal also stops the system tools, whose errors would then hide the cause.
+    match interruption.check().and(result) {
         Ok(was_restarted) => {
+            drop(interruption);
             let unchanged =
                 (!was_restarted).then(|| "The node already runs this binary, so it was not restarted.\n".into());
             let notes = [
                 unchanged,
-                settings,
+                Some(report),
                 takeover.map(Takeover::commit),
                 skipped_user.map(|user| options.takeover_hint(&user) + "\n"),
             ];
@@ -241,7 +293,7 @@ pub(super) fn install(
         }
         Err(error) => {
             previous
-                .restore(replaced, takeover, &load)
+                .restore(replaced, takeover, load)
                 .context("the installation failed, and its changes could not be reverted")?;
             Err(error.context("the installation failed, and all changes were reverted"))
         }
@@ -255,8 +307,8 @@ fn convert_apt_cacher_ng() -> anyhow::Result<String> {
     write_converted_settings(Path::new(CONFIG_DIR), Path::new(DROP_IN_PATH))
 }
 
-/// Returns whether installing would change nothing: the service already runs this binary, has joined the site (cluster)
-/// whose secret is `token`, and is connected to the node `peer`.
+/// Returns whether installing would change nothing: the service already runs this binary with the settings in its
+/// files, has joined the site (cluster) whose secret is `token`, and is connected to the node `peer`.
 fn is_service_up_to_date(config: &Config, token: Option<&Token>, peer: Option<SocketAddr>) -> bool {
     let pid =
         command_output("systemctl", &["show", "--property=MainPID", "--value", SERVICE_UNIT_NAME]).unwrap_or_default();
@@ -264,7 +316,9 @@ fn is_service_up_to_date(config: &Config, token: Option<&Token>, peer: Option<So
         let is_connected = |peer: SocketAddr| {
             status.site.nodes.iter().any(|node| node.state == "alive" && node.address == peer.to_string())
         };
-        token.is_none_or(|token| status.site.id == token.site_id().to_string()) && peer.is_none_or(is_connected)
+        status.settings.awaiting_restart.is_empty()
+            && token.is_none_or(|token| status.site.id == token.site_id().to_string())
+            && peer.is_none_or(is_connected)
     };
     files::matches_running_binary(&Path::new("/proc").join(format!("{}/exe", pid.trim())))
         && request_node_api(&config.socket, "GET", Endpoint::Status.path()).is_ok_and(is_as_requested)
@@ -309,14 +363,13 @@ fn install_files(command: &Command, replaced: &mut ReplacedFiles) -> anyhow::Res
     Ok(())
 }
 
-/// Creates the service account and the directories, joins the site if there is a token, and starts the service. Returns
+/// Creates the directories, joins the site if there is a token, and starts the service. Returns
 /// when the service is ready.
 fn set_up_and_start_service(
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
     token: Option<&Token>,
     node: Option<SocketAddr>,
 ) -> anyhow::Result<()> {
-    run_system_tool("systemd-sysusers", &["imirror.conf"])?;
     run_system_tool("systemd-tmpfiles", &["--create", "imirror.conf"])?;
     // A failure of `systemd-sysctl` is ignored, because kernel settings can be read-only in a container, and the node
     // also works with the kernel's defaults.
@@ -330,6 +383,13 @@ fn set_up_and_start_service(
         node.map_or(Ok(()), |node| site::save_peer_address(&loaded.config.state_dir, node))?;
     }
     run_system_tool("systemctl", &["enable", SERVICE_UNIT_NAME])?;
+    restart_service()
+}
+
+fn restart_service() -> anyhow::Result<()> {
+    // systemd refuses a sixth start within ten seconds, which a few installations in a row would reach. This command
+    // fails if the unit is not loaded yet.
+    let _ = run_system_tool("systemctl", &["reset-failed", SERVICE_UNIT_NAME]);
     run_system_tool("systemctl", &["restart", SERVICE_UNIT_NAME]).map_err(|error| {
         let log = command_output(
             "journalctl",
@@ -400,6 +460,7 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
     disable_service()?;
     let installed = files::files_to_install(command)?.into_iter().map(|(path, _)| path);
     let installed = installed.chain(binary_paths_by_architecture(Path::new(OTHER_ARCHITECTURES_DIR)).into_values());
+    let installed = installed.chain((!keep).then(|| settings::DIRECTORIES_DROP_IN_PATH.into()));
     for path in installed.filter(|path| !keep || !path.starts_with(SERVICE_DIRS[0])) {
         files::remove_file_and_empty_parents(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
@@ -412,7 +473,7 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
             SERVICE_DIRS.join(", ")
         ));
     }
-    remove_dirs(SERVICE_DIRS)?;
+    remove_dirs(&SERVICE_DIRS)?;
     Ok(match remove_service_user()? {
         true => "imirror was removed, including its configuration, identity and cache.\n".into(),
         false => "imirror was removed. The user `imirror` remains because this system has no userdel command.\n".into(),
@@ -469,9 +530,11 @@ fn stop_service() -> anyhow::Result<()> {
     }
 }
 
-fn remove_dirs(dirs: impl IntoIterator<Item = &'static str>) -> anyhow::Result<()> {
-    dirs.into_iter().try_for_each(|dir| match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(format!("cannot remove {dir}")),
+fn remove_dirs(dirs: &[impl AsRef<Path>]) -> anyhow::Result<()> {
+    dirs.iter().map(AsRef::as_ref).try_for_each(|dir| match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).context(format!("cannot remove {}", dir.display()))
+        }
         _ => Ok(()),
     })
 }

@@ -1,0 +1,158 @@
+//! Reads the proxy and the repositories that this machine's own programs use.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use imirror_common::proxy_url::ProxyUrl;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::machine::command_output;
+use crate::config::units::DEFAULT_HTTP_PROXY_PORT;
+use crate::config::{PROXY_VARIABLES, ProcessEnvironment};
+use crate::content::Url;
+
+const APT_DEFAULT_PROXY_PORT: u16 = 80;
+
+/// The files, and the directories of files, that list the repositories of package managers.
+const SOURCE_LISTS: [&str; 6] = [
+    "/etc/apt/sources.list",
+    "/etc/apt/sources.list.d",
+    "/etc/apt/mirrors",
+    "/etc/yum.repos.d",
+    "/etc/zypp/repos.d",
+    "/etc/pacman.d/mirrorlist",
+];
+
+/// A mirror list can have hundreds of servers, and a few show whether the machine has direct internet access.
+const REPOSITORY_SERVERS_MAX: usize = 8;
+
+/// A proxy in this machine's settings.
+pub(super) struct MachineProxy {
+    /// The variable, file or program that names the proxy.
+    pub(super) source: String,
+    /// The URL, which always has a port.
+    pub(super) url: ProxyUrl,
+}
+
+impl MachineProxy {
+    /// Returns the machine's HTTP proxies. Those of the package managers come first, because they allow the mirrors.
+    pub(super) fn all() -> Vec<Self> {
+        let read = |path| fs::read_to_string(path).unwrap_or_default();
+        let apt = command_output("apt-config", &["shell", "a", "Acquire::http::Proxy", "b", "Acquire::https::Proxy"]);
+        let variables = ProcessEnvironment::capture().variables;
+        Self::parse(&apt.unwrap_or_default(), &read("/etc/dnf/dnf.conf"), &variables, &read("/etc/environment"))
+    }
+
+    /// `apt` is the output of `apt-config shell`. sudo removes the variables, so their file is read as well.
+    fn parse(apt: &str, dnf_conf: &str, variables: &BTreeMap<String, String>, environment_file: &str) -> Vec<Self> {
+        let mut proxies = Vec::new();
+        let mut add = |source: &str, text: &str, default_port| {
+            let url = text.parse::<ProxyUrl>().ok().filter(|url| !url.has_path && url.host != "_none_");
+            let url = url.map(|url| ProxyUrl { port: Some(url.port_or(default_port)), ..url });
+            proxies.extend(url.map(|url| Self { source: source.into(), url }));
+        };
+        // apt also accepts the words DIRECT and false.
+        for text in assignments(apt).into_values().filter(|text| text.contains("://")) {
+            add("apt", &text, APT_DEFAULT_PROXY_PORT);
+        }
+        add("dnf", &dnf_proxy(dnf_conf).unwrap_or_default(), DEFAULT_HTTP_PROXY_PORT);
+        for (source, variables) in
+            [("the environment", variables), ("/etc/environment", &assignments(environment_file))]
+        {
+            for text in PROXY_VARIABLES.iter().filter_map(|name| variables.get(*name)) {
+                add(source, text, DEFAULT_HTTP_PROXY_PORT);
+            }
+        }
+        proxies
+    }
+
+    pub(super) fn address(&self) -> String {
+        self.url.address(DEFAULT_HTTP_PROXY_PORT)
+    }
+
+    pub(super) fn full_url(&self) -> String {
+        self.url.to_full_url(DEFAULT_HTTP_PROXY_PORT)
+    }
+
+    /// Returns the URL with a placeholder for its login.
+    pub(super) fn url_for_display(&self) -> String {
+        let login = self.url.login.as_ref().map(|_| "USER:PASSWORD".into());
+        ProxyUrl { login, ..self.url.clone() }.to_full_url(DEFAULT_HTTP_PROXY_PORT)
+    }
+}
+
+/// Parses lines of the form `NAME=VALUE`, with the quotes of a shell.
+fn assignments(text: &str) -> BTreeMap<String, String> {
+    let words = text.lines().filter_map(shlex::split).flatten();
+    words.filter_map(|word| word.split_once('=').map(|(name, value)| (name.into(), value.into()))).collect()
+}
+
+fn dnf_proxy(dnf_conf: &str) -> Option<String> {
+    let main = dnf_conf.lines().map(str::trim).skip_while(|line| *line != "[main]").skip(1);
+    let options: BTreeMap<&str, &str> = main
+        .take_while(|line| !line.starts_with('['))
+        .filter_map(|line| line.split_once('=').map(|(name, value)| (name.trim(), value.trim())))
+        .collect();
+    let mut url: ProxyUrl = options.get("proxy")?.parse().ok()?;
+    let encoded = |name| Some(utf8_percent_encode(options.get(name)?, NON_ALPHANUMERIC).to_string());
+    if let Some(user) = encoded("proxy_username").filter(|user| !user.is_empty()) {
+        url.login = Some(format!("{user}:{}", encoded("proxy_password").unwrap_or_default()));
+    }
+    Some(url.to_full_url(DEFAULT_HTTP_PROXY_PORT))
+}
+
+/// Returns the top-level URL of each server from which this machine gets packages.
+pub(super) fn repository_servers() -> Vec<Url> {
+    let files = SOURCE_LISTS.into_iter().map(Path::new).flat_map(|path| {
+        let entries = fs::read_dir(path).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).chain([path.to_owned()])
+    });
+    servers_in(&files.filter_map(|file| fs::read_to_string(file).ok()).collect::<Vec<_>>().join("\n"))
+}
+
+fn servers_in(sources: &str) -> Vec<Url> {
+    let lines = sources.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut servers = Vec::new();
+    for (scheme, rest) in lines.flat_map(|line| line.split([' ', '\t', '='])).filter_map(|word| word.split_once("://"))
+    {
+        let server = rest.split('/').next().and_then(|authority| authority.rsplit('@').next()).unwrap_or_default();
+        let url = Url::parse(&format!("{scheme}://{server}/")).ok();
+        servers.extend(url.filter(|url| !servers.contains(url) && servers.len() < REPOSITORY_SERVERS_MAX));
+    }
+    servers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxies_are_found_in_the_settings_of_apt_and_dnf_and_in_the_environment() {
+        let proxies = MachineProxy::parse(
+            "a='http://apt.example.org/'\nb='DIRECT'\n",
+            "[main]\nproxy = http://dnf.example.org:3128\nproxy_username=ann\nproxy_password=a@b\n[x]\nproxy=_none_",
+            &[("all_proxy".into(), "socks5://example.org".into()), ("https_proxy".into(), "example.net".into())].into(),
+            "# http_proxy=http://old.example.org\nexport http_proxy=\"http://file.example.org:8080\"\n",
+        );
+        assert_eq!(
+            Vec::from_iter(proxies.iter().map(MachineProxy::full_url)),
+            [
+                "http://apt.example.org:80",
+                "http://ann:a%40b@dnf.example.org:3128",
+                "http://example.net:1080",
+                "http://file.example.org:8080"
+            ]
+        );
+        assert_eq!(proxies[1].url_for_display(), "http://USER:PASSWORD@dnf.example.org:3128");
+        assert!(MachineProxy::parse("", "[main]\nproxy=_none_", &BTreeMap::new(), "http_proxy=").is_empty());
+    }
+
+    #[test]
+    fn each_server_of_the_sources_is_listed_once() {
+        let sources = "deb http://ann:x@example.org/a b c\n# deb http://old.example.org\nURIs: http://example.org/b\n\
+                       baseurl=https://example.net/$releasever\ngpgkey=file:///etc/key";
+        let servers = Vec::from_iter(servers_in(sources).iter().map(ToString::to_string));
+        assert_eq!(servers, ["http://example.org/", "https://example.net/"]);
+    }
+}

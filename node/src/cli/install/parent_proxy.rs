@@ -1,0 +1,133 @@
+//! Chooses and tests the parent proxy of the service that is being installed.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use anyhow::bail;
+use futures_util::future::join_all;
+
+use super::files::ReplacedFiles;
+use super::machine_proxy::{MachineProxy, repository_servers};
+use super::settings;
+use crate::cli::{detect, doctor, request_node_api};
+use crate::config::{CommandLineOverrides, Config, LoadedConfig};
+use crate::content::Url;
+use crate::os::net;
+use crate::telemetry::status::{ParentProxyCheck, Status};
+use crate::telemetry::text::quote_for_shell;
+use crate::web::endpoint::Endpoint;
+
+const PROXY_KEY: &str = "upstream.proxy";
+const DIRECT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The nodes that this machine uses as a client.
+const CLIENT_NODE_LIST: &str = "/usr/local/lib/imirror/nodes";
+
+/// Tests the parent proxy if `flags` names one. `planned` is the configuration with those flags, and `node` is the node
+/// through which this machine joins.
+///
+/// # Errors
+/// Fails if the service could not download through that proxy.
+pub(super) fn check_given(
+    flags: &CommandLineOverrides,
+    planned: &Config,
+    node: Option<SocketAddr>,
+) -> anyhow::Result<()> {
+    let is_given = flags.settings.iter().any(|(_, key, _)| key == PROXY_KEY);
+    if !is_given {
+        return Ok(());
+    }
+    if is_node_of_site(planned, node) {
+        bail!(
+            "nothing was changed, because the proxy is a node of this site. Specify a proxy that has internet access."
+        );
+    }
+    if let ParentProxyCheck::Failed(reason) = doctor::check_parent_proxy(planned, repository_servers()) {
+        bail!("nothing was changed, because the proxy does not work: {reason}");
+    }
+    Ok(())
+}
+
+/// Saves this machine's own proxy for a service that has none and needs one. Returns a message for the user, which has
+/// the command that adopts the proxy if the need is not certain.
+pub(super) fn adopt_from_machine(
+    loaded: &LoadedConfig,
+    node: Option<SocketAddr>,
+    replaced: &mut ReplacedFiles,
+) -> anyhow::Result<String> {
+    let upstream = &loaded.config.upstream;
+    if upstream.proxy.is_some() || !upstream.uplink || loaded.sources.is_set_by_administrator(PROXY_KEY) {
+        return Ok(String::new());
+    }
+    let Some(candidate) = ProxyCandidate::find(node) else { return Ok(String::new()) };
+    // A systemd drop-in can give the service a proxy variable.
+    let running_settings = running_node_status(&loaded.config).and_then(|status| status.settings.fingerprints);
+    if running_settings.is_some_and(|settings| settings.contains_key(PROXY_KEY)) {
+        return Ok(String::new());
+    }
+    let is_accepted =
+        || matches!(doctor::check_parent_proxy(&candidate.config, repository_servers()), ParentProxyCheck::Accepted(_));
+    if lacks_direct_route() && is_accepted() {
+        let (source, saved) = (&candidate.proxy.source, settings::save(&candidate.flags, replaced)?);
+        return Ok(format!("This machine reaches its repositories only through the proxy of {source}.\n{saved}"));
+    }
+    Ok(format!("The node connects directly, although {}. {}\n", candidate.describe(), candidate.advice()))
+}
+
+/// One of this machine's proxies that could be the service's parent.
+pub(in crate::cli) struct ProxyCandidate {
+    proxy: MachineProxy,
+    /// The setting that selects the proxy.
+    flags: CommandLineOverrides,
+    /// The service's configuration with that setting.
+    config: Config,
+}
+
+impl ProxyCandidate {
+    /// Returns the first of this machine's proxies that is not a node, such as `joined`.
+    pub(in crate::cli) fn find(joined: Option<SocketAddr>) -> Option<Self> {
+        MachineProxy::all().into_iter().find_map(|proxy| {
+            let settings = vec![("--proxy".into(), PROXY_KEY.into(), proxy.full_url())];
+            let flags = CommandLineOverrides { settings, ..CommandLineOverrides::default() };
+            let config = settings::load_as_service(&flags).ok()?.config;
+            let is_node = is_node_of_site(&config, joined) || detect::node_responds_to_health_check(&proxy.address());
+            (!is_node).then_some(Self { proxy, flags, config })
+        })
+    }
+
+    pub(in crate::cli) fn describe(&self) -> String {
+        format!("{} has the proxy {}", self.proxy.source, self.proxy.address())
+    }
+
+    pub(in crate::cli) fn advice(&self) -> String {
+        let url = quote_for_shell(&self.proxy.url_for_display());
+        format!("If the node needs that proxy, run: sudo imirror install --proxy {url}")
+    }
+}
+
+fn running_node_status(config: &Config) -> Option<Status> {
+    request_node_api(&config.socket, "GET", Endpoint::Status.path()).ok()
+}
+
+/// Returns whether the parent proxy in `config` is this node, or a node that this machine knows, even if it is down.
+fn is_node_of_site(config: &Config, joined: Option<SocketAddr>) -> bool {
+    let Some(proxy) = &config.upstream.proxy else { return false };
+    let clients_nodes = std::fs::read_to_string(CLIENT_NODE_LIST).unwrap_or_default();
+    let clients_nodes = clients_nodes.split_whitespace().filter_map(|node| node.to_socket_addrs().ok()).flatten();
+    let nodes: Vec<_> = doctor::known_node_addresses(config).into_iter().chain(joined).chain(clients_nodes).collect();
+    let own = [Some(config.listen), config.central_proxy.listen];
+    (proxy.host.as_str(), proxy.port).to_socket_addrs().into_iter().flatten().any(|address| {
+        nodes.contains(&address) || own.iter().flatten().any(|listen| net::reaches_listener(address, *listen))
+    })
+}
+
+/// Returns whether this machine has repositories, and can connect to none of their servers without a proxy.
+pub(in crate::cli) fn lacks_direct_route() -> bool {
+    let connect = async |url: &Url| {
+        let connection = tokio::net::TcpStream::connect((url.host(), url.port()));
+        matches!(tokio::time::timeout(DIRECT_CONNECTION_TIMEOUT, connection).await, Ok(Ok(_)))
+    };
+    let servers = repository_servers();
+    let results = doctor::block_on_probe(async { join_all(servers.iter().map(connect)).await }).unwrap_or_default();
+    !results.is_empty() && !results.contains(&true)
+}
