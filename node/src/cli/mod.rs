@@ -24,6 +24,7 @@ mod squid;
 mod status;
 mod tables;
 mod top;
+mod unused_options;
 
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -57,7 +58,12 @@ pub fn main() -> ExitCode {
     let command = Arguments::command().version(&*imirror_common::build::version_flag_text().leak());
     let matches = command.try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
     let is_json = has_json_flag(&matches);
-    match Arguments::from_arg_matches(&matches).map_or_else(|error| exit_with_usage(error), dispatch) {
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(error));
+    for option in unused_options::find(&matches, &arguments) {
+        let option = sanitise_for_terminal(&redact_login(&option));
+        let _ = writeln!(io::stderr(), "imirror: warning: {option} has no effect on this command, and is not saved");
+    }
+    match dispatch(arguments) {
         Ok(code) => code,
         Err(error) => {
             let code = exit_code(&error);

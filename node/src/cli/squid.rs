@@ -126,6 +126,17 @@ impl SquidConfigArgs {
         generate_snippet(updated_status.as_ref().unwrap_or(status), options).map_err(anyhow::Error::msg)
     }
 
+    /// Returns the IDs of the options that have no effect with this `--kind` and `--watch`.
+    pub(super) fn unused_options(&self) -> Vec<&'static str> {
+        let mut unused = match self.kind {
+            NodeRoleInSquid::Front => vec!["by", "icp_port", "squid_icp_port"],
+            NodeRoleInSquid::Carp => vec!["front_port", "client_address", "icp_port", "squid_icp_port"],
+            _ => vec!["front_port", "client_address"],
+        };
+        unused.extend(self.watch.is_some().then_some("json"));
+        unused
+    }
+
     pub(super) fn file_to_keep_updated(&self) -> Option<&Path> {
         self.watch.as_deref()
     }

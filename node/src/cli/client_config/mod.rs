@@ -48,6 +48,11 @@ pub(super) fn package_manager_parser() -> impl TypedValueParser<Value = &'static
 }
 
 impl ClientConfigArgs {
+    /// Returns whether the command needs the address of the node on this machine.
+    pub(super) fn uses_local_node(&self) -> bool {
+        self.node.is_empty() && !self.undo
+    }
+
     /// Returns whether `--apply` or `--undo` was given, with or without `--dry-run`.
     fn has_apply_or_undo(&self) -> bool {
         self.apply || self.undo
