@@ -14,7 +14,7 @@ use crate::proxy::privacy::name_failed_private_request;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse, ResponseContent};
 use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind};
 use crate::upstream::ClientPresence;
-use crate::upstream::host_and_port;
+use crate::upstream::{host_and_port, is_squid_denial};
 
 /// Collects the details of one request and its response. When the recorder is dropped, it updates the metrics and
 /// writes the access log line.
@@ -140,6 +140,8 @@ impl ResponseRecorder {
             // `ProxyResponse::from_fault` ends this header with the cause. A redirect to upstream does not have it.
             let cause = header_text(response.headers.get("cache-status")).and_then(|text| text.rsplit_once("detail="));
             self.error_cause = Some(cause.map_or("failed", |(_, cause)| cause).into());
+        } else if is_squid_denial(response.status, &response.headers) {
+            self.error_cause = Some("parent-proxy".into());
         }
         if let Some(log_details) = &mut self.log_details {
             log_details.content_type = response.headers.get(CONTENT_TYPE).cloned();
@@ -231,7 +233,7 @@ impl Drop for ResponseRecorder {
             service.telemetry.record_served_response(
                 self.started,
                 self.client.address,
-                self.target.upstream_url().filter(|_| !self.is_private()).map(Url::host),
+                self.target.upstream_url().filter(|_| !self.is_private() && self.error_cause.is_none()).map(Url::host),
                 self.outcome,
                 self.bytes,
             );

@@ -42,7 +42,7 @@ pub(super) fn is_squid_error(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether Squid's access rules denied the request.
-pub(super) fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
+pub fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
     status == StatusCode::FORBIDDEN && is_squid_error(headers)
 }
 

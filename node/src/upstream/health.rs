@@ -128,15 +128,17 @@ impl UpstreamClient {
     }
 
     /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the
-    /// reason. An unreachable server (`HOST:PORT`) is listed only if it is public and satisfies `is_relevant`. A single
-    /// address of a server is never listed, because the node uses the server's other addresses.
+    /// reason. An unreachable or blocked server (`HOST:PORT`) is listed only if it is public and satisfies
+    /// `is_relevant`. A single address of a server is never listed, because the node uses the server's other addresses.
     pub fn outages(&self, is_relevant: impl Fn(&str) -> bool) -> Vec<(String, Fault)> {
-        use HealthRecordScope::{Address, Host, WrongContent};
-        let mut outages = self.0.records.list_unexpired_faults(|scope| scope == Host);
+        use HealthRecordScope::{Address, BlockPage, Host, WrongContent};
+        let mut outages = self.0.records.list_unexpired_faults(|scope| matches!(scope, Host | BlockPage));
         outages.retain(|(host, _)| {
             host.starts_with(PARENT_PROXY_KEY_PREFIX) || self.0.public_servers.0.contains_key(host) && is_relevant(host)
         });
-        outages.extend(self.0.records.list_unexpired_faults(|scope| !matches!(scope, Host | Address | WrongContent)));
+        outages.extend(
+            self.0.records.list_unexpired_faults(|scope| !matches!(scope, Host | BlockPage | Address | WrongContent)),
+        );
         outages
     }
 
@@ -195,7 +197,11 @@ impl UpstreamClient {
         self.0.public_servers.record(url, access);
         let records = &self.0.records;
         for host in self.health_record_keys_for(url) {
-            records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL);
+            // A proxy's refusal ends an outage, but does not show that any server works.
+            match super::is_squid_denial(response.status, &response.headers) {
+                true => records.remove(&host),
+                false => records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL),
+            }
         }
         let key = (HealthRecordScope::Url, url.to_string());
         match parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
