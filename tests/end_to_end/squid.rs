@@ -339,7 +339,7 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
         squid.run();
         let response = node.get(&origin.url(&numbered_package_path(1)));
         assert_eq!((response.status, response.body == body), (status, reason.is_empty()));
-        let (status, log) = (output_of(&["status"]), output_of(&["why", "p1_1_amd64.deb"]));
+        let (status, log) = (output_of(&["doctor"]), output_of(&["why", "p1_1_amd64.deb"]));
         assert_eq!(status.contains(remedy), !reason.is_empty(), "{status}");
         assert!(log.contains(reason) && log.contains(remedy), "{log}");
         squid.stop();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Components;
 use crate::fault::Fault;
 use crate::proxy::privacy::without_path;
-use crate::telemetry::status::{ClientNote, Health, SettingsStatus};
+use crate::telemetry::status::{ClientError, ClientNote, Health, SettingsStatus};
 use crate::upstream::host_and_port;
 
 /// If this many clients fail at the same server, an outdated source is no longer the likely cause. One machine can
@@ -40,6 +40,11 @@ impl ClientFailures {
     }
 }
 
+/// Describes a fault in the form of [`Health::unreachable`].
+fn cause_and_details(fault: &Fault) -> String {
+    format!("{}; {fault}", ClientError::describe_cause_label(fault.cause_label()))
+}
+
 impl Components {
     pub(super) fn assess_health(&self) -> Health {
         let upstreams = &self.proxy.components().upstreams;
@@ -48,23 +53,23 @@ impl Components {
             .outages(|server| !has_any_worked || alarms.contains_key(server) || self.has_upstream_worked(server));
         alarms.retain(|server, _| outages.iter().all(|(host, _)| host != server));
         // A single URL is listed if its server has asked to retry later. That URL may be private, so omit its path.
-        let describe = |hosts: Vec<(String, Fault)>| {
+        let describe = |hosts: Vec<(String, Fault)>, explain: fn(&Fault) -> String| {
             let mut lines: Vec<_> =
-                hosts.iter().map(|(host, fault)| format!("{}: {fault}", without_path(host))).collect();
+                hosts.iter().map(|(host, fault)| format!("{}: {}", without_path(host), explain(fault))).collect();
             lines.dedup();
             lines
         };
         let mut blocked = upstreams.blocked_hops();
         blocked.retain(|(hop, ..)| outages.iter().all(|(host, _)| host != hop));
-        let mut unreachable = describe(outages);
+        let mut unreachable = describe(outages, cause_and_details);
         unreachable.extend(blocked.into_iter().map(|(hop, fault, server)| {
-            format!("{hop}: {fault}; downloading through {}", self.site.node_display_name(server))
+            format!("{hop}: {}; downloading through {}", cause_and_details(&fault), self.site.node_display_name(server))
         }));
         unreachable.extend(alarms.iter().map(|(server, why)| format!("{server}: {why}")));
         Health {
             degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
             unreachable,
-            checksum_mismatches: describe(upstreams.hosts_that_sent_wrong_content()),
+            checksum_mismatches: describe(upstreams.hosts_that_sent_wrong_content(), Fault::to_string),
         }
     }
 

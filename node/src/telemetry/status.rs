@@ -586,8 +586,9 @@ pub struct RecentFailure {
 pub struct Health {
     /// The reasons why the node is degraded. The list is empty if the node is healthy.
     pub degraded: Vec<String>,
-    /// The upstream hosts that are currently marked as unreachable, each with the reason. A server that has never
-    /// worked appears in [`Status::client_notes`] instead, if other servers work and few clients request it.
+    /// The upstream hosts that are currently marked as unreachable, each as `HOST: CAUSE; DETAILS`. A server that
+    /// has never worked appears in [`Status::client_notes`] instead, if other servers work and few clients
+    /// request it.
     pub unreachable: Vec<String>,
     /// The upstream hosts that recently sent content with a wrong checksum or signature, each with the details.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -52,7 +52,7 @@ fn finding_for(problem: &Problem) -> Finding {
         kind => (kind.name(), by_severity),
     };
     let advice = if problem.advice.is_empty() { String::new() } else { format!("{}.", problem.advice) };
-    Finding { what, verdict, found: problem.to_string(), advice }
+    Finding { what, verdict, found: problem.in_full(), advice }
 }
 
 #[cfg(test)]

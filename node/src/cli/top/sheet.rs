@@ -370,7 +370,7 @@ fn error_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
             Cell::Text(problem.kind.label()),
             Cell::Text(problem.to_string()),
         ];
-        TableRow { cells, severity: Severity::Warning, detail: format!("{problem}. {}", problem.advice) }
+        TableRow { cells, severity: Severity::Warning, detail: format!("{}. {}", problem.in_full(), problem.advice) }
     });
     problems.chain(failures).collect()
 }

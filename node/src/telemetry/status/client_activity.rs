@@ -121,7 +121,12 @@ impl ClientError {
 
     /// Describes the cause in a few words.
     pub fn describe_cause(&self) -> String {
-        let description = match self.cause.as_str() {
+        Self::describe_cause_label(&self.cause)
+    }
+
+    /// Describes a `Fault::cause_label` in a few words.
+    pub fn describe_cause_label(label: &str) -> String {
+        let description = match label {
             "status" => "the server responded with an error",
             "stalled" | "too-slow" | "truncated" => "the download was interrupted",
             "wrong-digest" => "checksum mismatch",
@@ -129,7 +134,7 @@ impl ClientError {
             "destination-forbidden" => "the node is not allowed to connect to this address or port",
             cause => CONNECTION_FAILURES.iter().find(|(known, _)| *known == cause).map_or("", |(_, text)| text),
         };
-        if description.is_empty() { self.cause.replace('-', " ") } else { description.into() }
+        if description.is_empty() { label.replace('-', " ") } else { description.into() }
     }
 
     /// Returns the server for display.

@@ -70,19 +70,29 @@ pub struct Problem {
     /// Whether the problem is in the health of the node that has produced the status. Names need not be unique.
     pub is_own: bool,
     pub summary: String,
-    /// The cause, or an empty string.
+    /// The cause in a few words, or an empty string.
     pub reason: String,
+    /// The full error message, which is shown only on request, or an empty string.
+    pub details: String,
     /// The remedy, or an empty string.
     pub advice: String,
 }
 
 impl Problem {
     pub(super) fn new(kind: ProblemKind, subject: &str, summary: String, advice: &str) -> Self {
-        Self { kind, subject: subject.into(), is_own: false, summary, reason: String::new(), advice: advice.into() }
+        let (reason, details) = Default::default();
+        Self { kind, subject: subject.into(), is_own: false, summary, reason, details, advice: advice.into() }
     }
 
+    /// Sets the cause. Any text after its first semicolon becomes the details.
     pub(super) fn because(self, reason: &str) -> Self {
-        Self { reason: shorten_for_display(reason), ..self }
+        let (reason, details) = reason.split_once("; ").unwrap_or((reason, ""));
+        Self { reason: shorten_for_display(reason), details: shorten_for_display(details), ..self }
+    }
+
+    /// Returns the problem with its details.
+    pub fn in_full(&self) -> String {
+        if self.details.is_empty() { self.to_string() } else { format!("{self}; {}", self.details) }
     }
 }
 

@@ -138,8 +138,12 @@
     if (!selection.isCollapsed && body.contains(selection.anchorNode)) return;
     const active = body.contains(document.activeElement) ? document.activeElement : null;
     const scrolled = body.querySelector(".rows")?.scrollLeft;
+    // The text of a problem can contain a duration, so its numbers do not identify it.
+    const nameOf = (details) => details.firstChild.textContent.replace(/\d+ \w+/g, "");
+    const opened = [...body.querySelectorAll("details[open]")].map(nameOf);
     shown.set(id, markup);
     body.innerHTML = markup;
+    for (const details of body.querySelectorAll("details")) details.open = opened.includes(nameOf(details));
     part.hidden = markup === "";
     offerCopies(body);
     offerSorting(body);

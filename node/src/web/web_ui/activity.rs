@@ -1,7 +1,7 @@
 //! Renders the site's current activity: recent requests, downloads in progress and recent errors. For privacy, these
 //! tables never identify a client.
 
-use super::markup::{Markup, format_bytes, html, render_small_print};
+use super::markup::{Markup, format_bytes, html, message_to_html, render_small_print};
 use super::table::Column::{Minor, MinorText, Prose, Text};
 use super::table::{Cell, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
@@ -93,7 +93,7 @@ pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Mar
 pub(super) fn render_recent_errors(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |(node, failure): &(&str, &RecentFailure)| {
         let node = snapshot.status.has_peers().then(|| html!("<small>at {}</small>", node));
-        let reason = Cell::from_html(html!("{}{}", shorten_for_display(&failure.why), node));
+        let reason = Cell::from_html(html!("{}{}", message_to_html(&shorten_for_display(&failure.why)), node));
         vec![
             Cell::file_name_and_directory(&failure.what),
             reason,

@@ -55,7 +55,7 @@ fn render_messages(class: &str, problems: &[Problem]) -> Option<Markup> {
 }
 
 fn render_problem(problem: &Problem) -> Markup {
-    let Problem { kind, subject, summary, reason, advice, .. } = problem;
+    let Problem { kind, subject, summary, reason, details, advice, .. } = problem;
     let summary = match kind {
         ProblemKind::Client => link_to_client(subject, summary),
         ProblemKind::Refused => html!("<a href=/-/machines>{}</a>", message_to_html(summary)),
@@ -65,7 +65,13 @@ fn render_problem(problem: &Problem) -> Markup {
     };
     let summary = if kind.is_alarm() { html!("<strong>{}</strong>", summary) } else { summary };
     let reason = (!reason.is_empty()).then(|| html!(": {}", message_to_html(reason)));
-    html!("{}{}. {}", summary, reason, (!advice.is_empty()).then(|| message_to_html_sentence(advice)))
+    let sentences = [details, advice].into_iter().filter(|text| !text.is_empty());
+    let more: Markup = sentences.map(|text| html!("{} ", message_to_html_sentence(text))).collect();
+    // A `summary` element must not contain a link.
+    if more.is_empty() || matches!(kind, ProblemKind::Client | ProblemKind::Refused) {
+        return html!("{}{}. {}", summary, reason, more);
+    }
+    html!("<details><summary>{}{}.</summary>{}</details>", summary, reason, more)
 }
 
 /// Renders setup instructions for a new site. They disappear after the first client request.

@@ -104,6 +104,15 @@ fn overview_shortens_digests_and_errors_and_says_that_it_counts_copies() {
 }
 
 #[test]
+fn alarm_is_one_sentence_whose_details_are_folded_and_errors_have_no_backticks() {
+    let mut status = Status::example();
+    status.errors.push(RecentFailure { at: NOW, what: "a".into(), why: "see `role`".into(), times: 1 });
+    let unreachable = vec!["example.org:80: no connection; a long story".into()];
+    let page = render_live_page("/-/", &status, &Health { unreachable, ..Health::default() });
+    assert_contains(&page, &["example.org:80</strong>: no connection.</summary>A long story. Check", "see <code>role"]);
+}
+
+#[test]
 fn savings_table_has_an_extra_row_for_traffic_without_a_known_server() {
     let mut status = Status::example();
     status.site.servers =
