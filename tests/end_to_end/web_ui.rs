@@ -351,6 +351,12 @@ pub(crate) fn check_appearance(browser: &mut Browser, name: &str) {
             // A phone zooms out if content is wider than the screen, and zooms back in after the chart has shrunk.
             browser.wait_for(&format!("innerWidth === {width}"));
             assert_eq!(browser.eval("document.documentElement.scrollWidth"), width, "{name}");
+            let cut_tables = "[...document.querySelectorAll('.rows')].filter(it => it.scrollWidth > it.clientWidth)";
+            assert_eq!(
+                browser.eval(&format!("{cut_tables}.map(it => it.firstChild.id)")),
+                serde_json::json!([]),
+                "{name}"
+            );
             assert_eq!(browser.eval(LOW_CONTRAST_SCRIPT), serde_json::json!([]), "{name} {scheme}");
             assert_eq!(browser.eval(MISSING_LABELS_SCRIPT), serde_json::json!([]), "{name}");
             browser.screenshot(&format!("{name}-{scheme}-{width}"));

@@ -6,7 +6,7 @@ use super::markup::{
     Markup, QueryString, format_bytes, format_count_with_noun, html, message_to_html_sentence, render_small_print,
 };
 use super::render_page;
-use super::table::Column::{self, Number, Text};
+use super::table::Column::{self, Minor, Number, Text};
 use super::table::{Cell, SortingOnNode, Table, render_url_directory};
 use crate::family::display_name;
 use crate::fault::Fault;
@@ -23,9 +23,9 @@ const FILE_LIST_URL_PATH: &str = "/-/files";
 const FILE_LIST_COLUMNS: [(FileSortOrder, Column<'_>); 5] = [
     (FileSortOrder::Name, Text("File")),
     (FileSortOrder::Size, Number("Size")),
-    (FileSortOrder::Copies, Number("Copies")),
-    (FileSortOrder::Hits, Number("Hits")),
-    (FileSortOrder::LastUsed, Number("Last used")),
+    (FileSortOrder::Copies, Minor("Copies")),
+    (FileSortOrder::Hits, Minor("Hits")),
+    (FileSortOrder::LastUsed, Minor("Last used")),
 ];
 
 /// Renders the list of cached files at `/-/files`. The page shows only the first files of the result, so sorting must

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::SiteSnapshot;
 use super::files::link_to_why_page;
 use super::markup::{Markup, format_bytes, format_count_with_noun, format_number, html, render_small_print};
-use super::table::Column::{Number, Prose, Text};
+use super::table::Column::{Minor, MinorProse, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::family::display_name;
 use crate::telemetry::status::{PopularPackage, PrefetcherStatus, RepositoryStatus};
@@ -47,7 +47,7 @@ pub(super) fn repository_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     if repos.is_empty() {
         return render_small_print(html!("A repository appears here when a client first requests its metadata."));
     }
-    let columns = [Text("Repository"), Number("Published"), Number("Packages"), Prose("Upstream")];
+    let columns = [Text("Repository"), Number("Published"), Minor("Packages"), MinorProse("Upstream")];
     Table::new("Repositories", &columns).with_rows(TABLE_ROWS_MAX, repos.iter().map(row)).render()
 }
 

@@ -20,6 +20,8 @@ pub(super) enum Column<'a> {
     Minor(&'a str),
     /// A text column that is hidden on narrow screens.
     MinorText(&'a str),
+    /// A column whose text can wrap, and that is hidden on narrow screens.
+    MinorProse(&'a str),
 }
 
 #[derive(Debug, Clone)]
@@ -107,6 +109,7 @@ impl<'a> Column<'a> {
             Self::Prose(heading) => (heading, html!(" class=prose")),
             Self::Number(heading) => (heading, html!(" class=number")),
             Self::MinorText(heading) => (heading, html!(" class=minor")),
+            Self::MinorProse(heading) => (heading, html!(" class=\"prose minor\"")),
             Self::Minor(heading) => (heading, html!(" class=\"number minor\"")),
         }
     }
