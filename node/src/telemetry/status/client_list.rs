@@ -109,6 +109,9 @@ pub(super) fn sum_by_machine<'a>(mut parts: Vec<(&'a str, &ClientStatistics)>) -
         sum.requests = sum.requests.saturating_add(client.requests);
         sum.bytes = sum.bytes.saturating_add(client.bytes);
         sum.bytes_saved = sum.bytes_saved.saturating_add(client.bytes_saved);
+        if sum.name == client.name {
+            sum.host_name = sum.host_name.take().or_else(|| client.host_name.clone());
+        }
         sum.system = sum.system.take().or_else(|| client.system.clone());
         if sum.follows_site.is_none() {
             (sum.follows_site, sum.client_version) = (client.follows_site, client.client_version.clone());
@@ -260,6 +263,7 @@ mod tests {
         let parts = parts.map(|(at, address, id)| ClientStatistics {
             name: address.into(),
             machine_id: id.map(Into::into),
+            host_name: id.map(|id| format!("pc-{id}")),
             last_seen: Timestamp(at),
             requests: 1,
             ..ClientStatistics::default()
@@ -267,6 +271,7 @@ mod tests {
         let rows = sum_by_machine(["lab1", "lab2", "lab3", "lab4"].into_iter().zip(&parts).collect());
         let summary: Vec<_> = rows.iter().map(|(node, it)| (*node, it.name.as_str(), it.requests)).collect();
         assert_eq!(summary, [("lab4", "::2", 3), ("lab2", "b", 1)]);
+        assert_eq!((rows[0].1.host_name.as_deref(), &rows[1].1.host_name), (Some("pc-a"), &None));
         assert_eq!(parts.map(|part| part.is_part_of(&rows[0].1)), [true, false, true, true]);
     }
 
