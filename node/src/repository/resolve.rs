@@ -69,8 +69,8 @@ pub struct MissingDependency {
     pub needed_by: Option<String>,
 }
 
-/// Resolves `requested` and its dependencies. Each entry is a package name, a provided name, or a pattern with `*` and
-/// `?`.
+/// Resolves `requested` and its dependencies. Each entry is a package name with an optional `:ARCH`, a provided name,
+/// or a pattern with `*` and `?`.
 ///
 /// Packages for the architecture `arch` are preferred. `arch` defaults to the most common architecture among the
 /// packages.
@@ -98,7 +98,7 @@ pub fn resolve_dependencies(
             return resolver.resolution;
         }
         let relation = Requirement { name: &name, bounds: Vec::new() };
-        match resolver.best_package_for(&relation, arch) {
+        match resolver.best_package_for(&relation, arch).or_else(|| resolver.package_with_architecture(&name)) {
             Some(found) => queue.extend(resolver.select_package(found, arch)),
             None => resolver.record_missing_dependency(name.clone(), None),
         }
@@ -218,6 +218,13 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
             }
         }
         best.map(|(index, _)| index)
+    }
+
+    /// Returns the best package for a name of the form `NAME:ARCH`, in which imirror prints packages.
+    fn package_with_architecture(&mut self, name: &str) -> Option<usize> {
+        let (name, arch) = name.rsplit_once(':')?;
+        let found = self.best_package_for(&Requirement { name, bounds: Vec::new() }, arch)?;
+        (self.load_package(found)?.arch == arch).then_some(found)
     }
 
     /// Returns whether `package` is a better candidate than `current_best`. The criteria, in order, are: it runs on

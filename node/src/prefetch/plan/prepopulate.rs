@@ -63,7 +63,7 @@ pub(super) fn plan_prepopulate_packages(
     }
     for file in &mut planned {
         let name = file.name.rsplit_once(':').map_or("", |(name, _)| name);
-        if names.iter().any(|pattern| matches_wildcard_pattern(pattern, name)) {
+        if names.iter().any(|pattern| *pattern == file.name || matches_wildcard_pattern(pattern, name)) {
             (file.reason, file.needed_by) = (PrefetchReason::Listed, None);
         }
     }

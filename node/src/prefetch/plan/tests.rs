@@ -122,6 +122,11 @@ fn prepopulate_packages_are_planned_with_dependencies_for_each_release() {
     assert_eq!((&planned.files[0].needed_by, planned.files[2].needed_by.as_deref()), (&None, Some("vlc")));
     assert_eq!(planned.missing, ["nothing", "gone (needed by vlc, s amd64)"]);
     assert_eq!(plan_on_day(&[], &[], &["vlc"], 100).missing, ["vlc"]);
+
+    let planned = plan_on_day(&views, &[], &["libx:all", "codecs:amd64", "vlc:i386"], 100);
+    assert_eq!(planned_file_names(&planned), ["libx_1_all.deb", "codecs_1_amd64.deb"]);
+    assert!(planned.files.iter().all(|file| file.reason == PrefetchReason::Listed));
+    assert_eq!(planned.missing, ["vlc:i386"]);
 }
 
 #[test]
