@@ -95,3 +95,26 @@ fn untrusted_upstream_certificate_is_reported() {
         }
     }
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn node_that_waits_for_a_silent_mirror_is_not_blamed() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mirror = silent.local_addr().unwrap().to_string();
+    let node = Node::start(&[&mirror], "");
+    let files = [
+        (APT_SETTINGS.0, APT_SETTINGS.1.into()),
+        ("/etc/apt/sources.list", format!("deb http://{mirror}/apt stable main\n")),
+        ("/etc/yum.repos.d/lab.repo", format!("[lab]\nname=lab\nbaseurl=http://{mirror}/dnf\n")),
+    ];
+    std::thread::scope(|scope| {
+        for manager in ["apt", "dnf"] {
+            let (node, mirror, files) = (&node, &mirror, &files);
+            scope.spawn(move || {
+                let output =
+                    run_setup_script(&Machine::with_distribution(ClientDistribution::Stable, files), node, manager);
+                assert!(output.contains(&format!("{} cannot reach {mirror} within", node.address())), "{output}");
+            });
+        }
+    });
+}

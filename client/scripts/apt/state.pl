@@ -20,6 +20,9 @@ my $SESSION_ENDED = 42;
 # A node that sends nothing for this many seconds is probed again.
 my $SILENCE_TIMEOUT = 5;
 
+# How often that has happened.
+my $silent_periods = 0;
+
 # apt's timeout in seconds for a node, unless the administrator has set one. A node waits 30 seconds for upstream, as
 # apt does. If apt gave up at the same moment, it would repeat the request and wait twice.
 my $NODE_TIMEOUT = 40;

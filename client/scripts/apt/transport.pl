@@ -62,8 +62,20 @@ sub relay_messages {
 # Leaves a silent node unless it is only waiting for upstream. A node that is shutting down refuses the probe, although
 # it keeps its connections open for some seconds.
 sub check_silent_node {
-  return $last_node_message = time if is_node_up();
-  return replace_node('the node stopped responding');
+  return replace_node('the node stopped responding') if !is_node_up();
+  give_up_check() if $ENV{IMIRROR_CHECK} && ++$silent_periods >= 2;
+  return $last_node_message = time;
+}
+
+# Fails the pending requests of the setup's test. Otherwise the setup would wait a minute for a node that cannot reach
+# upstream.
+sub give_up_check {
+  for my $uri (map { field($_, 'URI') } delete @pending{sort keys %pending}) {
+    my ($server) = $uri =~ m{\A\w+://([^/]+)};
+    debug("$uri: $node cannot reach $server within " . 2 * $SILENCE_TIMEOUT . ' seconds');
+    queue_message($apt, "400 URI Failure\nURI: $uri\nMessage: no response\nTransient-Failure: true\n");
+  }
+  return;
 }
 
 sub start_node_transport {

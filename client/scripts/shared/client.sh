@@ -59,7 +59,7 @@ request() { # SECONDS URL
   code=${code%%[!0-9]*}
   case $code:$answer in
     200:*) return 0 ;;
-    :*) why="$node does not respond${is_node_proxied:+ through the proxy}" ;;
+    :*) explain_silence "$@" ;;
     *'imirror; details="'*)
       why=${answer#*'imirror; details="'}
       why=${why%%\"*}
@@ -69,6 +69,18 @@ request() { # SECONDS URL
     *) why="$node responded with status $code" ;;
   esac
   return 1
+}
+
+# Names the machine that is at fault after a request got no response. A node that responds to a probe was waiting for
+# upstream. That probe is skipped after a short request, so that a node that is down delays a hook only once.
+# Reads $node, $is_node_proxied. Sets $why.
+explain_silence() { # SECONDS URL
+  why="$node does not respond${is_node_proxied:+ through the proxy}"
+  set -- "$1" "${2#"http://$node/"}"
+  set -- "$1" "${2#-/list/*/}"
+  set -- "$1" "${2#HTTPS///}"
+  case $2 in -/* | by-digest/* | http:*) return ;; esac
+  [ "$1" -lt 10 ] || ! is_node "$node" || why="$node cannot reach ${2%%/*} within $1 seconds"
 }
 
 # The path used to probe a node. /-/health is unsuitable because it returns 503 when the disk is full, although the node
