@@ -118,3 +118,12 @@ fn node_that_waits_for_a_silent_mirror_is_not_blamed() {
         }
     });
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn status_is_silent_about_a_closed_pipe() {
+    let client = Machine::with_distribution(ClientDistribution::Stable, &[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
+    run_setup_script(&client, &Node::start(&[], ""), "apt");
+    let closed_pipe = r#"perl -e 'pipe R, W; close R; open STDOUT, ">&W"; $SIG{PIPE} = "DEFAULT"; exec @ARGV'"#;
+    assert_eq!(client.sh(&format!("{closed_pipe} /usr/local/sbin/imirror-setup --status 2>&1 || echo $?")), "141\n");
+}

@@ -43,6 +43,8 @@ main() {
   trap clean_up EXIT
   trap interrupted HUP INT PIPE TERM
   read_options "$@"
+  # A closed pipe, as in `--status | head`, interrupts nothing that needs a message.
+  [ -z "$dry_run" ] || trap 'exit 141' PIPE
   check_preconditions
   [ -n "$dry_run" ] || lock
   make_work_directory

@@ -17,9 +17,10 @@ warn() { # MESSAGE
   say "$1" >>"$work/warnings"
 }
 
-# Prints a line literally. `echo` is unsuitable, because in some shells it interprets backslashes.
+# Prints a line literally. `echo` is unsuitable, because in some shells it interprets backslashes. The shell would
+# report a closed pipe as an I/O error.
 say() { # TEXT
-  printf '%s\n' "$1"
+  printf '%s\n' "$1" 2>/dev/null
 }
 
 # Queues a message to be printed before the final summary.
