@@ -99,6 +99,8 @@ fn one_command_for_each_node_gives_a_healthy_site_behind_a_strict_proxy() {
             assert!(curl(&node, &format!("{MIRROR}/page.html")).starts_with("HTTP/1.1 403"));
         }
     }
+    let tunnel = curl("", "http://10.77.0.1:3142/-/tunnels/registry.example.org");
+    assert!(tunnel.starts_with("HTTP/1.1 403") && tunnel.contains("connect_hosts"), "{tunnel}");
     // One client has sources that the proxy blocks.
     assert!(curl("10.77.0.1:3142", "http://blocked.example.org/dists/stable/InRelease").starts_with("HTTP/1.1 403"));
     assert!(curl("10.77.0.1:3142", "http://HTTPS///secure.example.org/a_1_all.deb").starts_with("HTTP/1.1 502"));

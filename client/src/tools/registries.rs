@@ -12,7 +12,7 @@ pub(super) const DOCKER_HUB: &str = "docker.io";
 
 /// The well-known public container registries. Other registries are not cached, because they may be internal and
 /// require passwords.
-const PUBLIC_REGISTRIES: [&str; 9] = [
+pub(super) const PUBLIC_REGISTRIES: [&str; 9] = [
     DOCKER_HUB,
     "ghcr.io",
     "quay.io",

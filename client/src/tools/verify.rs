@@ -63,6 +63,7 @@ impl<'a> ProxyUnderTest<'a> {
         };
         for request in &plan.test_requests {
             let Some(request) = self.without_redirected_hosts(tool, request, report)? else { continue };
+            let Some(request) = self.without_unreachable_registries(tool, request, report)? else { continue };
             let response = get(&request.path)?;
             let check_path = format!("/-/check{}", request.path);
             let mut check = get(&check_path)?;
@@ -114,6 +115,34 @@ impl<'a> ProxyUnderTest<'a> {
             sources.push((name.clone(), host.clone()));
         }
         Ok((!sources.is_empty()).then(|| TestRequest { sources, ..request.clone() }))
+    }
+
+    /// Reports the registries from which no image can be pulled, because tags are resolved at the registry itself.
+    /// Returns the request for the other sources, if there are any.
+    fn without_unreachable_registries(
+        &self,
+        tool: &dyn Tool,
+        request: TestRequest,
+        report: &mut SetupReport,
+    ) -> Result<Option<TestRequest>> {
+        if request.path != "/v2/" {
+            return Ok(Some(request));
+        }
+        let hosts = Vec::from_iter(request.sources.iter().map(|(_, host)| host.as_str())).join(",");
+        let check = self.machine.host.get(&format!("http://{}/-/check/registries/{hosts}", self.proxy.address))?;
+        let (registries, hosts): (Vec<_>, Vec<_>) = check.body.lines().filter_map(|line| line.split_once(' ')).unzip();
+        let (unreachable, sources): (Vec<_>, Vec<_>) =
+            request.sources.iter().cloned().partition(|(_, host)| registries.contains(&host.as_str()));
+        if !unreachable.is_empty() {
+            let line = format!(
+                "{}: this machine cannot reach {}, and the node refuses a tunnel. Add the hosts that you need to \
+                 `[clients] connect_hosts` on the nodes",
+                TestRequest { sources: unreachable, ..request.clone() }.name(),
+                hosts.join(", ")
+            );
+            report.add(tool.name(), ReportLineKind::Skipped, line);
+        }
+        Ok((!sources.is_empty()).then_some(TestRequest { sources, ..request }))
     }
 
     /// Returns whether the proxy under test is systemd's service, and a proxy in this process gets `path` from a node.

@@ -216,6 +216,12 @@ impl ClientService {
                 self.telemetry.record_machine(self.clock.now(), client.address, machine_id_of_token(token), name);
                 text_response(StatusCode::OK, "text/plain", "")
             }
+            Endpoint::Tunnels => {
+                match self.proxy.components().upstreams.check_https_tunnel(client.address, target.subpath()) {
+                    Ok(()) => text_response(StatusCode::OK, "text/plain", ""),
+                    Err(refusal) => text_response(StatusCode::FORBIDDEN, "text/plain", format!("{refusal}\n")),
+                }
+            }
             Endpoint::Resolves => {
                 let lookup = self.proxy.components().upstreams.resolved_addresses(target.subpath());
                 let ends = ConnectionEnds { client: client.address, node: client.local.map(|local| local.ip()) };

@@ -20,6 +20,16 @@ impl UpstreamClient {
         self.0.connector.decide(step).map_err(Fault::forbidden)
     }
 
+    /// Applies the rules to a tunnel that `client` would open to port 443 of `host`, without connecting.
+    ///
+    /// # Errors
+    /// Fails if the node would refuse that tunnel.
+    pub fn check_https_tunnel(&self, client: std::net::IpAddr, host: &str) -> Result<(), Fault> {
+        let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, 443, Content::Other);
+        self.check_access(Step::Serve(&access))?;
+        if self.0.connector.has_uplink() { Ok(()) } else { self.check_access(Step::SendToPeer(&access)) }
+    }
+
     /// Returns whether another node may download `url` for this one.
     pub fn may_send_to_peer(&self, url: &Url) -> bool {
         self.check_access(Step::SendToPeer(&own_work(&Method::GET, url).sent_as(url, &HeaderMap::new()))).is_ok()

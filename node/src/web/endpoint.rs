@@ -61,6 +61,7 @@ endpoints! {
     AptMirrors      "/-/mirrors/*",       Offered("GET, HEAD"),               Network,  Any;
     Freshness       "/-/freshness/*",     Offered("GET, HEAD"),               Network,  Any;
     Resolves        "/-/resolves/*",      Offered("GET, HEAD"),               Network,  Any;
+    Tunnels         "/-/tunnels/*",       Offered("GET, HEAD"),               Network,  Any;
 
     Lookup          "/-/api/lookup",      Unlisted("GET, HEAD"),              Local,    Own;
     Why             "/-/api/why",         Unlisted("GET, HEAD"),              Local,    Own;

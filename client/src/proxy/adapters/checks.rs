@@ -2,19 +2,27 @@
 //!
 //! `/-/health` returns the local proxy's name and version. `/-/check/PATH` reports whether the chosen node serves
 //! `/PATH`, without forwarding the content, and `/-/check/hosts/HOST` whether it confirms the entry in `/etc/hosts`.
+//! `/-/check/registries/HOST,…` lists the registries at which this machine cannot resolve an image's tag.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use http::header::CACHE_CONTROL;
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::by_digest::DigestRequest;
 use imirror_common::privacy::is_private_url;
+use imirror_common::registry::token_host_of_registry;
+use imirror_common::url::Url;
 
 use super::{EcosystemAdapter, ListenerRole, is_get_or_head, origin_url_from_path, path_and_query};
 use crate::proxy::deliver::{forwardable_request_headers, request_from_node};
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, ERROR_HEADER, Response, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
+
+const CHECKED_REGISTRIES_MAX: usize = 32;
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
     role: ListenerRole::Main,
@@ -30,6 +38,14 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         let text = concat!("imirror local proxy ", env!("CARGO_PKG_VERSION"), "\n");
         return response::ok_with_body(HeaderValue::from_static("text/plain"), text.into());
     };
+    if let Some(registries) = path.strip_prefix("/registries/") {
+        let lines = registries.split(',').take(CHECKED_REGISTRIES_MAX).flat_map(|registry| {
+            let (proxy, hosts) = (&proxy, [registry].into_iter().chain(token_host_of_registry(registry)));
+            hosts.map(move |host| async move { is_cut_off(proxy, host).await.then(|| format!("{registry} {host}\n")) })
+        });
+        let text: String = join_all(lines.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        return response::ok_with_body(HeaderValue::from_static("text/plain"), text.into());
+    }
     let result = check_node_serves_path(&proxy, path, forwardable_request_headers(request.headers())).await;
     let (status, header, text) = match result {
         Ok(source) => (StatusCode::OK, CONTENT_SOURCE_HEADER, source),
@@ -38,6 +54,18 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let mut response = response::empty(status);
     response.headers_mut().insert(header, sanitised_header_value(&text));
     response
+}
+
+/// Returns whether the node refuses a tunnel to `host`, and this machine has no route of its own either. The node is
+/// asked first, so that the setup of an unrestricted site contacts no registry.
+async fn is_cut_off(proxy: &Proxy, host: &str) -> bool {
+    let Ok(url) = Url::from_parts(true, host, "/v2/") else { return false };
+    let tunnel = request_from_node(proxy, None, &format!("/-/tunnels/{}", url.host()), HeaderMap::new()).await;
+    if !tunnel.is_err_and(|failure| failure.status() == Some(StatusCode::FORBIDDEN)) {
+        return false;
+    }
+    let direct = proxy.http.send_to_origin(Method::HEAD, &url, HeaderMap::new(), None);
+    !matches!(tokio::time::timeout(REGISTRY_TIMEOUT, direct).await, Ok(Ok(_)))
 }
 
 /// Requests `path` from a node, to test whether that content can be cached. Returns `node` or `node HOST:PORT`, for the

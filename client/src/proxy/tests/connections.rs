@@ -62,6 +62,16 @@ async fn check_endpoint_reports_whether_the_node_serves_a_public_path() {
 }
 
 #[tokio::test]
+async fn registry_is_reported_only_if_neither_a_tunnel_nor_a_direct_connection_works() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = mocks.start_local_proxy();
+    let path = format!("/-/check/registries/{},127.0.0.1:9", mocks.origin.address);
+    client.get(&path, &[]).await.assert_body_and_source(b"", "");
+    mocks.node.set_replies("/-/tunnels/127.0.0.1", [Reply::status(403)]);
+    client.get(&path, &[]).await.assert_body_and_source(b"127.0.0.1:9 127.0.0.1:9\n", "");
+}
+
+#[tokio::test]
 async fn configured_upstream_proxy_is_used_and_never_bypassed() {
     let (mocks, upstream) = (MockNodeAndOrigin::new().await, MockServer::start(None).await);
     mocks.origin.set_replies("/simple/a/", [Reply::ok("page")]);

@@ -326,3 +326,14 @@ fn podman_6_reads_no_mirror_for_a_user_other_than_root_and_the_report_says_so() 
         });
     }
 }
+
+#[test]
+fn registry_is_reported_as_not_cached_if_the_machine_cannot_resolve_its_tags() {
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF]);
+    let hosts = crate::tools::registries::PUBLIC_REGISTRIES.map(imirror_common::registry::host_serving_registry);
+    let url = format!("http://127.0.0.1:3143/-/check/registries/{}", hosts.join(","));
+    machine.responses.borrow_mut().insert(url.leak(), "ghcr.io ghcr.io\n");
+    let report = machine.set_up(&["podman"]);
+    assert_reported(&report, "podman", ReportLineKind::Skipped, "images of ghcr.io: this machine cannot reach ghcr.io");
+    assert_reported(&report, "podman", ReportLineKind::Cached, "images of docker.io, quay.io, ");
+}

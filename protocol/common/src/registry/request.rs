@@ -60,6 +60,11 @@ impl RegistryRequest {
     }
 }
 
+/// Returns the host that issues the tokens for the registry at `host`, if it is known to be another one.
+pub fn token_host_of_registry(host: &str) -> Option<&'static str> {
+    (host == DOCKER_HUB_SERVER).then_some(concat!("auth.docker", ".io"))
+}
+
 /// Translates Docker Hub's aliases to the host that serves its content. Any other registry name is returned unchanged.
 pub fn host_serving_registry(registry: &str) -> &str {
     if DOCKER_HUB_NAMES.contains(&registry) { DOCKER_HUB_SERVER } else { registry }
