@@ -269,6 +269,24 @@ fn query_for_store_ids_fetches_no_metadata_from_a_host_that_is_not_allowed() {
 }
 
 #[test]
+fn named_repository_opens_no_other_directory_of_a_host_that_is_not_allowed() {
+    let origin = Origin::start();
+    let config = format!("hosts = ['example.org']\n[repos.lab]\nupstreams = ['{}']", origin.url("/lab"));
+    let node = Node::start(&[origin.address()], &config);
+    for (path, status) in [
+        ("/lab/notes.txt", 200),
+        ("/lab/../blobs/a-1-1.noarch.rpm", 200),
+        ("/lab/../backup.tar.gz", 403),
+        ("/lab/a/%2e%2E%2f%2e%2e/backup.tar.gz", 403),
+        ("/lab/..%5cpage.html", 403),
+    ] {
+        origin.put(path, Page::new(vec![1; 10]));
+        let statuses = [node.request("GET", path, &node.address(), &[]).status, node.get(&origin.url(path)).status];
+        assert_eq!((statuses, origin.requests(path).is_empty()), ([status; 2], status == 403), "{path}");
+    }
+}
+
+#[test]
 fn server_downloads_for_a_workstation_only_what_its_rules_permit() {
     use Restriction::*;
     for (restriction, downloader) in [(None, "lab1"), (OtherHostsOnly, "lab2"), (NothingThroughPeers, "lab2")] {

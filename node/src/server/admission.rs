@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use http::{HeaderMap, Method};
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::DelegatedDownload;
+use percent_encoding::percent_decode_str;
 
 use super::client::ClientService;
 use crate::cluster::description::decode_object_metadata;
@@ -39,8 +40,10 @@ impl NamedFile {
         let (options, key) = (&components.options, &self.resolved.key);
         let file = self.resolved.sources.first().unwrap_or(key);
         // A repository's metadata can list packages outside its directory. No other file there belongs to it.
-        let is_configured = options.repos.configured_name_for_url(file).is_some()
-            || self.route == Route::NamedRepository && classify_url(file).class == ContentClass::Package;
+        let has_configured_prefix = options.repos.configured_name_for_url(file).is_some();
+        let is_configured = has_configured_prefix && !may_leave_its_directory(file)
+            || (has_configured_prefix || self.route == Route::NamedRepository)
+                && classify_url(file).class == ContentClass::Package;
         let (route, named) = match self.route {
             _ if is_configured => (Route::NamedRepository, key),
             Route::NamedRepository => (Route::MirrorUrl, file),
@@ -53,6 +56,11 @@ impl NamedFile {
             && options.generations.checksum_from_python_index_page(file).is_some();
         if is_linked { AccessRequest { content: Content::Repository, ..access } } else { access }
     }
+}
+
+/// Returns whether a server could read part of the path as `..`. The node forwards paths unchanged.
+fn may_leave_its_directory(url: &Url) -> bool {
+    percent_decode_str(url.path()).decode_utf8_lossy().split(['/', '\\']).any(|segment| segment.starts_with(".."))
 }
 
 impl ClientService {
