@@ -319,7 +319,8 @@ fn web_ui_list_closes_the_monitoring_pages_and_nothing_that_clients_need() {
     }
     assert_eq!(get(CLIENT, "/-/api/events").status, 403);
     let open = "/-/health /-/setup /-/setup.sh /-/program/install /-/proxy.pac /-/mirrorlist/example.org/a /-/machine?a \
-                /-/api/store-ids?a /-/freshness/example.org/dists/a/InRelease";
+                /-/api/store-ids?a /-/freshness/example.org/dists/a/InRelease /-/tunnels/example.org \
+                /-/resolves/127.0.0.1?127.0.0.1";
     for path in open.split(' ') {
         assert_eq!(get(CLIENT, path).status, 200, "{path}");
     }

@@ -201,7 +201,7 @@ impl<'a> EndpointTarget<'a> {
         match self.endpoint {
             Status => self.query != Some(MEMBERS_QUERY),
             Assets | StoreIds | HealthCheck | SetupScript | BareSetupScript | Binaries | SignedNodeList | Machine
-            | ProxyPac | Mirrorlist | Metalink | AptMirrors | Freshness => false,
+            | ProxyPac | Mirrorlist | Metalink | AptMirrors | Freshness | Resolves | Tunnels => false,
             _ => true,
         }
     }
