@@ -21,7 +21,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, USER_AGENT};
+use http::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, IF_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
+    USER_AGENT,
+};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::by_digest::DigestRequest;
 use imirror_common::digest::Digest;
@@ -151,7 +154,10 @@ pub(super) async fn deliver_verified(
 /// do: container tools have no registry token, and uv concludes from one that the server supports no ranges.
 pub(super) async fn relay_head_or_range(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
     let mut headers = forwardable_request_headers(request.headers());
-    headers.extend(request.headers().get(RANGE).map(|range| (RANGE, range.clone())));
+    // Without its conditions, a range could come from another version than the parts that the client already has.
+    for name in [RANGE, IF_RANGE, IF_MATCH, IF_UNMODIFIED_SINCE] {
+        headers.extend(request.headers().get(&name).map(|value| (name, value.clone())));
+    }
     let response = proxy.fetch_anonymously(request.method().clone(), url, headers).await?;
     Ok(stream_origin_response(response.require_whole_or_partial_content().await?))
 }

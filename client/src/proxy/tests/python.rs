@@ -80,7 +80,8 @@ async fn head_and_closed_range_get_the_origins_response_unless_it_requires_a_log
         };
         let head = send(Method::HEAD, "/a.whl", &[]).await;
         assert_eq!((head.status, head.header("content-length"), head.header("accept-ranges")), (200, "5", "bytes"));
-        let part = send(Method::GET, "/a.whl", &[("range", "bytes=3-4")]).await;
+        let part = send(Method::GET, "/a.whl", &[("range", "bytes=3-4"), ("if-range", "\"1\"")]).await;
+        assert_eq!(mocks.origin.requests_containing("/moved.whl").last().unwrap().headers()["if-range"], "\"1\"");
         assert_eq!((part.status, part.header("content-range")), (206, "bytes 3-4/5"));
         assert_eq!(part.body.unwrap(), "el");
         let private = send(Method::HEAD, "/private.whl", &[]).await;
