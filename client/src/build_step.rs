@@ -160,7 +160,7 @@ fn saves_environment(script: &str) -> bool {
     let before_redirections = script.rsplit(['>', '|']).skip(1);
     let mut last_words =
         before_redirections.filter_map(|text| text.trim_end().rsplit([' ', '\t', '\n', ';', '&', '(']).next());
-    last_words.any(|word| ["env", "printenv", "export", "set", "-p"].contains(&word))
+    last_words.any(|word| ["env", "printenv", "export", "set", "-p", "-x"].contains(&word))
 }
 
 /// Returns the command with the shell functions for dnf and apk, if it is one of them or a shell command that names one.
@@ -232,6 +232,7 @@ mod tests {
             ("env A=b make >log; . env/bin/activate || venv | env", json!([]), 2),
             ("make", json!(["APT_CONFIG=", "BASH_ENV=/own"]), 2),
             ("true;env>>/etc/environment", json!([]), 0),
+            ("declare -x >file", json!([]), 0),
             ("printenv | sort >file", json!([]), 0),
         ] {
             let mut process = json!({"args": ["/bin/sh", "-c", script], "env": own});
