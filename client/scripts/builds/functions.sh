@@ -4,11 +4,14 @@
 # reads a variable that could activate a hook, and a wrapper in PATH is what a step would link to, delete or save. The
 # builtins that look up a command get functions too, which hide all the others.
 
-# Defines a function for each NAME, which adds nothing to the output of `set -x`.
+# Defines a function for each NAME, unless bash has inherited one from the step. The function adds nothing to the output
+# of `set -x`, and `set -a` does not export it, because it would fail in a script that has not read this file.
 # Uses no variables.
+# shellcheck disable=SC3043,SC3044 # A shell that lacks these builtins goes on without them.
 imirror_define() { # NAME…
+  { local - && set +a; } 2>/dev/null
   while [ $# -gt 0 ]; do
-    eval "$1() { { local -; set +x; } 2>/dev/null; imirror_call $1 \"\$@\"; }"
+    declare -F "$1" >/dev/null 2>&1 || eval "$1() { { local -; set +x; } 2>/dev/null; imirror_call $1 \"\$@\"; }"
     shift
   done
 }
