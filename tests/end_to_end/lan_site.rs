@@ -12,6 +12,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
 use crate::corrupt_peer::CorruptPeer;
+use crate::site::IMMUTABLE_PACKAGES;
 
 pub(crate) const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 pub(crate) const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
@@ -55,7 +56,8 @@ fn assert_peer_hit(site: &[Node], origin: &Origin) {
         node.wait_for(|| knows_object_count_of_peer(node, NODE_NAMES[0], 1));
         assert!(node.get(&url).body == body);
     }
-    assert_eq!((origin.requests(RPM_PATH).len(), origin.body_bytes_sent(RPM_PATH)), (1, body.len()));
+    // The other nodes only revalidate the package, whose digest they do not know.
+    assert_eq!((origin.requests(RPM_PATH).len(), origin.body_bytes_sent(RPM_PATH)), (site.len(), body.len()));
 }
 
 #[test]
@@ -183,7 +185,9 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
 fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
-    let site = start_site(&lan, 2);
+    // A revalidation would reject the corrupt peer's copy before any of its bytes are read.
+    let site: Vec<Node> = (0..2).map(|index| start_node(&lan, index, SITE_TOKEN, IMMUTABLE_PACKAGES)).collect();
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
@@ -393,7 +397,7 @@ fn check_site_survives_address_change(more: &[&str; 3]) {
             let (url, body) = (origin.url(&path), pseudo_random_bytes(1, 200_000));
             origin.put(&path, Page::new(body.clone()));
             assert!(site[holder].get(&url).body == body && site[reader].get(&url).body == body);
-            (origin.requests(&path).len(), origin.body_bytes_sent(&path)) == (1, body.len())
+            origin.body_bytes_sent(&path) == body.len()
         });
     }
 }

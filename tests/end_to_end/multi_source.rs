@@ -11,6 +11,7 @@ use crate::corrupt_peer::CorruptPeer;
 use crate::lan_site::{
     NODE_NAMES, RPM_PATH, SITE_TOKEN, knows_object_count_of_peer, live_node_count, start_node, start_origin,
 };
+use crate::site::IMMUTABLE_PACKAGES;
 
 const PEER_LINK_RATE: &str = "10mbit";
 const FILE_BYTES: usize = 10_000_000;
@@ -24,7 +25,7 @@ struct SlowPeersFixture {
     body: Vec<u8>,
     /// The number of bytes that each of the two nodes with the object had sent before the download.
     bytes_sent_before: [u64; 2],
-    upstream_requests_before: usize,
+    upstream_bytes_before: usize,
 }
 
 impl SlowPeersFixture {
@@ -52,9 +53,9 @@ impl SlowPeersFixture {
 
     fn with_throttled_links(lan: Lan, origin: Origin, url: String, body: Vec<u8>, site: Vec<Node>) -> Self {
         [0, 1].iter().for_each(|index| lan.limit_host_bandwidth(*index, PEER_LINK_RATE));
-        let upstream_requests_before = origin.requests(RPM_PATH).len();
+        let upstream_bytes_before = origin.body_bytes_sent(RPM_PATH);
         let bytes_sent_before = [0, 1].map(|index| lan.bytes_sent_by(index));
-        Self { site, origin, lan, url, body, bytes_sent_before, upstream_requests_before }
+        Self { site, origin, lan, url, body, bytes_sent_before, upstream_bytes_before }
     }
 
     /// Requests the object from the node that lacks it. Returns the client connection once the first bytes have arrived
@@ -77,10 +78,10 @@ impl SlowPeersFixture {
         [0, 1].map(|index| self.lan.bytes_sent_by(index) - self.bytes_sent_before[index])
     }
 
-    /// Asserts that the client receives the rest of the object, with no upstream request and little duplicate transfer.
+    /// Asserts that the client receives the rest of the object, with no upstream download and little duplicate transfer.
     fn assert_download_completes(&self, mut client: Connection) {
         assert!(client.read(FILE_BYTES - 100_000) == self.body[100_000..]);
-        assert_eq!(self.origin.requests(RPM_PATH).len(), self.upstream_requests_before);
+        assert_eq!(self.origin.body_bytes_sent(RPM_PATH), self.upstream_bytes_before);
         let received = self.downloading_node().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
         let size = FILE_BYTES as u64;
         assert!((size..=size * 105 / 100).contains(&received), "{received} bytes for {size}");
@@ -132,7 +133,8 @@ fn download_from_two_peers_completes_when_one_sends_wrong_bytes() {
     let listen = (lan.host(1).address(), 3142).into();
     let _corrupt_peer =
         lan.host(1).run_in_network_namespace(|| CorruptPeer::start(SITE_TOKEN, listen, &seed, &url, &body, 1_500_000));
-    let requester = start_node(&lan, 2, SITE_TOKEN, "");
+    // A revalidation would reject the corrupt peer's copy before any of its bytes are read.
+    let requester = start_node(&lan, 2, SITE_TOKEN, IMMUTABLE_PACKAGES);
     requester.wait_for(|| {
         knows_object_count_of_peer(&requester, NODE_NAMES[0], 1) && knows_object_count_of_peer(&requester, "liar", 1)
     });

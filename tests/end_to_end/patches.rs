@@ -87,7 +87,9 @@ fn node_learns_new_digests_from_the_patches_that_apt_downloads() {
                 let path = pool_path(&name);
                 let before = origin.requests(&path).len();
                 (0..2).for_each(|_| assert_eq!(node.get(&origin.url(&path)).body, *origin.page(&path).body));
-                assert_eq!(origin.requests(&path).len() - before, 1, "{name} on day {day}");
+                // A rebuilt package is revalidated, because its client may have the metadata of either build.
+                let expected = if name == "p500" && day > 1 { 2 } else { 1 };
+                assert_eq!(origin.requests(&path).len() - before, expected, "{name} on day {day}");
             }
         }
     }

@@ -12,7 +12,7 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-const IMMUTABLE_PACKAGES: &str = "[freshness]\npackage = \"immutable\"\n";
+pub(crate) const IMMUTABLE_PACKAGES: &str = "[freshness]\npackage = \"immutable\"\n";
 const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
