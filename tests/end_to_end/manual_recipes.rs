@@ -2,8 +2,9 @@
 //! package manager gets all settings of a recipe together, and downloads from an HTTP and from an HTTPS repository.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::Origin;
 use imirror_tests::sha256_hex;
 use imirror_tests::tls::CertificateAuthority;
@@ -42,7 +43,8 @@ fn check_recipes(family: &str, create_repository: fn(&Path) -> PathBuf, files: &
         .with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
 
-    let printed = run_command(&mut node.command(&["client-config", family, "--node", &node.address()]));
+    let printed =
+        run_command(Command::new(imirror_binary()).args(["client-config", family, "--node", &node.address()]));
     assert_eq!(recommended_urls(MANUAL).count(), 1);
     for settings in [settings_in_manual(family), printed] {
         for url in recommended_urls(MANUAL).chain(recommended_urls(&settings)).chain(["http://HOST/PATH"]) {
