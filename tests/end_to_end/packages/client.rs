@@ -47,7 +47,7 @@ impl PackageFixture {
         let machine = &self.machine;
         self.use_origin_without_proxy();
         // The test names pixi as a tool that is not installed.
-        machine.shell("rm -f /usr/local/bin/pixi /opt/*/bin/pixi");
+        machine.shell("rm -f /usr/local/bin/pixi /opt/*/bin/pixi /opt/*/*/bin/pixi");
         let before = list_setup_leftovers(machine);
         let (site, key) = (self.first.address(), self.first_node_site_info()["key"].as_str().unwrap().to_owned());
         let family = tool.trim_end_matches("-get");
