@@ -71,7 +71,7 @@ fn control_messages_get_through_a_saturated_link() {
             let path = format!("/Packages/small{number}-1-1.x86_64.rpm");
             let (url, body) = cache_file_on_one_node(&site, &origin, &path, 20_000, (READER_COUNT + number + 1) as u64);
             assert!(site[1].get(&url).body == body);
-            origin.requests(&path).len() == 1
+            origin.body_bytes_sent(&path) == body.len()
         });
         assert!(
             received.load(Ordering::Relaxed) < READER_COUNT * FILE_BYTES,
@@ -82,7 +82,7 @@ fn control_messages_get_through_a_saturated_link() {
         site.iter().all(|node| live_node_count(node) == 3 && !node.log().contains("a node has left")),
         "no node was declared dead"
     );
-    assert!((0..READER_COUNT).all(|n| origin.requests(&path(n)).len() == 1));
+    assert!((0..READER_COUNT).all(|n| origin.body_bytes_sent(&path(n)) == FILE_BYTES));
 }
 
 #[test]
