@@ -89,7 +89,7 @@ pub struct DelegatedDownload {
     /// this when its own uplink has failed. The requester may hold the site-wide lease itself, so the peer must not
     /// wait for that lease.
     pub is_direct: bool,
-    /// The party to which the peer applies its access rules.
+    /// The client on whose behalf the file is requested. The peer applies its access rules to that client.
     pub client: OptionalTrailingField<RequestingClient>,
 }
 

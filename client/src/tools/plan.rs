@@ -54,7 +54,8 @@ pub(super) struct ToolSetupPlan {
     pub(super) test_requests: Vec<TestRequest>,
     /// The container registries or OSTree remotes that bypass the cache, each as `SUBJECT: REASON`.
     pub(super) skipped: Vec<String>,
-    /// The content that bypasses the cache until this plan is applied: `SUBJECT: REASON` by the name of its test request.
+    /// The content that bypasses the cache until this plan is applied. Each key is the name of a test request, and each
+    /// value is a message of the form `SUBJECT: REASON`.
     pub(super) pending: BTreeMap<String, String>,
     /// Sentences that are printed if the setup changes the tool's settings.
     pub(super) notes: Vec<String>,

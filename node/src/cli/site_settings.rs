@@ -37,7 +37,7 @@ pub(super) fn copy_for_join(
     let copied = node.context("the command has no --node").and_then(|node| copy(loaded, token, node, &mut write));
     copied.unwrap_or_else(|error| {
         let record = CopyRecord { address: node.map(|it| it.to_string()).unwrap_or_default(), ..CopyRecord::default() };
-        // If the file cannot be written, the warning has to suffice.
+        // The record makes the node raise an alarm. If it cannot be saved, the user still gets the warning below.
         let _ = save(loaded, &record, &loaded.sources.copied_lines(|_| true), write);
         sanitise_for_terminal(&format!(
             "Warning: the site's settings were not copied: {error:#}\n\

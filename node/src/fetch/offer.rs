@@ -40,7 +40,7 @@ pub(crate) struct AcceptedOffer {
 }
 
 impl AcceptedOffer {
-    /// Describes the offered copy, once it has passed any verification.
+    /// Describes the peer's copy for `rules::copies`, assuming that the transfer will match its digest.
     pub(crate) fn facts(&self) -> CopyFacts<'_> {
         let version = FileVersion { headers: &self.head.headers, total: self.total, digest: self.digest.as_ref() };
         CopyFacts { version, confirmed_at: self.confirmed_at, is_arriving: self.is_arriving }

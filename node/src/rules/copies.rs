@@ -236,7 +236,8 @@ pub enum Verdict<'a> {
     Verify(&'a Digest),
     /// Serve the copy only with the result of [`after_revalidation`].
     Revalidate,
-    /// The copy is other content. It must not even be revalidated, because its validators may be right.
+    /// The copy has the wrong digest or size. It must not be revalidated, because upstream could respond with 304 even
+    /// for a damaged copy.
     Refuse,
 }
 
