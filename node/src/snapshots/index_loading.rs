@@ -139,6 +139,8 @@ impl RepositorySnapshots {
             return false;
         }
         let repeating = client.filter(|client| self.state.unverified_requests.record(*client, key));
+        // A client can repeat its request before the file that it has just received is committed.
+        let _ = components.downloads.join_or_wait_for_commit(&key).await;
         let stored_bytes = components.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);
         let is_in_site = stored_bytes.is_some() || components.site.is_available_from_peers(&key);
         if !is_in_site || package_name_with_arch(url).is_none() {
