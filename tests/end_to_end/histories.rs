@@ -6,7 +6,9 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-use super::repositories::{PACKAGES_PATH, RELEASE_PATH, http_date, pool_path, publish_deb_repository};
+use super::repositories::{
+    PACKAGES_PATH, RELEASE_PATH, http_date, pool_path, publish_arch_repository, publish_deb_repository,
+};
 use super::site::{start_site, wait_until_all_know_object_count};
 
 const APT: &str = "User-Agent: Debian APT-HTTP/1.3 (2.6.1)";
@@ -202,6 +204,19 @@ fn package_that_only_newer_metadata_lists_is_verified_against_that_metadata() {
     history.publish_metadata(3, 2);
     history.replace_body(&history.path, build(2));
     assert_eq!(history.install(0, &[]), Some(2));
+}
+
+#[test]
+fn old_build_is_not_served_while_a_new_database_is_arriving() {
+    let mirror = Origin::start();
+    let node = Node::start(&[mirror.address()], "");
+    let (database, package) = ("/core/core.db", "/core/a-1-1-any.pkg.tar.zst");
+    publish_arch_repository(&mirror, 1, &build(1));
+    assert_eq!(node.get(&mirror.url(database)).status, 200);
+    assert!(node.get(&mirror.url(package)).body == build(1));
+    publish_arch_repository(&mirror, 2, &build(2));
+    mirror.put(database, mirror.page(database).with_misbehaviour(Misbehaviour::StallAt(100)));
+    assert!(node.get(&mirror.url(package)).body == build(2));
 }
 
 #[test]

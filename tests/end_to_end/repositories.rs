@@ -704,3 +704,18 @@ fn generated_metalink_names_the_current_metadata() {
     origin.set_down(true);
     assert!(metalink_lists(&std::fs::read(&repomd).unwrap()));
 }
+
+/// Publishes `/core/core.db`, which lists only `/core/a-1-1-any.pkg.tar.zst` with the content `package`.
+pub(super) fn publish_arch_repository(origin: &Origin, day: u8, package: &[u8]) {
+    let (name, directory) = ("a-1-1-any.pkg.tar.zst", tempfile::tempdir().unwrap());
+    let (size, digest) = (package.len(), sha256_hex(package));
+    let description =
+        format!("%FILENAME%\n{name}\n\n%NAME%\na\n\n%VERSION%\n1-1\n\n%CSIZE%\n{size}\n\n%SHA256SUM%\n{digest}\n");
+    std::fs::create_dir(directory.path().join("a-1-1")).unwrap();
+    std::fs::write(directory.path().join("a-1-1/desc"), description).unwrap();
+    let mut tar = Command::new("tar");
+    let database = tar.current_dir(&directory).args(["--mtime=@0", "-czf", "-", "a-1-1/desc"]).output().unwrap().stdout;
+    let modified = format!("{} GMT", http_date(day));
+    origin.put("/core/core.db", Page::new(database).with_last_modified(&modified));
+    origin.put(&format!("/core/{name}"), Page::new(package.to_vec()).with_last_modified(&modified));
+}

@@ -145,6 +145,8 @@ impl RepositorySnapshots {
         let fetch = FetchRequest { cached, trusts_dates: false, ..fetch };
         let outcome = self.fetch(fetch).await.0;
         if let FetchOutcome::Downloading(download) = &outcome {
+            // The caller may stop waiting, and must not take the old checksums for current then.
+            let _replacement = self.components().options.generations.begin_replacement(top_level);
             download.wait_for_completion().await;
         }
         !matches!(outcome, FetchOutcome::Failed(_) | FetchOutcome::Stale(_))
