@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::{Site, to_protocol_key};
-use crate::cluster::links::{LinkByteCounts, PeerLink, PeerStream, StreamKind};
+use crate::cluster::links::{PeerStream, StreamKind};
 use crate::content::KeyHash;
 
 /// The minimum size of a download that is used to estimate the speed of the link to a peer or to upstream. A smaller
@@ -32,11 +32,6 @@ impl Site {
     /// including this one.
     pub fn nodes_accepting_clients(&self) -> Vec<NodeNetworkInfo> {
         self.0.lock_state().cluster.client_facing_node_infos()
-    }
-
-    /// Returns the traffic on the current connection to `peer`, if there is one.
-    pub fn traffic_with_peer(&self, peer: NodeId) -> Option<LinkByteCounts> {
-        self.0.lock_state().links.get(&peer).and_then(|links| links.last()).map(PeerLink::byte_counts)
     }
 
     /// Returns whether the site has more than one zone (group of nodes with fast links between them).
