@@ -247,3 +247,24 @@ fn forbidden_package_stays_forbidden_and_teaches_no_limit() {
     });
     assert!(!mirror.command_output(&["status"]).contains("at once"));
 }
+
+#[test]
+#[ignore = "needs nginx"]
+fn several_refused_files_do_not_wait_for_another_download_even_if_head_is_rejected() {
+    let mirror = Mirror::start(None, "proxy_buffering off; if ($request_method = HEAD) { return 405; }", "");
+    mirror.fetch_metadata();
+    let (mirror, slow) = (&mirror, package_path(0));
+    mirror.origin.put(&slow, mirror.origin.page(&slow).with_misbehaviour(Misbehaviour::TrickleFrom(100)));
+    std::thread::scope(|scope| {
+        let download = scope.spawn(|| mirror.node.get(&mirror.url(&slow)));
+        mirror.node.wait_for(|| mirror.node.status()["flights"][0]["total"] == package_body(0).len());
+        let refused = [(1, 403), (2, 403), (3, 503), (4, 503)].map(|(number, status)| {
+            let path = package_path(number);
+            mirror.origin.put(&path, mirror.origin.page(&path).with_misbehaviour(Misbehaviour::Status(status)));
+            scope.spawn(move || assert_eq!(mirror.node.get(&mirror.url(&path)).status, status))
+        });
+        refused.into_iter().for_each(|request| request.join().unwrap());
+        assert!(!download.is_finished());
+        mirror.origin.release_stalled_responses();
+    });
+}

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::attempt::{AttemptResult, OutgoingRequest};
 use super::exchange::{Exchange, keeps_connection_open};
+use super::file_refusal::PassedChecks;
 use super::health::{is_overload_status, parse_retry_after};
 use super::http2::{Http2Connection, is_routine_failure};
 use super::limiter::{Priority, RETRY_PAUSE, Refusal, RequestProfile};
@@ -36,10 +37,6 @@ const METADATA_RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 /// A refusal that takes this long comes from a failing host. It allows for the handshakes on a slow link.
 const SLOW_REFUSAL_TIME: Duration = Duration::from_secs(3);
 
-/// How often one request can check whether a limit explains its refusal. A check proves nothing if other downloads
-/// begin or end meanwhile.
-const LIMIT_CHECKS_MAX: u32 = 3;
-
 /// The result of one turn.
 enum TurnResult {
     Finished(Result<Box<Exchange>, Fault>),
@@ -63,7 +60,7 @@ impl UpstreamClient {
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
         request.requester.record_source();
         let (mut http2_failures, mut http2_status) = (0, None);
-        let (mut limit_checks, mut room_beside) = (0, None);
+        let (host_checks, mut passed_checks) = (&ticket.queue().limit_checks, None::<PassedChecks>);
         loop {
             let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
             let (sent_at, other_lanes) = (Instant::now(), ticket.other_lane_count());
@@ -84,10 +81,12 @@ impl UpstreamClient {
                     self.refusal_in_response(&exchange.response, &profile)
                 }
                 Finished(result) => {
+                    let checks = passed_checks.take();
                     let refusal = match &result {
                         Ok(exchange) => {
                             let is_slow = sent_at.elapsed() >= SLOW_REFUSAL_TIME;
-                            let concerns_file = room_beside.take() >= Some(other_lanes.max(ticket.other_lane_count()));
+                            let other_lanes = other_lanes.max(ticket.other_lane_count());
+                            let concerns_file = checks.is_some_and(|it| it.rule_out_limit(other_lanes, host_checks));
                             self.refusal_in_response(&exchange.response, &profile).map(|refusal| Refusal {
                                 concerns_file,
                                 is_slow,
@@ -99,14 +98,13 @@ impl UpstreamClient {
                     let status = result.as_ref().ok().map(|exchange| exchange.response.status());
                     if let Some((status, refusal)) = status.zip(refusal)
                         && !(refusal.concerns_file || refusal.may_concern_file || refusal.is_slow)
-                        && limit_checks < LIMIT_CHECKS_MAX
-                        && let Some(downloads) = self.downloads_with_room_for_another(request, &ticket).await
+                        && let Some(checks) = self.check_for_room(request, &ticket, checks).await
                     {
                         // The check itself counts towards a limit on the rate of requests.
                         let is_rate = status == StatusCode::TOO_MANY_REQUESTS;
                         drop(result);
                         sleep(if is_rate { RETRY_AFTER_PAUSE_MAX } else { refusal.retry_after.max(RETRY_PAUSE) }).await;
-                        (limit_checks, room_beside, profile.can_multiplex) = (limit_checks + 1, Some(downloads), false);
+                        (passed_checks, profile.can_multiplex) = (Some(checks), false);
                         ticket.requeue(false);
                         continue;
                     }
@@ -116,6 +114,7 @@ impl UpstreamClient {
                     let mut exchange = *result?;
                     let (response, status) = (&exchange.response, exchange.response.status());
                     if refusal.is_none() {
+                        checks.inspect(|_| host_checks.record_sign_of_limit());
                         http2_status.filter(|old| *old != status).inspect(|old| ticket.queue().avoid_http2(old));
                         ticket.accept((status == StatusCode::OK).then(|| keeps_connection_open(response)));
                     }

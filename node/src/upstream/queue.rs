@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::Requester;
+use super::file_refusal::LimitChecks;
 use super::http2::Http2Connection;
 use super::limiter::{Action, HostLimiter, LaneId, Refusal, RequestId, RequestProfile, TICK, Transport, Waiter};
 use super::pipelining::Pipeline;
@@ -85,8 +86,7 @@ pub(super) struct HostQueue {
     state: Mutex<QueueState>,
     progress: AtomicU64,
     progress_at: Mutex<Option<Instant>>,
-    /// When the host last failed a check for a limit. The lock is held during a check, so that only one runs at a time.
-    pub(super) limit_check_failed_at: tokio::sync::Mutex<Option<Instant>>,
+    pub(super) limit_checks: LimitChecks,
 }
 
 #[derive(Default)]
@@ -139,7 +139,7 @@ impl HostQueue {
             state: Mutex::new(state),
             progress: AtomicU64::new(0),
             progress_at: Mutex::default(),
-            limit_check_failed_at: Default::default(),
+            limit_checks: LimitChecks::default(),
         })
     }
 
