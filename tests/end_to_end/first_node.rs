@@ -171,3 +171,12 @@ fn another_installation_changes_only_what_it_names_and_a_failed_one_changes_noth
     machine.shell("imirror install --state-dir /srv/state");
     assert_eq!(site(), earlier_site);
 }
+
+#[test]
+#[ignore = "needs nginx"]
+fn doctor_does_not_take_a_web_server_for_a_proxy() {
+    let server = imirror_tests::nginx::Nginx::start_mirror("return 200;");
+    let node = imirror_tests::node::Node::start(&[], &format!("proxy = '{}'", server.address()));
+    let findings = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
+    assert!(findings.contains("is a web server, and not a proxy"), "{findings}");
+}

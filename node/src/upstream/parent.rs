@@ -67,22 +67,37 @@ impl UpstreamClient {
         server: &str,
         time_limit: Duration,
     ) -> Result<bool, Fault> {
+        check_probe_response(parent, &self.send_probe(parent, &build_probe_request(parent, server), time_limit).await?)
+    }
+
+    /// Returns whether `parent` is an ordinary web server, which has the same page for `server` as for a host that
+    /// cannot exist, and does not support tunnels.
+    pub(super) async fn is_web_server(&self, parent: &ParentProxy, server: &str, time_limit: Duration) -> bool {
+        const NO_SERVER: &str = "imirror.invalid:443";
+        let status =
+            async |request: String| parse_status_code(&self.send_probe(parent, &request, time_limit).await.ok()?);
+        let page = status(build_probe_request(parent, server)).await;
+        matches!(page, Some(..400 | 404))
+            && status(build_probe_request(parent, NO_SERVER)).await == page
+            && matches!(
+                status(format!("CONNECT {NO_SERVER} HTTP/1.1\r\nHost: {NO_SERVER}\r\n\r\n")).await,
+                Some(400 | 405 | 501)
+            )
+    }
+
+    /// Sends `request` on a new connection, and returns the beginning of the response.
+    async fn send_probe(&self, parent: &ParentProxy, request: &str, time_limit: Duration) -> Result<Vec<u8>, Fault> {
         let mut stream = self.0.connector.dial_parent(parent, ConnectDeadline::after(time_limit)).await?;
         let mut head = vec![0; PROXY_RESPONSE_HEADER_BYTES_MAX];
         let exchange = async {
-            stream.write_all(build_probe_request(parent, server).as_bytes()).await?;
+            stream.write_all(request.as_bytes()).await?;
             stream.read(&mut head).await
         };
-        let read = match timeout(time_limit, exchange).await {
-            Ok(read) => read.unwrap_or(0),
-            Err(_) => {
-                return Err(parent_proxy_fault(
-                    parent,
-                    format!("the proxy did not respond within {} s", time_limit.as_secs()),
-                ));
-            }
-        };
-        check_probe_response(parent, &head[..read])
+        let silence =
+            |_| parent_proxy_fault(parent, format!("the proxy did not respond within {} s", time_limit.as_secs()));
+        let length = timeout(time_limit, exchange).await.map_err(silence)?.unwrap_or(0);
+        head.truncate(length);
+        Ok(head)
     }
 
     /// Connects to the organisation's proxy that the `[central_proxy]` configuration section names, to relay a client's

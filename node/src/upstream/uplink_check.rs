@@ -51,6 +51,9 @@ impl UpstreamClient {
         let servers: Vec<String> = one_url_per_server(urls).into_iter().map(host_and_port).collect();
         for server in servers.iter().chain([&address]) {
             match self.probe_parent_proxy(proxy, server, PARENT_PROXY_TIMEOUT).await {
+                Ok(true) if self.is_web_server(proxy, server, PARENT_PROXY_TIMEOUT).await => {
+                    return ParentProxyCheck::Failed(format!("{address} is a web server, and not a proxy"));
+                }
                 Ok(true) => return ParentProxyCheck::Accepted(address.clone()),
                 Ok(false) => {}
                 Err(fault) => return ParentProxyCheck::Failed(fault.to_string()),

@@ -23,6 +23,6 @@ pub enum ParentProxyCheck {
     Accepted(String),
     /// The proxy at this address has responded only with 403, as it does if it allows only listed hosts.
     Denied(String),
-    /// The proxy is unreachable or rejects the login, for this reason.
+    /// The proxy is unreachable, rejects the login or is not a proxy, for this reason.
     Failed(String),
 }
