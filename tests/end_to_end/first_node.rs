@@ -180,3 +180,10 @@ fn doctor_does_not_take_a_web_server_for_a_proxy() {
     let findings = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(findings.contains("is a web server, and not a proxy"), "{findings}");
 }
+
+#[test]
+fn doctor_warns_of_a_server_with_neither_an_uplink_nor_a_peer() {
+    let node = imirror_tests::node::Node::start(&[], "uplink = false");
+    let findings = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
+    assert!(findings.contains("warn  downloads") && findings.contains("only cached files"), "{findings}");
+}

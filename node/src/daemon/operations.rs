@@ -204,10 +204,14 @@ impl OperatorCommands for Components {
         Box::pin(async move {
             self.refresh_peer_status_reports().await;
             let status = self.status();
-            let is_isolated = !self.config.upstream.uplink && !status.has_peers();
+            if !self.config.upstream.uplink && !status.has_peers() {
+                let download = Some(Err("it has no uplink, and is connected to no other node".to_owned()));
+                let upstreams = &self.proxy.components().upstreams;
+                return status::UplinkCheck { download, ..upstreams.check_uplink(&self.config.upstream, &[]).await };
+            }
             // A peer's repositories count only if this node trusts its peers.
             let repos = if self.config.is_workstation() { status.repos.iter().collect() } else { status.site_repos() };
-            let urls = repos.into_iter().filter(|_| !is_isolated).flat_map(RepositoryStatus::urls);
+            let urls = repos.into_iter().flat_map(RepositoryStatus::urls);
             let urls: Vec<_> = urls.filter_map(|url| Url::parse(url).ok()).collect();
             self.proxy.components().upstreams.check_uplink(&self.config.upstream, &urls).await
         })

@@ -26,7 +26,7 @@ pub(super) fn check_uplink(config: &Config, is_service: bool) -> Vec<Finding> {
             let found = format!("none configured, but no repository is reachable directly, and {}", proxy.describe());
             vec![Finding { advice: proxy.advice(), ..warning_finding("parent proxy", found, "") }]
         }
-        None => uplink_findings(check),
+        None => uplink_findings(check, config.upstream.uplink),
     }
 }
 
@@ -38,7 +38,7 @@ pub(in crate::cli) fn check_parent_proxy(config: &Config, mut urls: Vec<Url>) ->
         .unwrap_or_else(ParentProxyCheck::Failed)
 }
 
-fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck) -> Vec<Finding> {
+fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck, has_uplink: bool) -> Vec<Finding> {
     use ParentProxyCheck::*;
     let subject = "parent proxy";
     let proxy = match (proxy, &download) {
@@ -70,7 +70,14 @@ fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck) -> Vec<Finding>
         Some(Err(reason)) => warning_finding(
             "downloads",
             format!("this node cannot reach the site's repositories: {reason}"),
-            "Check this machine's uplink and firewall. If it needs a proxy, run `sudo imirror install --proxy URL`.",
+            match has_uplink {
+                true => {
+                    "Check this machine's uplink and firewall. If it needs a proxy, run `sudo imirror install --proxy URL`."
+                }
+                false => {
+                    "Check that the site has a running server with an uplink. Until then, this node serves only cached files."
+                }
+            },
         ),
     };
     let is_proxy_broken = proxy.describe_problem().is_some() && download.describe_problem().is_none();
@@ -92,7 +99,7 @@ mod tests {
             (ParentProxyCheck::NotConfigured, Some(fails), &[Pass, Warn]),
             (ParentProxyCheck::Failed("407".into()), None, &[Fail]),
         ] {
-            let findings = uplink_findings(UplinkCheck { proxy, download });
+            let findings = uplink_findings(UplinkCheck { proxy, download }, true);
             assert_eq!(Vec::from_iter(findings.iter().map(|it| it.verdict)), expected, "{findings:?}");
         }
     }
