@@ -187,3 +187,18 @@ fn doctor_warns_of_a_server_with_neither_an_uplink_nor_a_peer() {
     let findings = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(findings.contains("warn  downloads") && findings.contains("only cached files"), "{findings}");
 }
+
+#[test]
+fn block_page_for_the_source_of_one_client_raises_no_alarm() {
+    use imirror_tests::origin::{Origin, Page};
+    let proxy = Origin::start();
+    proxy.set_handler(|request| match request.path.contains("blocked") {
+        true => Page::new(b"<html>Blocked</html>".to_vec()).with_status(403).with_header("Content-Type: text/html"),
+        false => Page::new(vec![1; 100]),
+    });
+    let node = imirror_tests::node::Node::start(&[], &format!("proxy = '{}'", proxy.address()));
+    assert_eq!(node.get("http://deb.example.org/a_1_all.deb").status, 200);
+    assert_eq!(node.get("http://blocked.example.org/a_1_all.deb").status, 403);
+    let health = String::from_utf8(node.get("/-/api/health").body).unwrap();
+    assert!(health.contains(r#""unreachable":[]"#), "{health}");
+}

@@ -14,7 +14,7 @@ use crate::proxy::privacy::name_failed_private_request;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse, ResponseContent};
 use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind};
 use crate::upstream::ClientPresence;
-use crate::upstream::{host_and_port, is_squid_denial};
+use crate::upstream::host_and_port;
 
 /// Collects the details of one request and its response. When the recorder is dropped, it updates the metrics and
 /// writes the access log line.
@@ -140,13 +140,20 @@ impl ResponseRecorder {
             // `ProxyResponse::from_fault` ends this header with the cause. A redirect to upstream does not have it.
             let cause = header_text(response.headers.get("cache-status")).and_then(|text| text.rsplit_once("detail="));
             self.error_cause = Some(cause.map_or("failed", |(_, cause)| cause).into());
-        } else if is_squid_denial(response.status, &response.headers) {
+        } else if self.is_denied_by_proxy(response) {
             self.error_cause = Some("parent-proxy".into());
         }
         if let Some(log_details) = &mut self.log_details {
             log_details.content_type = response.headers.get(CONTENT_TYPE).cloned();
             log_details.from.clone_from(&response.from);
         }
+    }
+
+    fn is_denied_by_proxy(&self, response: &ProxyResponse) -> bool {
+        let upstreams = &self.client.service.proxy.components().upstreams;
+        self.target
+            .upstream_url()
+            .is_some_and(|url| upstreams.may_be_proxy_denial(url, response.status, &response.headers))
     }
 
     /// Records the URL and the outcome of a cache hit that is served from a response that the node kept ready.

@@ -15,6 +15,13 @@ use crate::rules::packages::has_html_content_type;
 const SQUID_ERROR_HEADER: &str = "x-squid-error";
 
 impl UpstreamClient {
+    /// Returns whether a proxy may have refused the request for `url` itself, so that the response does not show that the
+    /// server works.
+    pub fn may_be_proxy_denial(&self, url: &Url, status: StatusCode, headers: &HeaderMap) -> bool {
+        let is_forwarded = || !url.is_https() && self.0.connector.parent_proxy_for(url.host()).is_some();
+        is_squid_denial(status, headers) || is_refusal_page(status, headers) && is_forwarded()
+    }
+
     /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
     /// page instead of a package.
     pub fn record_proxy_block_page(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
@@ -42,8 +49,13 @@ pub(super) fn is_squid_error(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether Squid's access rules denied the request.
-pub fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
+pub(super) fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
     status == StatusCode::FORBIDDEN && is_squid_error(headers)
+}
+
+fn is_refusal_page(status: StatusCode, headers: &HeaderMap) -> bool {
+    matches!(status, StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS)
+        && has_html_content_type(headers)
 }
 
 /// Returns a fault if the response appears to be a proxy's block page.
@@ -54,7 +66,6 @@ fn fault_for_proxy_block_page(
     headers: &HeaderMap,
     is_page: bool,
 ) -> Option<Fault> {
-    let is_refusal = matches!(status, StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS);
     let is_denied_by_squid = is_squid_denial(status, headers);
     let (host, code) = (url.host(), status.as_u16());
     let advice = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
@@ -62,7 +73,7 @@ fn fault_for_proxy_block_page(
         Some(proxy) if is_denied_by_squid => {
             Some(parent::parent_proxy_fault(proxy, format!("its access rules deny the request ({code}): {}", advice())))
         }
-        Some(proxy) if is_page || is_refusal && has_html_content_type(headers) => {
+        Some(proxy) if is_page || is_refusal_page(status, headers) => {
             let detail = format!(
                 "received a web page instead of a package ({code}). If the page comes from the proxy, {}",
                 advice()

@@ -198,7 +198,7 @@ impl UpstreamClient {
         let records = &self.0.records;
         for host in self.health_record_keys_for(url) {
             // A proxy's refusal ends an outage, but does not show that any server works.
-            match super::is_squid_denial(response.status, &response.headers) {
+            match self.may_be_proxy_denial(url, response.status, &response.headers) {
                 true => records.remove(&host),
                 false => records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL),
             }

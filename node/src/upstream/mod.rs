@@ -52,7 +52,6 @@ use futures_util::future::ready;
 use http::header::LOCATION;
 use http::{HeaderMap, Method, StatusCode};
 
-pub use blocked::is_squid_denial;
 pub use body::UpstreamBody;
 pub use byteranges::RangesReader;
 pub use connect::NextHop;
