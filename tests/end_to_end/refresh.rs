@@ -68,7 +68,7 @@ fn begin_slow_refresh(node: &Node, origin: &Origin) -> Vec<u8> {
 fn streamed_metadata_of_an_inconsistent_mirror_is_held_back_from_later_clients() {
     let (origin, node) = start_on_first_day();
     let old_release = origin.page(RELEASE_PATH).body;
-    publish(&origin, 2);
+    publish_deb_repository(&origin, 2, &[("only", b"a package in a small index")]);
     origin.remove(PACKAGES_PATH);
     begin_slow_refresh(&node, &origin);
     origin.release_stalled_responses();
@@ -87,16 +87,11 @@ fn slow_top_level_metadata_is_streamed() {
 }
 
 #[test]
-fn missing_or_old_large_index_holds_new_metadata_back() {
+fn new_metadata_costs_no_request_for_its_large_index() {
     let (origin, node) = start_on_first_day();
-    let (old_release, old_index) = (origin.page(RELEASE_PATH), origin.page(PACKAGES_PATH));
-    publish(&origin, 2);
-    for index in [old_index.clone().with_status(404), old_index] {
-        origin.put(PACKAGES_PATH, index);
-        assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, *old_release.body);
-    }
     publish(&origin, 2);
     assert!(serves_current(&node, &origin, RELEASE_PATH));
+    assert_eq!(origin.requests(PACKAGES_PATH).len(), 1);
 }
 
 #[test]

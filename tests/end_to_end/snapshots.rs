@@ -418,8 +418,7 @@ fn index_requested_only_once_is_not_prefetched() {
         publish(day, Misbehaviour::NoResponse);
         update(&[RELEASE_PATH, &package_index_path("main")]);
     }
-    let methods: Vec<_> = origin.requests(contents).into_iter().map(|request| request.method).collect();
-    assert_eq!(methods, ["GET", "HEAD"], "only the next version of the file is checked");
+    assert_eq!(origin.requests(contents).len(), 1);
 }
 
 #[test]

@@ -1,32 +1,28 @@
 //! Checks whether a mirror has the files that its new top-level metadata lists. A mirror that is synchronising can
 //! publish the metadata first, which would make clients fail.
 //!
+//! A refresh must cost no more than it does directly, so the node checks only files that it would download anyway.
 //! Only a failure holds new metadata back. A slow file does not, because clients can read it while it arrives.
 
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use http::header::{CONTENT_LENGTH, ETAG, LAST_MODIFIED};
-use http::{Method, StatusCode};
+use http::StatusCode;
 
 use super::RepositorySnapshots;
-use crate::content::Url;
 use crate::family::{MetadataListing, classify_url};
-use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, UpdateDelayReason};
 use crate::os::clock::Timestamp;
 use crate::repository::ListedFile;
-use crate::rules::resume::parse_decimal;
 use crate::store::CacheEntry;
-use crate::upstream::{Request, UpstreamResponse};
 
 /// How long new top-level metadata waits for the checks of all its files together.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 const CONCURRENT_CHECKS_MAX: usize = 16;
 
-/// A package index of up to this size is checked by downloading it, if the mirror overwrites it under the same URL. That
-/// costs little more than a HEAD request, and protects clients if the mirror overwrites the index again.
+/// A package index of up to this size is downloaded before the metadata is served, if the mirror overwrites it under the
+/// same URL. The client then saves that round trip, and is protected if the mirror overwrites the index again.
 const DOWNLOADED_INDEX_BYTES_MAX: u64 = 64 * 1024;
 
 impl RepositorySnapshots {
@@ -42,7 +38,8 @@ impl RepositorySnapshots {
         let (url, delayed_updates) = (&fetch.url, &self.components().delayed_updates);
         let mut in_use = Vec::new();
         for change in self.components().options.generations.files_changed_by_new_metadata(url, next) {
-            if !in_use.contains(&change.new) && self.was_requested_by_client(&change.old).await {
+            let is_checked = fetch.prefetch.is_some() || is_small_overwritten_index(next, &change.new);
+            if is_checked && !in_use.contains(&change.new) && self.was_requested_by_client(&change.old).await {
                 in_use.push(change.new);
             }
         }
@@ -92,35 +89,12 @@ impl RepositorySnapshots {
     ) -> Result<(), UpdateDelayReason> {
         let fetch =
             FetchRequest { headers: top_level.headers.clone(), ..self.fetch_for_listed_file(file, next.by_hash) };
-        let is_package_index = next.package_index_digests().any(|digest| *digest == file.checksum.digest);
-        let is_overwritten = !next.by_hash && classify_url(&file.url).digest.is_none();
-        let is_small = file.checksum.size.is_some_and(|size| size <= DOWNLOADED_INDEX_BYTES_MAX);
-        let is_wanted = top_level.prefetch.is_some() || is_package_index && is_overwritten && is_small;
-        match (from, file.checksum.digest.content_cache_key()) {
-            // The peer may have the file without having announced it yet.
-            (MetadataSource::Peer(peer), Some(key)) if is_wanted => {
-                _ = self.fetcher.replicate_from_peer(key, *peer).await
-            }
-            _ if is_wanted => {}
-            // The peer has already checked its mirror.
-            (MetadataSource::Peer(_), _) => return Ok(()),
-            (MetadataSource::Mirror(mirror), _) if self.passes_head_request(&fetch, mirror).await => return Ok(()),
-            // Only a download is conclusive, because it tries all sources and some servers mishandle HEAD.
-            (MetadataSource::Mirror(_), _) => {}
+        // The peer may have the file without having announced it yet.
+        if let (MetadataSource::Peer(peer), Some(key)) = (from, file.checksum.digest.content_cache_key()) {
+            self.fetcher.replicate_from_peer(key, *peer).await;
         }
         let result = self.check_by_downloading(fetch).await;
-        result.map_err(|reason| if is_package_index { reason } else { UpdateDelayReason::Optional })
-    }
-
-    /// Returns false if a HEAD request to the server of `mirror` suggests that it lacks the file of `fetch`.
-    async fn passes_head_request(&self, fetch: &FetchRequest, mirror: &Url) -> bool {
-        let components = self.components();
-        let Some(url) = fetch.sources.iter().find(|source| source.authority() == mirror.authority()) else {
-            return true;
-        };
-        let request = Request { checksum: None, ..fetch.upstream_request(Method::HEAD, url, &components.hops) };
-        let previous = components.store.lookup(fetch.url.key_hash()).await.unwrap_or_default();
-        may_have_file(components.upstreams.fetch(request).await, fetch.needed.expected.size(), previous.as_deref())
+        result.map_err(|reason| if is_package_index(next, file) { reason } else { UpdateDelayReason::Optional })
     }
 
     async fn check_by_downloading(&self, fetch: FetchRequest) -> Result<(), UpdateDelayReason> {
@@ -146,18 +120,12 @@ impl RepositorySnapshots {
     }
 }
 
-/// Returns whether the result of a HEAD request is consistent with a file of `size` bytes. `previous` is the version
-/// that is cached under the same URL.
-fn may_have_file(result: Result<UpstreamResponse, Fault>, size: Option<u64>, previous: Option<&CacheEntry>) -> bool {
-    let Ok(UpstreamResponse { status, headers, .. }) = result else { return false };
-    if status != StatusCode::OK {
-        // Servers refuse the method itself with these statuses.
-        return matches!(status, StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
-    }
-    let length = headers.get(CONTENT_LENGTH).and_then(|length| parse_decimal(length.as_bytes()));
-    let is_unchanged = |previous: &CacheEntry| {
-        length == Some(previous.size)
-            && [ETAG, LAST_MODIFIED].iter().all(|name| previous.head.headers.get(name) == headers.get(name))
-    };
-    length.zip(size).is_none_or(|(length, size)| length == size) && !previous.is_some_and(is_unchanged)
+fn is_package_index(listing: &MetadataListing, file: &ListedFile) -> bool {
+    listing.package_index_digests().any(|digest| *digest == file.checksum.digest)
+}
+
+fn is_small_overwritten_index(listing: &MetadataListing, file: &ListedFile) -> bool {
+    let is_overwritten = !listing.by_hash && classify_url(&file.url).digest.is_none();
+    let is_small = file.checksum.size.is_some_and(|size| size <= DOWNLOADED_INDEX_BYTES_MAX);
+    is_overwritten && is_small && is_package_index(listing, file)
 }
