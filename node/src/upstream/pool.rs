@@ -64,12 +64,17 @@ impl ConnectionPool {
 }
 
 impl PoolRoute {
-    /// Takes the most recently used connection that is still open.
+    /// Takes the open connection that has received the most bytes. The server's TCP has then ramped up the furthest, so a
+    /// large download starts at a high rate.
     pub(super) fn take(&self) -> Option<Connection> {
         self.pool.close_idle_connections(IDLE_CONNECTION_TIMEOUT);
         let mut connections = self.pool.idle.lock();
-        while let Some(last) = connections.iter().rposition(|idle| idle.route == self.route) {
-            let IdleConnection { mut connection, was_for_package, .. } = connections.remove(last);
+        let warmest = |connections: &[IdleConnection]| {
+            let candidates = connections.iter().enumerate().filter(|(_, idle)| idle.route == self.route);
+            Some(candidates.max_by_key(|(_, idle)| idle.connection.stream.received_bytes_counter().total())?.0)
+        };
+        while let Some(index) = warmest(&connections) {
+            let IdleConnection { mut connection, was_for_package, .. } = connections.remove(index);
             // A package manager opens new connections after its refresh. A connection that has lost packets would be
             // slower than those, because the server's TCP does not repeat its slow start.
             let is_slowed = self.is_for_package && !was_for_package && connection.stream.has_lost_packets();
