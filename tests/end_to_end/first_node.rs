@@ -1,10 +1,13 @@
-//! Tests that `imirror install` sets up a site behind a proxy that requires a login and allows only listed hosts.
+//! Tests that `imirror install` sets up a site behind a proxy that requires a login and allows only listed hosts, and
+//! that the checks of a node tell the truth.
 
 use std::os::unix::fs::MetadataExt;
 
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
-use imirror_tests::origin::Origin;
+use imirror_tests::nginx::Nginx;
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Origin, Page};
 use imirror_tests::squid::Squid;
 
 use super::clients::{apt_command, run_command};
@@ -175,30 +178,29 @@ fn another_installation_changes_only_what_it_names_and_a_failed_one_changes_noth
 #[test]
 #[ignore = "needs nginx"]
 fn doctor_does_not_take_a_web_server_for_a_proxy() {
-    let server = imirror_tests::nginx::Nginx::start_mirror("return 200;");
-    let node = imirror_tests::node::Node::start(&[], &format!("proxy = '{}'", server.address()));
+    let server = Nginx::start_mirror("return 200;");
+    let node = Node::start(&[], &format!("proxy = '{}'", server.address()));
     let findings = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(findings.contains("is a web server, and not a proxy"), "{findings}");
 }
 
 #[test]
 fn doctor_warns_of_a_server_with_neither_an_uplink_nor_a_peer() {
-    let node = imirror_tests::node::Node::start(&[], "uplink = false");
+    let node = Node::start(&[], "uplink = false");
     let findings = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(findings.contains("warn  downloads") && findings.contains("only cached files"), "{findings}");
 }
 
 #[test]
 fn block_page_for_the_source_of_one_client_raises_no_alarm() {
-    use imirror_tests::origin::{Origin, Page};
     let proxy = Origin::start();
     proxy.set_handler(|request| match request.path.contains("blocked") {
         true => Page::new(b"<html>Blocked</html>".to_vec()).with_status(403).with_header("Content-Type: text/html"),
         false => Page::new(vec![1; 100]),
     });
-    let node = imirror_tests::node::Node::start(&[], &format!("proxy = '{}'", proxy.address()));
+    let node = Node::start(&[], &format!("proxy = '{}'", proxy.address()));
     assert_eq!(node.get("http://deb.example.org/a_1_all.deb").status, 200);
     assert_eq!(node.get("http://blocked.example.org/a_1_all.deb").status, 403);
-    let health = String::from_utf8(node.get("/-/api/health").body).unwrap();
+    let health = String::from_utf8(node.request("GET", "/-/api/health", &node.address(), &[]).body).unwrap();
     assert!(health.contains(r#""unreachable":[]"#), "{health}");
 }
