@@ -4,11 +4,15 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-use super::repositories::{fetch_metadata, pool_path, publish_deb_repository};
+use super::repositories::{RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 
 /// Starts a node for a repository with one package, and has it read the repository's metadata.
 fn start_node_for_mirrors(mirrors: &[Origin], package: &[u8]) -> Node {
-    mirrors.iter().for_each(|mirror| publish_deb_repository(mirror, 1, &[("tool", package)]));
+    start_node_for_packages(mirrors, &[("tool", package)])
+}
+
+fn start_node_for_packages(mirrors: &[Origin], packages: &[(&str, &[u8])]) -> Node {
+    mirrors.iter().for_each(|mirror| publish_deb_repository(mirror, 1, packages));
     let urls: Vec<_> = mirrors.iter().map(|mirror| mirror.url("/d")).collect();
     let addresses: Vec<_> = mirrors.iter().map(Origin::address).collect();
     let node = Node::start(&addresses, &format!("[repos.lab]\nupstreams = {urls:?}\n"));
@@ -37,4 +41,47 @@ fn file_is_cached_after_one_mirror_has_refused_to_resume_it() {
     mirrors[1].put(&path, Page::new(body.clone()));
     assert!(node.get(&url).body == body);
     assert_eq!(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).status, 200);
+}
+
+fn weaknesses_of_first_mirror(node: &Node) -> String {
+    node.status()["weak_mirrors"][0]["weaknesses"].to_string()
+}
+
+#[test]
+fn silent_or_lagging_mirror_is_shown_and_not_asked_first_for_the_next_package() {
+    for (misbehaviour, weakness) in [(Misbehaviour::NoResponse, "silent"), (Misbehaviour::Status(404), "lagging")] {
+        let mirrors = [(); 2].map(|()| Origin::start());
+        let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
+        let node = start_node_for_packages(&mirrors, &packages);
+        for (name, body) in packages {
+            let path = pool_path(name);
+            mirrors[0].put(&path, mirrors[0].page(&path).with_misbehaviour(misbehaviour.clone()));
+            assert_eq!(node.get(&mirrors[0].url(&path)).body, body);
+            // A response for any file would end the silence.
+            mirrors[0].put(RELEASE_PATH, mirrors[0].page(RELEASE_PATH).with_misbehaviour(misbehaviour.clone()));
+        }
+        assert!(mirrors[0].requests(&pool_path("second")).iter().all(|request| request.method == "HEAD"));
+        assert_eq!(weaknesses_of_first_mirror(&node), format!("[{weakness:?}]"));
+        let status = String::from_utf8(node.command(&["status"]).output().unwrap().stdout).unwrap();
+        assert!(status.contains(&format!("{} is {weakness}", mirrors[0].address())), "{status}");
+    }
+}
+
+#[test]
+fn cached_packages_wait_only_once_for_a_silent_mirror_and_are_revalidated_after_its_recovery() {
+    let (mirror, paths) = (Origin::start(), ["first", "second"].map(pool_path));
+    let node = Node::start(&[mirror.address()], "");
+    let downloads = |path: &str| mirror.requests(path).iter().filter(|request| request.method == "GET").count();
+    for misbehaviour in [Misbehaviour::None, Misbehaviour::NoResponse] {
+        for path in &paths {
+            mirror.put(path, Page::new(path.clone().into()).with_misbehaviour(misbehaviour.clone()));
+            assert_eq!(node.get(&mirror.url(path)).body, path.as_bytes());
+        }
+        node.wait_for_objects(2);
+    }
+    assert_eq!((downloads(&paths[0]), downloads(&paths[1])), (2, 1));
+    mirror.release_stalled_responses();
+    node.wait_for(|| weaknesses_of_first_mirror(&node) == "null");
+    mirror.put(&paths[1], Page::new(b"another build".to_vec()));
+    assert_eq!(node.get(&mirror.url(&paths[1])).body, b"another build");
 }

@@ -70,6 +70,7 @@ pub(super) fn format_status(
         screen.add_list("clients", 3, &clients, |(_, client)| format_client(client, now));
     }
     screen.add_list("limits", 3, &status.upstream_limits, ToString::to_string);
+    screen.add_list("mirrors", 3, &status.weak_mirrors, ToString::to_string);
     if !errors.is_empty() {
         screen.add_blank_line();
         screen.add_list("errors", 2, &errors, |(_, failure)| format_recent_error(failure, now));

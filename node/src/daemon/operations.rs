@@ -98,6 +98,7 @@ impl NodeQueries for Components {
             recent_requests: self.telemetry.recent_requests(),
             client_notes: self.failures_at_unproven_servers().notes,
             upstream_limits: self.proxy.components().upstreams.learned_limits(None),
+            weak_mirrors: self.proxy.components().upstreams.weak_mirrors(),
             settings: self.settings_status(),
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));

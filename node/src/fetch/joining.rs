@@ -15,8 +15,7 @@ use tokio::time::timeout;
 
 use super::pending::SharedFetch;
 use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
-use crate::content::{Url, is_same_origin};
-use crate::fault::{Cause, Fault};
+use crate::content::is_same_origin;
 
 /// How long a request waits for the verification of a download from a server that another client has named, before it
 /// starts a separate download. The wait is short, because the client receives nothing meanwhile.
@@ -50,9 +49,7 @@ impl Fetcher {
         };
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
         if fetch.cached.is_some() {
-            let limit = self.0.silence_limits.for_file(&fetch.key);
-            let outcome = fetch.requester.unless_silent_for(limit, outcome).await;
-            let outcome = outcome.unwrap_or_else(|| stale_after_timeout(&fetch.url, limit));
+            let outcome = self.unless_upstream_is_silent(fetch, outcome).await.unwrap_or_else(FetchOutcome::Stale);
             let has_joined = has_joined(&outcome);
             return (outcome, has_joined);
         }
@@ -174,9 +171,4 @@ impl Fetcher {
 /// have skipped that server, or have begun before it became known as a mirror.
 fn is_valid_for_all_servers(outcome: &FetchOutcome) -> bool {
     !matches!(outcome, FetchOutcome::Failed(_)) && !outcome.is_forwarded_response()
-}
-
-fn stale_after_timeout(url: &Url, limit: Duration) -> FetchOutcome {
-    let waited_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-    FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: url.host().into(), waited_ms }))
 }

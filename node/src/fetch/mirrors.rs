@@ -12,13 +12,11 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, ETAG,
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_protocol::download::timeouts;
 
+use super::mirror_order::MirrorRace;
 use super::response::{MirrorResults, unverifiable_status_error};
-use super::{
-    BufferedResponse, CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedComponents, SourceOutcome,
-    Sources,
-};
-use crate::content::{Digest, Url, is_same_origin};
-use crate::family::ContentClass;
+use super::{BufferedResponse, CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
+use crate::content::{Url, is_same_origin};
+use crate::family::{ContentClass, DigestOrigin};
 use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
@@ -30,9 +28,6 @@ use crate::upstream::{Request, UpstreamResponse};
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 64 * 1024;
-
-/// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
-const MIRRORS_TRIED_MAX: usize = 6;
 
 /// How long upstream may send no body data if the response may turn out to be uncacheable. The value equals the timeout
 /// for requests that bypass the cache.
@@ -97,19 +92,27 @@ impl Fetcher {
                 candidates.insert(index, request.boxed());
             }
             let mut attempts = HedgedAttempts::new(timeouts::MIRROR_RESPONSE, candidates);
-            let mut results = MirrorResults::default();
+            let (mut results, mut race) =
+                (MirrorResults::default(), MirrorRace::new(self.components(), sources.mirrors()));
             let timer = |delay| fetch.requester.wait_until_late(delay);
             while let Some(attempt) = renewing_lease_while_queued(fetch, sources, attempts.next_with_timer(timer)).await
             {
                 match attempt {
                     Attempt::Mirror(mirror, Ok(response)) => {
+                        race.record_result(mirror, Some(response.response.status));
                         if let Some(outcome) =
                             self.evaluate_mirror_response(fetch, sources, mirror, *response, &mut results).await
                         {
+                            if fetch.needed.expected.digest_origin() == Some(DigestOrigin::Metadata) {
+                                race.record_supplier_of_listed_file(mirror);
+                            }
                             return outcome;
                         }
                     }
-                    Attempt::Mirror(_, Err(fault)) => results.record_failure(fault),
+                    Attempt::Mirror(mirror, Err(fault)) => {
+                        race.record_result(mirror, None);
+                        results.record_failure(fault);
+                    }
                     Attempt::OtherZone(Some(download)) => {
                         download.adopt_lease(sources.take_lease());
                         return FetchOutcome::Downloading(download).into();
@@ -133,7 +136,9 @@ impl Fetcher {
 
     /// Sends a HEAD request to the first mirror of `fetch`. Returns the response and the file's length if it succeeds.
     async fn send_head_to_first_mirror(&self, fetch: &FetchRequest) -> Option<(UpstreamResponse, u64)> {
-        let request = fetch.upstream_request(Method::HEAD, fetch.sources.first()?, &self.components().hops);
+        let mirror =
+            fetch.sources.first().filter(|it| self.components().reason_not_to_wait_for(it, fetch).is_none())?;
+        let request = fetch.upstream_request(Method::HEAD, mirror, &self.components().hops);
         let response = self.components().upstreams.fetch(request).await.ok()?;
         let length = response.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?;
         (response.status == StatusCode::OK && !packages::has_html_content_type(&response.headers))
@@ -148,9 +153,8 @@ impl Fetcher {
         source: &Url,
         partial: ResumablePartial,
     ) -> Result<MirrorResponse, Fault> {
-        // If a cached version can be served, do not wait for a host that is known to be down.
         if fetch.cached.is_some()
-            && let Some(fault) = self.components().upstreams.known_outage_error(source)
+            && let Some(fault) = self.components().reason_not_to_wait_for(source, fetch)
         {
             return Err(fault);
         }
@@ -195,7 +199,7 @@ impl Fetcher {
             }
             discard_partial_download(partial_object).await;
         }
-        if fetch.url.path().ends_with(".zck")
+        if fetch.is_zchunk()
             && let Some(response) = self.request_changed_chunks(fetch, source).boxed().await?
         {
             return Ok(to_mirror_response(None, response));
@@ -250,11 +254,11 @@ impl Fetcher {
             let request = fetch.upstream_request(method.clone(), &url, &self.components().hops);
             async move { (self.components().upstreams.fetch(request).await, url) }.boxed()
         };
-        let mut responses = HedgedAttempts::new(
-            timeouts::MIRROR_RESPONSE,
-            self.components().order_by_health(fetch.sources.clone(), fetch).into_iter().map(request_from),
-        );
+        let mirrors = self.components().order_by_health(fetch.sources.clone(), fetch);
+        let mut race = MirrorRace::new(self.components(), &mirrors);
+        let mut responses = HedgedAttempts::new(timeouts::MIRROR_RESPONSE, mirrors.into_iter().map(request_from));
         while let Some((response, url)) = responses.next().await {
+            race.record_result(&url, response.as_ref().ok().map(|response| response.status));
             match response {
                 Ok(response) if response.status.is_server_error() => {
                     last_error = Fault::from_http_status(url.authority(), response.status, &response.headers);
@@ -332,40 +336,6 @@ pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest)
         && is_version_identified
         && partial.metadata().digest.as_ref() == digest)
         .then_some(partial)
-}
-
-impl SharedComponents {
-    /// Returns the upstream URLs for `fetch` in the order in which to try them. If the digest is known, they include
-    /// other mirrors of the same repository.
-    pub(super) fn mirrors_to_try(&self, fetch: &FetchRequest) -> Vec<Url> {
-        let mut mirrors = match fetch.needed.expected.digest() {
-            Some(_) => self.options.append_known_mirrors(&fetch.url, fetch.sources.clone()),
-            None => fetch.sources.clone(),
-        };
-        // Any client can make its server known as a mirror, so such a server gets no second chance.
-        mirrors.retain(|mirror| {
-            fetch.sources.contains(mirror) || !self.has_sent_wrong_content(mirror, fetch.needed.expected.digest())
-        });
-        self.order_by_health(mirrors, fetch)
-    }
-
-    /// Returns the mirrors that are worth trying. Mirrors that have sent wrong bytes come after healthy mirrors, and
-    /// mirrors that are known to be down come last.
-    fn order_by_health(&self, mut mirrors: Vec<Url>, fetch: &FetchRequest) -> Vec<Url> {
-        let digest = fetch.needed.expected.digest();
-        mirrors.sort_by_cached_key(|mirror| {
-            (self.upstreams.known_outage_error(mirror).is_some(), self.has_sent_wrong_content(mirror, digest))
-        });
-        mirrors.truncate(MIRRORS_TRIED_MAX.max(self.options.repos.configured_upstream_count(&fetch.url)));
-        mirrors
-    }
-
-    /// Returns whether `mirror` has sent wrong content for `digest`, or its host has recently contradicted its
-    /// repository's metadata.
-    pub(crate) fn has_sent_wrong_content(&self, mirror: &Url, digest: Option<&Digest>) -> bool {
-        self.upstreams.has_host_sent_wrong_content(mirror)
-            || digest.is_some_and(|digest| self.checksum_mismatches.has_mirror_failed(mirror, digest))
-    }
 }
 
 /// Returns the headers for a request that the node makes on its own behalf.

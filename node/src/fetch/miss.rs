@@ -46,13 +46,7 @@ impl Fetcher {
     pub(super) fn sources_for(&self, fetch: &FetchRequest) -> Sources {
         let (components, digest) = (self.components(), fetch.needed.expected.digest());
         let mut mirrors = components.mirrors_to_try(fetch);
-        // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
-        let is_comparable = |mirror: &&Url| {
-            digest.is_some()
-                && fetch.sources.contains(mirror)
-                && components.upstreams.known_outage_error(mirror).is_none()
-                && !components.has_sent_wrong_content(mirror, digest)
-        };
+        let is_comparable = |mirror: &&Url| digest.is_some() && components.is_first_choice(mirror, fetch);
         let comparable = mirrors.iter().take_while(is_comparable).count();
         self.0.engine.rates.put_fastest_first(&mut mirrors[..comparable]);
         Sources::new(mirrors, fetch.plan.may_use_peers)

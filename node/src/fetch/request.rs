@@ -198,6 +198,10 @@ impl FetchRequest {
             || self.conditions.force_revalidate && !other.conditions.force_revalidate
     }
 
+    pub(super) fn is_zchunk(&self) -> bool {
+        self.url.path().ends_with(".zck")
+    }
+
     /// Returns whether the request carries credentials or cookies.
     pub(super) fn has_credentials(&self) -> bool {
         self.headers.contains_key(AUTHORIZATION) || self.headers.contains_key(COOKIE)

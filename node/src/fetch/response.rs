@@ -24,6 +24,7 @@ use crate::rules::supplier::{find_supplier, record_supplier};
 use crate::rules::version::{FileVersion, VersionOrder, has_several_etags};
 use crate::rules::{NotCachedReason, packages};
 use crate::store::{CacheEntry, Store};
+use crate::telemetry::status::MirrorWeakness;
 use crate::upstream::UpstreamResponse;
 
 /// The results from the mirrors that have been tried so far.
@@ -152,6 +153,7 @@ impl Fetcher {
                         if fetch.supplier_of_cached_version() == Some(source) {
                             (results.is_supplier_older, results.older_response) = (true, None);
                         }
+                        self.components().upstreams.record_weakness(source, MirrorWeakness::Lagging);
                         results.older_count += 1;
                         results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
                         None

@@ -57,7 +57,7 @@ impl Fetcher {
     ) -> BoxFuture<'a, Revalidation> {
         use UpstreamResult::{Confirmed, Unconfirmed};
         async move {
-            if fetch.sources.iter().all(|source| self.components().upstreams.known_outage_error(source).is_some()) {
+            if fetch.sources.iter().all(|source| self.components().reason_not_to_wait_for(source, fetch).is_some()) {
                 return Revalidation::Done(Unconfirmed);
             }
             self.components().telemetry.count_revalidation();
@@ -106,14 +106,12 @@ impl Fetcher {
     }
 
     /// Requests `fetch` from its mirrors. Returns `None` if they fail or stay silent. A request to a silent mirror
-    /// continues in the background, because only its timeout can mark the mirror as down, which spares later clients
-    /// the wait.
+    /// continues in the background, because only its timeout can mark the mirror as down.
     async fn mirror_response_unless_silent(&self, fetch: FetchRequest) -> Option<(UpstreamResponse, Url)> {
-        let (fetcher, requester) = (self.clone(), fetch.requester.clone());
-        let limit = self.0.silence_limits.for_file(&fetch.key);
-        let mut request = async move { fetcher.first_mirror_response(&fetch, &Method::GET).await }.boxed();
-        let result = requester.unless_silent_for(limit, &mut request).await;
-        if result.is_none() && !requester.is_queued() {
+        let (fetcher, own_fetch) = (self.clone(), fetch.clone());
+        let mut request = async move { fetcher.first_mirror_response(&own_fetch, &Method::GET).await }.boxed();
+        let result = self.unless_upstream_is_silent(&fetch, &mut request).await.ok();
+        if result.is_none() && !fetch.requester.is_queued() {
             tasks::spawn("wait for a silent mirror", request.map(drop));
         }
         result?.ok()

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use quick_cache::sync::Cache;
 
-use crate::content::KeyHash;
+use super::{FetchRequest, Fetcher};
+use crate::content::{KeyHash, Url};
+use crate::fault::{Cause, Fault};
 
 /// The limit for a server that has responded quickly so far. pacman gives up after ten seconds.
 pub(super) const SILENCE_LIMIT_MIN: Duration = Duration::from_secs(5);
@@ -20,7 +22,7 @@ impl SilenceLimits {
         Self(Cache::new(REMEMBERED_FILES_MAX))
     }
 
-    pub(super) fn for_file(&self, key: &KeyHash) -> Duration {
+    fn for_file(&self, key: &KeyHash) -> Duration {
         self.0.get(key).unwrap_or(SILENCE_LIMIT_MIN)
     }
 
@@ -31,6 +33,32 @@ impl SilenceLimits {
             _ => drop(self.0.remove(&key)),
         }
     }
+}
+
+impl Fetcher {
+    /// Awaits `work`, which asks upstream about a copy that `fetch` could fall back on.
+    ///
+    /// # Errors
+    /// Fails if upstream is silent for too long. The mirror is then recorded as silent, unless the request was queued.
+    pub(super) async fn unless_upstream_is_silent<T>(
+        &self,
+        fetch: &FetchRequest,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Fault> {
+        let (components, limit) = (self.components(), self.0.silence_limits.for_file(&fetch.key));
+        let asked_at = components.clock.now();
+        fetch.requester.unless_silent_for(limit, work).await.ok_or_else(|| {
+            if let Some(mirror) = components.mirrors_to_try(fetch).first().filter(|_| !fetch.requester.is_queued()) {
+                components.upstreams.record_silence(mirror, asked_at);
+            }
+            no_response_fault(&fetch.url, limit)
+        })
+    }
+}
+
+pub(super) fn no_response_fault(url: &Url, waited: Duration) -> Fault {
+    let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+    Fault::new(Cause::NoResponse { host: url.host().into(), waited_ms })
 }
 
 #[cfg(test)]

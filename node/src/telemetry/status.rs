@@ -29,7 +29,7 @@ pub use results::{
 };
 pub use settings::SettingsStatus;
 pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
-pub use uplink::{ParentProxyCheck, UplinkCheck};
+pub use uplink::{MirrorWeakness, ParentProxyCheck, UplinkCheck, WeakMirror};
 pub use why::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
 /// The complete status of a running node.
@@ -68,6 +68,9 @@ pub struct Status {
     /// The limits on concurrent downloads that this node has learned from refused requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_limits: Vec<UpstreamLimit>,
+    /// The mirrors that this node currently tries after the others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub weak_mirrors: Vec<WeakMirror>,
     #[serde(default, skip_serializing_if = "SettingsStatus::is_unknown")]
     pub settings: SettingsStatus,
 }
@@ -188,6 +191,7 @@ impl Status {
             recent_requests: vec![],
             client_notes: vec![],
             upstream_limits: vec![],
+            weak_mirrors: vec![],
             settings: SettingsStatus::default(),
         }
     }

@@ -111,7 +111,7 @@ impl UpstreamClient {
 
     /// Returns the probe of this URL's host, or `None` if too many hosts are being probed. The probe outlives its
     /// callers, so that its result is recorded.
-    fn join_or_start_reachability_probe(&self, url: &Url) -> Option<Shared<BoxFuture<'static, bool>>> {
+    pub(super) fn join_or_start_reachability_probe(&self, url: &Url) -> Option<Shared<BoxFuture<'static, bool>>> {
         let (mut probes, host) = (self.0.reachability_probes.lock(), host_and_port(url));
         if !probes.contains_key(&host) && probes.len() < REACHABILITY_PROBES_MAX {
             let (upstreams, key) = (self.clone(), host.clone());
@@ -203,6 +203,7 @@ impl UpstreamClient {
                 false => records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL),
             }
         }
+        self.0.mirror_records.end_silence(&host_and_port(url));
         let key = (HealthRecordScope::Url, url.to_string());
         match parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
             .filter(|_| is_overload_status(response.status) && !access.is_private())

@@ -2,8 +2,8 @@
 //!
 //! [`UpstreamClient::send`] performs one exchange: `connect` opens a stream to a permitted address, `exchange` sends
 //! the request and waits for the response headers, `expectation` validates them, and `body` streams the content.
-//! `records` stores why a server is avoided, and `health` contains the rules for avoiding it. `detour` connects through
-//! another server of the site, as far as `access` permits.
+//! `records` stores why a server is avoided, and `health` contains the rules for avoiding it. `weaknesses` remembers
+//! why a mirror is tried later. `detour` connects through another server of the site, as far as `access` permits.
 //!
 //! [`UpstreamClient::fetch`] also follows redirects, and keeps within the limits of each host. `limiter` decides when
 //! and how a request is sent, `queue` makes the request wait for that decision, and `dispatch` carries it out: with
@@ -41,6 +41,7 @@ mod resolve;
 mod stream;
 mod tls;
 mod uplink_check;
+mod weaknesses;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -86,6 +87,7 @@ use records::{HealthRecordScope, HealthRecords};
 use registries::RegistryTokensAndBackoffs;
 use resolve::HostResolver;
 use tls::TlsClient;
+use weaknesses::MirrorRecords;
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;
@@ -187,6 +189,7 @@ struct UpstreamClientInner {
     /// The number of bytes that have arrived over HTTP/2 and are waiting for their readers.
     unread_bytes: Arc<AtomicUsize>,
     records: Arc<HealthRecords>,
+    mirror_records: MirrorRecords,
     public_servers: PublicServers,
     reachability_probes: ReachabilityProbes,
     tokens: RegistryTokensAndBackoffs,
@@ -223,6 +226,7 @@ impl UpstreamClient {
             allows_http2: config.http2 && config.rate_limit.is_none(),
             unread_bytes: Arc::default(),
             records,
+            mirror_records: MirrorRecords::default(),
             public_servers: PublicServers::default(),
             reachability_probes: ReachabilityProbes::default(),
             tokens: RegistryTokensAndBackoffs::default(),

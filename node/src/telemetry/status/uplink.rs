@@ -26,3 +26,34 @@ pub enum ParentProxyCheck {
     /// The proxy is unreachable, rejects the login or is not a proxy, for this reason.
     Failed(String),
 }
+
+/// A reason to try a mirror after the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MirrorWeakness {
+    /// The mirror has left a request unanswered, and has not responded since.
+    Silent,
+    /// The mirror has older metadata than the node has seen, or lacks a file that another mirror has.
+    Lagging,
+    /// The mirror sends only one range for each request.
+    SingleRange,
+}
+
+/// What one mirror has recently shown.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WeakMirror {
+    /// The mirror's `HOST:PORT`.
+    pub mirror: String,
+    pub weaknesses: Vec<MirrorWeakness>,
+}
+
+impl std::fmt::Display for WeakMirror {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let describe = |weakness: &MirrorWeakness| match weakness {
+            MirrorWeakness::Silent => "is silent",
+            MirrorWeakness::Lagging => "is lagging",
+            MirrorWeakness::SingleRange => "sends only one range for each request",
+        };
+        write!(f, "{} {}", self.mirror, self.weaknesses.iter().map(describe).collect::<Vec<_>>().join(" and "))
+    }
+}

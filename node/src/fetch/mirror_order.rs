@@ -1,0 +1,108 @@
+//! Decides which mirrors a fetch tries and in which order, from what each of them has recently shown.
+
+use http::StatusCode;
+
+use super::silence::{SILENCE_LIMIT_MIN, no_response_fault};
+use super::{FetchRequest, SharedComponents};
+use crate::content::{Digest, Url, is_same_origin};
+use crate::family::ContentClass;
+use crate::fault::Fault;
+use crate::os::clock::Timestamp;
+use crate::telemetry::status::MirrorWeakness::{Lagging, SingleRange};
+use crate::upstream::UpstreamClient;
+
+/// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
+const MIRRORS_TRIED_MAX: usize = 6;
+
+impl SharedComponents {
+    /// Returns the upstream URLs for `fetch` in the order in which to try them. If the digest is known, they include
+    /// other mirrors of the same repository.
+    pub(super) fn mirrors_to_try(&self, fetch: &FetchRequest) -> Vec<Url> {
+        let mut mirrors = match fetch.needed.expected.digest() {
+            Some(_) => self.options.append_known_mirrors(&fetch.url, fetch.sources.clone()),
+            None => fetch.sources.clone(),
+        };
+        // Any client can make its server known as a mirror, so such a server gets no second chance.
+        mirrors.retain(|mirror| {
+            fetch.sources.contains(mirror) || !self.has_sent_wrong_content(mirror, fetch.needed.expected.digest())
+        });
+        self.order_by_health(mirrors, fetch)
+    }
+
+    /// Returns the mirrors that are worth trying, with the most promising first.
+    pub(super) fn order_by_health(&self, mut mirrors: Vec<Url>, fetch: &FetchRequest) -> Vec<Url> {
+        mirrors.sort_by_cached_key(|mirror| self.drawbacks_of(mirror, fetch));
+        mirrors.truncate(MIRRORS_TRIED_MAX.max(self.options.repos.configured_upstream_count(&fetch.url)));
+        mirrors
+    }
+
+    /// Returns whether there is no reason to try `mirror` after another.
+    pub(super) fn is_first_choice(&self, mirror: &Url, fetch: &FetchRequest) -> bool {
+        !self.drawbacks_of(mirror, fetch).contains(&true)
+    }
+
+    /// Lists the reasons to try `mirror` later, with the most serious first.
+    fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 6] {
+        let (upstreams, digest) = (&self.upstreams, fetch.needed.expected.digest());
+        [
+            upstreams.known_outage_error(mirror).is_some(),
+            self.has_sent_wrong_content(mirror, digest),
+            upstreams.should_avoid_silent_mirror(mirror),
+            // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
+            !fetch.sources.contains(mirror),
+            // Without a digest, any mirror may have the newest version, even if it has lagged a moment ago.
+            digest.is_some() && upstreams.has_weakness(mirror, Lagging),
+            fetch.is_zchunk() && upstreams.has_weakness(mirror, SingleRange),
+        ]
+    }
+
+    /// Returns why a request that has a copy to fall back on should not wait for `mirror`. Metadata waits for a mirror that
+    /// has only been silent, because a stale copy would hide updates.
+    pub(super) fn reason_not_to_wait_for(&self, mirror: &Url, fetch: &FetchRequest) -> Option<Fault> {
+        self.upstreams.known_outage_error(mirror).or_else(|| {
+            (fetch.needed.expected.class == ContentClass::Package && self.upstreams.should_avoid_silent_mirror(mirror))
+                .then(|| no_response_fault(mirror, SILENCE_LIMIT_MIN))
+        })
+    }
+
+    /// Returns whether `mirror` has sent wrong content for `digest`, or its host has recently contradicted its
+    /// repository's metadata.
+    pub(crate) fn has_sent_wrong_content(&self, mirror: &Url, digest: Option<&Digest>) -> bool {
+        self.upstreams.has_host_sent_wrong_content(mirror)
+            || digest.is_some_and(|digest| self.checksum_mismatches.has_mirror_failed(mirror, digest))
+    }
+}
+
+/// Records what the overlapping requests for one file show about their mirrors.
+pub(super) struct MirrorRace {
+    upstreams: UpstreamClient,
+    began_at: Timestamp,
+    /// The mirrors without a result, in the order in which they are asked.
+    pending: Vec<Url>,
+    /// The mirrors that lack the file.
+    lacking: Vec<Url>,
+}
+
+impl MirrorRace {
+    pub(super) fn new(components: &SharedComponents, mirrors: &[Url]) -> Self {
+        let (upstreams, began_at) = (components.upstreams.clone(), components.clock.now());
+        Self { upstreams, began_at, pending: mirrors.to_vec(), lacking: Vec::new() }
+    }
+
+    /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
+    /// is silent. That must be recorded now, because its request is usually dropped before it times out.
+    pub(super) fn record_result(&mut self, mirror: &Url, status: Option<StatusCode>) {
+        let Some(index) = self.pending.iter().position(|it| it == mirror) else { return };
+        let mirror = self.pending.remove(index);
+        let Some(status) = status else { return };
+        self.pending[..index].iter().for_each(|earlier| self.upstreams.record_silence(earlier, self.began_at));
+        self.lacking.extend(matches!(status.as_u16(), 404 | 410).then_some(mirror));
+    }
+
+    /// Records that `mirror` has the file, which the repository's metadata lists. The mirrors that lack it are lagging.
+    pub(super) fn record_supplier_of_listed_file(&self, mirror: &Url) {
+        for other in self.lacking.iter().filter(|other| !is_same_origin(other, mirror)) {
+            self.upstreams.record_weakness(other, Lagging);
+        }
+    }
+}
