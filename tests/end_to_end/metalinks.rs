@@ -109,3 +109,59 @@ fn metadata_is_stale_while_its_metalink_cannot_be_refreshed() {
         node.wait_for(|| get(&node, "/-/freshness/lab/repodata/repomd.xml").status == status);
     }
 }
+
+const REPOMD_PATH: &str = "/r/repodata/repomd.xml";
+
+fn repomd_of_day(day: u8) -> Vec<u8> {
+    format!("<repomd><revision>{day}</revision></repomd>").into()
+}
+
+/// Starts one mirror for each of `days`, and a node whose metalink names the second day, and the first as an alternate.
+fn start_after_push<const COUNT: usize>(days: [u8; COUNT]) -> ([Origin; COUNT], Node) {
+    let (lists, mirrors) = (Origin::start(), days.map(|_| Origin::start()));
+    mirrors.iter().zip(days).for_each(|(mirror, day)| mirror.put(REPOMD_PATH, Page::new(repomd_of_day(day))));
+    let [newest, alternate] = [2, 1].map(|day| {
+        let digest = imirror_tests::sha256_hex(&repomd_of_day(day));
+        format!("<verification><hash type=\"sha256\">{digest}</hash></verification>")
+    });
+    let versions = format!("{newest}<alternates><alternate>{alternate}</alternate></alternates><resources>");
+    let metalink = metalink_page(&mirrors.each_ref().map(|mirror| mirror.url("/r")));
+    lists.put(
+        METALINK_PATH,
+        Page::new(String::from_utf8_lossy(&metalink.body).replace("<resources>", &versions).into()),
+    );
+    let allow: Vec<_> = mirrors.iter().chain([&lists]).map(Origin::address).collect();
+    let node = Node::start(&allow, &format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(METALINK_PATH)));
+    (mirrors, node)
+}
+
+fn served_repomd(node: &Node) -> Vec<u8> {
+    get(node, "/lab/repodata/repomd.xml").body
+}
+
+#[test]
+fn alternate_version_is_served_after_one_search_and_blames_no_mirror() {
+    let (mirrors, node) = start_after_push([1; 4]);
+    (0..3).for_each(|_| assert_eq!(served_repomd(&node), repomd_of_day(1)));
+    node.wait_for(|| mirrors.iter().all(|mirror| mirror.requests(REPOMD_PATH).len() == 1));
+    node.wait_for(|| node.status()["weak_mirrors"].is_null());
+    assert!(!String::from_utf8(get(&node, "/-/api/health").body).unwrap().contains("checksum_mismatches"));
+}
+
+#[test]
+fn client_does_not_wait_for_a_later_mirror_whose_newer_version_the_next_client_gets() {
+    let (mirrors, node) = start_after_push([1, 1, 2]);
+    mirrors[2].put(REPOMD_PATH, mirrors[2].page(REPOMD_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    assert_eq!(served_repomd(&node), repomd_of_day(1));
+    mirrors[2].release_stalled_responses();
+    node.wait_for(|| served_repomd(&node) == repomd_of_day(2));
+}
+
+#[test]
+fn silent_or_outdated_first_mirror_does_not_hide_the_newest_version() {
+    for (misbehaviour, day) in [(Misbehaviour::NoResponse, 2), (Misbehaviour::None, 0)] {
+        let (mirrors, node) = start_after_push([day, 2]);
+        mirrors[0].put(REPOMD_PATH, mirrors[0].page(REPOMD_PATH).with_misbehaviour(misbehaviour));
+        assert_eq!(served_repomd(&node), repomd_of_day(2));
+    }
+}

@@ -29,6 +29,7 @@ mod start;
 mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
+mod version_search;
 mod zchunk;
 mod zones;
 
@@ -68,6 +69,7 @@ pub(crate) use prefetch::{copy_into_cache, write_and_commit};
 pub(crate) use request::{CachingPolicy, FetchRequest};
 pub(crate) use rfc9111::{Rfc9111FetchState, Rfc9111Outcome};
 pub(crate) use stored::{head_with_merged_etags, matches_digest};
+pub(crate) use version_search::{FoundVersion, VersionRank, VersionSearch};
 
 use download::{DownloadEngine, EngineOptions};
 use pending::PendingFetches;

@@ -11,6 +11,7 @@ mod consistency;
 mod fallback;
 mod imported;
 mod index_loading;
+mod metalinks;
 mod patches;
 mod rechecks;
 mod signatures;
@@ -33,7 +34,7 @@ use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, SharedComponents, UsableCopy};
 use crate::mirror_lists::MirrorListRefresher;
 use crate::os::clock::Timestamp;
-use crate::repository::{KnownRepository, ListedFile, metalink, root};
+use crate::repository::{KnownRepository, ListedFile, TRACKED_REPOSITORIES_MAX, metalink, root};
 use crate::rules::FetchPurpose;
 use crate::rules::packages::RequestDirectives;
 use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
@@ -73,6 +74,8 @@ struct RepositorySnapshotsInner {
     unverified_requests: index_loading::UnverifiedRequests,
     /// When each top-level metadata file was last kept in service because its next generation was incomplete.
     held_updates: Cache<KeyHash, Timestamp>,
+    /// When the mirrors were last searched in vain for the version of `repomd.xml` with this key.
+    version_searches: Cache<KeyHash, Timestamp>,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
@@ -95,6 +98,7 @@ impl RepositorySnapshots {
             index_load_attempts: index_loading::IndexLoadAttempts::default(),
             unverified_requests: index_loading::UnverifiedRequests::new(),
             held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
+            version_searches: Cache::new(TRACKED_REPOSITORIES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
             patching_slot: Semaphore::new(1),

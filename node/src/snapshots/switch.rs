@@ -3,106 +3,31 @@
 //!
 //! New top-level metadata is downloaded under a temporary key, so that the old version stays available. The new version
 //! is served unless its signature is invalid, it comes from a lagging mirror, or the mirror lacks a file that it lists
-//! (`consistency.rs`). If the repository has a metalink, only versions that the metalink permits are accepted.
+//! (`consistency.rs`). If the repository has a metalink, `metalinks.rs` chooses the version.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use http::StatusCode;
 use tokio::time::{Instant, timeout_at};
 
 use super::RepositorySnapshots;
 use crate::content::{KeyHash, Url};
-use crate::fault::{Cause, Fault};
+use crate::fault::Fault;
 use crate::fetch::{
     Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, SharedFetchKey,
     SourceOutcome, UpdateDelayReason, head_with_merged_etags, is_caching_failure,
 };
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::repository::metalink::RepomdVersions;
-use crate::repository::{ExpectedChecksum, root};
+use crate::repository::root;
 use crate::store::{CacheEntry, NewObjectMetadata};
 
 /// New top-level metadata that takes longer than this is streamed to clients, which would otherwise time out. pacman
 /// gives up after ten seconds without a byte.
 const WAIT_BEFORE_STREAMING: Duration = Duration::from_secs(5);
 
-/// Maximum number of `repomd.xml` versions from a metalink to try. Older versions are needed while the mirrors are
-/// still synchronising.
-const REPOMD_VERSIONS_TRIED_MAX: usize = 3;
-
 impl RepositorySnapshots {
-    /// Fetches the newest version of `repomd.xml` whose checksum the repository's metalink lists and that the cache or
-    /// any mirror has. If there is none, the cached version is kept.
-    pub(super) async fn fetch_repomd_listed_in_metalink(
-        &self,
-        fetch: FetchRequest,
-        permitted: &RepomdVersions,
-    ) -> FetchOutcome {
-        let mut first_failure = None;
-        for (digest, size) in permitted.digests_and_sizes().take(REPOMD_VERSIONS_TRIED_MAX) {
-            // Fetch by digest, because peers may have a different version under the same URL.
-            let listed = fetch.clone().with_checksum(&ExpectedChecksum { digest, size });
-            if let Some(entry) = self.components().find_cached_entry(&fetch.url, &listed.needed.expected).await {
-                if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
-                    // An outdated metalink confirms nothing.
-                    let failure =
-                        self.mirror_list_of(&fetch.url).and_then(|(lists, repo)| lists.refresh_failure(&repo));
-                    return failure.map_or(FetchOutcome::Revalidated, FetchOutcome::Stale);
-                }
-                // This version of `repomd.xml` is already cached, possibly under another URL, so register it under the
-                // requested URL.
-                let url = &fetch.url;
-                let Some(linked) =
-                    self.components().store.add_key_for_object(&entry, url.key_hash(), url.clone()).await
-                else {
-                    return FetchOutcome::Failed(Fault::internal(
-                        "The cached file was removed while this request was being handled. Try again.",
-                    ));
-                };
-                self.fetcher.parse_metadata_if_new(url, &linked).await;
-                return FetchOutcome::Replaced(linked);
-            }
-
-            let outcome = match self.fetch_file_or_switch_metadata(listed).await {
-                FetchOutcome::Downloading(download) => {
-                    // The file is small, so verify it completely before serving any of it.
-                    if let Some(entry) = download.wait_until_stored().await {
-                        self.components().store.link_url_and_digest(&entry).await;
-                        return FetchOutcome::Downloading(download);
-                    }
-                    if download.could_not_be_cached() {
-                        return FetchOutcome::Downloading(download);
-                    }
-                    FetchOutcome::Failed(Fault::internal(
-                        "no mirror has the version of repomd.xml that the metalink lists",
-                    ))
-                }
-                FetchOutcome::Replaced(entry) => {
-                    self.components().store.link_url_and_digest(&entry).await;
-                    return FetchOutcome::Replaced(entry);
-                }
-                // The mirror's file has the length that the metalink lists, but this node's disk cannot store it, so
-                // pass it through.
-                passed @ FetchOutcome::Unshared(_, StatusCode::OK) if self.components().store.has_disk_problem() => {
-                    return passed;
-                }
-                other => other,
-            };
-            // If upstream is unreachable, stop, because trying an older version would fail too.
-            let should_stop = !is_missing_upstream(&outcome);
-            let outcome = first_failure.get_or_insert(outcome);
-            if should_stop {
-                return outcome.clone();
-            }
-        }
-        first_failure.unwrap_or_else(|| {
-            FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"))
-        })
-    }
-
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also decides
     /// whether to serve that version.
     pub(super) async fn fetch_file_or_switch_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
@@ -145,7 +70,7 @@ impl RepositorySnapshots {
     }
 
     /// Downloads the new top-level metadata `next` and starts to serve it, or joins the request that is already doing so.
-    async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
+    pub(super) async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
         let NewTopLevelMetadata { mut download, from, mut lease } = next;
         let key = next_version_key(&fetch.url);
         download.metadata =
@@ -300,17 +225,4 @@ impl RepositorySnapshots {
 /// Returns the cache key under which a new version of the top-level metadata at `url` is downloaded.
 fn next_version_key(url: &Url) -> KeyHash {
     KeyHash::of(format!("next {url}").as_bytes())
-}
-
-/// Returns whether the mirrors were reachable but did not have the requested version.
-fn is_missing_upstream(outcome: &FetchOutcome) -> bool {
-    use Cause::*;
-    match outcome {
-        FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => !matches!(
-            fault.cause,
-            NameNotFound { .. } | Refused { .. } | NoConnection { .. } | Tls { .. } | NoResponse { .. }
-        ),
-        FetchOutcome::SmallResponse(_) | FetchOutcome::Unshared(..) => true,
-        _ => false,
-    }
 }

@@ -1,0 +1,189 @@
+//! Searches the mirrors for the newest version of a small file of which several versions are valid, as a metalink lists
+//! them for `repomd.xml`. An older valid version is an ordinary result, because mirrors take hours to follow a push.
+//!
+//! Two mirrors are asked at once, so that one lagging or silent mirror costs no time. A client does not wait for the
+//! others, unless these two have no valid version.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use http::header::{CACHE_CONTROL, CONTENT_LENGTH};
+use http::{Method, StatusCode};
+use imirror_common::hashing::digest_of;
+use imirror_protocol::download::timeouts;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::mirror_order::MirrorRace;
+use super::mirrors::{MirrorResponse, REVALIDATE_WITH_ORIGIN};
+use super::response::MirrorResults;
+use super::{FetchRequest, Fetcher, SourceOutcome};
+use crate::content::Url;
+use crate::fault::Fault;
+use crate::os::hedge::HedgedAttempts;
+use crate::os::tasks;
+use crate::repository::ExpectedChecksum;
+use crate::rules::RequestResponseTimes;
+use crate::telemetry::status::MirrorWeakness;
+use crate::upstream::UpstreamBody;
+
+/// The number of mirrors that are asked at once, and for which a client waits.
+const FIRST_MIRRORS: usize = 2;
+
+/// How long an older valid version waits for the other of the first mirrors. It allows for a TLS handshake more.
+const SLOWER_MIRROR_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Fedora's `repomd.xml` has about 7 kB.
+const FILE_BYTES_MAX: usize = 1024 * 1024;
+
+/// The place of a version in the list of valid ones, where 0 is the newest.
+pub(crate) type VersionRank = usize;
+
+/// The rank of a mirror that lacks the file, or whose version is not valid.
+const UNLISTED: VersionRank = VersionRank::MAX;
+
+/// A valid version, whose body is in memory.
+pub(crate) struct FoundVersion {
+    pub(crate) rank: VersionRank,
+    mirror: Url,
+    response: MirrorResponse,
+}
+
+pub(crate) struct VersionSearch {
+    fetcher: Fetcher,
+    attempts: HedgedAttempts<'static, (Url, Result<FoundVersion, Fault>)>,
+    race: MirrorRace,
+    /// Those of the first mirrors that have no result yet.
+    awaited: Vec<Url>,
+    /// The mirrors that have responded, each with the rank of its version.
+    ranks: Vec<(Url, VersionRank)>,
+    /// The rank of the newest version that has been found or was already known.
+    newest_rank: VersionRank,
+    newest: Option<FoundVersion>,
+    first_fault: Option<Fault>,
+}
+
+impl VersionSearch {
+    /// Begins to search the mirrors of `fetch` for the `valid` versions, of which the node has the one with `known_rank`.
+    pub(crate) fn begin(
+        fetcher: &Fetcher,
+        fetch: &FetchRequest,
+        valid: &[ExpectedChecksum],
+        known_rank: Option<VersionRank>,
+    ) -> Self {
+        let mirrors = fetcher.components().mirrors_to_try(fetch);
+        let ask = |mirror: &Url| {
+            let request = request_version(fetcher.clone(), fetch.clone(), mirror.clone(), valid.to_vec());
+            let mirror = mirror.clone();
+            // The request outlives the search, so that a mirror which was only slower does not remain silent.
+            async move {
+                let result = tasks::spawn("request a version", request).await;
+                (mirror, result.unwrap_or_else(|_| Err(Fault::internal("the request ended without a result"))))
+            }
+            .boxed()
+        };
+        Self {
+            fetcher: fetcher.clone(),
+            attempts: HedgedAttempts::new(timeouts::MIRROR_RESPONSE, mirrors.iter().map(ask))
+                .starting_with(FIRST_MIRRORS),
+            race: MirrorRace::new(fetcher.components(), &mirrors),
+            awaited: mirrors.into_iter().take(FIRST_MIRRORS).collect(),
+            ranks: Vec::new(),
+            newest_rank: known_rank.unwrap_or(UNLISTED),
+            newest: None,
+            first_fault: None,
+        }
+    }
+
+    /// Returns the newest version on the first mirrors, or else the first valid one on another.
+    ///
+    /// # Errors
+    /// Fails with the first mirror's error if no mirror has a valid version.
+    pub(crate) async fn find_without_delay(&mut self) -> Result<FoundVersion, Fault> {
+        while self.newest.is_none() && self.take_next_result().await {}
+        let first_mirrors = async { while !self.awaited.is_empty() && self.take_next_result().await {} };
+        let _ = timeout(SLOWER_MIRROR_TIMEOUT, first_mirrors).await;
+        let no_mirror = || Fault::internal("no upstream URL is known for this file");
+        self.newest.take().ok_or_else(|| self.first_fault.take().unwrap_or_else(no_mirror))
+    }
+
+    /// Asks the remaining mirrors, and returns whether one has a newer version. That mirror is then asked first.
+    pub(crate) async fn finish(mut self) -> bool {
+        let rank = self.newest_rank;
+        while self.take_next_result().await {}
+        self.newest_rank < rank
+    }
+
+    /// Waits for one mirror. Returns false if there is nothing left to find.
+    async fn take_next_result(&mut self) -> bool {
+        if self.newest_rank == 0 {
+            return false;
+        }
+        let Some((mirror, result)) = self.attempts.next().await else { return false };
+        self.awaited.retain(|it| *it != mirror);
+        self.race.record_result(&mirror, result.is_ok().then_some(StatusCode::OK));
+        match result {
+            Ok(found) if found.rank == UNLISTED => {
+                let detail = "a version of the metadata that the metalink does not list";
+                self.first_fault.get_or_insert(Fault::malformed_response(mirror.authority(), detail));
+                self.ranks.push((mirror, UNLISTED));
+            }
+            Ok(found) => {
+                self.ranks.push((mirror, found.rank));
+                self.newest_rank = self.newest_rank.min(found.rank);
+                self.newest = self.newest.take().into_iter().chain([found]).min_by_key(|it| it.rank);
+            }
+            Err(fault) => {
+                self.ranks.extend((fault.http_status() == StatusCode::NOT_FOUND).then_some((mirror, UNLISTED)));
+                self.first_fault.get_or_insert(fault);
+            }
+        }
+        for (mirror, _) in self.ranks.iter().filter(|(_, rank)| *rank > self.newest_rank) {
+            self.fetcher.components().upstreams.record_weakness(mirror, MirrorWeakness::Lagging);
+        }
+        true
+    }
+}
+
+async fn request_version(
+    fetcher: Fetcher,
+    fetch: FetchRequest,
+    mirror: Url,
+    valid: Vec<ExpectedChecksum>,
+) -> Result<FoundVersion, Fault> {
+    let components = fetcher.components();
+    if let Some(fault) = fetch.cached.as_ref().and_then(|_| components.reason_not_to_wait_for(&mirror, &fetch)) {
+        return Err(fault);
+    }
+    let mut request = fetch.upstream_request(Method::GET, &mirror, &components.hops);
+    // The mirror need not have the version that `fetch` prefers, and a parent cache can have an older one.
+    request.checksum = None;
+    request.headers.entry(CACHE_CONTROL).or_insert(REVALIDATE_WITH_ORIGIN);
+    let requested_at = components.clock.now();
+    let mut response = components.upstreams.fetch_with_redirect_policy(request, true).await?;
+    let exchange = RequestResponseTimes { requested_at, responded_at: components.clock.now() };
+    if response.status != StatusCode::OK {
+        return Err(Fault::from_http_status(mirror.authority(), response.status, &response.headers));
+    }
+    let (body, read_result) = fetch.requester.run_local_task(response.body.read_up_to(FILE_BYTES_MAX)).await;
+    components.telemetry.count_bytes_from_upstream(body.len() as u64);
+    read_result?;
+    let rank = valid.iter().position(|it| digest_of(it.digest.algorithm(), &body).as_ref() == Some(&it.digest));
+    response.headers.insert(CONTENT_LENGTH, body.len().into());
+    let (sender, chunks) = mpsc::channel(1);
+    let _ = sender.send(body).await;
+    response.body = UpstreamBody::assembled(chunks, &response.headers, mirror.host());
+    let response = MirrorResponse { response, partial: None, exchange };
+    Ok(FoundVersion { rank: rank.unwrap_or(UNLISTED), mirror, response })
+}
+
+impl Fetcher {
+    /// Continues `fetch`, which must expect the version in `found`, as if its own request had returned that version.
+    pub(crate) async fn fetch_found_version(&self, fetch: &FetchRequest, found: FoundVersion) -> SourceOutcome {
+        let (sources, mut results) = (self.sources_for(fetch), MirrorResults::default());
+        match self.evaluate_mirror_response(fetch, &sources, &found.mirror, found.response, &mut results).await {
+            Some(outcome) => outcome,
+            None => self.outcome_after_all_mirrors(fetch, &sources, results).await,
+        }
+    }
+}
