@@ -61,3 +61,26 @@ fn index_is_assembled_from_its_changed_chunks_as_far_as_the_server_supports_rang
         }
     }
 }
+
+#[test]
+#[ignore = "needs nginx and zchunk"]
+fn mirror_that_sends_only_the_first_range_is_left_for_another() {
+    let root = tempfile::tempdir().unwrap();
+    let files = Nginx::start_mirror(&format!("root {};", root.path().display()));
+    let single = Nginx::start_mirror(&format!(
+        r#"if ($http_range ~ "^([^,]*)") {{ set $first $1; }} proxy_set_header Range $first; proxy_pass http://{};"#,
+        files.address()
+    ));
+    let addresses = [&single, &files].map(|mirror| mirror.address().to_string());
+    let urls = addresses.each_ref().map(|address| format!("http://{address}"));
+    let node = Node::start(&addresses.each_ref().map(String::as_str), &format!("[repos.lab]\nupstreams = {urls:?}\n"));
+    let index_requests = || single.requests().iter().filter(|request| request.path.ends_with(".zck")).count();
+    for day in 1..=3 {
+        let (path, index) = publish(root.path(), day);
+        node.get(&format!("{}/repodata/repomd.xml", urls[0]));
+        assert!(node.get(&format!("{}/{path}", urls[0])).body == index);
+        node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 2000 + day);
+    }
+    assert_eq!(node.status()["weak_mirrors"][0]["weaknesses"][0], "single-range");
+    assert!(index_requests() <= 4, "the first index, two parts of the next header, and one of its ranges");
+}

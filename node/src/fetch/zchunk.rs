@@ -4,13 +4,16 @@
 //! while it arrives, verifies its digest, and requests the rest in the ordinary way if the assembly fails.
 
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{HeaderValue, Method, StatusCode};
+use imirror_protocol::download::timeouts;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 
 use super::{FetchRequest, Fetcher};
 use crate::content::Url;
@@ -19,6 +22,7 @@ use crate::os::tasks;
 use crate::repository::zchunk::{ReusedRange, ZchunkHeader};
 use crate::rules::resume::ContentRange;
 use crate::store::Blob;
+use crate::telemetry::status::MirrorWeakness::SingleRange;
 use crate::upstream::{RangesReader, UpstreamBody, UpstreamResponse};
 
 /// Apache sends the whole file if a request has more ranges than this.
@@ -27,8 +31,16 @@ const RANGES_PER_REQUEST_MAX: usize = 200;
 /// The divisor for the number of ranges in a request after the server has refused that many.
 const RANGE_COUNT_DIVISOR: usize = 8;
 
-/// Each request costs a round trip. If the missing ranges need more requests than this, nearby ranges are merged.
-const REQUESTS_MAX: usize = 64;
+/// The rate, in bytes per second, at which a round trip is weighed against bytes that the node already has. The uplink's
+/// rate is usually not known yet when a refresh begins, and an overestimate costs at most the whole file.
+const ASSUMED_BYTES_PER_SECOND: f64 = 1_250_000.0;
+
+/// How long the round trips of one file may take together, and the bounds for their number.
+const ROUND_TRIPS_TIME_MAX: Duration = Duration::from_secs(3);
+const REQUEST_COUNTS: RangeInclusive<usize> = 8..=256;
+
+/// The round trips that it takes to find out, on new connections, how many ranges a server accepts.
+const ROUND_TRIPS_TO_FIND_RANGE_LIMIT: u64 = 16;
 
 impl Fetcher {
     /// Requests a zchunk file from `source`, without the chunks that the site has in an earlier version. Returns `None` if
@@ -44,7 +56,8 @@ impl Fetcher {
         let Some((old, old_header)) = self.open_zchunk_predecessor(fetch).await else { return Ok(None) };
         let (output, chunks) = mpsc::channel(1);
         let (fetcher, fetch, source) = (self.clone(), fetch.clone(), source.clone());
-        let mut assembly = Assembly { fetcher, fetch, source, old, reused: VecDeque::new(), position: 0, output };
+        let (reused, round_trip) = (VecDeque::new(), Duration::MAX);
+        let mut assembly = Assembly { fetcher, fetch, source, round_trip, old, reused, position: 0, output };
         // The new header is about as long as the old one.
         let first = assembly.request(std::slice::from_ref(&(0..old_header.length))).await?;
         let total = match ContentRange::from_headers(&first.headers) {
@@ -91,6 +104,8 @@ struct Assembly {
     fetcher: Fetcher,
     fetch: FetchRequest,
     source: Url,
+    /// The shortest time that a response has taken to begin.
+    round_trip: Duration,
     old: Arc<Blob>,
     /// The parts of the file that can be copied from `old`, in ascending order.
     reused: VecDeque<ReusedRange>,
@@ -103,21 +118,85 @@ impl Assembly {
     /// Writes the file of `total` bytes. `first` is the response for as many bytes as `old_header` has.
     async fn run(&mut self, first: UpstreamResponse, old_header: &ZchunkHeader, total: u64) -> Result<(), Fault> {
         self.reused = self.receive_header(first, old_header.length).await?.ranges_shared_with(old_header).into();
-        let (mut ranges_per_request, mut requests_left) = (RANGES_PER_REQUEST_MAX, REQUESTS_MAX);
-        loop {
-            let mut missing =
-                missing_ranges(self.reused.make_contiguous(), self.position..total, ranges_per_request * requests_left);
-            missing.truncate(ranges_per_request);
+        let upstreams = self.fetcher.components().upstreams.clone();
+        let is_single = upstreams.has_weakness(&self.source, SingleRange);
+        let (mut ranges_per_request, mut may_change_mirror) =
+            (if is_single { 1 } else { RANGES_PER_REQUEST_MAX }, true);
+        for sent in 0..=*REQUEST_COUNTS.end() {
+            let missing = self.next_ranges(total, ranges_per_request, sent);
             if missing.is_empty() {
                 return self.copy_until(total).await;
             }
-            requests_left = requests_left.checked_sub(1).ok_or_else(|| self.unusable("fewer ranges than requested"))?;
-            match self.request(&missing).await? {
-                response if response.status == StatusCode::PARTIAL_CONTENT => self.receive(response, |_| {}).await?,
-                _ if missing.len() > 1 => ranges_per_request = (missing.len() / RANGE_COUNT_DIVISOR).max(1),
-                response => return Err(self.unusable(format!("status {} for a range request", response.status))),
+            let response = self.request(&missing).await?;
+            let is_rest_cheap = total - self.position <= ROUND_TRIPS_TO_FIND_RANGE_LIMIT * self.bytes_per_round_trip();
+            let accepted = match response.status {
+                StatusCode::PARTIAL_CONTENT => {
+                    self.receive(response, |_| {}).await?;
+                    missing.iter().take_while(|range| range.end <= self.position).count()
+                }
+                StatusCode::OK if is_rest_cheap => return self.receive_rest_of_whole_file(response).await,
+                _ if missing.len() > 1 => missing.len() / RANGE_COUNT_DIVISOR,
+                status => return Err(self.unusable(format!("status {status} for a range request"))),
+            };
+            if accepted < missing.len() {
+                ranges_per_request = accepted.max(1);
+            }
+            if ranges_per_request == 1 && missing.len() > 1 {
+                upstreams.record_weakness(&self.source, SingleRange);
+                if std::mem::take(&mut may_change_mirror) && self.change_to_mirror_with_several_ranges(total).await? {
+                    ranges_per_request = RANGES_PER_REQUEST_MAX;
+                }
             }
         }
+        Err(self.unusable("fewer ranges than requested"))
+    }
+
+    /// Returns the ranges for the next request, after `sent` earlier ones.
+    fn next_ranges(&mut self, total: u64, ranges_per_request: usize, sent: usize) -> Vec<Range<u64>> {
+        let affordable = ROUND_TRIPS_TIME_MAX.div_duration_f64(self.round_trip) as usize;
+        let requests = affordable.clamp(*REQUEST_COUNTS.start(), *REQUEST_COUNTS.end()).saturating_sub(sent);
+        let costs = RequestCosts { ranges_per_request, requests_max: requests, bytes: self.bytes_per_round_trip() };
+        let mut missing = missing_ranges(self.reused.make_contiguous(), self.position..total, costs);
+        missing.truncate(ranges_per_request);
+        missing
+    }
+
+    fn bytes_per_round_trip(&self) -> u64 {
+        (self.round_trip.as_secs_f64() * ASSUMED_BYTES_PER_SECOND) as u64
+    }
+
+    /// Requests the missing ranges from the best other mirror, and continues with it if it sends them. Returns whether it
+    /// does.
+    async fn change_to_mirror_with_several_ranges(&mut self, total: u64) -> Result<bool, Fault> {
+        let missing = self.next_ranges(total, RANGES_PER_REQUEST_MAX, 0);
+        let components = self.fetcher.components();
+        let mut mirrors = components.mirrors_to_try(&self.fetch).into_iter();
+        let other = mirrors.find(|mirror| components.is_first_choice(mirror, &self.fetch));
+        let Some(other) = other.filter(|_| missing.len() > 1) else { return Ok(false) };
+        let previous = std::mem::replace(&mut self.source, other);
+        match timeout(timeouts::MIRROR_RESPONSE, self.request(&missing)).await {
+            Ok(Ok(response))
+                if response.status == StatusCode::PARTIAL_CONTENT && !response.headers.contains_key(CONTENT_RANGE) =>
+            {
+                self.receive(response, |_| {}).await.map(|()| true)
+            }
+            _ => {
+                self.source = previous;
+                Ok(false)
+            }
+        }
+    }
+
+    async fn receive_rest_of_whole_file(&mut self, mut response: UpstreamResponse) -> Result<(), Fault> {
+        let mut skipped = self.position;
+        while let Some(mut chunk) = response.body.next_chunk().await? {
+            self.fetcher.components().telemetry.count_bytes_from_upstream(chunk.len() as u64);
+            skipped -= chunk.split_to(chunk.len().min(usize::try_from(skipped).unwrap_or(usize::MAX))).len() as u64;
+            if !chunk.is_empty() {
+                self.write(chunk).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn receive_header(&mut self, first: UpstreamResponse, first_length: u64) -> Result<ZchunkHeader, Fault> {
@@ -136,14 +215,17 @@ impl Assembly {
         tasks::block_in_place(|| ZchunkHeader::read(&bytes[..])).map_err(|error| self.unusable(error))
     }
 
-    async fn request(&self, ranges: &[Range<u64>]) -> Result<UpstreamResponse, Fault> {
+    async fn request(&mut self, ranges: &[Range<u64>]) -> Result<UpstreamResponse, Fault> {
         let components = self.fetcher.components();
         let ranges: Vec<String> = ranges.iter().map(|range| format!("{}-{}", range.start, range.end - 1)).collect();
         let mut request = self.fetch.upstream_request(Method::GET, &self.source, &components.hops);
         request
             .headers
             .extend(HeaderValue::try_from(format!("bytes={}", ranges.join(","))).map(|value| (RANGE, value)));
-        components.upstreams.fetch_with_redirect_policy(request, true).await
+        let sent_at = Instant::now();
+        let response = components.upstreams.fetch_with_redirect_policy(request, true).await?;
+        self.round_trip = self.round_trip.min(sent_at.elapsed());
+        Ok(response)
     }
 
     /// Writes the ranges in `response` and the reused bytes before each of them. `inspect` sees the received bytes.
@@ -184,16 +266,32 @@ impl Assembly {
     }
 }
 
-/// Returns the parts of `within` that `reused` does not cover. The closest ranges are merged until at most `count_max`
-/// remain, or only one.
-fn missing_ranges(reused: &[ReusedRange], within: Range<u64>, count_max: usize) -> Vec<Range<u64>> {
+/// What the requests to a mirror can carry, and what each of them costs.
+#[derive(Clone, Copy)]
+struct RequestCosts {
+    /// At least 1.
+    ranges_per_request: usize,
+    /// One request is always permitted.
+    requests_max: usize,
+    /// The number of bytes that take as long as a request's round trip.
+    bytes: u64,
+}
+
+/// Returns the parts of `within` that `reused` does not cover. The closest ranges are merged, until each request after the
+/// first saves more bytes than it costs.
+fn missing_ranges(reused: &[ReusedRange], within: Range<u64>, costs: RequestCosts) -> Vec<Range<u64>> {
     let starts = [0].into_iter().chain(reused.iter().map(|it| it.range.end));
     let ends = reused.iter().map(|it| it.range.start).chain([u64::MAX]);
     let gaps = starts.zip(ends).map(|(start, end)| start.max(within.start)..end.min(within.end));
     let gaps: Vec<Range<u64>> = gaps.filter(|gap| !gap.is_empty()).collect();
     let mut splits: Vec<usize> = (1..gaps.len()).collect();
-    splits.sort_by_key(|at| std::cmp::Reverse(gaps[*at].start - gaps[at - 1].end));
-    splits.truncate(count_max.saturating_sub(1));
+    let saved_bytes = |at: &usize| gaps[*at].start - gaps[at - 1].end;
+    splits.sort_by_key(|at| std::cmp::Reverse(saved_bytes(at)));
+    let in_first_request = splits.len().min(costs.ranges_per_request - 1);
+    let further_requests =
+        splits[in_first_request..].chunks(costs.ranges_per_request).take(costs.requests_max.saturating_sub(1));
+    let worthwhile = further_requests.take_while(|splits| splits.iter().map(saved_bytes).sum::<u64>() >= costs.bytes);
+    splits.truncate(in_first_request + worthwhile.map(<[_]>::len).sum::<usize>());
     splits.extend([0, gaps.len()]);
     splits.sort_unstable();
     splits.dedup();
@@ -205,13 +303,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn closest_missing_ranges_are_merged_first() {
+    fn closest_missing_ranges_are_merged_until_each_request_pays() {
         let reused = [10..20, 20..40, 50..55, 60..80].map(|range| ReusedRange { range, old_offset: 0 });
-        assert_eq!(missing_ranges(&reused, 5..90, 9), [5..10, 40..50, 55..60, 80..90]);
-        assert_eq!(missing_ranges(&reused, 5..90, 3), [5..10, 40..60, 80..90]);
-        assert_eq!(missing_ranges(&reused, 5..90, 2), [5..10, 40..90]);
-        assert_eq!(missing_ranges(&reused, 15..70, 9), [40..50, 55..60]);
-        assert_eq!(missing_ranges(&reused, 15..70, 0).pop(), Some(40..60));
-        assert_eq!(missing_ranges(&reused, 60..80, 9), []);
+        let missing = |within, ranges_per_request, requests_max, bytes| {
+            missing_ranges(&reused, within, RequestCosts { ranges_per_request, requests_max, bytes })
+        };
+        assert_eq!(missing(5..90, 9, 1, 1000), [5..10, 40..50, 55..60, 80..90]);
+        assert_eq!(missing(5..90, 3, 1, 0), [5..10, 40..60, 80..90]);
+        assert_eq!(missing(5..90, 1, 2, 0), [5..10, 40..90]);
+        assert_eq!(missing(15..70, 9, 1, 0), [40..50, 55..60]);
+        assert_eq!(missing(15..70, 1, 0, 0).pop(), Some(40..60));
+        assert_eq!(missing(60..80, 9, 1, 0), []);
+        // The reused parts have 30, 5 and 20 bytes.
+        assert_eq!(missing(5..90, 1, 9, 20), [5..10, 40..60, 80..90]);
+        assert_eq!(missing(5..90, 1, 9, 31).pop(), Some(5..90));
+        assert_eq!((missing(5..90, 2, 9, 25).len(), missing(5..90, 2, 9, 26).len()), (4, 2));
     }
 }
