@@ -83,12 +83,13 @@ impl Fetcher {
 
     async fn open_zchunk_predecessor(&self, fetch: &FetchRequest) -> Option<(Arc<Blob>, ZchunkHeader)> {
         // Only the digest shows whether the reused chunks were the right ones.
-        fetch
+        let digest = fetch
             .needed
             .expected
             .digest()
             .filter(|digest| !self.components().checksum_mismatches.has_digest_failed(digest))?;
-        for file in self.components().options.generations.earlier_versions_of_file(&fetch.url) {
+        let versions = self.components().options.generations.versions_of_file(&fetch.url);
+        for file in versions.into_iter().filter(|file| file.checksum.digest != *digest) {
             if let Some(blob) = self.open_file_within_site(&file).await {
                 let reader = blob.clone().reader();
                 let header = tasks::run_blocking("read a zchunk header", || ZchunkHeader::read(reader)).await;

@@ -54,16 +54,17 @@ impl MetadataGenerations {
         changes
     }
 
-    /// Returns the versions that the earlier generations list of the file at `url`, newest first.
-    pub fn earlier_versions_of_file(&self, url: &Url) -> Vec<ListedFile> {
+    /// Returns the versions of the file at `url` in the same format that the retained generations list, newest first. The
+    /// file itself need not be listed, because the prefetcher requests it before its metadata is served.
+    pub fn versions_of_file(&self, url: &Url) -> Vec<ListedFile> {
+        let kind = |path: &str| (index_identity(path), path.rsplit_once('.').map(|(_, format)| format.to_owned()));
         let versions = self.find_in_repositories(url, |_, top_level, path| {
-            let (current, earlier) = top_level.generations.split_first()?;
-            let path = path
-                .strip_prefix(&*top_level.relative_path)
-                .filter(|path| current.listing.files.contains_key(*path))?;
-            let version_in =
-                |old: &MetadataListing| top_level.file_in(old, old.path_of_replacement_file(&current.listing, path)?);
-            Some(earlier.iter().filter_map(|generation| version_in(&generation.listing)).collect())
+            let wanted = kind(path.strip_prefix(&*top_level.relative_path)?);
+            let version_in = |listing: &MetadataListing| {
+                top_level.file_in(listing, listing.files.keys().find(|path| kind(path) == wanted)?)
+            };
+            let versions = top_level.generations.iter().filter_map(|generation| version_in(&generation.listing));
+            Some(versions.collect::<Vec<_>>()).filter(|versions| !versions.is_empty())
         });
         versions.unwrap_or_default()
     }
