@@ -5,6 +5,7 @@
 mod access;
 mod apk;
 mod apt_cacher_ng;
+mod arch;
 mod bad_inputs;
 mod builds;
 mod by_digest;

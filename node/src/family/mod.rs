@@ -31,6 +31,7 @@ use std::cmp::Ordering;
 use std::fmt::Debug;
 use std::io::{self, BufRead};
 
+pub use arch::{signature_of_package, signed_package};
 pub use classify::{
     ContentClass, DigestOrigin, ExpectedContent, UrlClassification, VersionSelector, cache_key_url, checksum_file_url,
     classify_url, is_checksum_file,

@@ -8,11 +8,12 @@ use http::header::{IF_RANGE, RANGE};
 use http::{Method, StatusCode};
 
 use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
-use crate::family::{ContentClass, DigestOrigin};
+use crate::family::{ContentClass, DigestOrigin, classify_url};
 use crate::fault::Fault;
 use crate::fetch::{CachingPolicy, Download, FetchOutcome, UsableCopy, facts_of_entry};
 use crate::repository::signature::MetadataSignature;
 use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
+use crate::rules::packages::RequestDirectives;
 use crate::snapshots::SignatureOutcome;
 use crate::telemetry::Outcome;
 
@@ -33,12 +34,28 @@ impl Proxy {
         if status == StatusCode::NOT_MODIFIED {
             self.snapshots.wait_for_arriving_top_level(&request.key).await;
         }
-        if matches!(status.as_u16(), 404 | 410 | 429 | 500..)
-            && let Some(response) = self.serve_most_likely_build(request, needed).await
-        {
-            return Ok(response);
+        if status == StatusCode::OK && !needed.directives.only_if_cached {
+            self.snapshots.keep_signature_as_substitute(&request.key, request.client);
+        }
+        if matches!(status.as_u16(), 404 | 410 | 429 | 500..) {
+            if let Some(response) = self.serve_most_likely_build(request, needed).await {
+                return Ok(response);
+            }
+            if let Some(response) = Box::pin(self.serve_substitute_signature(request, needed)).await {
+                return Ok(response);
+            }
         }
         result
+    }
+
+    /// Serves the site's signature of a package whose requested mirror cannot supply one.
+    async fn serve_substitute_signature(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
+        let client = request.client.filter(|_| !needed.directives.only_if_cached)?;
+        let key = self.snapshots.find_substitute_signature(&request.key, Some(client)).await?;
+        let directives = RequestDirectives { only_if_cached: true, ..RequestDirectives::default() };
+        let needed = self.components().requirement_for(&key, classify_url(&key).expected_content(), directives);
+        let request = ClientRequest { sources: vec![key.clone()], key, line: None, ..request.clone() };
+        self.find_copy_or_fetch(&request, &needed).await.ok().filter(|response| response.status.is_success())
     }
 
     /// Returns `request` without its range if it may resume a download that the node has aborted for wrong bytes. Only

@@ -12,6 +12,7 @@ mod fallback;
 mod imported;
 mod index_loading;
 mod metalinks;
+mod package_signatures;
 mod patches;
 mod rechecks;
 mod signatures;

@@ -9,6 +9,7 @@ use super::images::is_architecture_name;
 use super::naming::{has_digit, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
+use crate::content::Url;
 
 #[derive(Debug)]
 pub(super) struct ArchRules;
@@ -23,6 +24,18 @@ const PACKAGE_MANAGERS: [PackageManagerInfo; 1] = [PackageManagerInfo {
               # CacheServer fetches packages through the node. Server also fetches the databases through the node.\n\
               CacheServer = http://{node}/MIRROR-HOST/PATH/$repo/os/$arch\nServer = http://{node}/MIRROR-HOST/PATH/$repo/os/$arch\n",
 }];
+
+/// Returns the URL of the package whose detached signature is at `url`, if there is one.
+pub fn signed_package(url: &Url) -> Option<Url> {
+    let package =
+        url.as_str().strip_suffix(".sig").filter(|_| url.query().is_none() && url.path().contains(".pkg.tar"))?;
+    Url::parse(package).ok()
+}
+
+/// Returns the URL of the detached signature of the package at `url`.
+pub fn signature_of_package(url: &Url) -> Option<Url> {
+    Url::parse(&format!("{url}.sig")).ok()
+}
 
 impl FamilyRules for ArchRules {
     fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
