@@ -309,11 +309,15 @@ run_in_parallel() { # ARGUMENT…
   { [ -z "$relay_pid" ] || kill "$relay_pid"; wait; } 2>/dev/null
   has_failed='' imirror_caller=$caller_environment
   [ "$status" = 0 ] || [ -n "$is_interrupted" ] || ! grep -qF -e "$address" "$work/errors" || has_failed=yes
+  # pacman takes a signature only from the server of its package, so the node would fail it again.
+  needs_bypass=''
+  ! grep -q '\.pkg\.tar[.a-zA-Z0-9]*\.sig' "$work/errors" || needs_bypass=yes
   rm -rf "$work"
   [ -n "$has_failed" ] || exit "$status"
   echo "imirror: A download from $node failed. Running pacman again with its own mirrors." >&2
   [ -n "$noconfirm" ] || echo 'imirror: Nothing has been installed yet, so pacman repeats its questions.' >&2
-  is_node "$node" || exec_as_caller "$program" ${config:+--config "$config"} "$@"
+  if [ -z "$needs_bypass" ] && is_node "$node"; then return; fi
+  exec_as_caller "$program" ${config:+--config "$config"} "$@"
 }
 
 # --- pamac's service gets a copy of the mirror list with the node in its first line. The copy is bind-mounted, so it
