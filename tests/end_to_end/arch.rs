@@ -52,3 +52,21 @@ fn signature_comes_from_the_site_if_the_mirror_lacks_or_has_deleted_it() {
     [PACKAGE, SIGNATURE].iter().for_each(|path| complete.remove(path));
     download(&site[0], &complete);
 }
+
+#[test]
+fn doctor_prints_a_named_repository_with_which_the_mirrors_share_their_database() {
+    let (site, first, second) = start();
+    [&first, &second].iter().for_each(|mirror| refresh(&site[0], mirror));
+    site[0].wait_for(|| site[0].status()["repos"][1]["roots"][0]["packages"] == 1);
+    let findings = String::from_utf8(site[0].command(&["doctor"]).output().unwrap().stdout).unwrap();
+    let (_, advice) = findings.split_once("[repos.arch]").expect(&findings);
+    let upstreams = advice.split_inclusive(']').next().unwrap();
+    let node = Node::start(&["127.0.0.1"], &format!("[repos.arch]{upstreams}\n"));
+    let sent = || first.body_bytes_sent(DATABASE) + second.body_bytes_sent(DATABASE);
+    let sent_before = sent();
+    for mirror in [&first, &second] {
+        refresh(&node, mirror);
+        node.wait_for_objects(1);
+    }
+    assert_eq!(sent() - sent_before, first.page(DATABASE).body.len());
+}

@@ -1,6 +1,7 @@
 //! Checks for problems that can keep a node from working, without changing anything. Each finding states the problem,
 //! its effect and the remedy.
 
+mod mirrors;
 mod network;
 mod running;
 mod service;
@@ -183,10 +184,7 @@ pub(super) fn format_findings(findings: &[Finding]) -> String {
             Verdict::Warn => "warn",
             Verdict::Fail => "FAIL",
         };
-        let advice = match finding.advice.as_str() {
-            "" => String::new(),
-            advice => format!("{:TEXT_COLUMN$}{advice}\n", ""),
-        };
+        let advice: String = finding.advice.lines().map(|line| format!("{:TEXT_COLUMN$}{line}\n", "")).collect();
         format!("{mark}  {:<15} {}\n{advice}", finding.what, replace_control_characters(&finding.found))
     });
     lines.collect()

@@ -35,6 +35,7 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
     if findings.iter().all(|finding| finding.verdict == Verdict::Ok) {
         findings.insert(0, ok_finding("running node", "reports no problems"));
     }
+    findings.extend(super::mirrors::suggest_named_repositories(&status.site_repos()));
     findings
 }
 
