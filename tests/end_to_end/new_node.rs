@@ -136,7 +136,8 @@ fn blocked_server_gets_from_a_peer_only_what_the_rules_of_both_allow() {
     blocked.wait_for(|| blocked.get(&origin.url("/missing_1.deb")).status == 404);
 
     blocked.wait_for(|| page(&blocked, "/-/api/health").contains("downloading through lab1"));
-    assert_eq!(blocked.get(&origin.url("/page.html")).status, 403);
+    let response = blocked.get(&origin.url("/page.html"));
+    assert_eq!(response.status, 403, "{}", String::from_utf8_lossy(&response.body));
     assert_eq!(blocked.get(&of_first.url("/a_1.deb")).status, 403);
     assert_eq!(blocked.get(&of_blocked.url("/a_1.deb")).status, 403);
     assert_eq!(blocked.get_with_headers(&origin.url("/a_1.deb"), &["Authorization: Bearer sesame"]).status, 502);
