@@ -453,6 +453,12 @@ impl Cluster {
         self.membership.live_members().contains_key(&node)
     }
 
+    /// Returns whether `peer` is a live member that is neither draining nor absent.
+    pub(super) fn takes_work(&self, peer: NodeId) -> bool {
+        let is_draining = self.statuses.get(peer).is_some_and(|status| status.draining);
+        self.is_live_member(peer) && !is_draining && !self.presence.is_absent(peer)
+    }
+
     /// Adds `node` to or removes it from the nodes that can grant download leases. Also schedules a check of whether
     /// the node's inventory of cached keys must be requested.
     pub(super) fn update_lease_coordinators(&mut self, node: NodeId) {
@@ -461,11 +467,7 @@ impl Cluster {
         let is_eligible = if node == self.own {
             !self.is_draining()
         } else {
-            let is_draining = self.statuses.get(node).is_some_and(|status| status.draining);
-            self.peers.has_sent_hello(node)
-                && self.is_live_member(node)
-                && !is_draining
-                && !self.presence.is_absent(node)
+            self.peers.has_sent_hello(node) && self.takes_work(node)
         };
         match (self.coordinators.binary_search(&node), is_eligible) {
             (Err(index), true) => self.coordinators.insert(index, node),

@@ -54,6 +54,8 @@ pub(super) struct PeerConnection {
     pub(super) address: Option<SocketAddr>,
     /// The peer's incarnation (run number) from its `Hello` message, or `None` until that message has arrived.
     pub(super) hello_incarnation: Option<Incarnation>,
+    /// Whether the peer has sent a `Hello` on a connection that this one has replaced.
+    was_introduced: bool,
     /// Whether the peer has sent its own status summary on this connection. A summary that another node has relayed
     /// does not count, because it may be outdated.
     has_sent_status: bool,
@@ -83,6 +85,12 @@ pub(super) enum ConnectionDecision {
     Refuse(PeerFault),
 }
 
+impl PeerConnection {
+    fn is_introduced(&self) -> bool {
+        self.was_introduced || self.hello_incarnation.is_some()
+    }
+}
+
 impl PeerConnections {
     /// Decides whether to keep a new connection to a peer, which may be banned or already connected. A connection that
     /// is kept becomes the peer's current connection.
@@ -107,6 +115,7 @@ impl PeerConnections {
             dialler,
             address,
             hello_incarnation: None,
+            was_introduced: false,
             has_sent_status: false,
             budget: RATE_LIMIT_BURST_UNITS,
             refilled_at: now,
@@ -124,6 +133,7 @@ impl PeerConnections {
         // Carry the state of the peer's message rate limit over to the new connection, so that a peer cannot reset the
         // limit by reconnecting.
         *old = PeerConnection {
+            was_introduced: old.is_introduced(),
             budget: old.budget,
             refilled_at: old.refilled_at,
             next_flood_report_at: old.next_flood_report_at,
@@ -156,6 +166,11 @@ impl PeerConnections {
     /// Returns whether `peer` is connected and has introduced itself with `Hello`, the first message on a connection.
     pub(super) fn has_sent_hello(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.hello_incarnation.is_some())
+    }
+
+    /// Returns the peers that have sent a `Hello`, on their current connection or on one that it has replaced.
+    pub(super) fn introduced_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.peers.iter().filter(|(_, peer)| peer.is_introduced()).map(|(node, _)| *node)
     }
 
     /// Returns all connected peers, including those that have not introduced themselves yet.

@@ -65,6 +65,16 @@ fn bye_message_is_reported_as_goodbye() {
 }
 
 #[test]
+fn server_remains_a_detour_while_its_connection_is_replaced() {
+    let mut cluster = cluster_with_peer();
+    assert_eq!(cluster.detour_servers(None), [PEER]);
+    let connection = ConnectionId(2);
+    cluster.handle(instant_at(3), Input::Connected { peer: PEER, connection, address: None, dialled: true });
+    assert!(take_outputs(&mut cluster).iter().any(|it| matches!(it, Output::Disconnect { why: PeerFault::Spare, .. })));
+    assert_eq!(cluster.detour_servers(None), [PEER]);
+}
+
+#[test]
 fn many_prefix_purges_from_one_peer_are_all_applied() {
     use crate::message::{Purge, PurgeCause, PurgeTarget};
     let mut cluster = cluster_with_peer();

@@ -140,8 +140,8 @@ impl Cluster {
     /// Returns the servers through which this node can try to reach upstream, best first: `last_used`, then those of
     /// its own zone, then the others.
     pub fn detour_servers(&self, last_used: Option<NodeId>) -> Vec<NodeId> {
-        let mut servers = self.coordinators.clone();
-        servers.retain(|node| *node != self.own && !self.is_workstation(*node));
+        let peers = self.peers.introduced_peers();
+        let mut servers: Vec<_> = peers.filter(|node| self.takes_work(*node) && !self.is_workstation(*node)).collect();
         servers.sort_by_key(|node| (Some(*node) != last_used, self.is_in_other_zone(*node), self.load_of(*node)));
         servers
     }
