@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::attempt::detach_headers_from_read_buffer;
 use super::records::{HEALTH_RECORD_TTL, HealthRecordKey, HealthRecordScope, ServerHealth};
-use super::{Request, UpstreamClient, UpstreamResponse, headers, parent};
+use super::{NextHop, Request, UpstreamClient, UpstreamResponse, headers, parent};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
@@ -196,6 +196,10 @@ impl UpstreamClient {
     pub(super) fn record_host_response(&self, url: &Url, access: &AccessRequest, response: &UpstreamResponse) {
         self.0.public_servers.record(url, access);
         let records = &self.0.records;
+        if let NextHop::Peer(_) = response.via {
+            // The first hop may have counted as down before a peer was available. It now counts as blocked instead.
+            records.remove(&(HealthRecordScope::Host, self.0.connector.first_hop_name(url.host(), url.port())));
+        }
         for host in self.health_record_keys_for(url) {
             // A proxy's refusal ends an outage, but does not show that any server works.
             match self.may_be_proxy_denial(url, response.status, &response.headers) {
