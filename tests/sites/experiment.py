@@ -1,19 +1,19 @@
 """Decides which runs a site still needs. All state is in the output directory, so an experiment can be resumed."""
 
 import hashlib
-import itertools
 import json
 from dataclasses import asdict
 from pathlib import Path
 
+from gains import Costs, costs
 from generator import Site
-from measurements import DIRECT, PLAIN, Measurement
+from measurements import DIRECT, PLAIN, SLOW, Measurement
 from scheduler import Run
 from verdicts import Outcome, Verdict, judge
 
 # The name of the candidate that consists of further runs of the controls.
 CONTROL = "control"
-CONTROL_VARIANTS = {DIRECT: DIRECT, PLAIN: PLAIN, f"{DIRECT}-again": DIRECT, f"{PLAIN}-again": PLAIN}
+CONTROL_VARIANTS = {DIRECT: DIRECT, PLAIN: PLAIN, f"{DIRECT}-again": DIRECT, f"{PLAIN}-again": PLAIN, SLOW: SLOW}
 
 
 def sides(candidate: str, check: str) -> tuple[str, str]:
@@ -31,9 +31,17 @@ def record_once(file: Path, text: str) -> None:
 
 
 class Experiment:
-    def __init__(self, output: Path, binaries: list[Path], has_control: bool, checks: list[str], runs_max: int) -> None:
+    def __init__(
+        self,
+        output: Path,
+        binaries: list[Path],
+        has_control: bool,
+        checks: list[str],
+        runs_max: int,
+        has_slow_control: bool = False,
+    ) -> None:
         self.output, self.checks, self.runs_max = output, checks, runs_max
-        self.candidates = [binary.name for binary in binaries] + [CONTROL] * has_control
+        self.candidates = [binary.name for binary in binaries] + [CONTROL] * has_control + [SLOW] * has_slow_control
         self.variants = dict(CONTROL_VARIANTS)
         for binary in binaries:
             if binary.name in (CONTROL, *self.variants):
@@ -47,7 +55,9 @@ class Experiment:
     def directory(self, site: Site) -> Path:
         return self.output / f"seed{site.seed}"
 
-    def checks_of(self, site: Site) -> list[str]:
+    def checks_of(self, site: Site, candidate: str) -> list[str]:
+        if candidate == SLOW:
+            return ["time"]
         return [check for check in self.checks if check != "neighbour" or site.neighbour]
 
     def measurements(self, site: Site, name: str) -> list[Measurement]:
@@ -58,16 +68,20 @@ class Experiment:
 
     def verdicts(self, site: Site, candidate: str) -> dict[str, Verdict]:
         verdicts = {}
-        for check in self.checks_of(site):
+        for check in self.checks_of(site, candidate):
             own, control = (self.measurements(site, name) for name in sides(candidate, check))
             missing = Verdict(Outcome.NOT_MEASURED, detail="not run", is_uncertain=True)
             verdicts[check] = judge(check, site, own, control) if own and control else missing
         return verdicts
 
+    def costs(self, site: Site, candidate: str) -> list[Costs | None]:
+        """Returns the costs with the candidate, without a cache, and with the plain cache."""
+        return [costs(site, self.measurements(site, name)) for name in (*sides(candidate, "time"), PLAIN)]
+
     def next_runs(self, site: Site) -> list[Run]:
         """Returns the first runs, and later repeats the uncertain checks unless the site has failed for certain."""
         counts = {name: len(self.measurements(site, name)) for name in self.variants}
-        pairs = itertools.product(self.candidates, self.checks_of(site))
+        pairs = [(candidate, check) for candidate in self.candidates for check in self.checks_of(site, candidate)]
         names = {name for pair in pairs for name in sides(*pair) if not counts[name]}
         for candidate in [] if names else self.candidates:
             verdicts = self.verdicts(site, candidate)

@@ -74,6 +74,13 @@ class Site:
         """Returns whether the client's node restarts although the client has no hook that could fall back."""
         return self.fault_on(day) == "restart" and not self.hooks[client] and self.node_of(client) == self.fault_target
 
+    def start_order(self, client: int) -> float:
+        """Returns a value that is lower for a client that starts earlier."""
+        return -1 if self.start == "one-first" and client == 0 else self.delays[client]
+
+    def starts_later(self, client: int) -> bool:
+        return self.start_order(client) > min(map(self.start_order, range(self.clients)))
+
     def node_of(self, client: int) -> int:
         """Returns the node with which the client is set up. Servers are numbered before workstations."""
         return self.servers + client if self.workstations else client % self.servers

@@ -15,7 +15,8 @@ from typing import Any
 from chart import chart
 from experiment import Experiment
 from generator import Site, draw_site
-from report import describe_site, site_line, summary
+from measurements import SLOWDOWN
+from report import describe_site, gains_table, site_line, summary
 from scheduler import Scheduler
 from verdicts import CHECKS, Outcome, worst
 
@@ -46,6 +47,7 @@ def argument_parser() -> argparse.ArgumentParser:
     add("--set", type=override, action="append", default=[], metavar="NAME=VALUE", help="override a drawn value")
     add("--list", action="store_true", help="describe the sites without running them")
     add("--noise", action="store_true", help="also judge each control against itself")
+    add("--slow-control", action="store_true", help=f"also judge direct clients that take {SLOWDOWN} times as long")
     add("--check", choices=CHECKS, action="append", help="make only this check; can be repeated")
     add("--output", type=Path, default=output, metavar="DIRECTORY", help="save results here, and reuse those it has")
     add("--runs", type=int, default=3, help="run an uncertain site up to this many times (default: 3)")
@@ -69,15 +71,17 @@ def run_sites(experiment: Experiment, sites: list[Site], options: argparse.Names
             for candidate in experiment.candidates:
                 verdicts = experiment.verdicts(site, candidate)
                 everything += list(verdicts.values())
-                print(site_line(site, candidate, verdicts) + (" | will be repeated" if repeats else ""), flush=True)
+                line = site_line(site, candidate, verdicts, experiment.costs(site, candidate))
+                print(line + (" | will be repeated" if repeats else ""), flush=True)
             if worst(everything) == Outcome.PASS and not repeats and not options.keep_logs:
                 experiment.delete_logs(site)
 
 
 def write_report(experiment: Experiment, sites: list[Site], candidate: str) -> Outcome:
     results = {site.seed: experiment.verdicts(site, candidate) for site in sites}
-    lines = "".join(site_line(site, candidate, results[site.seed]) + "\n" for site in sites)
-    table = summary(candidate, results)
+    costs = {site.seed: experiment.costs(site, candidate) for site in sites}
+    lines = "".join(site_line(site, candidate, results[site.seed], costs[site.seed]) + "\n" for site in sites)
+    table = f"{summary(candidate, results)}\n{gains_table(candidate, list(costs.values()))}"
     (experiment.output / f"{candidate}.txt").write_text(f"{lines}\n{table}")
     (experiment.output / f"{candidate}.svg").write_text(chart(results))
     print(f"\n{table}", end="")
@@ -92,12 +96,14 @@ def main() -> int:
         if options.list:
             print("\n".join(f"seed {site.seed} | {describe_site(site)}" for site in sites))
             return 0
-        if not options.binaries and not options.noise:
-            parser.error("name a binary, or pass --noise or --list")
+        if not options.binaries and not options.noise and not options.slow_control:
+            parser.error("name a binary, or pass --noise, --slow-control or --list")
         if os.geteuid():
             parser.error("this benchmark needs root, because it creates namespaces")
         checks = options.check or CHECKS
-        experiment = Experiment(options.output.resolve(), options.binaries, options.noise, checks, options.runs)
+        experiment = Experiment(
+            options.output.resolve(), options.binaries, options.noise, checks, options.runs, options.slow_control
+        )
         for site in sites:
             experiment.add(site)
     except (OSError, TypeError, ValueError) as error:

@@ -5,7 +5,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 # The variants that are not binaries.
-DIRECT, PLAIN = "direct", "plain"
+DIRECT, PLAIN, SLOW = "direct", "plain", "slow-control"
+# The clients of SLOW have no cache, and wait after each upgrade until it has taken this many times as long.
+SLOWDOWN = 1.5
 
 
 @dataclass

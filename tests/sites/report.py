@@ -3,8 +3,16 @@
 from collections import Counter
 from statistics import median
 
+from gains import Costs
 from generator import WIRELESS, Site, connection_rate
 from verdicts import CHECKS, Outcome, Verdict, worst
+
+# The fields of `Costs`, with their formats in a site's line and their titles in the summary.
+COST_FIELDS = {
+    "megabytes": ("{} MB", "uplink bytes"),
+    "first_seconds": ("first {} s", "time of the first clients"),
+    "later_seconds": ("later {} s", "time of the later clients"),
+}
 
 
 def plural(count: int, noun: str) -> str:
@@ -42,9 +50,31 @@ def describe_verdict(check: str, verdict: Verdict) -> str:
     return text
 
 
-def site_line(site: Site, candidate: str, verdicts: dict[str, Verdict]) -> str:
+def describe_costs(costs: list[Costs | None]) -> str:
+    parts = []
+    for field, (template, _) in COST_FIELDS.items():
+        values = [getattr(variant, field, None) for variant in costs]
+        if any(values):
+            parts.append(template.format("/".join("-" if value is None else f"{value:.1f}" for value in values)))
+    return ", ".join(parts)
+
+
+def site_line(site: Site, candidate: str, verdicts: dict[str, Verdict], costs: list[Costs | None]) -> str:
     checks = " ".join(describe_verdict(check, verdict) for check, verdict in verdicts.items())
-    return f"{worst(list(verdicts.values())).value} seed {site.seed} {candidate} | {checks} | {describe_site(site)}"
+    outcome = worst(list(verdicts.values())).value
+    return f"{outcome} seed {site.seed} {candidate} | {checks} | {describe_costs(costs)} | {describe_site(site)}"
+
+
+def gains_table(candidate: str, sites: list[list[Costs | None]]) -> str:
+    """Each site has its costs with the candidate, without a cache, and with the plain cache."""
+    text = f"| ÷ no cache | {candidate}, median | worst | plain cache, median | worst |\n|---|---|---|---|---|\n"
+    for field, (_, title) in COST_FIELDS.items():
+        rows = [[getattr(variant, field, None) for variant in costs] for costs in sites]
+        own = [own / direct for own, direct, _ in rows if own and direct]
+        plain = [plain / direct for own, direct, plain in rows if own and direct and plain]
+        cells = (f"{median(ratios):.2f} | {max(ratios):.2f}" if ratios else "- | -" for ratios in (own, plain))
+        text += f"| {title} | {' | '.join(cells)} |\n"
+    return text
 
 
 def measured(results: dict[int, dict[str, Verdict]], check: str) -> dict[int, Verdict]:

@@ -16,7 +16,7 @@ from cpu import ControlGroup, set_priority
 from deployment import Deployment
 from generator import Site
 from machine import SCRATCH
-from measurements import Measurement, Upgrade
+from measurements import DIRECT, SLOW, SLOWDOWN, Measurement, Upgrade
 from servers import node_status, start_web_server
 from uplink import NEIGHBOUR_SERVER, Counters
 from workload import needed
@@ -52,9 +52,9 @@ class Neighbour:
 
 
 class Trial:
-    def __init__(self, deployment: Deployment, group: ControlGroup) -> None:
+    def __init__(self, deployment: Deployment, group: ControlGroup, slowdown: float) -> None:
         self.deployment, self.group, self.site = deployment, group, deployment.site
-        self.counters = deployment.network.counters
+        self.counters, self.slowdown = deployment.network.counters, slowdown
         self.neighbour = Neighbour(self.counters)
         self.fault_has_ended = threading.Event()
 
@@ -107,7 +107,9 @@ class Trial:
             status = client.machine.run(commands[-1], timeout=site.fault_after)
         else:
             status = client.machine.run("; ".join(commands))
-        upgrade = Upgrade(number, day, time.monotonic() - began, self.cpu_wait() - waited, status)
+        cpu_wait = self.cpu_wait() - waited
+        time.sleep((self.slowdown - 1) * (time.monotonic() - began))
+        upgrade = Upgrade(number, day, time.monotonic() - began, cpu_wait * self.slowdown, status)
         self.neighbour.count_client(-1)
         if site.loses_proxy(number, day) and self.deployment.nodes:
             # No proxy can hide its own restart, so the user tries again afterwards.
@@ -165,8 +167,9 @@ def main() -> None:
     os.umask(0o022)
     subprocess.run(["mount", "-n", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"], check=True)
     print(f"{time.time():.3f} the setup begins")
+    variant, slowdown = (DIRECT, SLOWDOWN) if variant == SLOW else (variant, 1)
     deployment = Deployment(Site(**json.loads(values)), variant, Path(repository), Path(logs))
-    Trial(deployment, group).measure().save(Path(logs))
+    Trial(deployment, group, slowdown).measure().save(Path(logs))
 
 
 if __name__ == "__main__":

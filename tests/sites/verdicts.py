@@ -1,10 +1,13 @@
 """Compares a candidate's measurements with those of the controls."""
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
+from operator import attrgetter
 from statistics import median
 
+from comparison import Rank, compare_sorted
 from generator import BYTES_PER_MEGABIT, WIRELESS, Site
 from measurements import Measurement, Upgrade
 from workload import needed, needed_bytes
@@ -15,7 +18,7 @@ SPARE_BYTES, SPARE_SECONDS = 200_000, 2
 
 # A result that is within this share of its limit is repeated. `run --noise` measures how much the controls vary.
 NOISE = {"once": 0.03, "time": 0.1, "neighbour": 0.2}
-# TCP divides a link unevenly, so the time of a client that competes with others varies much more.
+# The times of competing clients vary more, so their first failure is repeated up to this share above the limit.
 COMPETING_TIME_NOISE = 0.6
 
 # A run whose processes wait for a CPU for more than this share of the clients' time does not measure the links.
@@ -82,6 +85,10 @@ def judge_current(site: Site, runs: Sequence[Measurement]) -> Verdict:
     return Verdict(Outcome.PASS)
 
 
+def is_valid(site: Site, run: Measurement) -> bool:
+    return not run.error and judge_current(site, [run]).outcome == Outcome.PASS
+
+
 def judge_once(runs: Sequence[Measurement], plain: Sequence[Measurement]) -> Verdict:
     used, reference = [run.uplink_bytes for run in runs], [run.uplink_bytes for run in plain]
     limits = [LIMITS["once"] * size + SPARE_BYTES for size in reference]
@@ -97,14 +104,11 @@ def judge_once(runs: Sequence[Measurement], plain: Sequence[Measurement]) -> Ver
 def link_bound(site: Site, client: int, day: int) -> float:
     """Returns the seconds that a workstation needs to get its files from peers. A server makes that unnecessary."""
 
-    def start(number: int) -> float:
-        return -1 if site.start == "one-first" and number == 0 else site.delays[number]
-
     def megabits(number: int) -> float:
         has_patch = site.pdiffs and (site.full or day > 1)
         return (needed_bytes(site, number, day) + (0 if has_patch else site.index_bytes)) / BYTES_PER_MEGABIT
 
-    links = dict(enumerate(site.client_links))
+    links, start = dict(enumerate(site.client_links)), site.start_order
     sources = [link for number, link in links.items() if number != client and start(number) <= start(client)]
     if site.servers or not sources:
         return 0
@@ -121,40 +125,63 @@ def seconds_without_cpu_wait(upgrade: Upgrade) -> float:
     return upgrade.seconds - max(0, upgrade.cpu_wait - CPU_WAIT_SHARE_HARMLESS * upgrade.seconds)
 
 
-def judge_upgrade_time(site: Site, own: Sequence[Upgrade], direct: Sequence[Upgrade]) -> Verdict:
-    """The spread of the direct runs is the noise of this client's time, so the limit follows the longest of them."""
-    client, day = own[0].client, own[0].day
-    bound = link_bound(site, client, day)
+def certain_seconds(upgrade: Upgrade) -> float:
+    """Returns the time for which the CPU cannot be to blame."""
+    return seconds_without_cpu_wait(upgrade) if upgrade.cpu_wait <= CPU_WAIT_SHARE_MAX * upgrade.seconds else 0
 
-    def limit(direct_seconds: Iterable[float]) -> float:
-        return LIMITS["time"] * max(bound, *direct_seconds) + SPARE_SECONDS
 
-    is_alone = not site.neighbour and (site.clients == 1 or (site.start == "one-first" and client == 0))
-    # A client that competes for the link fails only if it is too slow in every run.
-    judged = sorted(own, key=lambda upgrade: upgrade.seconds)[len(own) // 2 if is_alone else 0]
-    times, direct_times = [upgrade.seconds for upgrade in own], [upgrade.seconds for upgrade in direct]
-    seconds, reference, allowed = median(times), median(direct_times), limit(direct_times)
-    if judged.seconds <= limit(map(seconds_without_cpu_wait, direct)):
-        outcome = Outcome.PASS
-        is_uncertain = is_alone and len(own) == 1 and seconds * (1 + NOISE["time"]) > allowed
-    elif seconds_without_cpu_wait(judged) > allowed and judged.cpu_wait <= CPU_WAIT_SHARE_MAX * judged.seconds:
-        outcome = Outcome.FAIL
-        noise = NOISE["time"] if is_alone else COMPETING_TIME_NOISE
-        is_uncertain = min(times) <= allowed * (1 + noise / len(own))
-    else:
-        outcome, is_uncertain = Outcome.NOT_MEASURED, True
-    detail = f"client{client} on day {day}: {seconds:.1f}/{reference:.1f} s"
-    detail += f", the links permit {bound:.1f} s" if bound > reference else ""
-    return Verdict(outcome, seconds / max(reference, bound), detail, is_uncertain, uses_link_bound=bound > reference)
+def time_limit(direct_seconds: float) -> float:
+    return LIMITS["time"] * direct_seconds + SPARE_SECONDS
+
+
+def judge_rank(measured: Rank, at_best: Rank, at_worst: Rank, is_alone: bool) -> tuple[Outcome, bool]:
+    """Returns the outcome, and whether it is uncertain. `at_best` and `at_worst` allow for the waits for a CPU."""
+    limits = [time_limit(seconds) for seconds in measured.direct_runs]
+    is_uncertain = is_within_noise("time", measured.own_runs, limits)
+    if at_worst.own <= time_limit(at_worst.direct):
+        return Outcome.PASS, is_uncertain
+    if at_best.own <= time_limit(at_best.direct):
+        return Outcome.NOT_MEASURED, True
+    if not is_alone and 1 in (len(measured.own_runs), len(limits)):
+        is_uncertain = measured.own <= median(limits) * (1 + COMPETING_TIME_NOISE)
+    return Outcome.FAIL, is_uncertain
+
+
+def judge_group(site: Site, own: list[list[Upgrade]], direct: list[list[Upgrade]]) -> list[Verdict]:
+    """Judges clients that run at the same time. Each side has their upgrades of one day, for each of its runs."""
+    day, client, count = own[0][0].day, own[0][0].client, len(own[0])
+    bounds = {upgrade.client: link_bound(site, upgrade.client, day) for upgrade in own[0]}
+
+    def ranks(own_time: Callable[[Upgrade], float], direct_time: Callable[[Upgrade], float]) -> list[Rank]:
+        references = [[max(direct_time(upgrade), bounds[upgrade.client]) for upgrade in run] for run in direct]
+        return compare_sorted([list(map(own_time, run)) for run in own], references)
+
+    seconds = attrgetter("seconds")
+    unbounded_ranks = compare_sorted(*([list(map(seconds, run)) for run in side] for side in (own, direct)))
+    views = ranks(seconds, seconds), ranks(certain_seconds, seconds), ranks(seconds, seconds_without_cpu_wait)
+    verdicts = []
+    for number, (unbounded, measured, at_best, at_worst) in enumerate(zip(unbounded_ranks, *views), 1):
+        outcome, is_uncertain = judge_rank(measured, at_best, at_worst, is_alone=count == 1 and not site.neighbour)
+        name = f"client{client}" if count == 1 else f"rank {number} of {count}"
+        uses_link_bound = measured.direct > unbounded.direct
+        detail = f"{name} on day {day}: {measured.own:.1f}/{unbounded.direct:.1f} s"
+        detail += f", the links permit {measured.direct:.1f} s" if uses_link_bound else ""
+        verdicts.append(Verdict(outcome, measured.own / measured.direct, detail, is_uncertain, uses_link_bound))
+    return verdicts
 
 
 def judge_time(site: Site, runs: Sequence[Measurement], direct: Sequence[Measurement]) -> Verdict:
-    """Reports the slowest client among those with the worst outcome. Incomplete upgrades have no meaningful time."""
+    """Reports the highest ratio among the ranks with the worst outcome. Incomplete upgrades have no meaningful time."""
+    # A client that runs before all others forms its own group, because their longer direct times would hide its delay.
+    groups: defaultdict[tuple[int, bool], list[int]] = defaultdict(list)
+    for position, repeats in enumerate(zip(*(run.upgrades for run in runs))):
+        client, day = repeats[0].client, repeats[0].day
+        if not site.loses_proxy(client, day) and not any(problem_of(site, upgrade) for upgrade in repeats):
+            groups[day, site.start_order(client) < 0].append(position)
     verdicts = []
-    for own, control in zip(zip(*(run.upgrades for run in runs)), zip(*(run.upgrades for run in direct))):
-        complete = [upgrade for upgrade in own if not problem_of(site, upgrade)]
-        if complete and not site.loses_proxy(own[0].client, own[0].day):
-            verdicts.append(judge_upgrade_time(site, complete, control))
+    for positions in groups.values():
+        own, control = ([[run.upgrades[position] for position in positions] for run in side] for side in (runs, direct))
+        verdicts += judge_group(site, own, control)
     if not verdicts:
         return Verdict(Outcome.NOT_MEASURED, detail="no complete upgrade")
     outcome = worst(verdicts)
@@ -181,7 +208,7 @@ def is_cpu_limited(run: Measurement) -> bool:
 def judge(check: str, site: Site, runs: Sequence[Measurement], control: Sequence[Measurement]) -> Verdict:
     """`control` has the runs of the plain cache for the check `once`, and the direct runs otherwise."""
     # A control counts only if its clients got the published versions, which therefore are the direct versions too.
-    valid = [run for run in control if not run.error and judge_current(site, [run]).outcome == Outcome.PASS]
+    valid = [run for run in control if is_valid(site, run)]
     if not valid:
         reason = control[0].error or judge_current(site, control).detail
         return Verdict(Outcome.ERROR, detail=f"the control failed: {reason}", is_uncertain=True)

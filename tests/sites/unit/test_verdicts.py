@@ -6,13 +6,22 @@ from xml.etree import ElementTree
 
 from chart import chart
 from experiment import Experiment
+from gains import Costs, costs
 from generator import WIRELESS, draw_site
 from measurements import Measurement, Upgrade
-from report import summary
+from report import describe_costs, gains_table, summary
 from verdicts import CHECKS, Outcome, judge, link_bound
 from workload import needed
 
 SITE = draw_site(1, {"workstations": False, "servers": 1, "clients": 1, "fault": "none", "neighbour": False})
+OFFICE = replace(SITE, clients=3, client_links=[1000] * 3, hooks=[True] * 3, start="together", delays=[0] * 3)
+
+
+def office(*times: float) -> Measurement:
+    files = [{package.file_name(SITE.family): True for package in needed(OFFICE, client, 1)} for client in range(3)]
+    return Measurement(
+        [Upgrade(client, 1, seconds, files=files[client]) for client, seconds in enumerate(times)], 10**6
+    )
 
 
 def run(seconds: float = 10, cpu_wait: float = 0, uplink_bytes: int = 10**6, neighbour_rate: int = 100) -> Measurement:
@@ -52,8 +61,35 @@ class VerdictTest(unittest.TestCase):
     def test_repeated_runs_count_with_their_median(self) -> None:
         self.assertEqual(outcome("time", run(30), run(12), run(13)), Outcome.PASS)
 
-    def test_time_within_the_spread_of_the_direct_runs_passes(self) -> None:
-        self.assertEqual(judge("time", SITE, [run(18)], [run(10), run(11), run(17)]).outcome, Outcome.PASS)
+    def test_one_long_direct_run_does_not_raise_the_limit(self) -> None:
+        self.assertEqual(judge("time", SITE, [run(18)], [run(10), run(11), run(17)]).outcome, Outcome.FAIL)
+
+    def test_competing_clients_may_swap_places(self) -> None:
+        self.assertEqual(judge("time", OFFICE, [office(30, 10, 20)], [office(10, 20, 30)]).outcome, Outcome.PASS)
+
+    def test_slowdown_of_competing_clients_fails_although_each_is_once_fast_enough(self) -> None:
+        orders = (10, 20, 30), (20, 30, 10), (30, 10, 20)
+        slow = [office(*(1.5 * seconds for seconds in order)) for order in orders]
+        verdict = judge("time", OFFICE, slow, [office(*order) for order in orders])
+        self.assertEqual((verdict.outcome, verdict.ratio, verdict.is_uncertain), (Outcome.FAIL, 1.5, False))
+
+    def test_later_clients_do_not_hide_a_slow_first_client(self) -> None:
+        verdict = judge("time", replace(OFFICE, start="one-first"), [office(20, 1, 1)], [office(10, 20, 20)])
+        self.assertEqual((verdict.outcome, verdict.detail), (Outcome.FAIL, "client0 on day 1: 20.0/10.0 s"))
+
+    def test_gains_separate_the_first_client_from_the_later_ones(self) -> None:
+        site = replace(OFFICE, start="one-first")
+        own, direct = (
+            costs(site, [office(12, 1, 3)]),
+            costs(site, [replace(office(10, 20, 20), uplink_bytes=4 * 10**6)]),
+        )
+        self.assertEqual(own, Costs(1, 12, 2))
+        self.assertEqual(costs(OFFICE, [office(12, 1, 2)]), Costs(1, 5, None))
+        self.assertIsNone(costs(site, [Measurement(error="no nginx")]))
+        self.assertEqual(describe_costs([own, direct, None]), "1.0/4.0/- MB, first 12.0/10.0/- s, later 2.0/20.0/- s")
+        self.assertIn(
+            "| time of the later clients | 0.10 | 0.10 | - | - |", gains_table("imirror", [[own, direct, None]])
+        )
 
     def test_failed_control_is_an_error(self) -> None:
         for control in Measurement(error="no nginx"), Measurement([Upgrade(0, 1, 1)]):
