@@ -23,11 +23,20 @@ CHOICES = {
     "start": ["together", "spread", "one-first"],
     "fault": ["none", "none", "none", "cancel", "pause", "restart"],
 }
+# The shapes of real distributions that are words. A simple site has the first choice.
+SHAPE_CHOICES = {
+    "redirects": ["none", "none", "none", "none", "packages", "all"],
+    "metalink": ["none", "exact", "alternates", "alternates", "ahead", "ahead"],
+    "bad_mirror": ["none", "lagging", "silent"],
+}
+# The shapes that only one family has.
+SHAPE_FAMILIES = {"components": "apt", "translations": "apt", "metalink": "dnf", "bad_mirror": "dnf", "zchunk": "dnf"}
+REPOSITORIES_MAX, COMPONENTS_MAX = 4, 4
 
 
 @dataclass(frozen=True)
 class Site:
-    """The drawn values, which README.md explains. Each list has one entry for each server or client."""
+    """The drawn values, which README.md explains. Each list has one entry for each server, client or day."""
 
     seed: int
     uplink: float
@@ -58,6 +67,19 @@ class Site:
     fault_target: int
     fault_after: float
     pause_seconds: float
+    repositories: int
+    components: int
+    translations: bool
+    zchunk: bool
+    metalink: str
+    bad_mirror: str
+    bad_mirror_first: list[bool]
+    https: bool
+    http2: bool
+    redirects: str
+    parent_proxy: bool
+    refresh_only: list[bool]
+    nodes_forget: bool
 
     @property
     def nodes(self) -> int:
@@ -121,30 +143,48 @@ class Draft:
             raise ValueError(f"{name} needs one value, or a list of {count}")
 
 
-def draw_site(seed: int, overrides: Mapping[str, Any]) -> Site:
+def draw_site(seed: int, overrides: Mapping[str, Any], has_shapes: bool = False) -> Site:
+    """Without `has_shapes`, the site has only the shapes that `overrides` sets. All other values are the same."""
     check_overrides(overrides)
-    site = Draft(seed, overrides)
+    site = Draft(seed, {**required_values(overrides), **overrides})
     for name, choices in CHOICES.items():
         site.choose(name, choices)
     draw_uplink(site)
     draw_machines(site)
     draw_repository(site)
     draw_schedule(site)
+    draw_shapes(site, has_shapes)
     return Site(**site.values)
 
 
 def check_overrides(overrides: Mapping[str, Any]) -> None:
     names = [field.name for field in fields(Site) if field.name != "seed"]
     positive = {"uplink", "round_trip_ms", "clients", "server_links", "packages", "upgrade_bytes", "overlap", "days"}
+    words, counts = CHOICES | SHAPE_CHOICES, {"repositories": REPOSITORIES_MAX, "components": COMPONENTS_MAX}
     for name, value in overrides.items():
         items = value if isinstance(value, list) else [value]
         if name not in names:
             raise ValueError(f"unknown value {name}; a site has {', '.join(names)}")
-        if name in CHOICES:
-            if value not in CHOICES[name]:
-                raise ValueError(f"{name} must be one of {', '.join(sorted(set(CHOICES[name])))}")
+        if name in words:
+            if value not in words[name]:
+                raise ValueError(f"{name} must be one of {', '.join(sorted(set(words[name])))}")
+        elif name in counts:
+            if not isinstance(value, int) or not 1 <= value <= counts[name]:
+                raise ValueError(f"{name} must be a whole number from 1 to {counts[name]}")
         elif not all(isinstance(item, int | float) and (item > 0 if name in positive else item >= 0) for item in items):
             raise ValueError(f"{value} is not a valid value for {name}")
+
+
+def required_values(overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values without which the shapes in `overrides` cannot exist."""
+    simple = {"components": 1} | dict.fromkeys(SHAPE_CHOICES, "none")
+    needs: list[tuple[str, str, Any]] = [(shape, "family", family) for shape, family in SHAPE_FAMILIES.items()]
+    required: dict[str, Any] = {}
+    for shape, name, value in [*needs, ("http2", "https", True)]:
+        is_forced = overrides.get(shape) not in (None, simple.get(shape, False))
+        if is_forced and required.setdefault(name, overrides.get(name, value)) != value:
+            raise ValueError(f"{shape} needs {name}={str(value).lower()}")
+    return required
 
 
 def draw_uplink(site: Draft) -> None:
@@ -209,3 +249,36 @@ def draw_schedule(site: Draft) -> None:
         raise ValueError(f"fault_target must be less than {len(targets)}")
     site.draw("fault_after", lambda random: round(random.uniform(1, 4), 1))
     site.draw("pause_seconds", lambda random: round(random.uniform(1, 4), 1))
+
+
+def draw_shapes(site: Draft, has_shapes: bool) -> None:
+    def allowed(choices: list[Any], is_possible: bool = True) -> list[Any]:
+        return choices if has_shapes and is_possible else choices[:1]
+
+    is_apt = site.family == "apt"
+    site.choose("repositories", allowed([1, 1, 2, 4, 4] if is_apt else [1, 1, 2, 3]))
+    site.choose("components", allowed([1, 1, 2, 4, 4], is_apt))
+    site.choose("translations", allowed([False, True], is_apt))
+    site.choose("zchunk", allowed([False, True, True], not is_apt))
+    site.choose("https", allowed([False, True]))
+    site.choose("http2", allowed([False, True], site.https))
+    site.choose("redirects", allowed(SHAPE_CHOICES["redirects"]))
+    site.choose("parent_proxy", allowed([False] * 5 + [True]))
+    site.choose_each("refresh_only", site.days, allowed([False] * 4 + [True]))
+
+    if site.values.get("bad_mirror", "none") != "none":
+        site.choose("metalink", SHAPE_CHOICES["metalink"][1:] if has_shapes else ["exact"])
+    site.choose("metalink", allowed(SHAPE_CHOICES["metalink"], not is_apt))
+    site.choose("bad_mirror", allowed(SHAPE_CHOICES["bad_mirror"], site.metalink != "none"))
+    if site.bad_mirror != "none" and site.metalink == "none":
+        raise ValueError("bad_mirror needs a metalink")
+    # A direct client would accept the alternate from a lagging mirror, and so miss the updates.
+    is_accepted = site.bad_mirror == "lagging" and site.metalink == "alternates"
+    # A silent mirror costs a direct client minutes, so clients start with it only if no server has its own list.
+    is_for_servers = site.bad_mirror == "silent" and site.servers and all(site.hooks) and not site.parent_proxy
+    is_for_clients = site.bad_mirror != "none" and not is_accepted and not is_for_servers
+    site.choose_each("bad_mirror_first", site.clients, [False, False, True] if is_for_clients else [False])
+    if is_accepted and any(site.bad_mirror_first):
+        raise ValueError("with bad_mirror_first, direct clients would accept the lagging mirror's alternate")
+    # A node trusts a metalink for a minute, which is longer than a night of the benchmark.
+    site.choose("nodes_forget", allowed([False, True]) if site.metalink == "none" else [True])

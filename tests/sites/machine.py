@@ -6,7 +6,8 @@ import time
 from pathlib import Path
 
 from generator import WIRELESS
-from network import ADDRESSES, Host, enter
+from mirrors import ADDRESSES, redirector
+from network import Host, enter
 
 # A run mounts its own tmpfs on /run.
 SCRATCH = Path("/run/site")
@@ -32,8 +33,8 @@ class Machine:
         self.host, self.root, self.log = host, SCRATCH / host.name / "merged", logs / f"{host.name}.log"
         self.root.parent.mkdir(parents=True)
         subprocess.run(["sh", "-ec", MOUNTS], cwd=self.root.parent, check=True)
-        names = {"localhost": "127.0.0.1", **ADDRESSES}
-        self.write("/etc/hosts", "".join(f"{address} {name}\n" for name, address in names.items()))
+        hosts = "".join(f"{address} {name} {redirector(name)}\n" for name, address in ADDRESSES.items())
+        self.write("/etc/hosts", f"127.0.0.1 localhost\n{hosts}")
         self.write("/etc/resolv.conf", "nameserver 127.0.0.1\n")
         self.write("/etc/environment", "")
         self.write("/etc/machine-id", hashlib.sha256(host.name.encode()).hexdigest()[:32] + "\n")

@@ -45,6 +45,7 @@ def argument_parser() -> argparse.ArgumentParser:
     add("seeds", type=seed_list, metavar="SEEDS", help="seeds and ranges, such as 7 or 1-40 or 3,10-12")
     add("binaries", type=Path, nargs="*", metavar="BINARY", help="imirror binaries with different file names")
     add("--set", type=override, action="append", default=[], metavar="NAME=VALUE", help="override a drawn value")
+    add("--simple", action="store_true", help="draw no shapes of real distributions, except those of --set")
     add("--list", action="store_true", help="describe the sites without running them")
     add("--noise", action="store_true", help="also judge each control against itself")
     add("--slow-control", action="store_true", help=f"also judge direct clients that take {SLOWDOWN} times as long")
@@ -92,7 +93,7 @@ def main() -> int:
     parser = argument_parser()
     options = parser.parse_intermixed_args()
     try:
-        sites = [draw_site(seed, dict(options.set)) for seed in options.seeds]
+        sites = [draw_site(seed, dict(options.set), has_shapes=not options.simple) for seed in options.seeds]
         if options.list:
             print("\n".join(f"seed {site.seed} | {describe_site(site)}" for site in sites))
             return 0

@@ -22,6 +22,8 @@ class Upgrade:
     status: int = 0
     # Whether each downloaded file has the right bytes.
     files: dict[str, bool] = field(default_factory=dict)
+    # This is checked only on a day without updates, on which no download shows the version of the metadata.
+    has_old_metadata: bool = False
 
 
 @dataclass

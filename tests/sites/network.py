@@ -4,12 +4,10 @@ import subprocess
 from dataclasses import dataclass
 
 from generator import BYTES_PER_MEGABIT, WIRELESS, Site
+from mirrors import ADDRESSES, BAD_MIRRORS, SLOW_MIRROR
 from uplink import NEIGHBOUR_SERVER, segments_per_packet, start_relay
 
 LAN, ROUTER, INTERNET = "10.9.0.0/24", "10.9.0.1", "198.51.100.0/24"
-MIRRORS = ["mirror.example.org", "slow.example.org"]
-ARCHIVE = "archive.example.org"
-ADDRESSES = {MIRRORS[0]: "198.51.100.1", MIRRORS[1]: "198.51.100.2", ARCHIVE: "198.51.100.3"}
 
 
 @dataclass(frozen=True)
@@ -17,6 +15,10 @@ class Host:
     name: str
     address: str
     link: int
+
+
+def lan_address(machine: int) -> str:
+    return f"10.9.0.{10 + machine}"
 
 
 def enter(namespace: str | None) -> list[str]:
@@ -89,7 +91,7 @@ class Network:
         )
 
     def add_host(self, name: str, link: int) -> Host:
-        host = Host(name, f"10.9.0.{10 + len(self.hosts)}", link)
+        host = Host(name, lan_address(len(self.hosts)), link)
         self.hosts.append(host)
         add_namespace(name)
         batch("ip", None, f"link add {name} up master lan type veth peer name eth0 netns {name}")
@@ -105,15 +107,19 @@ class Network:
         )
         return host
 
+    def block_internet(self, host: Host) -> None:
+        batch("ip", host.name, f"route add unreachable {INTERNET}")
+
     def apply_limits(self) -> None:
         site = self.site
         batch("ip", None, f"route replace {INTERNET} dev inner src {ROUTER} congctl cubic")
         batch("ip", "internet", f"route replace {LAN} dev outer congctl cubic")
+        batch("ip", "internet", f"rule add from {ADDRESSES[BAD_MIRRORS['silent']]} blackhole")
         # A full socket buffer would hide a pause of the mirror.
         sysctl("internet", f"net.ipv4.tcp_notsent_lowat={round(site.uplink * BYTES_PER_MEGABIT / 10)}")
         destinations = [f"match ip dst {address}" for address in (INTERNET, *(host.address for host in self.hosts))]
         if site.slow_mirror:
-            flows = [f"match ip src {ADDRESSES[MIRRORS[1]]} {destination}" for destination in destinations]
+            flows = [f"match ip src {ADDRESSES[SLOW_MIRROR]} {destination}" for destination in destinations]
             batch("tc", "internet", *fair_queue("outer", site.slow_mirror, flows))
         if site.channel:
             batch("ip", None, "link add air up txqueuelen 1000 type ifb")

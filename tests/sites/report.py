@@ -5,6 +5,7 @@ from statistics import median
 
 from gains import Costs
 from generator import WIRELESS, Site, connection_rate
+from layout import index_count
 from verdicts import CHECKS, Outcome, Verdict, worst
 
 # The fields of `Costs`, with their formats in a site's line and their titles in the summary.
@@ -37,6 +38,15 @@ def describe_site(site: Site) -> str:
         site.pdiffs and "pdiffs",
         f"{site.days} × {site.upgrade_bytes / 1e6:.1f} MB",
         site.fault != "none" and site.fault,
+        index_count(site) > 1 and f"{index_count(site)} indexes",
+        site.zchunk and "zchunk",
+        site.metalink != "none" and f"metalink {site.metalink}",
+        site.bad_mirror != "none" and f"{site.bad_mirror} mirror",
+        site.https and ("HTTP/2" if site.http2 else "HTTPS"),
+        site.redirects != "none" and f"redirects {site.redirects}",
+        site.parent_proxy and "parent proxy",
+        any(site.refresh_only) and plural(sum(site.refresh_only), "refresh-only day"),
+        site.nodes_forget and "nodes forget",
     ]
     return ", ".join(str(part) for part in parts if part)
 

@@ -7,9 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from machine import BINARY, SCRATCH, Machine
-from network import ADDRESSES, enter
+from mirrors import ADDRESSES
+from network import enter
 
-PORT = 3142
+PORT, PARENT_PORT = 3142, 3128
 
 
 def wait_until(description: str, condition: Callable[[], bool]) -> None:
@@ -89,11 +90,22 @@ def start_plain_cache(machine: Machine, size: int, logs: Path) -> Daemon:
     return start_nginx("plain", machine.host.name, PORT, logs, settings, has_master=True)
 
 
-def start_node(machine: Machine, role: str, size: int, token: str, logs: Path) -> Daemon:
-    name = machine.host.name
+def start_parent_proxy(machine: Machine, logs: Path) -> Daemon:
+    """Starts a Squid that caches nothing."""
     machine.write(
-        "/run/imirror.toml", f'name = "{name}"\nrole = "{role}"\ncache_size = "{size}B"\nsite.token = "{token}"\n'
+        "/run/squid.conf",
+        f"http_port {PARENT_PORT}\nhttp_access allow all\ncache deny all\npid_filename none\npinger_enable off\n"
+        "max_filedescriptors 1024\nvisible_hostname parent\naccess_log none\ncache_log /tmp/log\nnetdb_filename none\n",
     )
+    # Squids that run side by side must not share their shared memory.
+    command = machine.command("mount -t tmpfs tmpfs /dev/shm; exec squid -Nf /run/squid.conf")
+    return Daemon(command, machine.host.name, PARENT_PORT, logs / "squid.log")
+
+
+def start_node(machine: Machine, role: str, size: int, token: str, proxy: str | None, logs: Path) -> Daemon:
+    name = machine.host.name
+    settings = f'name = "{name}"\nrole = "{role}"\ncache_size = "{size}B"\nsite.token = "{token}"\n'
+    machine.write("/run/imirror.toml", settings + (f'upstream.proxy = "http://{proxy}"\n' if proxy else ""))
     access_log = logs / f"{name}-access.log"
     access_log.touch()
     machine.mount(access_log, "/var/lib/imirror/access.log", "rw")

@@ -15,6 +15,7 @@ from pathlib import Path
 from cpu import ControlGroup, set_priority
 from deployment import Deployment
 from generator import Site
+from layout import top_level_metadata
 from machine import SCRATCH
 from measurements import DIRECT, SLOW, SLOWDOWN, Measurement, Upgrade
 from servers import node_status, start_web_server
@@ -67,9 +68,11 @@ class Trial:
             time.sleep(2)
             print(f"{time.time():.3f} day {day} begins; {self.group.cpu_seconds():.1f} CPU seconds so far")
             today = self.run_day(day)
-            pool = deployment.repository / f"day{day}/linux/pool"
+            published = deployment.repository / f"day{day}/linux"
             for upgrade, client in zip(today, deployment.clients):
-                upgrade.files = client.take_downloads(pool)
+                upgrade.files = client.take_downloads(published / "pool")
+                if self.site.refresh_only[day - 1]:
+                    upgrade.has_old_metadata = not client.has_metadata(top_level_metadata(self.site, published))
             upgrades += [upgrade for upgrade in today if not self.site.cancels(upgrade.client, day)]
             self.wait_for_background_downloads()
         for daemon in deployment.daemons:

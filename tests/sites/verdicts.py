@@ -68,6 +68,8 @@ def problem_of(site: Site, upgrade: Upgrade) -> str:
     """Returns how an upgrade differs from the published updates, or an empty string."""
     if upgrade.status:
         return f"exited with {upgrade.status}"
+    if upgrade.has_old_metadata:
+        return "kept old metadata"
     if not all(upgrade.files.values()):
         return "got wrong bytes"
     expected = {package.file_name(site.family) for package in needed(site, upgrade.client, upgrade.day)}
@@ -105,7 +107,7 @@ def link_bound(site: Site, client: int, day: int) -> float:
     """Returns the seconds that a workstation needs to get its files from peers. A server makes that unnecessary."""
 
     def megabits(number: int) -> float:
-        has_patch = site.pdiffs and (site.full or day > 1)
+        has_patch = (site.pdiffs or site.zchunk) and (site.full or day > 1)
         return (needed_bytes(site, number, day) + (0 if has_patch else site.index_bytes)) / BYTES_PER_MEGABIT
 
     links, start = dict(enumerate(site.client_links)), site.start_order

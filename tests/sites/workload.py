@@ -24,11 +24,20 @@ class Package:
 
 def updates(site: Site, day: int) -> list[Package]:
     """Returns the packages that are published on a day. A fifth of them replace packages of the day before."""
+    if site.refresh_only[day - 1]:
+        return []
     normal = NormalDist(sigma=SIZE_SIGMA)
     weights = [math.exp(normal.inv_cdf((rank + 1) / (site.packages + 1))) for rank in range(site.packages)]
     Random(f"{site.seed} sizes {day}").shuffle(weights)
     scale, first = site.upgrade_bytes / sum(weights), (day - 1) * (site.packages * 4 // 5)
     return [Package(f"package{n:04}", day, max(700, round(weight * scale))) for n, weight in enumerate(weights, first)]
+
+
+def unneeded_updates(site: Site, day: int) -> list[Package]:
+    """Returns packages that no client has installed. They change the indexes on a day without updates."""
+    if day == 0:
+        return [Package("base", 0, 1000)]
+    return [Package(f"other{n}", day, 1000) for n in range(40)] if site.refresh_only[day - 1] else []
 
 
 def needed(site: Site, client: int, day: int) -> list[Package]:

@@ -47,6 +47,7 @@ class VerdictTest(unittest.TestCase):
         for files in {}, dict.fromkeys(good.files, False), good.files | {"older.deb": True}:
             self.assertEqual(outcome("current", run(), run(), Measurement([replace(good, files=files)])), Outcome.FAIL)
         self.assertEqual(outcome("current", Measurement([replace(good, status=100)])), Outcome.FAIL)
+        self.assertEqual(outcome("current", Measurement([replace(good, has_old_metadata=True)])), Outcome.FAIL)
 
     def test_missed_update_saves_neither_time_nor_bytes(self) -> None:
         for check in "time", "once":
