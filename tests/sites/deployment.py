@@ -145,7 +145,8 @@ class Deployment:
                 options += f" --node {address}" if self.site.workstations else ""
                 client.machine.require(f"curl -fsS http://{address}/-/setup | sh -s -- {options} >/tmp/setup.json")
                 result = json.loads(client.machine.path("/tmp/setup.json").read_text())
-                if not (result["cached"] and result["has_binary"]):
+                # A parent proxy can keep a client from its node. That is a result, which the check `once` shows.
+                if not ((result["cached"] or self.proxy) and result["has_binary"]):
                     raise RuntimeError(f"the hooks are incomplete; see {client.machine.log.name}")
             else:
                 client.use_proxy(address)
