@@ -256,6 +256,25 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
+fn dnf_gets_stale_metadata_from_its_proxy_only_if_it_has_no_other_mirror() {
+    let (tree, mirrors) = (TempDir::new().unwrap(), [(); 2].map(|()| Origin::start()));
+    create_rpm_repository(tree.path());
+    mirrors.iter().for_each(|mirror| mirror.serve_directory(&tree.path().join("repo")));
+    let node = Node::start(&["127.0.0.1"], "");
+    let install = |mirrors: &[Origin]| {
+        let urls: Vec<_> = mirrors.iter().map(|mirror| mirror.url("")).collect();
+        let lines = format!("baseurl={}\nproxy=http://{}\n", urls.join(","), node.address());
+        run_command(&mut dnf_install(&lines, TempDir::new().unwrap().path()));
+    };
+    install(&mirrors[..1]);
+    mirrors[0].set_down(true);
+    install(&mirrors);
+    assert_eq!(mirrors[1].requests("/repodata/repomd.xml").len(), 1);
+    install(&mirrors[..1]);
+}
+
+#[test]
 #[ignore = "needs createrepo_c, rpmbuild and zypper"]
 fn zypper_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();

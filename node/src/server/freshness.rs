@@ -1,5 +1,6 @@
 //! Tells a package manager hook whether the node's copy of a repository's metadata is current. A hook that learns of a
-//! stale copy tries upstream itself. Other clients have no such fallback, and are served the stale copy.
+//! stale copy tries upstream itself. Other clients have no such fallback, and are served the stale copy,
+//! as far as `dnf_failover.rs` permits.
 
 use std::net::IpAddr;
 use std::time::Duration;
