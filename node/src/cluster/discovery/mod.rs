@@ -127,7 +127,10 @@ impl Discovery {
             .seeds
             .into_iter()
             .map(|seed| {
-                tasks::spawn("resolve a seed", seeds::resolve_seed_periodically(seed, listen, discovered.clone()))
+                let members = receiver.clone();
+                let is_waiting_for_peer = move || !options.searches_on_demand && members.borrow().connected.is_empty();
+                let resolving = seeds::resolve_seed_periodically(seed, listen, is_waiting_for_peer, discovered.clone());
+                tasks::spawn("resolve a seed", resolving)
             })
             .collect();
         tasks.push(tasks::spawn(
