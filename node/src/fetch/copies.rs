@@ -8,7 +8,7 @@ use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::rules::FileVersion;
 use crate::rules::copies::{CopyFacts, Permit, Requirement, Verdict, judge};
 use crate::rules::listed_versions::ListedVersions;
-use crate::rules::packages::RequestDirectives;
+use crate::rules::packages::{RequestDirectives, is_plain_file};
 use crate::store::CacheEntry;
 
 /// A stored copy that may be what a request needs.
@@ -54,5 +54,6 @@ impl SharedComponents {
 
 pub(crate) fn facts_of_entry(entry: &CacheEntry) -> CopyFacts<'_> {
     let version = FileVersion { digest: entry.digest.as_ref(), ..entry.version_identifiers() };
-    CopyFacts { version, confirmed_at: entry.revalidated_at(), is_arriving: false }
+    let is_plain_file = is_plain_file(&entry.url, entry.class, &entry.head);
+    CopyFacts { version, confirmed_at: entry.revalidated_at(), is_arriving: false, is_plain_file }
 }

@@ -43,7 +43,7 @@ impl AcceptedOffer {
     /// Describes the peer's copy for `rules::copies`, assuming that the transfer will match its digest.
     pub(crate) fn facts(&self) -> CopyFacts<'_> {
         let version = FileVersion { headers: &self.head.headers, total: self.total, digest: self.digest.as_ref() };
-        CopyFacts { version, confirmed_at: self.confirmed_at, is_arriving: self.is_arriving }
+        CopyFacts { version, confirmed_at: self.confirmed_at, is_arriving: self.is_arriving, is_plain_file: true }
     }
 }
 

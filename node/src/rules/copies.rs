@@ -77,6 +77,8 @@ pub fn judge_at<'a>(needed: &'a Requirement, copy: CopyFacts<'_>, requested_at: 
     }
     if needed.expected.digest().is_some() {
         Verdict::Serve(Permit { is_stale: needed.is_guess })
+    } else if !copy.is_plain_file {
+        Verdict::Refuse
     } else if copy.confirmed_at < needed.not_before {
         Verdict::Revalidate
     } else if copy.confirmed_at > requested_at || requested_at.since(copy.confirmed_at) < needed.max_age_of(copy) {
@@ -226,6 +228,8 @@ pub struct CopyFacts<'a> {
     pub confirmed_at: Timestamp,
     /// Whether the copy is a running download for which upstream has sent or confirmed the file.
     pub is_arriving: bool,
+    /// The result of [`super::packages::is_plain_file`].
+    pub is_plain_file: bool,
 }
 
 /// What to do with a copy.
@@ -236,8 +240,8 @@ pub enum Verdict<'a> {
     Verify(&'a Digest),
     /// Serve the copy only with the result of [`after_revalidation`].
     Revalidate,
-    /// The copy has the wrong digest or size. It must not be revalidated, because upstream could respond with 304 even
-    /// for a damaged copy.
+    /// The copy has the wrong digest or size, or may not be the file at all. It must not be revalidated, because upstream
+    /// could respond with 304 even for a damaged copy.
     Refuse,
 }
 

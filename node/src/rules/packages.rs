@@ -76,6 +76,12 @@ pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Res
     refuse_caching_if(!headers.get_all(CONTENT_ENCODING).iter().all(matches_file_type), NotCachedReason::Encoded)
 }
 
+/// Returns whether a copy can be served as the file at `url`. A release that did not recognise that URL may have cached it
+/// by RFC 9111, and such an entry can be an error page, a redirect, a list of variants, or compressed for one client.
+pub fn is_plain_file(url: &Url, cached_as: ContentClass, head: &CachedResponseHead) -> bool {
+    cached_as.is_repository_content() || check_storable(url, head.status, &head.headers).is_ok()
+}
+
 /// Returns whether the response is a web page, such as a mirror's error page or a captive portal, instead of the
 /// requested file. The decision is based on the first bytes of the body, because mirrors and captive portals both send
 /// wrong content types. A package labelled as HTML must also have the magic number of its file type.
@@ -127,6 +133,7 @@ pub fn remaining_explicit_lifetime(headers: &HeaderMap) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rules::variant::Variants;
     use http::header::HeaderName;
 
     fn header_map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
@@ -163,6 +170,21 @@ mod tests {
             check_storable(&url("a.deb"), StatusCode::NOT_FOUND, &header_map(&[])),
             Err(NotCachedReason::Status)
         );
+    }
+
+    #[test]
+    fn other_content_is_a_plain_file_only_if_it_could_be_stored_as_a_package() {
+        let url = Url::parse("http://example.org/a.deb").unwrap();
+        let head = |status, headers: &[_]| CachedResponseHead { status, headers: header_map(headers) };
+        let variants = Variants::add(None, &url, &HeaderMap::new(), &[http::header::ACCEPT], "1".into()).variants;
+        for (head, expected) in [
+            (head(StatusCode::OK, &[]), true),
+            (head(StatusCode::NOT_FOUND, &[]), false),
+            (head(StatusCode::OK, &[("content-encoding", "gzip")]), false),
+            (variants.to_cached_head(), false),
+        ] {
+            assert_eq!(is_plain_file(&url, ContentClass::Other, &head), expected, "{head:?}");
+        }
     }
 
     #[test]

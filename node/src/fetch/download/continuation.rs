@@ -6,6 +6,7 @@ use crate::cluster::source::PeerObjectInfo;
 use crate::content::Url;
 use crate::os::clock::Timestamp;
 use crate::rules::copies::CopyFacts;
+use crate::rules::packages::is_plain_file;
 use crate::rules::version::{VersionOrder, date_header};
 use crate::rules::{FileVersion, Provenance};
 use crate::store::ObjectId;
@@ -40,6 +41,7 @@ pub(crate) fn facts_of_offer(offer: &PeerObjectInfo, now: Timestamp) -> CopyFact
         version: FileVersion { headers, total: offer.total, digest: offer.metadata.digest.as_ref() },
         confirmed_at: if is_arriving { began_at() } else { now.earlier_by(offer.confirmed_age) },
         is_arriving,
+        is_plain_file: is_plain_file(&offer.metadata.url, offer.metadata.class, &offer.metadata.head),
     }
 }
 

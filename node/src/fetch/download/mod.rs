@@ -75,6 +75,7 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::rules::copies::CopyFacts;
+use crate::rules::packages::is_plain_file;
 use crate::rules::version::VersionOrder;
 use crate::rules::{FileVersion, Provenance, resume};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
@@ -325,6 +326,7 @@ impl Download {
             version: FileVersion { digest: metadata.digest.as_ref(), ..self.content_version() },
             confirmed_at: reconfirmed_at.or(metadata.confirmed_at).unwrap_or(self.started),
             is_arriving: reconfirmed_at.is_some() || metadata.confirmed_at.is_none(),
+            is_plain_file: is_plain_file(&metadata.url, metadata.class, &metadata.head),
         }
     }
 

@@ -24,7 +24,12 @@ fn needed(path: &str, directives: RequestDirectives, listed: ListedVersions, win
 
 fn copy_of_age(headers: &HeaderMap, seconds: u64) -> CopyFacts<'_> {
     let version = FileVersion { headers, total: Some(9), digest: None };
-    CopyFacts { version, confirmed_at: NOW.earlier_by(Duration::from_secs(seconds)), is_arriving: false }
+    CopyFacts {
+        version,
+        confirmed_at: NOW.earlier_by(Duration::from_secs(seconds)),
+        is_arriving: false,
+        is_plain_file: true,
+    }
 }
 
 fn checksum(byte: u8) -> ExpectedChecksum {
@@ -101,6 +106,13 @@ fn current_checksum_of_changed_content_is_certain_except_for_packages_and_siblin
         let needed = needed(path, directives, listed.clone(), FreshnessWindow::Revalidate);
         assert_eq!(needed.expected.checksum(), is_certain.then(|| checksum(2)).as_ref(), "{path} {directives:?}");
     }
+}
+
+#[test]
+fn copy_that_is_not_a_plain_file_is_refused() {
+    let headers = HeaderMap::new();
+    let needed = needed(PACKAGE, RequestDirectives::default(), ListedVersions::default(), FreshnessWindow::Immutable);
+    assert_eq!(judge(&needed, CopyFacts { is_plain_file: false, ..copy_of_age(&headers, 0) }), Verdict::Refuse);
 }
 
 #[test]

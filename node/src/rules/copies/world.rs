@@ -155,6 +155,7 @@ impl World {
             version: FileVersion { headers, total: SIZE, digest },
             confirmed_at: Timestamp(confirmed_at),
             is_arriving,
+            is_plain_file: true,
         }
     }
 
