@@ -201,9 +201,17 @@ pub fn checksum_file_url(url: &Url) -> Option<Url> {
     Url::parse(&format!("{dir}/{name}")).ok()
 }
 
+/// Returns whether the path is an installer file, a checksum file or a signature of either. A family whose pattern
+/// accepts many file names must leave these files alone, because they change under their names and verify each other.
+pub(super) fn is_installer_or_checksum_file(url_path: &UrlPath<'_>) -> bool {
+    classify_installer_file(url_path).is_some()
+        || images::is_checksum_file(url_path)
+        || images::is_image_or_checksum_signature(url_path)
+}
+
 /// Recognises installer files. URLs with a query string are excluded, because they are usually specific to one client.
 fn classify_installer_file(url_path: &UrlPath<'_>) -> Option<(Option<Family>, InstallerFile)> {
-    if url_path.query_parameters().next().is_some() || url_path.name.is_empty() || images::is_checksum_file(url_path) {
+    if url_path.has_query() || url_path.name.is_empty() || images::is_checksum_file(url_path) {
         return None;
     }
     // Try the package families in reverse order, so that RPM comes last. RPM's pattern, `boot/x86_64` anywhere in the

@@ -15,12 +15,15 @@ mod display_name;
 pub(crate) mod images;
 pub(crate) mod listing;
 mod magic;
+mod maven;
 mod name_pattern;
 mod naming;
+mod npm;
 mod ostree;
 pub(crate) mod package;
 mod python;
 pub mod relation;
+mod release_assets;
 mod rpm;
 pub(crate) mod tar;
 mod url_path;
@@ -91,6 +94,12 @@ families! {
     Python => python::PythonRules,
     /// Flatpak applications and OSTree-based systems.
     Ostree => ostree::OstreeRules,
+    /// The artifacts of Maven and Gradle.
+    Maven => maven::MavenRules,
+    /// npm packages.
+    Npm => npm::NpmRules,
+    /// The files of software releases. This family is tried last, because a release can contain any family's packages.
+    ReleaseAssets => release_assets::ReleaseAssetRules,
 }
 
 impl Family {

@@ -1,8 +1,8 @@
 //! Derives a package's name and architecture, such as `libfoo:amd64`, from its file name. The result is the same for
 //! all versions, so it is used to track which packages are popular. Such a name is never used to identify a file.
 
-use super::Family;
 use super::url_path::UrlPath;
+use super::{Family, release_assets};
 use crate::content::Url;
 
 /// Returns `NAME:ARCH` for the package at `url`, or `None` if `url` is not a package.
@@ -18,11 +18,12 @@ pub fn package_name_from_path(path: &str) -> Option<String> {
 }
 
 /// Returns whether a package's file name includes its version. Files such as `app_amd64.deb`,
-/// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes.
+/// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes. The
+/// version of a release asset is in its tag instead.
 pub fn file_name_has_version(url: &Url) -> bool {
-    let file = UrlPath::from_url(url).name;
-    let family_result = Family::ALL.iter().find_map(|family| family.rules().file_name_has_version(&file));
-    family_result.unwrap_or_else(|| has_digit(&file))
+    let url_path = UrlPath::from_url(url);
+    let family_result = Family::ALL.iter().find_map(|family| family.rules().file_name_has_version(&url_path.name));
+    family_result.or_else(|| release_assets::tag_has_version(&url_path)).unwrap_or_else(|| has_digit(&url_path.name))
 }
 
 fn package_name_from_file_name(dir: &str, file: &str) -> Option<String> {
@@ -65,6 +66,8 @@ mod tests {
             ("gtk4-1:4.16.7-1-x86_64.pkg.tar.zst", true),
             ("busybox-1.36.1-r29.apk", true),
             ("hello_2.10.orig.tar.gz", true),
+            ("releases/download/v1.2/tool-linux", true),
+            ("releases/download/nightly/tool-linux-amd64", false),
         ] {
             let url = Url::parse(&format!("http://example.org/pool/{file}")).unwrap();
             assert_eq!(file_name_has_version(&url), expected, "{file}");

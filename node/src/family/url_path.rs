@@ -47,6 +47,15 @@ impl<'a> UrlPath<'a> {
         parts.map(|part| part.split_once('=').map_or((part, None), |(name, value)| (name, Some(value))))
     }
 
+    pub(super) fn has_query(&self) -> bool {
+        self.query_parameters().next().is_some()
+    }
+
+    /// Returns the name of the directory that contains `grandparent`.
+    pub(super) fn great_grandparent(&self) -> &'a str {
+        self.dirs.rsplit('/').nth(2).unwrap_or_default()
+    }
+
     /// Returns whether the query has `parameter` with a non-empty value.
     pub(super) fn has_query_parameter(&self, parameter: &str) -> bool {
         self.query_parameters().any(|(name, value)| name == parameter && value.is_some_and(|value| !value.is_empty()))

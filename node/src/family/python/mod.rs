@@ -23,7 +23,7 @@ impl FamilyRules for PythonRules {
             stem_before_suffix(name, WHEEL_METADATA_SUFFIX).map_or((name, false), |file| (file, true));
         let is_distribution_file =
             DISTRIBUTION_FILE_EXTENSIONS.iter().any(|suffix| stem_before_suffix(file, suffix).is_some());
-        if !is_distribution_file || url_path.query_parameters().next().is_some() {
+        if !is_distribution_file || url_path.has_query() {
             return None;
         }
         match (digest_in_pypi_path(&url_path.dirs().collect::<Vec<_>>()), is_metadata) {
