@@ -322,6 +322,10 @@ section! {
             |key| key.parse_text_list(units::parse_base_url, "base URLs such as \"http://example.org/fedora\"");
         /// A file of OpenPGP keys. Metadata is served only if one of these keys signed it. Requires gpgv or sqv.
         Site keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", ConfigKeyReader::parse_file_path;
+        /// Serve a cached package for this period without revalidation, even if the client demands one, as Maven does.
+        /// Metadata, snapshots and requests with credentials are never covered.
+        Site keep_fresh: Option<Duration> = unset like "1d",
+            |key| key.parse_optional(units::parse_nonzero_duration, "a duration such as \"1d\"");
     }
 }
 

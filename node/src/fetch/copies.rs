@@ -30,7 +30,7 @@ impl SharedComponents {
             true => self.options.generations.listed_versions(url, &classify_url(url), |_| None),
             false => ListedVersions::default(),
         };
-        Requirement::new(expected, directives, listed, &self.options.freshness, self.clock.now())
+        Requirement::new(expected, directives, listed, self.options.freshness_policy_for(url), self.clock.now())
     }
 
     /// Returns the stored copy of `url`, unless there is none or the rule refuses it.

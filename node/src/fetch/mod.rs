@@ -46,6 +46,7 @@ use crate::fault::Fault;
 use crate::mirror_lists::MirrorListRefresher;
 use crate::os::clock::Clock;
 use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
+use crate::rules::copies::FreshnessPolicy;
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
@@ -105,6 +106,11 @@ impl FetchOptions {
         let expected =
             if let Some(checksum) = checksum { expected_from_url.with_checksum(checksum) } else { expected_from_url };
         (key, expected)
+    }
+
+    pub(crate) fn freshness_policy_for(&self, url: &Url) -> FreshnessPolicy {
+        let config::Freshness { metadata, package, .. } = self.freshness;
+        FreshnessPolicy { metadata, package, keep_fresh: self.repos.keep_fresh_for_url(url) }
     }
 
     /// Returns `sources` followed by the other known mirrors of the same repository.

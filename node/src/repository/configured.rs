@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use imirror_common::by_digest::DigestRequest;
 use parking_lot::{RwLock, RwLockReadGuard};
@@ -44,6 +45,8 @@ pub struct KnownRepository {
     /// The OpenPGP keyring. The repository's top-level metadata, such as `InRelease`, must be signed with one of its
     /// keys.
     keyring: Option<PathBuf>,
+    /// How long a package is served without revalidation.
+    keep_fresh: Option<Duration>,
     /// The base URLs, without a trailing slash, that are served from the mirrors but never contacted.
     aliases: BTreeSet<String>,
     mirrors: RwLock<MirrorListState>,
@@ -85,7 +88,8 @@ impl KnownRepository {
         let mirrors = MirrorListState { bases, ..MirrorListState::default() };
         let aliases =
             repo.aliases.iter().map(|alias| parse(alias).map(|url| url.as_str().trim_end_matches('/').to_owned()));
-        Ok(Self { name, keyring, aliases: aliases.collect::<Result<_, _>>()?, ..Self::new(base_url, list, mirrors) })
+        let aliases = aliases.collect::<Result<_, _>>()?;
+        Ok(Self { name, keyring, keep_fresh: repo.keep_fresh, aliases, ..Self::new(base_url, list, mirrors) })
     }
 
     fn new(base_url: Url, list: Option<Url>, mirrors: MirrorListState) -> Self {
@@ -94,6 +98,7 @@ impl KnownRepository {
             name: None,
             mirror_list_url: list,
             keyring: None,
+            keep_fresh: None,
             aliases: BTreeSet::new(),
             mirrors: RwLock::new(mirrors),
             used_at: AtomicU64::default(),
@@ -275,6 +280,11 @@ impl KnownRepositories {
         self.find_configured_for_url(url)?.1.keyring.as_deref()
     }
 
+    /// Returns the `keep_fresh` period of the configured repository that contains `url`, if it has one.
+    pub fn keep_fresh_for_url(&self, url: &Url) -> Option<Duration> {
+        self.find_configured_for_url(url)?.1.keep_fresh
+    }
+
     /// Returns the number of `upstreams` that are configured for the repository that contains `url`.
     pub fn configured_upstream_count(&self, url: &Url) -> usize {
         let repo = self.find_configured_for_url(url).filter(|(_, repo, _)| repo.mirror_list_url.is_none());
@@ -346,6 +356,7 @@ mod tests {
             ],
             metalink: None,
             keyring: None,
+            keep_fresh: None,
         };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
         let resolved = repos.resolve_path("fedora", "/a/b?c").unwrap();
@@ -364,6 +375,7 @@ mod tests {
             upstreams: vec![upstream.into()],
             metalink: None,
             keyring: keyring.map(Into::into),
+            keep_fresh: None,
         };
         let repos = KnownRepositories::new(&BTreeMap::from([
             ("all".to_owned(), repo("http://example.org/", None)),
@@ -387,7 +399,13 @@ mod tests {
     #[test]
     fn cache_keys_stay_the_same_when_the_mirrors_of_a_metalink_change() {
         let metalink = "https://lists.example.org/metalink?repo=fedora-41&arch=x86_64".to_owned();
-        let repo = Repo { aliases: Vec::new(), upstreams: vec![], metalink: Some(metalink.clone()), keyring: None };
+        let repo = Repo {
+            aliases: Vec::new(),
+            upstreams: vec![],
+            metalink: Some(metalink.clone()),
+            keyring: None,
+            keep_fresh: None,
+        };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
         let fedora = repos.repositories_with_mirror_lists().pop().unwrap();
         assert_eq!((fedora.name(), fedora.mirror_list_url()), (Some("fedora"), Some(&url(&metalink))));

@@ -1,7 +1,7 @@
 //! Decides which copy of repository content a client gets. Where the copy is makes no difference: it can be prepared for
 //! the fast path, stored, still arriving, on a peer or in another zone.
 //!
-//! **Either a digest makes the content certain, or upstream decides**, within the limits of `[freshness]`.
+//! **Either a digest makes the content certain, or upstream decides**, within the limits of a [`FreshnessPolicy`].
 //!
 //! 1. [`requirement`] derives what a request needs from its URL, its headers and the repository's metadata.
 //! 2. [`judge`] compares one copy with that requirement.
@@ -15,7 +15,7 @@ use std::time::Duration;
 use super::FileVersion;
 use super::listed_versions::ListedVersions;
 use super::packages::{RequestDirectives, remaining_explicit_lifetime};
-use crate::config::{Freshness, FreshnessWindow};
+use crate::config::FreshnessWindow;
 use crate::content::{Digest, Url};
 use crate::family::{ContentClass, ExpectedContent, UrlClassification, VersionSelector, file_name_has_version};
 use crate::os::clock::Timestamp;
@@ -34,7 +34,7 @@ pub fn requirement(
     classification: &UrlClassification,
     directives: RequestDirectives,
     listed: ListedVersions,
-    policy: &Freshness,
+    policy: FreshnessPolicy,
     now: Timestamp,
 ) -> Requirement {
     let (mut expected, current) = (classification.expected_content(), listed.current.as_ref());
@@ -103,6 +103,15 @@ pub fn after_revalidation(needed: &Requirement, copy: CopyFacts<'_>, upstream: U
     }
 }
 
+/// The administrator's settings for how long a confirmation of one URL lasts.
+#[derive(Debug, Clone, Copy)]
+pub struct FreshnessPolicy {
+    pub metadata: FreshnessWindow,
+    pub package: FreshnessWindow,
+    /// The `keep_fresh` period of the named repository that contains the URL.
+    pub keep_fresh: Option<Duration>,
+}
+
 /// What one request needs of a copy.
 #[derive(Debug, Clone)]
 pub struct Requirement {
@@ -127,10 +136,16 @@ impl Requirement {
         expected: ExpectedContent,
         directives: RequestDirectives,
         listed: ListedVersions,
-        policy: &Freshness,
+        policy: FreshnessPolicy,
         now: Timestamp,
     ) -> Self {
-        let window = if expected.may_change() { policy.metadata } else { policy.package };
+        let is_versioned_package =
+            expected.class == ContentClass::Package && expected.selector == VersionSelector::Immutable;
+        let (window, directives) = match policy.keep_fresh.filter(|_| is_versioned_package) {
+            // Maven demands a revalidation with every request.
+            Some(period) => (FreshnessWindow::For(period), RequestDirectives { revalidate: false, ..directives }),
+            None => (if expected.may_change() { policy.metadata } else { policy.package }, directives),
+        };
         let max_age = match window {
             FreshnessWindow::Immutable => Some(Duration::MAX),
             _ if directives.revalidate => Some(Duration::ZERO),

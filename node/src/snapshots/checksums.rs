@@ -103,7 +103,7 @@ impl RepositorySnapshots {
         {
             self.state.rechecks.record_acceptance(object);
         }
-        requirement(url, classification, directives, listed, &options.freshness, now)
+        requirement(url, classification, directives, listed, options.freshness_policy_for(url), now)
     }
 
     /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.

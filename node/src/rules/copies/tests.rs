@@ -3,7 +3,6 @@
 use http::HeaderMap;
 
 use super::*;
-use crate::config::NonRepositoryContentPolicy;
 use crate::content::Algorithm;
 use crate::family::{ExpectedChecksum, classify_url};
 use crate::rules::header_map;
@@ -18,8 +17,8 @@ const STALE: Verdict<'static> = Verdict::Serve(Permit { is_stale: true });
 
 fn needed(path: &str, directives: RequestDirectives, listed: ListedVersions, window: FreshnessWindow) -> Requirement {
     let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
-    let policy = Freshness { metadata: window, package: window, other: NonRepositoryContentPolicy::Pass };
-    requirement(&url, &classify_url(&url), directives, listed, &policy, NOW)
+    let policy = FreshnessPolicy { metadata: window, package: window, keep_fresh: None };
+    requirement(&url, &classify_url(&url), directives, listed, policy, NOW)
 }
 
 fn copy_of_age(headers: &HeaderMap, seconds: u64) -> CopyFacts<'_> {
@@ -64,6 +63,36 @@ fn confirmation_lasts_as_long_as_the_settings_the_request_and_upstream_allow() {
     ] {
         let needed = needed(path, directives, ListedVersions::default(), window);
         assert_eq!(judge(&needed, copy_of_age(headers, age)), verdict, "{path} {directives:?} {window:?} {age}");
+    }
+}
+
+#[test]
+fn keep_fresh_covers_only_packages_with_a_version_and_overrides_no_cache() {
+    use Verdict::Revalidate;
+    let (headers, no_cache) = (HeaderMap::new(), RequestDirectives { revalidate: true, ..Default::default() });
+    let rebuilt = ListedVersions { retained: vec![(checksum(2), NOW), (checksum(1), NOW)], ..Default::default() };
+    let (metadata, keep_fresh) = (FreshnessWindow::Revalidate, Some(Duration::from_secs(60)));
+    for (path, listed, age, verdict) in [
+        ("org/lib/1.0/lib-1.0.jar", None, 59, FRESH),
+        ("org/lib/1.0/lib-1.0.jar", None, 60, Revalidate),
+        ("org/lib/maven-metadata.xml", None, 1, Revalidate),
+        ("releases/download/v1/tool", None, 59, FRESH),
+        ("releases/download/nightly/tool-amd64", None, 1, Revalidate),
+        ("images/live-amd64.iso", None, 1, Revalidate),
+        (PACKAGE, None, 59, FRESH),
+        (PACKAGE, Some(rebuilt), 1, Revalidate),
+    ] {
+        for package in [FreshnessWindow::Revalidate, FreshnessWindow::Immutable] {
+            let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
+            let (listed, policy) =
+                (listed.clone().unwrap_or_default(), FreshnessPolicy { metadata, package, keep_fresh });
+            let needed = requirement(&url, &classify_url(&url), no_cache, listed, policy, NOW);
+            let copy = CopyFacts {
+                version: FileVersion { total: Some(8), ..copy_of_age(&headers, 0).version },
+                ..copy_of_age(&headers, age)
+            };
+            assert_eq!(judge(&needed, copy), verdict, "{path} {age} {package:?}");
+        }
     }
 }
 

@@ -12,7 +12,6 @@ use http::HeaderMap;
 use http::header::{CACHE_CONTROL, LAST_MODIFIED};
 
 use super::*;
-use crate::config::NonRepositoryContentPolicy;
 use crate::content::Algorithm;
 use crate::family::{ExpectedChecksum, classify_url};
 
@@ -177,8 +176,8 @@ impl World {
             };
         }
         let (metadata, package) = (FreshnessWindow::Revalidate, FreshnessWindow::Revalidate);
-        let policy = Freshness { metadata, package, other: NonRepositoryContentPolicy::Pass };
-        requirement(&URL, &CLASSIFICATION, request.directives, listed, &policy, NOW)
+        let policy = FreshnessPolicy { metadata, package, keep_fresh: None };
+        requirement(&URL, &CLASSIFICATION, request.directives, listed, policy, NOW)
     }
 
     fn request(&mut self, request: Request, server: &Server) -> Response {

@@ -9,6 +9,7 @@ fn example_repositories() -> KnownRepositories {
         upstreams: vec!["https://one.example.org/pub/lab".into(), "http://two.example.org".into()],
         metalink: None,
         keyring: None,
+        keep_fresh: None,
     };
     KnownRepositories::new(&BTreeMap::from([("lab".to_owned(), repo)])).unwrap()
 }
