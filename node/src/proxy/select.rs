@@ -141,10 +141,16 @@ impl Proxy {
         if let Some(permit) = judge(needed, offer.facts()).permit() {
             return Ok(self.head_response_from_peer(request, peer, &offer, permit));
         }
-        self.fetch_for_client_uncached(request, needed).await.or_else(|fault| {
-            let permit = after_revalidation(needed, offer.facts(), UpstreamResult::Unconfirmed).ok_or(fault)?;
-            Ok(self.head_response_from_peer(request, peer, &offer, permit))
-        })
+        let Some(permit) = after_revalidation(needed, offer.facts(), UpstreamResult::Unconfirmed) else {
+            return self.fetch_for_client_uncached(request, needed).await;
+        };
+        if request.sources.iter().any(|source| self.components().upstreams.known_outage_error(source).is_none())
+            && let Ok(response) = self.fetch_for_client_uncached(request, needed).await
+            && response.status != StatusCode::TOO_MANY_REQUESTS
+        {
+            return Ok(response);
+        }
+        Ok(self.head_response_from_peer(request, peer, &offer, permit))
     }
 
     /// Builds the response to a HEAD request from the headers of a peer's copy.

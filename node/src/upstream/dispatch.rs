@@ -83,6 +83,7 @@ impl UpstreamClient {
                 Finished(result) => {
                     let checks = passed_checks.take();
                     let refusal = match &result {
+                        Ok(exchange) if self.is_long_repository_pause(request.url, &exchange.response) => None,
                         Ok(exchange) => {
                             let is_slow = sent_at.elapsed() >= SLOW_REFUSAL_TIME;
                             let other_lanes = other_lanes.max(ticket.other_lane_count());

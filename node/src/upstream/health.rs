@@ -65,11 +65,12 @@ impl PublicServers {
 
 impl UpstreamClient {
     /// Returns the recorded fault if the URL's host is unreachable, or if the URL recently got a 429 or 503 whose
-    /// `Retry-After` has not passed.
+    /// `Retry-After` has not passed, or if its repository is paused.
     pub fn known_outage_error(&self, url: &Url) -> Option<Fault> {
         let records = &self.0.records;
         records
             .unexpired_fault(&(HealthRecordScope::Url, url.to_string()))
+            .or_else(|| self.repository_pause_error(url))
             .or_else(|| self.health_record_keys_for(url).find_map(|host| records.fault_if_host_down(&host)))
     }
 

@@ -36,6 +36,7 @@ mod queue;
 mod records;
 mod redirect;
 mod registries;
+mod repository_pauses;
 mod requester;
 mod resolve;
 mod stream;
@@ -44,8 +45,8 @@ mod uplink_check;
 mod weaknesses;
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -85,6 +86,7 @@ use pool::{Connection, ConnectionPool, IDLE_CONNECTION_TIMEOUT};
 use queue::{HostQueue, HostQueues};
 use records::{HealthRecordScope, HealthRecords};
 use registries::RegistryTokensAndBackoffs;
+use repository_pauses::RepositoryPauses;
 use resolve::HostResolver;
 use tls::TlsClient;
 use weaknesses::MirrorRecords;
@@ -193,6 +195,7 @@ struct UpstreamClientInner {
     public_servers: PublicServers,
     reachability_probes: ReachabilityProbes,
     tokens: RegistryTokensAndBackoffs,
+    repository_pauses: OnceLock<RepositoryPauses>,
     release_redirects: redirect::ReleaseRedirects,
     rate_limiter: Arc<RateLimiter>,
     /// Limits what arrives through other servers. Their shares of the site's rate pay for it, so it takes none itself.
@@ -230,6 +233,7 @@ impl UpstreamClient {
             public_servers: PublicServers::default(),
             reachability_probes: ReachabilityProbes::default(),
             tokens: RegistryTokensAndBackoffs::default(),
+            repository_pauses: OnceLock::new(),
             release_redirects: redirect::ReleaseRedirects::default(),
             rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
             detour_rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
@@ -378,6 +382,7 @@ impl UpstreamClient {
             // A redirect that the node does not follow is passed through unchanged.
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
                 self.0.release_redirects.record(&visited[0], &response);
+                self.pause_repository_if_limited(&visited[0], &response);
                 return Ok(response);
             };
             if visited.contains(&target) || visited.len() > redirect::REDIRECTS_MAX {

@@ -28,7 +28,7 @@ pub(super) enum HealthRecordScope {
     Host,
     /// An IP address of a host that did not respond. The host's other addresses are tried first.
     Address,
-    /// A URL that is temporarily avoided after a 429 or 503 response with `Retry-After`.
+    /// A URL, or the base URL of a repository, that is temporarily avoided after a 429 or 503 response with `Retry-After`.
     Url,
     /// A container registry that is rate-limiting this site's manifest requests.
     Registry,

@@ -46,7 +46,7 @@ const MANIFEST_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// The longest pause in manifest requests that a registry can demand with `Retry-After`. It equals the six hours over
 /// which Docker Hub counts pulls.
-const REGISTRY_RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 3600);
+pub(super) const REGISTRY_RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// Cached token servers, anonymous tokens and backoff state for container registries.
 pub(super) struct RegistryTokensAndBackoffs {
