@@ -39,6 +39,7 @@ const SETUP_SCRIPT_DEFINITIONS: &str = sources!(
     "apk/setup.sh",
     "setup/tools.sh",
     "builds/setup.sh",
+    "builds/jobs.sh",
 );
 
 /// The name and text of each hook, plugin and wrapper script that the setup script can install. `environment.sh` and
@@ -86,6 +87,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("build-prepare", sources!("builds/prepare.sh")),
     ("build-functions", sources!("builds/functions.sh")),
     ("build-bash-env", sources!("builds/bash_env.sh")),
+    ("build-job-env", sources!("builds/job_env.sh")),
     ("build-run", sources!("shared/wrapper.sh", "dnf/remove_result.sh", "dnf/dnf5_options.sh", "builds/run.sh")),
     ("build-dnf4.py", sources!("builds/dnf4_launcher.py")),
 ];

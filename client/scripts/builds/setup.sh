@@ -26,10 +26,7 @@ builds_files() {
     obstacle='this needs the imirror binary of this version'
     return
   fi
-  find_host "$alive" && find_addresses
-  case ${addresses:-$alive} in
-    127.* | ::1* | localhost:* | '[::1]':*) obstacle="a build step cannot reach the node at $alive" && return ;;
-  esac
+  if has_loopback_address "$alive"; then obstacle="a build step cannot reach the node at $alive" && return; fi
   has_program podman dockerd || leave 'builds: neither podman nor Docker is installed' Skipped
   if has_program podman; then
     add_builder podman '^[^#]*(crun|runc)"? *=' \
@@ -43,10 +40,18 @@ builds_files() {
   fi
   [ -n "$builders" ] || return 0
   stage_step_hooks
+  stage_job_hooks
   write "$BUILDS/prepare" 755 shell_program build-prepare
   for builder in $builders; do "stage_${builder}_runtime"; done
   is_listed builds "$known_families" || note "builds: This applies to the builds of all users. A step can see the \
 node's address and the variables APT_CONFIG and BASH_ENV, and dnf records the address in the image's log and history."
+}
+
+# Succeeds if a node has a loopback address, at which a container would find only itself.
+# Sets $addresses to those that /etc/hosts has for the node.
+has_loopback_address() { # HOST:PORT
+  find_host "$1" && find_addresses
+  case ${addresses:-$1} in 127.* | ::1* | localhost:* | '[::1]':*) ;; *) return 1 ;; esac
 }
 
 # Succeeds if one of the programs is installed.
@@ -78,14 +83,14 @@ stage_step_hooks() {
   for hook in $STEP_FILES; do write "$BUILDS/step/imirror$((position += 1))" 755 print_step_file "$hook"; done
 }
 
-# Prints a file of $STEP_FILES with the paths of a build step, and for any image's shell.
+# Prints a file of $STEP_FILES with the paths of a container, and for any image's shell.
 # Reads $step_paths.
 print_step_file() { # NAME
   case $1 in
     apt.conf) apt_settings ;;
     apt/transport.pl) program apt.pl ;;
     apt/*) apt_launcher "${1#*/}" ;;
-    functions | bash-env) program "build-$1" ;;
+    functions | bash-env | job-env) program "build-$1" ;;
     run) shell_program build-run ;;
     dnf4-launcher) program build-dnf4.py ;;
     dnf4-plugin) program dnf4.py ;;
@@ -120,7 +125,7 @@ Environment=PATH=$BUILDS/docker:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bi
 # Reads $builders. Sets $why if it fails.
 builds_check() {
   why='its hooks are missing or belong to an earlier version'
-  [ -e "$BUILDS/step/imirror1" ] || return
+  [ -e "$BUILDS/step/imirror1" ] && [ -e "$JOB_HOOKS/nodes" ] || return
   why='SELinux does not let a container run the hooks'
   selinux_lets_containers_run "$BUILDS/step/imirror1" || return
   why="programs in $BUILDS cannot be executed"

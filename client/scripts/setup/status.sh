@@ -22,18 +22,20 @@ show_status() {
   staged_list=$root$HERE/files
   if [ -z "$root" ] && [ -n "$alive" ]; then process_tools show_family status; else process_tools show_family setup; fi
   [ -n "$families" ] || describe_nested_systems
+  describe_jobs tell
   describe_exclusions
   cat "$work/messages"
   [ -n "$alive" ] || fail 'no node responds, so this machine downloads from upstream' $EXIT_NO_NODE
 }
 
 # Reports the package managers that run in another root directory, if this machine has a program that creates one.
-# Reads $known_families.
+# Reads $known_families, $alive and $nodes.
 describe_nested_systems() {
   is_listed builds "$known_families" || ! has_program podman dockerd ||
-    leave "packages in image builds: the default setup leaves them out. Run \`imirror-setup --family builds\`"
+    leave "packages in image builds and CI jobs: the default setup leaves them out. Run \`imirror-setup --family builds\`"
   ! has_program podman dockerd containerd incus lxc systemd-nspawn debootstrap mmdebstrap mock schroot ||
-    leave 'packages in containers and chroots: they have their own package managers. Run the setup inside them'
+    leave "packages in other containers and chroots: they have their own package managers. Run this inside them: \
+curl -fsS http://${alive:-${nodes%% *}}/-/setup | sh"
 }
 
 # Prints which node is used, and why.

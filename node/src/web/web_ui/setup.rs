@@ -63,7 +63,9 @@ fn setup_instructions(address: &str) -> Markup {
          <p>Other tools are set up only on request, because their settings apply to every user and job. The group \
          <code>default</code> is what the commands above set up, <code>containers</code> is podman, containerd and \
          Docker, and <code>all</code> also includes pip, uv, conda, pixi, Go and Hugging Face. To cache container \
-         images too, run:</p>{}",
+         images too, run:</p>{}\
+         <p>On a build host or a CI runner, run this instead. Image builds with podman and Docker then get their \
+         packages from the cache, and the script prints the container options that do the same for CI jobs.</p>{}",
         render_copyable_command(&setup::setup_command(address)),
         loopback_address_warning(address),
         script_url,
@@ -74,6 +76,7 @@ fn setup_instructions(address: &str) -> Markup {
             "{} -s -- --family default --family containers",
             setup::setup_command(address)
         )),
+        render_copyable_command(&format!("{} -s -- --family default --family builds", setup::setup_command(address))),
     )
 }
 

@@ -1,0 +1,49 @@
+
+# --- CI jobs, which are part of the family `builds`. A container gets the hooks only if it is started with $JOB_OPTIONS.
+# Nothing runs on the host for that, so the job's copy of the hooks includes a fixed list of nodes and the exclusions.
+
+JOB_HOOKS=$BUILDS/job
+JOB_OPTIONS="--volume $JOB_HOOKS:/dev/.imirror:ro --env APT_CONFIG=/dev/.imirror/apt.conf \
+--env BASH_ENV=/dev/.imirror/bash-env"
+
+# Stages the directory that a job sees as /dev/.imirror.
+# Reads $family, $HERE, $RUN. Sets $step_paths.
+stage_job_hooks() {
+  step_paths="s,$HERE,/dev/.imirror,g; s,$RUN,/dev/.imirror-run/client,g"
+  for hook in $STEP_FILES; do
+    if [ "$hook" = bash-env ]; then content=job-env; else content=$hook; fi
+    write "$JOB_HOOKS/$hook" 755 print_step_file "$content"
+  done
+  write "$JOB_HOOKS/nodes" 644 print_job_nodes
+  [ -z "$(print_exclusions)" ] || write "$JOB_HOOKS/exclusions" 644 print_exclusions
+}
+
+# Prints the nodes that a container can reach. Docker does not pass the host's hosts file on, so a name from that file is
+# replaced with its addresses.
+# Reads $nodes.
+print_job_nodes() (
+  for job_node in $nodes; do
+    ! has_loopback_address "$job_node" || continue
+    [ -n "$addresses" ] || say "$job_node"
+    for address in $(say "$addresses" | tr , ' '); do
+      case $address in *:*) say "[$address]:${job_node##*:}" ;; *) say "$address:${job_node##*:}" ;; esac
+    done
+  done
+)
+
+# Passes the instructions for CI jobs to PRINTER. Fails if the hooks for jobs are not installed.
+# Reads $chosen.
+describe_jobs() { # PRINTER
+  is_listed builds "$chosen" && [ -e "$root$JOB_HOOKS/nodes" ] || return
+  "$1" "To cache the packages of a CI job, start its container with these options of \`docker run\` or \`podman run\`:
+  $JOB_OPTIONS"
+}
+
+# Names the command for a build host after a default setup, if this machine could be one.
+# Reads $known_families, $binary and $alive.
+suggest_builds() {
+  [ -n "$binary" ] && ! is_listed builds "$known_families" && is_listed default "${requested:-default}" || return 0
+  has_program podman dockerd && ! has_loopback_address "$alive" || return 0
+  note "Also found: a container engine. To cache the packages of image builds and CI jobs, run:
+  imirror-setup --family builds"
+}
