@@ -1,5 +1,5 @@
 //! Tests `--family builds` with real podman and Docker and unchanged Dockerfiles. The steps in `tests/fixtures/builds`
-//! must produce the same files with and without it.
+//! must produce the same files with and without it. The same hosts also run CI jobs, and the Compose file.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::process::Command;
 
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, imirror_binary};
 use imirror_tests::origin::Origin;
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
@@ -17,9 +17,15 @@ use crate::mirror_list_urls::metalink_page;
 use crate::republished::SigningKey;
 use crate::setup::{ClientDistribution, signed_deb_repository};
 use crate::setup_wrappers::{FAKE_APK_SCRIPT, apk_repository};
+use crate::site::live_node_count;
+use crate::source_checks::{fenced_blocks, read_source, workspace_root};
 
 pub(super) const SETUP: &str = "/usr/local/sbin/imirror-setup";
 const APT_STEP: &str = "RUN apt-get update && apt-get install -y imirror-hello && rm -r /var/log/* /var/cache/apt";
+const JOB_OPTIONS: &str = "--volume /usr/local/lib/imirror/builds/job:/dev/.imirror:ro \
+                           --env APT_CONFIG=/dev/.imirror/apt.conf --env BASH_ENV=/dev/.imirror/bash-env";
+const JOB_SCRIPT: &str = "{ dnf5 -y install imirror-hello; apk update; apk add second; } </dev/null
+test ! -w /dev/.imirror/nodes; rm -r /usr/bin/curl /usr/share/hello; apt-get update; apt-get install -y imirror-hello";
 
 /// Each base image, with its steps for the comparison.
 const AWKWARD_BUILDS: [(&str, &str); 2] =
@@ -56,6 +62,18 @@ mount --mkdir -t tmpfs tmpfs /layer; cp -r image/* /layer
 mount --mkdir -t overlay -o "lowerdir=/layer:$system" overlay /base
 tar -cf /tmp/base.tar -C /base --exclude=./dev/* --exclude=local.conf --exclude=./usr/share/doc \
   --exclude=./usr/share/locale --exclude=./usr/share/man --exclude=systemd --exclude=gconv --exclude='*zypp*' ."#;
+
+/// Prepares a source tree whose image is built from `base` and the binary under test, instead of from downloads.
+/// That base has no `useradd`, and the test's Docker has no bridge.
+const COMPOSE_SOURCE_SCRIPT: &str = r#"
+mkdir -p source/deploy/licenses "$PLUGINS"; cd source
+cp -r "$SOURCE"/LICENSE-* .; cp -r "$SOURCE"/deploy/compose "$SOURCE"/deploy/container "$SOURCE"/deploy/etc deploy
+cp "$SOURCE"/deploy/licenses/*.txt deploy/licenses; cp "$BINARY" imirror; cp "$COMPOSE" "$PLUGINS"
+sed -i -e '1,/^RUN cargo/d; s/^FROM .*/FROM base/; s/apt-get [^\]*/true /; s/--from=build [^ ]*/imirror/' \
+  -e 's,useradd [^\]*,echo imirror:x:3142:3142::/:/bin/false >>/etc/passwd \&\& echo imirror:x:3142: >>/etc/group ,' \
+  deploy/container/Containerfile
+echo 'services: {imirror: {build: {network: host}}}' >deploy/compose/compose.override.yaml
+echo 'repos.lab.upstreams = ["'"$UPSTREAM"'"]' >>deploy/compose/settings.toml"#;
 
 /// Returns the root file system with podman, Docker and skopeo, which `tests/install-dependencies` creates.
 pub(super) fn build_host_root() -> PathBuf {
@@ -168,6 +186,53 @@ impl BuildFixture {
         assert!(status.lines().any(is_cached), "{status}");
     }
 
+    /// Runs a job with the options that the setup prints, for which upstream must send no package. The job deletes curl
+    /// before it runs apt. A container without the options must be unchanged.
+    fn check_jobs(&self) {
+        let output = self.host.shell(&format!("{SETUP} --family builds"));
+        assert!(output.contains(JOB_OPTIONS), "{output}");
+        let manual = read_source("docs/build-farms.md");
+        for value in JOB_OPTIONS.split(' ').filter(|word| !word.starts_with("--")) {
+            assert!(manual.contains(&format!("\"{value}\"")), "the manual lacks {value}");
+        }
+        let before = self.downloads();
+        self.run_job(JOB_OPTIONS, JOB_SCRIPT);
+        assert_eq!(self.downloads(), before);
+        assert_eq!(self.run_job("", "{ env; ls -A /dev; } | grep imirror || echo unchanged"), "unchanged\n");
+    }
+
+    /// Passes a script to bash in a container on standard input, as GitLab Runner does.
+    fn run_job(&self, options: &str, script: &str) -> String {
+        let command = format!("{} run -i --rm --network host {options} base bash -e", self.builder);
+        self.run_as_service(&format!("{command} <<'END'\n{script}\nEND"))
+    }
+
+    /// Starts the Compose file as a second node of the site, with the commands in the manual.
+    fn check_compose_file(&self) {
+        run_command(
+            Command::new("sh")
+                .args(["-ec", COMPOSE_SOURCE_SCRIPT])
+                .current_dir(self.host.shared_dir())
+                .env("SOURCE", workspace_root())
+                .env("BINARY", imirror_binary())
+                .env("COMPOSE", build_host_root().with_file_name("docker-compose").join("bin/docker-compose"))
+                .env("PLUGINS", self.host.shared_dir().join("docker/cli-plugins"))
+                .env("UPSTREAM", format!("https://{}", self.origin.address())),
+        );
+        let site = run_command(&mut self.node.command(&["site", "show", "--json"]));
+        let token = serde_json::from_str::<serde_json::Value>(&site).unwrap()["token"].to_string();
+        let manual = read_source("docs/build-farms.md");
+        let commands = fenced_blocks(&manual, "sh").into_iter().find(|block| block.contains("docker compose up"));
+        let run = |script: &str| self.run_as_service(&format!("export DOCKER_CONFIG=/mnt/docker; cd source; {script}"));
+        let output = run(&format!("echo IMIRROR_SITE_TOKEN={token} >deploy/compose/.env\n{}", commands.unwrap()));
+        assert!(output.contains(token.trim_matches('"')), "{output}");
+        self.node.wait_for(|| live_node_count(&self.node) == 2);
+        let (before, package) = (self.downloads(), &self.packages[0]);
+        self.host.shell(&format!("curl -fsSo /dev/null http://localhost:3142/lab{package}"));
+        assert_eq!(self.downloads(), before, "the package comes from the first node");
+        run("cd deploy/compose; docker compose down --volumes");
+    }
+
     /// Builds the images of [`AWKWARD_BUILDS`], and returns the lines that describe them.
     fn build_and_describe_images(&self) -> BTreeSet<String> {
         std::fs::write(self.host.shared_dir().join("describe"), DESCRIBE_IMAGE_SCRIPT).unwrap();
@@ -191,6 +256,7 @@ impl BuildFixture {
         let [missing, added] = [without.difference(&with), with.difference(&without)].map(Vec::from_iter);
         assert!(missing.is_empty() && added.is_empty(), "missing: {missing:#?}\nadded: {added:#?}");
         assert_eq!((direct_downloads, self.downloads()), ([2, 3, 1], [3, 4, 2]));
+        self.check_jobs();
     }
 }
 
@@ -220,6 +286,7 @@ fn podman_builds_the_same_image_with_the_cache_and_whatever_is_broken() {
     };
     lab.node.stop();
     assert_bypass(&lab, "true");
+    lab.run_job(JOB_OPTIONS, JOB_SCRIPT);
     lab.node.run();
     assert_bypass(&lab, "echo 10.77.0.254 >/usr/local/lib/imirror/exclusions");
     assert_bypass(&lab, "cd /usr/local/lib/imirror; rm exclusions; echo 'if (' | tee builds/step/imirror[237]");
@@ -237,7 +304,10 @@ fn podman_builds_the_same_image_with_the_cache_and_whatever_is_broken() {
 #[ignore = "needs root and tests/install-dependencies"]
 fn docker_builds_the_same_image_with_the_cache_and_without_a_restart_after_the_undo() {
     let lab = BuildFixture::new("docker");
+    let output = lab.host.shell(&format!("sh setup --binary {LOCAL_BINARY}; {SETUP} --undo"));
+    assert!(output.contains("imirror-setup --family builds"), "{output}");
     lab.set_up_and_compare_images();
+    lab.check_compose_file();
     assert_eq!(lab.host.shell(&format!("{SETUP} --undo >&2; find /etc /usr/local -name '*imirror*'")), "");
     lab.build(APT_STEP);
     assert_eq!(lab.downloads(), [4, 4, 2]);

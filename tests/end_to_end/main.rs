@@ -7,6 +7,7 @@ mod apk;
 mod apt_cacher_ng;
 mod arch;
 mod bad_inputs;
+mod build_farms;
 mod builds;
 mod by_digest;
 mod claims;

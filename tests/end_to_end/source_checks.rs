@@ -274,7 +274,7 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
 }
 
 /// Returns the fenced code blocks in `text` whose language is `kind`.
-fn fenced_blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
+pub(crate) fn fenced_blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
     text.split(&format!("```{kind}\n")).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 

@@ -1,0 +1,122 @@
+//! Tests named repositories with the requests of Maven and npm, and the settings in the Kubernetes manifest. The scripts
+//! in `tests/farm` run the real tools and a real cluster.
+
+use std::process::Command;
+
+use imirror_tests::http::Response;
+use imirror_tests::node::{Node, imirror_binary};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+
+use crate::site::{start_site_with_config, wait_until_all_know_object_count};
+use crate::source_checks::read_source;
+
+const JAR: &str = "/org/lib/1.0/lib-1.0.jar";
+const POM: &str = "/org/lib/1.0/lib-1.0.pom";
+const METADATA: &str = "/org/lib/maven-metadata.xml";
+const TARBALL: &str = "/@lab/lib/-/lib-1.0.0.tgz";
+const ASSET: &str = "/lab/tool/releases/download/v1.0/tool";
+
+/// Starts two nodes with the repository `lab`, whose server has `paths`.
+fn start_site(paths: &[&str], repository_keys: &str) -> (Origin, Vec<Node>) {
+    let origin = Origin::start();
+    for path in paths {
+        origin.put(path, Page::new(path.as_bytes().into()).with_header("X-Checksum-Sha1: 1"));
+    }
+    let config = format!("[repos.lab]\nupstreams = [\"{}\"]\n{repository_keys}", origin.url(""));
+    let site = start_site_with_config(2, &origin, &config);
+    (origin, site)
+}
+
+fn request(node: &Node, method: &str, path: &str, header: &str) -> Response {
+    node.request(method, &format!("/lab{path}"), &node.address(), &[header])
+}
+
+fn get_like_maven(node: &Node, path: &str) -> Response {
+    request(node, "GET", path, "Cache-Control: no-cache")
+}
+
+#[test]
+fn keep_fresh_spares_upstream_only_the_requests_for_released_files() {
+    let changing =
+        [METADATA, "/org/lib/2-SNAPSHOT/lib-2-SNAPSHOT.jar", "/@lab%2flib", "/a/releases/download/nightly/x64"];
+    let (origin, site) = start_site(&[&[JAR, TARBALL, "/signed?key=1"][..], &changing].concat(), "keep_fresh = \"1d\"");
+    origin.put(ASSET, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origin.url("/signed?key=1"))));
+    let released = [(JAR, JAR), (TARBALL, TARBALL), (ASSET, "/signed?key=1")];
+    let check_released = |node| {
+        for (path, body) in released {
+            let response = get_like_maven(node, path);
+            assert_eq!((&*response.body, response.header("x-checksum-sha1")), (body.as_bytes(), Some("1")));
+            assert_eq!(origin.requests(path).len(), 1, "{path}");
+        }
+    };
+    check_released(&site[0]);
+    wait_until_all_know_object_count(&site, 0, 3);
+    site.iter().for_each(check_released);
+    changing.iter().for_each(|path| assert_eq!(get_like_maven(&site[0], path).body, path.as_bytes()));
+    site[0].wait_for_objects(5);
+    for path in changing {
+        origin.put(path, Page::new(b"new".into()));
+        assert_eq!(get_like_maven(&site[0], path).body, b"new", "{path}");
+    }
+    origin.put(JAR, Page::new(b"private".into()));
+    assert_eq!(request(&site[0], "GET", JAR, "Authorization: Basic YTpi").body, b"private");
+    assert_eq!(get_like_maven(&site[0], JAR).body, JAR.as_bytes());
+}
+
+#[test]
+fn rate_limit_pauses_the_revalidations_of_the_whole_site() {
+    let (cached, release) = ([JAR, POM, METADATA, TARBALL], "/dists/stable/Release.gpg");
+    let (origin, site) = start_site(&[&cached[..], &[ASSET, release]].concat(), "");
+    origin.put(POM, origin.page(POM).without_validators());
+    cached.iter().chain([&release]).for_each(|path| assert_eq!(get_like_maven(&site[0], path).status, 200));
+    wait_until_all_know_object_count(&site, 0, 5);
+    let refusal = Page::new(b"blocked".into()).without_validators().with_status(429).with_header("Retry-After: 3600");
+    cached.iter().for_each(|path| origin.put(path, refusal.clone()));
+    assert_eq!(request(&site[1], "HEAD", JAR, "Cache-Control: no-cache").status, 200);
+    let count_requests = || cached.iter().map(|path| origin.requests(path).len()).sum::<usize>();
+    // The second node announces this file after the pause, so the first node then knows of both.
+    assert_eq!(get_like_maven(&site[1], ASSET).body, ASSET.as_bytes(), "a missing file is still requested");
+    wait_until_all_know_object_count(&site, 1, 1);
+    let before = count_requests();
+    for (node, path) in site.iter().flat_map(|node| cached.map(|path| (node, path))) {
+        assert_eq!(request(node, "HEAD", path, "Cache-Control: no-cache").status, 200, "{path}");
+        assert_eq!(get_like_maven(node, path).body, path.as_bytes());
+    }
+    assert_eq!(count_requests(), before);
+    origin.put(release, Page::new(b"new".into()));
+    assert_eq!(get_like_maven(&site[0], release).body, b"new", "a distribution's files are still revalidated");
+}
+
+#[test]
+fn concurrent_requests_are_not_retried_during_a_block() {
+    let (origin, site) = start_site(&[], "");
+    let paths: Vec<_> = (0..12).map(|version| format!("/lib/-/lib-{version}.0.0.tgz")).collect();
+    let refusal = Page::new(b"blocked".into()).with_status(429).with_header("Retry-After: 3600");
+    paths.iter().for_each(|path| origin.put(path, refusal.clone().with_misbehaviour(Misbehaviour::NoResponse)));
+    std::thread::scope(|scope| {
+        for path in &paths {
+            scope.spawn(|| assert_eq!(get_like_maven(&site[0], path).header("retry-after"), Some("3600")));
+        }
+        site[0].wait_for(|| paths.iter().filter(|path| !origin.requests(path).is_empty()).count() > 1);
+        origin.release_stalled_responses();
+    });
+    paths.iter().for_each(|path| assert_eq!(origin.requests(path).len(), 1, "{path}"));
+}
+
+#[test]
+fn kubernetes_manifest_has_only_valid_settings() {
+    let manifest = read_source("deploy/kubernetes/imirror.yaml").replace("$(NAMESPACE)", "lab");
+    let mut check = Command::new(imirror_binary());
+    check.args(["config", "check", "--config", "/dev/null"]);
+    let lines: Vec<_> = manifest.lines().map(str::trim).collect();
+    for pair in lines.windows(2) {
+        if let (Some(key), Some(value)) = (pair[0].strip_prefix("- name: IMIRROR_"), pair[1].strip_prefix("value: ")) {
+            check.env(format!("IMIRROR_{key}"), value.trim_matches('"'));
+        }
+    }
+    assert_eq!(check.get_envs().len(), 4);
+    let output = check.output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
+    let user = "--uid 3142 ";
+    assert!(read_source("deploy/container/Containerfile").contains(user) && manifest.contains("runAsUser: 3142\n"));
+}
