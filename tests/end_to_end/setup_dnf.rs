@@ -399,3 +399,11 @@ fn dnf_hook_logs_in_to_the_proxy() {
         assert_eq!(seen[0].headers["proxy-authorization"], "Basic bWU6YUAifS9i", "{system:?}");
     }
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf4_reaches_a_node_on_its_own_machine_without_its_proxy() {
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    lab.client.sh("echo proxy=http://127.0.0.2:9 >>/etc/dnf/dnf.conf");
+    assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1"));
+}
