@@ -16,6 +16,7 @@ use super::http2::{Http2Connection, is_routine_failure};
 use super::limiter::{Priority, RETRY_PAUSE, Refusal, RequestProfile};
 use super::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
 use super::queue::{Ticket, Turn};
+use super::redirect::is_redirect_to_same_name;
 use super::{SLOW_HOST_RESPONSE_TIME, UpstreamClient, blocked};
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
@@ -117,7 +118,12 @@ impl UpstreamClient {
                     if refusal.is_none() {
                         checks.inspect(|_| host_checks.record_sign_of_limit());
                         http2_status.filter(|old| *old != status).inspect(|old| ticket.queue().avoid_http2(old));
-                        ticket.accept((status == StatusCode::OK).then(|| keeps_connection_open(response)));
+                        let is_redirect = is_redirect_to_same_name(request.url, response);
+                        let is_file = status == StatusCode::OK;
+                        ticket.accept((is_file || is_redirect).then(|| keeps_connection_open(response)));
+                        if is_file || is_redirect {
+                            ticket.queue().record_whether_redirecting(is_redirect);
+                        }
                     }
                     // A host may limit only its packages, so they are preferred for a check.
                     let is_preferred =

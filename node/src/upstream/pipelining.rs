@@ -3,8 +3,8 @@
 //!
 //! Only its position says which request a response belongs to, and some servers and proxies get the order wrong. A
 //! response is therefore streamed only if no other requested file has its length, and its reader verifies the digest.
-//! Otherwise it is used only after its whole body has been identified as the requested file. After any other response,
-//! the request is sent again on a connection of its own.
+//! Otherwise it is used only after its whole body has been identified as the requested file, or if it redirects to a
+//! file of the same name. After any other response, the request is sent again on a connection of its own.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,6 +27,7 @@ use super::exchange::Exchange;
 use super::limiter::{SMALL_FILE_BYTES_MAX, count};
 use super::pool::{Connection, PoolRoute};
 use super::queue::Ticket;
+use super::redirect::is_redirect_to_same_name;
 use super::stream::{ReceivedBytesCounter, UpstreamStream};
 use crate::content::{Digest, Url};
 use crate::family::ExpectedChecksum;
@@ -131,7 +132,7 @@ impl Pipeline {
     /// or else awaits `connect`. A large body is read in pieces of about `read_max` bytes at most.
     pub(super) async fn exchange(
         &self,
-        OutgoingRequest { head: request, route, requester, .. }: &OutgoingRequest<'_>,
+        OutgoingRequest { url, head: request, route, requester, .. }: &OutgoingRequest<'_>,
         ticket: &Ticket,
         identity: FileIdentity<'_>,
         read_max: usize,
@@ -179,7 +180,7 @@ impl Pipeline {
         let response = reader.read_small_body(head, ticket).await?;
         let is_error = response.status().as_u16() >= 400;
         let is_expected_file = response.status() == StatusCode::OK && identity.matches(response.body());
-        if !is_error && !is_expected_file {
+        if !is_error && !is_expected_file && !is_redirect_to_same_name(url, &response) {
             return Err(Mishandled("a response is not the expected file".into()));
         }
         if let Some(to_next_request) = to_next_request {

@@ -97,6 +97,8 @@ struct QueueState {
     is_ticking: bool,
     last_used_at: Option<Instant>,
     last_served_file: Option<Url>,
+    /// Whether the host has responded to the last request for a file with a redirect.
+    is_redirecting: bool,
     pipelines: HashMap<LaneId, Arc<Pipeline>>,
     /// The HTTP/2 connections that are in use and can be used again.
     http2: HashMap<LaneId, Http2Connection>,
@@ -143,10 +145,12 @@ impl HostQueue {
         })
     }
 
-    pub(super) fn enqueue(self: &Arc<Self>, profile: RequestProfile, requester: &Requester) -> Ticket {
+    pub(super) fn enqueue(self: &Arc<Self>, mut profile: RequestProfile, requester: &Requester) -> Ticket {
         let ((sender, receiver), work) = (watch::channel(TicketState::Waiting), &requester.work);
         let mut links = work.links.lock();
         let id = self.update(|state, _| {
+            // A redirect is short whatever the file's size, so later requests need not wait for it.
+            profile.size = profile.size.map(|size| if state.is_redirecting { 0 } else { size });
             let id = state.limiter.enqueue(profile, links.waiters.keys().copied().collect());
             state.tickets.insert(id, sender);
             state.waiting.insert(id);
@@ -171,6 +175,10 @@ impl HostQueue {
     /// Records a public file that the host is sending.
     pub(super) fn record_served_file(&self, url: &Url) {
         self.state.lock().last_served_file = Some(url.clone());
+    }
+
+    pub(super) fn record_whether_redirecting(&self, is_redirecting: bool) {
+        self.state.lock().is_redirecting = is_redirecting;
     }
 
     pub(super) fn last_served_file(&self) -> Option<Url> {

@@ -1,8 +1,11 @@
 //! Reads the body of a redirect response, and remembers where apt's Release files lead. The rules for following
 //! redirects are in `imirror_common`, because `imirror client` uses them too.
 
+use http::Response;
+use http::header::LOCATION;
 pub use imirror_common::redirect::resolve_reference;
 pub(super) use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, parse_location, safe_redirect_target};
+use percent_encoding::percent_decode_str;
 use quick_cache::sync::Cache;
 
 use super::{UpstreamClient, UpstreamResponse};
@@ -40,6 +43,15 @@ impl UpstreamClient {
     pub fn release_redirect(&self, url: &Url) -> Option<Url> {
         self.0.release_redirects.0.get(&url.key_hash())
     }
+}
+
+/// Returns whether `response` redirects `url` to a file of the same name, as the redirectors in front of mirrors do.
+pub(super) fn is_redirect_to_same_name<B>(url: &Url, response: &Response<B>) -> bool {
+    let name = |url: &Url| percent_decode_str(url.path().rsplit('/').next().unwrap_or_default()).collect::<Vec<_>>();
+    let location = response.headers().get(LOCATION).filter(|_| is_followed_redirect(response.status()));
+    location
+        .and_then(|location| parse_location(url, location.as_bytes()))
+        .is_some_and(|target| name(&target) == name(url))
 }
 
 /// Maximum size of a redirect body that is read so that the connection can be reused.

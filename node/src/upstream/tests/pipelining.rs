@@ -104,6 +104,18 @@ async fn error_in_a_pipeline_is_checked_with_a_single_request() {
 }
 
 #[tokio::test]
+async fn redirects_are_pipelined_only_while_they_name_their_files() {
+    let redirects = |names: &[&str]| {
+        let redirect = |name| format!("HTTP/1.1 302 Found\r\nLocation: /real/{name}\r\nContent-Length: 0\r\n\r\n");
+        Respond(names.iter().map(redirect).collect::<String>().leak())
+    };
+    let script = [pipeline_script(redirects(&FILES)), single_responses(&FILES)].concat();
+    assert_eq!(fetch_files_from(vec![script]).await, (6, true));
+    let swapped = pipeline_script(redirects(&["two", "one", "six"]));
+    assert_eq!(fetch_files_from(vec![swapped, single_responses(&FILES)]).await, (6, false));
+}
+
+#[tokio::test]
 async fn server_that_ignores_pipelined_requests_gets_them_again() {
     let forgetful = vec![Respond(OK_RESPONSE), responses(&["one"]), Respond(""), Hang];
     assert_eq!(fetch_files_from(vec![forgetful, single_responses(&FILES[1..])]).await, (5, false));
