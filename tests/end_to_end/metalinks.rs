@@ -143,7 +143,8 @@ fn served_repomd(node: &Node) -> Vec<u8> {
 fn alternate_version_is_served_after_one_search_and_blames_no_mirror() {
     let (mirrors, node) = start_after_push([1; 4]);
     (0..3).for_each(|_| assert_eq!(served_repomd(&node), repomd_of_day(1)));
-    node.wait_for(|| mirrors.iter().all(|mirror| mirror.requests(REPOMD_PATH).len() == 1));
+    // The search asks each mirror once, and each later refresh asks one mirror.
+    node.wait_for(|| mirrors.iter().map(|mirror| mirror.requests(REPOMD_PATH).len()).sum::<usize>() == 4 + 2);
     node.wait_for(|| node.status()["weak_mirrors"].is_null());
     assert!(!String::from_utf8(get(&node, "/-/api/health").body).unwrap().contains("checksum_mismatches"));
 }
@@ -164,4 +165,15 @@ fn silent_or_outdated_first_mirror_does_not_hide_the_newest_version() {
         mirrors[0].put(REPOMD_PATH, mirrors[0].page(REPOMD_PATH).with_misbehaviour(misbehaviour));
         assert_eq!(served_repomd(&node), repomd_of_day(2));
     }
+}
+
+#[test]
+fn newest_version_is_kept_if_its_mirror_responds_after_the_client_was_served() {
+    let (mirrors, node) = start_after_push([2, 1]);
+    mirrors[0].put(REPOMD_PATH, mirrors[0].page(REPOMD_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    assert_eq!(served_repomd(&node), repomd_of_day(1));
+    mirrors[0].release_stalled_responses();
+    node.wait_for(|| mirrors[0].body_bytes_sent(REPOMD_PATH) > 0);
+    mirrors[0].set_down(true);
+    node.wait_for(|| served_repomd(&node) == repomd_of_day(2));
 }

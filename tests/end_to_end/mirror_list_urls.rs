@@ -101,10 +101,7 @@ fn only_repomd_versions_listed_in_the_metalink_are_served() {
     node.signal("-HUP");
     node.wait_for(|| lists.requests(&list).len() >= 2);
     assert_eq!(repomd(&node), "first");
-    put(&one, second);
-    // A restart ends the minute for which the result of a search counts.
-    node.stop();
-    node.run();
+    put(&two, second);
     node.wait_for(|| repomd(&node) == "second");
     // A `repomd.xml` whose checksum is not in the metalink is rejected, even if it is newer.
     put(&one, third);

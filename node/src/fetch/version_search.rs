@@ -1,8 +1,7 @@
 //! Searches the mirrors for the newest version of a small file of which several versions are valid, as a metalink lists
 //! them for `repomd.xml`. An older valid version is an ordinary result, because mirrors take hours to follow a push.
 //!
-//! Two mirrors are asked at once, so that one lagging or silent mirror costs no time. A client does not wait for the
-//! others, unless these two have no valid version.
+//! A client waits only for the first mirrors, which are asked at once, unless none of them has a valid version.
 
 use std::time::Duration;
 
@@ -27,10 +26,7 @@ use crate::rules::RequestResponseTimes;
 use crate::telemetry::status::MirrorWeakness;
 use crate::upstream::UpstreamBody;
 
-/// The number of mirrors that are asked at once, and for which a client waits.
-const FIRST_MIRRORS: usize = 2;
-
-/// How long an older valid version waits for the other of the first mirrors. It allows for a TLS handshake more.
+/// How long an older valid version waits for the others among the first mirrors. It allows for a TLS handshake more.
 const SLOWER_MIRROR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fedora's `repomd.xml` has about 7 kB.
@@ -65,11 +61,13 @@ pub(crate) struct VersionSearch {
 
 impl VersionSearch {
     /// Begins to search the mirrors of `fetch` for the `valid` versions, of which the node has the one with `known_rank`.
+    /// `first_mirrors` is the number of mirrors that are asked at once.
     pub(crate) fn begin(
         fetcher: &Fetcher,
         fetch: &FetchRequest,
         valid: &[ExpectedChecksum],
         known_rank: Option<VersionRank>,
+        first_mirrors: usize,
     ) -> Self {
         let mirrors = fetcher.components().mirrors_to_try(fetch);
         let ask = |mirror: &Url| {
@@ -85,9 +83,9 @@ impl VersionSearch {
         Self {
             fetcher: fetcher.clone(),
             attempts: HedgedAttempts::new(timeouts::MIRROR_RESPONSE, mirrors.iter().map(ask))
-                .starting_with(FIRST_MIRRORS),
+                .starting_with(first_mirrors),
             race: MirrorRace::new(fetcher.components(), &mirrors),
-            awaited: mirrors.into_iter().take(FIRST_MIRRORS).collect(),
+            awaited: mirrors.into_iter().take(first_mirrors).collect(),
             ranks: Vec::new(),
             newest_rank: known_rank.unwrap_or(UNLISTED),
             newest: None,
@@ -101,17 +99,17 @@ impl VersionSearch {
     /// Fails with the first mirror's error if no mirror has a valid version.
     pub(crate) async fn find_without_delay(&mut self) -> Result<FoundVersion, Fault> {
         while self.newest.is_none() && self.take_next_result().await {}
-        let first_mirrors = async { while !self.awaited.is_empty() && self.take_next_result().await {} };
-        let _ = timeout(SLOWER_MIRROR_TIMEOUT, first_mirrors).await;
+        let slower_mirrors = async { while !self.awaited.is_empty() && self.take_next_result().await {} };
+        let _ = timeout(SLOWER_MIRROR_TIMEOUT, slower_mirrors).await;
         let no_mirror = || Fault::internal("no upstream URL is known for this file");
         self.newest.take().ok_or_else(|| self.first_fault.take().unwrap_or_else(no_mirror))
     }
 
-    /// Asks the remaining mirrors, and returns whether one has a newer version. That mirror is then asked first.
-    pub(crate) async fn finish(mut self) -> bool {
+    /// Asks the remaining mirrors, and returns the newest version if it is newer than all earlier ones.
+    pub(crate) async fn finish(mut self) -> Option<FoundVersion> {
         let rank = self.newest_rank;
         while self.take_next_result().await {}
-        self.newest_rank < rank
+        self.newest.filter(|found| found.rank < rank)
     }
 
     /// Waits for one mirror. Returns false if there is nothing left to find.

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
+
 use super::RepositorySnapshots;
+use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, FoundVersion, SourceOutcome, VersionRank, VersionSearch};
 use crate::os::tasks;
@@ -11,8 +14,11 @@ use crate::repository::ExpectedChecksum;
 use crate::repository::metalink::RepomdVersions;
 use crate::store::CacheEntry;
 
-/// How long a search without the newest version confirms an older one. The metalink itself counts for as long.
-const SEARCH_RESULT_LIFETIME: Duration = Duration::from_secs(60);
+/// A search asks this many mirrors at once, so that one lagging or silent mirror costs no time.
+const FIRST_MIRRORS: usize = 2;
+
+/// For this long after a search, a refresh asks only one mirror, as dnf does. The metalink itself counts for as long.
+const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 impl RepositorySnapshots {
     /// Fetches the newest valid version of `repomd.xml` that the site or the first mirrors have.
@@ -28,25 +34,15 @@ impl RepositorySnapshots {
         };
         let cached = self.find_newest_cached(&fetch, &valid).await;
         let is_on_peer = newest.plan.may_use_peers && self.components().site.is_available_from_peers(&newest.key);
-        let searched_at = self.state.version_searches.get(&newest.key);
-        let is_searched =
-            searched_at.is_some_and(|at| self.components().clock.now().since(at) < SEARCH_RESULT_LIFETIME);
+        let (client_is_served, _serving) = oneshot::channel();
         let found = match &cached {
             Some((0, entry)) => return self.use_cached_repomd(&fetch, entry).await,
             _ if is_on_peer => return self.register_repomd(self.fetch_file_or_switch_metadata(newest).await).await,
-            Some((_, entry)) if is_searched => return self.use_cached_repomd(&fetch, entry).await,
-            _ => self.search_mirrors(&newest, &valid, cached.as_ref().map(|(rank, _)| *rank)).await,
+            _ => self.search_mirrors(&newest, &valid, cached.as_ref().map(|(rank, _)| *rank), client_is_served).await,
         };
         match (found, cached) {
             (Ok(found), Some((rank, entry))) if rank <= found.rank => self.use_cached_repomd(&fetch, &entry).await,
-            (Ok(found), _) => {
-                let fetch = fetch.with_checksum(&valid[found.rank]);
-                let outcome = match self.fetcher.fetch_found_version(&fetch, found).await {
-                    SourceOutcome::Final(outcome) => outcome,
-                    SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
-                };
-                self.register_repomd(outcome).await
-            }
+            (Ok(found), _) => self.use_found_repomd(fetch, &valid, found).await,
             (Err(fault), _) if fetch.cached.is_some() => FetchOutcome::Stale(fault),
             (Err(fault), _) => FetchOutcome::Failed(fault),
         }
@@ -66,25 +62,48 @@ impl RepositorySnapshots {
         None
     }
 
-    /// Returns a valid version without delay, and lets the search for the one that `newest` expects continue.
+    /// Returns a valid version without delay. The search for the one that `newest` expects continues in the background,
+    /// unless there has just been one. It switches to a newer version once `client_is_served` is closed.
     async fn search_mirrors(
         &self,
         newest: &FetchRequest,
         valid: &[ExpectedChecksum],
         cached_rank: Option<VersionRank>,
+        mut client_is_served: oneshot::Sender<()>,
     ) -> Result<FoundVersion, Fault> {
-        let mut search = VersionSearch::begin(&self.fetcher, newest, valid, cached_rank);
+        let (searches, now) = (&self.state.version_searches, self.components().clock.now());
+        let is_due = searches.get(&newest.key).is_none_or(|at| now.since(at) >= SEARCH_INTERVAL_MIN);
+        let mut search =
+            VersionSearch::begin(&self.fetcher, newest, valid, cached_rank, if is_due { FIRST_MIRRORS } else { 1 });
         let found = search.find_without_delay().await?;
-        if found.rank > 0 {
-            let (state, key) = (self.state.clone(), newest.key);
-            state.version_searches.insert(key, self.components().clock.now());
+        if is_due && found.rank > 0 {
+            searches.insert(newest.key, now);
+            let (snapshots, fetch, valid) = (self.clone(), newest.clone(), valid.to_vec());
             tasks::spawn("search for newer metadata", async move {
-                if search.finish().await {
-                    state.version_searches.remove(&key);
+                if let Some(found) = search.finish().await {
+                    // Two switches of one repository must not overlap, so the client's own comes first.
+                    client_is_served.closed().await;
+                    let expected = classify_url(&fetch.url).expected_content();
+                    let cached = snapshots.components().find_cached_entry(&fetch.url, &expected).await;
+                    snapshots.use_found_repomd(FetchRequest { cached, ..fetch }, &valid, found).await;
                 }
             });
         }
         Ok(found)
+    }
+
+    async fn use_found_repomd(
+        &self,
+        fetch: FetchRequest,
+        valid: &[ExpectedChecksum],
+        found: FoundVersion,
+    ) -> FetchOutcome {
+        let fetch = fetch.with_checksum(&valid[found.rank]);
+        let outcome = match self.fetcher.fetch_found_version(&fetch, found).await {
+            SourceOutcome::Final(outcome) => outcome,
+            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
+        };
+        self.register_repomd(outcome).await
     }
 
     /// Makes `entry`, which may be cached under another URL, the version at the URL of `fetch`.

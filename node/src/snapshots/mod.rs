@@ -75,7 +75,7 @@ struct RepositorySnapshotsInner {
     unverified_requests: index_loading::UnverifiedRequests,
     /// When each top-level metadata file was last kept in service because its next generation was incomplete.
     held_updates: Cache<KeyHash, Timestamp>,
-    /// When the mirrors were last searched in vain for the version of `repomd.xml` with this key.
+    /// When the mirrors were last searched in the background for the version of `repomd.xml` with this key.
     version_searches: Cache<KeyHash, Timestamp>,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
