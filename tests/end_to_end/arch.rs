@@ -1,7 +1,7 @@
 //! Tests Arch repositories whose clients use different mirrors.
 
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use super::repositories::publish_arch_repository;
 use super::site::{start_site_at_addresses, wait_until_all_know_object_count};
@@ -36,6 +36,11 @@ fn signature_comes_from_the_other_mirror_that_has_supplied_its_package() {
     site[0].wait_for(|| site[0].status()["repos"][1]["roots"][0]["packages"] == 1);
     download(&site[0], &lagging);
     assert_eq!(site[0].get(&lagging.url(SIGNATURE)).header("content-disposition"), None);
+    for misbehaviour in [Misbehaviour::Status(403), Misbehaviour::NoResponse] {
+        lagging.put(SIGNATURE, Page::new(b"its own signature".to_vec()).with_misbehaviour(misbehaviour));
+        download(&site[0], &lagging);
+    }
+    lagging.release_stalled_responses();
     lagging.put(SIGNATURE, Page::new(b"its own signature".to_vec()));
     assert_eq!(site[0].get(&lagging.url(SIGNATURE)).body, b"its own signature");
 }

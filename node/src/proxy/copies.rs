@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use http::header::{IF_RANGE, RANGE};
 use http::{Method, StatusCode};
+use imirror_protocol::download::timeouts;
 
 use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
-use crate::family::{ContentClass, DigestOrigin, classify_url};
+use crate::family::{ContentClass, DigestOrigin, classify_url, signed_package};
 use crate::fault::Fault;
 use crate::fetch::{CachingPolicy, Download, FetchOutcome, UsableCopy, facts_of_entry};
 use crate::repository::signature::MetadataSignature;
@@ -29,29 +30,46 @@ impl Proxy {
             return response;
         }
         let request = &*self.without_resuming_wrong_bytes(request, needed);
-        let result = self.find_copy_or_fetch(request, needed).await;
-        let status = result.as_ref().map_or_else(Fault::http_status, |response| response.status);
+        let result = match signed_package(&request.key).filter(|_| !needed.directives.only_if_cached) {
+            Some(_) => Box::pin(self.fetch_signature_or_substitute(request, needed)).await,
+            None => self.find_copy_or_fetch(request, needed).await,
+        };
+        let status = status_of(&result);
         if status == StatusCode::NOT_MODIFIED {
             self.snapshots.wait_for_arriving_top_level(&request.key).await;
         }
-        if status == StatusCode::OK && !needed.directives.only_if_cached {
-            self.snapshots.keep_signature_as_substitute(&request.key, request.client);
-        }
-        if matches!(status.as_u16(), 404 | 410 | 429 | 500..) {
-            if let Some(response) = self.serve_most_likely_build(request, needed).await {
-                return Ok(response);
-            }
-            if let Some(response) = Box::pin(self.serve_substitute_signature(request, needed)).await {
-                return Ok(response);
-            }
+        if matches!(status.as_u16(), 404 | 410 | 429 | 500..)
+            && let Some(response) = self.serve_most_likely_build(request, needed).await
+        {
+            return Ok(response);
         }
         result
     }
 
-    /// Serves the site's signature of a package whose requested mirror cannot supply one.
-    async fn serve_substitute_signature(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
-        let client = request.client.filter(|_| !needed.directives.only_if_cached)?;
-        let key = self.snapshots.find_substitute_signature(&request.key, Some(client)).await?;
+    /// Serves a package's signature from the requested mirror, or else the site's substitute for it.
+    async fn fetch_signature_or_substitute(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+    ) -> Result<ProxyResponse, Fault> {
+        let if_mirror_is_silent = async {
+            request.requester.wait_until_late(timeouts::MIRROR_RESPONSE).await;
+            self.serve_substitute_signature(request).await
+        };
+        let result = tokio::select! {
+            result = self.find_copy_or_fetch(request, needed) => result,
+            Some(response) = if_mirror_is_silent => return Ok(response),
+        };
+        match status_of(&result).as_u16() {
+            200 => self.snapshots.keep_signature_as_substitute(&request.key, request.client),
+            403 | 404 | 410 | 429 | 500.. => return self.serve_substitute_signature(request).await.map_or(result, Ok),
+            _ => {}
+        }
+        result
+    }
+
+    async fn serve_substitute_signature(&self, request: &ClientRequest) -> Option<ProxyResponse> {
+        let key = self.snapshots.find_substitute_signature(&request.key, request.client).await?;
         let directives = RequestDirectives { only_if_cached: true, ..RequestDirectives::default() };
         let needed = self.components().requirement_for(&key, classify_url(&key).expected_content(), directives);
         let request = ClientRequest { sources: vec![key.clone()], key, line: None, ..request.clone() };
@@ -315,4 +333,8 @@ impl Proxy {
             None => self.fetch_for_client_uncached(request, needed).await,
         }
     }
+}
+
+fn status_of(result: &Result<ProxyResponse, Fault>) -> StatusCode {
+    result.as_ref().map_or_else(Fault::http_status, |response| response.status)
 }
