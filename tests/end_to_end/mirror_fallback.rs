@@ -85,3 +85,20 @@ fn cached_packages_wait_only_once_for_a_silent_mirror_and_are_revalidated_after_
     mirror.put(&paths[1], Page::new(b"another build".to_vec()));
     assert_eq!(node.get(&mirror.url(&paths[1])).body, b"another build");
 }
+
+#[test]
+fn listed_files_come_from_the_mirror_behind_a_redirector_until_it_lacks_one() {
+    let [redirector, first, second] = [(); 3].map(|()| Origin::start());
+    let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
+    [&first, &second].iter().for_each(|mirror| publish_deb_repository(mirror, 1, &packages));
+    first.remove(&pool_path("second"));
+    for (path, mirror) in [(RELEASE_PATH, &first), (&pool_path("second"), &second)] {
+        redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(mirror.url(path))));
+    }
+    let node = Node::start(&["127.0.0.1"], "");
+    fetch_metadata(&node, &redirector);
+    for (name, body) in packages {
+        assert_eq!(node.get(&redirector.url(&pool_path(name))).body, body);
+    }
+    assert!(redirector.requests(&pool_path("first")).is_empty());
+}
