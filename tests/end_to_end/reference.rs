@@ -96,11 +96,20 @@ fn without_shared_options(help: &str) -> String {
     if has_options { kept } else { kept.replacen("Options:\n", "", 1) }
 }
 
+/// Removes the description of `--json`, which the introduction gives once, and an example that is only `command`.
+fn without_repetitions(help: &str, command: &str) -> String {
+    let json_description = "          Print JSON. A failure is printed as an object with an `error` field\n";
+    help.replace(json_description, "").replace(&format!("\nExample:\n  {command}\n"), "")
+}
+
 /// Appends a section for the command with this path, and for each of its subcommands.
 fn append_command_section(path: &[&str], page: &mut String) {
+    // Only the setup script, the hooks and the systemd units run the other subcommands of `imirror client`.
+    let path: &[&str] = if matches!(path, ["client"]) { &["client", "exec"] } else { path };
     let help = output_of(Command::new(imirror_binary()).args(path).arg("--help"));
     let text = if path.is_empty() { help.clone() } else { without_shared_options(&help) };
     let title = [&["imirror"], path].concat().join(" ");
+    let text = without_repetitions(&text, &title);
     page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", text.trim_end()));
     for name in subcommands_in(&help) {
         append_command_section(&[path, &[name]].concat(), page);
@@ -111,7 +120,8 @@ fn append_command_section(path: &[&str], page: &mut String) {
 fn commands_page_matches_the_help_texts() {
     let mut page = String::new();
     append_command_section(&[], &mut page);
-    assert!(page.contains("## imirror status\n") && page.contains("## imirror client choose\n"));
+    assert!(page.contains("## imirror status\n") && page.contains("## imirror client exec\n"));
+    assert!(!page.contains("imirror client choose"));
     check_generated_page("commands.md", &page);
 }
 
