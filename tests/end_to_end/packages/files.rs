@@ -120,7 +120,7 @@ fn binary_installs_the_licences_of_its_crates_and_their_c_code() {
 
 #[test]
 fn every_deploy_readme_section_with_commands_has_a_test() {
-    // This test checks only the headings of `docs/install.md`. The test that runs the commands of a section also
+    // This test checks only the headings of the guides. The test that runs the commands of a section also
     // checks how many there are.
     let headings: Vec<String> = documented_commands_by_heading()
         .into_iter()
@@ -136,8 +136,8 @@ fn every_deploy_readme_section_with_commands_has_a_test() {
         "Remove a node",
         "Debian, Ubuntu",
         "Fedora, openSUSE and derivatives",
-        "A second node",
-        "A cache on another disk",
+        "Join with a package",
+        "Move the cache to another disk",
         "Settings and a proxy",
         "Socket activation",
     ];

@@ -1,5 +1,5 @@
 //! Tests the deb and rpm packages on temporary machines with systemd and the distribution's tools. The commands in
-//! `docs/install.md` are used to install, start, upgrade, join, remove and purge.
+//! the manual are used to install, start, upgrade, join, remove and purge.
 
 mod client;
 mod container;
@@ -76,9 +76,9 @@ fn assert_third_party_licences(text: &str) {
     assert!(text == expected, "the third-party licences differ from those in the source tree");
 }
 
-/// Returns the commands in `docs/install.md` and `docs/publish.md`, grouped by heading.
+/// Returns the commands in the guides to installing, publishing, joining and maintaining, grouped by heading.
 fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
-    let pages = ["docs/install.md", "docs/publish.md"];
+    let pages = ["docs/install.md", "docs/publish.md", "docs/add-a-node.md", "docs/maintenance.md"];
     let text = pages.map(|page| std::fs::read_to_string(source_tree_path(page)).unwrap()).concat();
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for line in text.lines() {
@@ -91,7 +91,7 @@ fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
     found
 }
 
-/// Returns the commands under `heading` in the guides to installing and publishing. Panics unless there are exactly `N`.
+/// Returns the commands under `heading` in these guides. Panics unless there are exactly `N`.
 pub(super) fn documented_commands<const N: usize>(heading: &str) -> [String; N] {
     let found = documented_commands_by_heading().into_iter().find(|(name, _)| name == heading).expect(heading).1;
     found.try_into().unwrap_or_else(|found| panic!("{heading}: expected {N} commands, found {found:?}"))
@@ -340,7 +340,7 @@ impl PackageFixture {
     /// Joins the machine to the first node's site, as root. `node_option` replaces the documented `--node` option.
     fn join(&self, node_option: &str) {
         let site_info = self.first_node_site_info();
-        let [line] = documented_commands::<1>("A second node");
+        let [line] = documented_commands::<1>("Join with a package");
         let placeholders = "im1… --node ADDRESS:3142";
         assert!(line.contains(placeholders), "{line}");
         let arguments = format!("{} {node_option}", site_info["token"].as_str().unwrap());
@@ -588,7 +588,9 @@ fn rpm_package_works_from_installation_to_removal() {
          {other}
          systemctl enable --now imirror"
     ));
-    documented_commands::<1>("A cache on another disk").iter().for_each(|line| drop(fixture.machine.shell(line)));
+    documented_commands::<1>("Move the cache to another disk")
+        .iter()
+        .for_each(|line| drop(fixture.machine.shell(line)));
     fixture.status();
     assert!(fixture.machine.path("/srv/imirror/index.redb").exists());
     // Simulate a cache disk that is not mounted.
