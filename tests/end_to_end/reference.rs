@@ -96,10 +96,11 @@ fn without_shared_options(help: &str) -> String {
     if has_options { kept } else { kept.replacen("Options:\n", "", 1) }
 }
 
-/// Removes the description of `--json`, which the introduction gives once, and an example that is only `command`.
+/// Removes the description of `--json`, which the introduction gives once, and lines that only repeat `command`.
 fn without_repetitions(help: &str, command: &str) -> String {
     let json_description = "          Print JSON. A failure is printed as an object with an `error` field\n";
-    help.replace(json_description, "").replace(&format!("\nExample:\n  {command}\n"), "")
+    let (usage, example) = (format!("\nUsage: {command} [OPTIONS]\n"), format!("\nExample:\n  {command}\n"));
+    help.replace(json_description, "").replace(&usage, "").replace(&example, "")
 }
 
 /// Appends a section for the command with this path, and for each of its subcommands.
