@@ -229,3 +229,21 @@ fn clients_of_two_mirrors_share_the_download_of_an_index_by_hash() {
     let status = responses[1].0.header("cache-status").unwrap();
     assert!(status.contains("collapsed") || status.contains("hit"), "{status}");
 }
+
+#[test]
+fn connections_of_one_run_share_the_confirmation_of_the_metadata() {
+    let (origin, node) = start_on_first_day();
+    let get_in_run = |run: u8, path: &str| {
+        let agent = format!("User-Agent: pacman/7 imirror-run/{run} imirror-parallel/5");
+        node.get_with_headers(&origin.url(path), &[&agent]).body
+    };
+    let (package, before) = (pool_path("rebuilt"), origin.requests(RELEASE_PATH).len());
+    for _ in 0..3 {
+        assert!(get_in_run(1, &package) == rebuilt_package(1));
+    }
+    get_in_run(2, RELEASE_PATH);
+    assert!(get_in_run(2, &package) == rebuilt_package(1));
+    assert_eq!(origin.requests(RELEASE_PATH).len() - before, 2, "one revalidation for each run");
+    publish(&origin, 2);
+    assert!(get_in_run(3, &package) == rebuilt_package(2));
+}

@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
-use http::header::{CONTENT_LENGTH, HeaderName};
+use http::header::{CONTENT_LENGTH, HeaderName, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method};
 use httparse::{Header, Status};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -200,8 +200,9 @@ impl<'a> FastPathConnection<'a> {
     fn respond(&mut self, cx: &mut Context<'_>, request: &FastPathRequest<'_, '_>) -> FastPathRequestOutcome {
         let service = &self.client.service;
         let now = service.clock.now();
-        let Some(hit) = service.proxy.fast_path_hit(request.line, self.client.connection, now) else {
-            self.confirming = service.proxy.confirm_metadata_for_fast_path(request.line, self.client.connection, now);
+        let client = self.client.connection.for_user_agent(find_header(request.headers, USER_AGENT.as_str()));
+        let Some(hit) = service.proxy.fast_path_hit(request.line, client, now) else {
+            self.confirming = service.proxy.confirm_metadata_for_fast_path(request.line, client, now);
             return match self.confirming {
                 Some(_) => FastPathRequestOutcome::NeedsConfirmation,
                 None => FastPathRequestOutcome::NeedsHyper,

@@ -172,7 +172,8 @@ impl RequestPipeline {
     fn should_start_early(&self, request: &Request<()>) -> bool {
         let service = &self.client.service;
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers());
-        line.is_none_or(|line| service.proxy.fast_path_hit(line, self.client.connection, service.clock.now()).is_none())
+        let client = self.client.connection.for_request(request.headers());
+        line.is_none_or(|line| service.proxy.fast_path_hit(line, client, service.clock.now()).is_none())
             && is_anonymous_repository_get(request)
     }
 

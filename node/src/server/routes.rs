@@ -403,7 +403,7 @@ impl ClientService {
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
             .map(RequestLineRef::to_owned_request_line);
         let ((parts, body), ResolvedUrl { key, sources }) = (request.into_parts(), file.resolved);
-        let client = Some(recorder.client().connection.ignoring_connection_if_proxied(&parts.headers));
+        let client = Some(recorder.client().connection.for_request(&parts.headers));
         let (method, headers) = (parts.method, parts.headers);
         Ok((ClientRequest { method, url, key, sources, headers, line, client, requester }, body))
     }

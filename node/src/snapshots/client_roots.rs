@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::HeaderMap;
-use http::header::VIA;
+use http::header::{USER_AGENT, VIA};
 use quick_cache::sync::Cache;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -16,6 +16,7 @@ use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
 use crate::repository::{ClientGeneration, ContentId};
+use crate::upstream::run_of_user_agent;
 
 /// Maximum number of (client, repository) pairs for which the node remembers which metadata version the client
 /// received. A client whose record is evicted is assumed to have the current metadata.
@@ -31,6 +32,9 @@ pub struct ClientConnection {
     /// The connection number, or `None` for any connection from this address.
     connection: Option<u64>,
 }
+
+/// Marks the number of a run, so that it cannot equal that of a connection.
+const RUN_FLAG: u64 = 1 << 63;
 
 impl ClientConnection {
     /// Creates the identity of a newly accepted connection.
@@ -49,8 +53,17 @@ impl ClientConnection {
 
     /// Returns the identity for a request with these headers. The connection is ignored if the request came through
     /// another proxy, because a proxy shares its connections among clients.
-    pub fn ignoring_connection_if_proxied(self, headers: &HeaderMap) -> Self {
-        if headers.contains_key(VIA) { self.without_connection() } else { self }
+    pub fn for_request(self, headers: &HeaderMap) -> Self {
+        match headers.contains_key(VIA) {
+            true => self.without_connection(),
+            false => self.for_user_agent(headers.get(USER_AGENT).map(|agent| agent.as_bytes())),
+        }
+    }
+
+    /// Returns the identity for a request that has not passed a proxy. If a hook has numbered the package manager's run,
+    /// all connections of that run count as one, so that they do not each wait for a revalidation.
+    pub(crate) fn for_user_agent(self, user_agent: Option<&[u8]>) -> Self {
+        user_agent.and_then(run_of_user_agent).map_or(self, |run| Self { connection: Some(run | RUN_FLAG), ..self })
     }
 
     /// Returns whether the address is that of a proxy, and so stands for many machines.
@@ -281,9 +294,8 @@ mod tests {
         let (generations, top_level) =
             (ClientMetadataVersions::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let headers = HeaderMap::from_iter([(VIA, "1.1 squid (squid/6.6)".parse().unwrap())]);
-        let connections = [(); 2].map(|()| {
-            ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])).ignoring_connection_if_proxied(&headers)
-        });
+        let connections =
+            [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])).for_request(&headers));
         generations.record(connections[0], &top_level, Some([1; 32]), Timestamp(0));
         generations.record(connections[1], &top_level, Some([2; 32]), Timestamp(0));
         assert_eq!(generations.get(connections[0], &top_level), Some([2; 32]));

@@ -51,13 +51,18 @@ fn split_run(agent: &str) -> (&str, Option<u64>) {
     agent.rsplit_once(" imirror-run/").map_or((agent, None), |(agent, run)| (agent, u64::from_str_radix(run, 16).ok()))
 }
 
+/// Returns the number that a hook has given to the run of a package manager with this `User-Agent`.
+pub fn run_of_user_agent(user_agent: &[u8]) -> Option<u64> {
+    split_run(std::str::from_utf8(user_agent).ok()?.rsplit_once(" imirror-parallel/")?.0).1
+}
+
 /// Identifies the sender of a request, so that the machines and jobs behind one address do not wait for each other.
 /// `connection` is the number of the client's connection.
 pub fn identify_client(address: IpAddr, connection: u64, headers: &HeaderMap) -> ClientId {
     let manager = headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
     // Each run of apt opens a single connection to a server.
     let run_of_apt = manager.is_some_and(|manager| manager.name == "apt").then_some(connection);
-    let run = split_user_agent(headers).and_then(|(agent, _)| split_run(agent).1).or(run_of_apt);
+    let run = headers.get(USER_AGENT).and_then(|agent| run_of_user_agent(agent.as_bytes())).or(run_of_apt);
     run.map_or(ClientId::Address(address), |run| ClientId::Run(address, run))
 }
 

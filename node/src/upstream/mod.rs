@@ -59,7 +59,7 @@ pub use byteranges::RangesReader;
 pub use connect::NextHop;
 pub use destination::ListenAddress;
 pub use exchange::RequestBody;
-pub use headers::{identify_client, original_parallelism, package_manager_user_agent};
+pub use headers::{identify_client, original_parallelism, package_manager_user_agent, run_of_user_agent};
 pub use health::host_and_port;
 pub use imirror_common::headers::strip_hop_by_hop;
 pub use limiter::{ClientId, Parallelism, SMALL_FILE_BYTES_MAX};
