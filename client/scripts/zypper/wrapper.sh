@@ -2,10 +2,10 @@
 # --- The zypper wrapper's arguments and main program
 
 # Parses zypper's arguments.
-# Sets $command, $root, $release, $skips_signatures, $skips_refresh, and $needs_originals if zypper must read the
-# original .repo files instead of copies.
+# Sets $command, $has_operands, $root, $release, $skips_signatures, $skips_refresh, and $needs_originals if zypper must
+# read the original .repo files instead of copies.
 parse_arguments() { # ARGUMENT…
-  command='' root='' release='' skips_signatures='' skips_refresh='' needs_originals=''
+  command='' has_operands='' root='' release='' skips_signatures='' skips_refresh='' needs_originals=''
   while [ $# -gt 0 ]; do
     case $command$1 in
       --releasever=*) release=${1#*=} ;;
@@ -28,7 +28,7 @@ parse_arguments() { # ARGUMENT…
       # zypper accepts abbreviated option names.
       *--no-g* | *--allow-u*) skips_signatures=yes ;;
       -*) ;;
-      *) command=${command:-$1} ;;
+      *) has_operands=$command command=${command:-$1} ;;
     esac
     # `refresh --services` makes services rewrite their repositories, so it needs the original files.
     case $command:$1 in ref*:--services | ref*:-s* | ref*:-[!-]*s*) needs_originals=yes ;; esac
@@ -73,6 +73,17 @@ print_report() {
   done
   printf '%s' "$excluded" | sed 's/^/#- /'
 }
+
+# Runs the URL resolver for all repositories at once if zypper is going to refresh them all. The resolver saves its
+# results. zypper would run it for one repository at a time, and each run waits for a round trip to upstream.
+# Reads $command, $has_operands, $selected, $work.
+resolve_repositories_in_parallel() {
+  case $command:$has_operands in ref: | refresh:) ;; *) return 0 ;; esac
+  printf '%s' "${selected#"$newline"}" | {
+    while IFS=$tab read -r _ query; do resolves_to_node & done
+    wait
+  }
+} 2>/dev/null
 
 # Expires zypper's metadata if the URL resolver accepted a copy that may be old in an earlier run. zypper would
 # otherwise skip its automatic refresh for `repo.refresh.delay`, which it counts from the modification of these files.
@@ -123,6 +134,7 @@ if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$H
     # ZYPP_CONF but cannot resolve the path. That is intended: the repositories and services that they add must go into
     # the original directories.
     conf=/proc/self/task/$$/root$work/zypp.conf
+    resolve_repositories_in_parallel
     [ ! -f "$conf" ] || exec_as_caller "ZYPP_CONF=$conf" "$program" "$@"
   fi
 fi
