@@ -38,7 +38,11 @@ sub start_session {
   # root can read them.
   upstream() if %authenticated_prefixes;
   drop_privileges();
-  return handle_apt_message($request);
+  handle_apt_message($request);
+  return if !%pending || !is_mutable_metadata($request);
+  # A probe follows each Release file. Load the probes' modules once, while the node is waiting for upstream.
+  flush_messages($node_transport);
+  return eval { require Fcntl; require Socket };
 }
 
 sub relay_messages {
