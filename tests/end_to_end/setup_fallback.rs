@@ -19,16 +19,15 @@ const REFRESH_COMMANDS: [(&str, &str); 5] = [
 
 const STALE_WARNING: &str = "Updates may be missing";
 
-/// Returns a newer version of top-level metadata whose package indexes the mirror does not have yet, or `None` for
-/// formats in which that metadata is itself the compressed index.
-fn with_unpublished_indexes(metadata: &Page) -> Option<Page> {
-    let words = str::from_utf8(&metadata.body).ok()?.split_inclusive([' ', '<', '>']);
+/// Returns a newer version of a Release file whose package indexes the mirror does not have yet.
+fn with_unpublished_indexes(metadata: &Page) -> Page {
+    let words = str::from_utf8(&metadata.body).unwrap().split_inclusive(' ');
     let change_digest = |word: &str| match word.split_at_checked(64) {
         Some((hex, rest)) if hex.bytes().all(|byte| byte.is_ascii_hexdigit()) => sha256_hex(hex.as_bytes()) + rest,
         _ => word.to_owned(),
     };
     let text: String = words.map(change_digest).collect();
-    Some(Page::new(text.into_bytes()).with_last_modified("Mon, 01 Dec 2025 10:00:00 GMT"))
+    Page::new(text.into_bytes()).with_last_modified("Mon, 01 Dec 2025 10:00:00 GMT")
 }
 
 #[test]
@@ -50,8 +49,9 @@ fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_i
         let output = refresh();
         assert!(direct_downloads() == before && !output.contains(STALE_WARNING), "{command}: {output}");
 
-        if let Some(update) = with_unpublished_indexes(&page) {
-            lab.origin.put(path, update);
+        // Only this repository overwrites its index under the same name, which makes the node check it.
+        if path.ends_with("InRelease") {
+            lab.origin.put(path, with_unpublished_indexes(&page));
             lab.node.wait_for(|| get("/-/freshness") == 409);
             let output = refresh();
             assert_eq!(output.matches("not fully cached yet").count(), 1, "{command}: {output}");

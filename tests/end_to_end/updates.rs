@@ -129,12 +129,14 @@ fn dnf_sees_an_update_in_its_first_run_after_the_mirror_has_completed_it() {
     for system in ClientDistribution::BOTH {
         let lab = RpmFixture::new(system, "dnf", "baseurl");
         lab.client.sh(&format!("{DNF} makecache"));
-        let path = lab.publish("2.0");
-        let index = lab.origin.page(&path);
-        lab.origin.remove(&path);
+        // A node checks only an index whose name has no digest.
+        let (hashed_path, path) = (lab.publish("2.0"), "/repodata/primary.xml.gz");
+        let (index, mut repomd) = (lab.origin.page(&hashed_path), lab.origin.page(REPOMD_PATH));
+        repomd.body = str::from_utf8(&repomd.body).unwrap().replace(&hashed_path[1..], &path[1..]).into_bytes().into();
+        lab.origin.put(REPOMD_PATH, repomd);
         lab.wait_for_freshness(409);
         lab.client.sh(&format!("{DNF} makecache --refresh"));
-        lab.origin.put(&path, index);
+        lab.origin.put(path, index);
         lab.wait_for_freshness(200);
         let output = lab.client.sh(&format!("{DNF} repoquery"));
         assert!(output.contains("2.0-1"), "{system:?}: {output}");
