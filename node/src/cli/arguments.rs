@@ -324,7 +324,7 @@ pub(super) enum Command {
     /// works when the node is not running. Exits with 4 if a check fails.
     #[command(after_help = "Examples:\n  sudo imirror doctor\n  sudo imirror doctor --strict")]
     Doctor {
-        /// Also exit with 4 on warnings, such as an unreachable upstream server or a node that is down.
+        /// Also exit with 4 on warnings, such as an unreachable upstream host or a node that is down.
         #[arg(long, alias = "fail-on-warnings")]
         strict: bool,
         #[command(flatten)]

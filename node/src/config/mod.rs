@@ -145,7 +145,7 @@ section! {
 }
 
 section! {
-    /// Settings for connections to upstream servers.
+    /// Settings for connections to upstream hosts.
     pub struct Upstream in "upstream." {
         /// Send all upstream requests through this proxy (default: the environment variables http_proxy, https_proxy
         /// and no_proxy).
@@ -154,7 +154,7 @@ section! {
                 "a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \
              \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows \
              `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both");
-        /// Loopback or link-local servers that clients can reach through the node, for example ["127.0.0.1:8080"].
+        /// Loopback or link-local hosts that clients can reach through the node, for example ["127.0.0.1:8080"].
         Machine allow: Vec<AllowedDestination> = [], |key| key.parse_text_list(
             units::parse_upstream_allow_entry,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
@@ -170,12 +170,12 @@ section! {
         /// credentials never pass through another node.
         Site through_peers: ThroughPeers = "repositories",
             |key| key.parse_string(units::parse_through_peers, "\"nothing\", \"repositories\" or \"everything\"");
-        /// The maximum number of connections that one client can cause to one upstream server. The node reads ahead and
-        /// prefetches only while it has fewer connections than this to the server.
+        /// The maximum number of connections that one client can cause to one upstream host. The node reads ahead and
+        /// prefetches only while it has fewer connections than this to the host.
         Site connections_per_host: u8 = 8,
             |key| key.parse_integer(|count| u8::try_from(count).ok().filter(|count| *count > 0),
                 "a number from 1 to 255");
-        /// Use HTTP/2 with upstream servers that offer it. The node never uses HTTP/2 if `rate_limit` is set.
+        /// Use HTTP/2 with upstream hosts that offer it. The node never uses HTTP/2 if `rate_limit` is set.
         Site http2: bool = true, ConfigKeyReader::parse_bool;
         /// The bandwidth limit for upstream downloads of the whole site, such as "10MiB/s". "0" means no limit.
         Site rate_limit: Option<u64> = "0", ConfigKeyReader::parse_rate;
@@ -317,7 +317,7 @@ section! {
                 "a URL such as \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without a user name",
             );
         /// Other base URLs that clients use for this repository. The node serves them from the repository's mirrors,
-        /// and never contacts these servers.
+        /// and never contacts these hosts.
         Site aliases: Vec<String> = unset like ["http://blocked.example.org/fedora"],
             |key| key.parse_text_list(units::parse_base_url, "base URLs such as \"http://example.org/fedora\"");
         /// A file of OpenPGP keys. Metadata is served only if one of these keys signed it. Requires gpgv or sqv.
