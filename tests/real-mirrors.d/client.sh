@@ -1,0 +1,72 @@
+#!/bin/sh
+# The steps of tests/real-mirrors that run in a container. Minimal images have little more than a shell and coreutils.
+#
+# Usage: client.sh describe|download TOOL
+#
+# $NODE and $LOCAL_PROXY are the addresses of the node and the local proxy. The control has neither.
+set -eu
+
+# Every distribution has these two small packages, and no base image includes them.
+PACKAGES='bc tree'
+
+# Prints the system's name and the tool's version.
+describe() { # TOOL
+  # shellcheck source=/dev/null
+  . /etc/os-release
+  echo "$PRETTY_NAME"
+  echo "$1 $("$1" --version | grep -o '[0-9][0-9]*\.[0-9.]*' | head -n 1)"
+}
+
+# Downloads files, and prints the SHA-256, the size and the name of each.
+download() { # TOOL
+  cd "$(mktemp -d)"
+  # shellcheck disable=SC2086
+  case $1 in
+    apt)
+      apt-get update --error-on=any
+      apt-get install --yes --download-only $PACKAGES
+      copy_packages '/var/cache/apt/archives' '_*.deb'
+      ;;
+    dnf)
+      dnf install --assumeyes --downloadonly $PACKAGES
+      copy_packages '/var/cache/*dnf*/*/packages' '-[0-9]*.rpm'
+      ;;
+    zypper)
+      zypper --non-interactive --gpg-auto-import-keys install --download-only $PACKAGES
+      copy_packages '/var/cache/zypp/packages/*/*' '-[0-9]*.rpm'
+      ;;
+    pacman)
+      pacman --sync --refresh --downloadonly --noconfirm $PACKAGES
+      copy_packages '/var/cache/pacman/pkg' '-[0-9]*.pkg.tar.zst'
+      ;;
+    apk)
+      apk update
+      apk fetch $PACKAGES
+      ;;
+    pip)
+      ${NODE:+/check/binary client exec --verbose --site $NODE} pip download --no-deps --only-binary :all: six
+      ;;
+    skopeo)
+      mkdir -p /etc/containers/registries.conf.d
+      # The setup needs systemd for this tool, so this is a copy of the setting that the setup would write.
+      [ -z "${LOCAL_PROXY:-}" ] || printf '[[registry]]\nlocation = "%s"\n[[registry.mirror]]\nlocation = "%s"\ninsecure = true\n' \
+        docker.io "$LOCAL_PROXY/docker.io" >/etc/containers/registries.conf.d/50-imirror.conf
+      skopeo copy docker://docker.io/library/busybox:latest dir:.
+      rm version manifest.json
+      ;;
+  esac >&2
+  for file in *; do
+    checksum=$(sha256sum <"$file")
+    echo "${checksum%% *} $(wc -c <"$file") $file"
+  done
+}
+
+# Copies each package from a package manager's cache to the current directory. Both arguments are patterns.
+copy_packages() { # DIRECTORY SUFFIX
+  for package in $PACKAGES; do
+    # shellcheck disable=SC2231
+    for file in $1/$package$2; do cp "$file" .; done
+  done
+}
+
+"$@"
