@@ -41,3 +41,8 @@ write_checksums() {
   find . -maxdepth 1 -type f \( -name install -o -name 'imirror*' -o -name '*LICENSE*' \) -printf '%P\n' |
     LC_ALL=C sort | xargs sha256sum >SHA256SUMS
 }
+
+# Checks that a directory has an intact release.
+check_release() { # DIRECTORY
+  (cd "$1" && sha256sum --check --quiet SHA256SUMS >&2) || fail "$1 does not contain an intact release from deploy/release"
+}
