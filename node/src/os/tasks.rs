@@ -10,18 +10,20 @@ use tokio::task::JoinHandle;
 use tracing::Instrument;
 
 /// Spawns an async task. `name` identifies the task in debug logs.
-#[allow(clippy::disallowed_methods)] // All other code must spawn tasks through this function.
 pub fn spawn<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
+    spawn_boxed(name, Box::pin(future))
+}
+
+/// The box lets tokio's task code be compiled once for each output type, instead of once for each caller.
+#[allow(clippy::disallowed_methods)] // All other code must spawn tasks through this function.
+fn spawn_boxed<T: Send + 'static>(name: &'static str, future: BoxFuture<'static, T>) -> JoinHandle<T> {
     let span = tracing::debug_span!("task", name);
-    match span.is_disabled() {
-        // Do not attach a disabled tracing span, because it would still be entered and exited on every poll.
-        true => tokio::spawn(future),
-        false => tokio::spawn(future.instrument(span)),
-    }
+    // A disabled span would still be entered and exited on every poll.
+    tokio::spawn(if span.is_disabled() { future } else { future.instrument(span).boxed() })
 }
 
 /// Runs `work` to completion, even if the caller is cancelled.
@@ -76,7 +78,9 @@ where
     T: Send + 'static,
 {
     let span = tracing::debug_span!("task", name);
-    tokio::task::spawn_blocking(move || span.in_scope(work))
+    // As in `spawn_boxed`, the box saves compile time.
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(move || span.in_scope(work));
+    tokio::task::spawn_blocking(work)
 }
 
 /// Gives the current thread the lowest scheduling priority, so that it runs mainly when the CPU is idle.
