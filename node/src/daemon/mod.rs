@@ -45,6 +45,10 @@ const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// that an ordinary miss nearly fills Rust's default of 2 MiB. Optimised code keeps that default.
 const THREAD_STACK_BYTES: usize = if cfg!(debug_assertions) { 8 << 20 } else { 2 << 20 };
 
+/// A worker polls for I/O after every 61 tasks, and must not wake more than that. Its queue would otherwise overflow into
+/// one that it rarely serves, so that some of many busy connections wait several times as long as the others.
+const IO_EVENTS_PER_TICK_MAX: usize = 32;
+
 /// Runs the node until it receives SIGTERM or SIGINT.
 pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
     let inherited =
@@ -57,6 +61,7 @@ pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
     let workers = std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1));
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
+        .max_io_events_per_tick(IO_EVENTS_PER_TICK_MAX)
         .enable_all()
         .thread_name("imirror")
         .thread_keep_alive(IDLE_THREAD_TIMEOUT)
