@@ -5,7 +5,7 @@ use crate::store::Store;
 use crate::store::tests::{cache_content, corrupt_cached_byte, open_store_in};
 use mapped::HASH_VERIFICATION_TTL;
 use std::fs::File;
-use values::read_block_hash_file;
+use values::{HASHED_ON_OPEN_BYTES_MAX, read_block_hash_file};
 
 const EXAMPLE_URL: &str = "http://example.org/p";
 const HASH_BLOCK_LEN: usize = HASH_BLOCK_BYTES as usize;
@@ -189,7 +189,7 @@ async fn frequent_requests_do_not_postpone_the_check_for_a_modified_file() {
 
 #[tokio::test]
 async fn small_object_is_verified_when_it_is_opened() {
-    for len in [1, IN_MEMORY_OBJECT_BYTES_MAX as usize, HASH_BLOCK_LEN] {
+    for len in [1, IN_MEMORY_OBJECT_BYTES_MAX as usize, HASH_BLOCK_LEN, HASHED_ON_OPEN_BYTES_MAX as usize] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open_store_in(&dir);
         let (entry, _) = store_and_open_unverified(&store, &example_content(len)).await;
@@ -203,10 +203,10 @@ async fn small_object_is_verified_when_it_is_opened() {
 async fn damaged_block_hashes_are_rebuilt_only_from_intact_content() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let (entry, _) = store_and_open_unverified(&store, &example_content(3 * HASH_BLOCK_LEN)).await;
+    let (entry, _) = store_and_open_unverified(&store, &example_content(9 * HASH_BLOCK_LEN)).await;
     let hash_file = store.files().block_hashes_path(&entry.object);
     let original = std::fs::read(&hash_file).unwrap();
-    assert_eq!(original.len(), 3 * 32);
+    assert_eq!(original.len(), 9 * 32);
     let mut tampered = original.clone();
     tampered[40] ^= 1;
     for wrong in [&original[..0], &original[..64], &original[..95], &tampered] {

@@ -10,9 +10,13 @@ use super::super::blocks::{self, HASH_BLOCK_BYTES};
 use super::super::files::CacheFiles;
 use crate::store::CacheEntry;
 
-/// Returns the hashes of the object's 64 KiB blocks. They are read from the object's `.groups` file, and must combine
-/// to the object's hash. If that file is missing or damaged, the hashes are recomputed from the content. Returns `None`
-/// if the content is unreadable or does not match the hash either.
+/// An object of up to this size is hashed when it is opened, which takes less time than a hard disk needs to find the
+/// `.groups` file.
+pub(super) const HASHED_ON_OPEN_BYTES_MAX: u64 = 512 * 1024;
+
+/// Returns the hashes of the object's 64 KiB blocks, which must combine to the object's hash. They are computed from the
+/// content if the object is small, or if its `.groups` file is missing or damaged. Returns `None` if the content is
+/// unreadable or does not match the hash.
 pub(super) fn load_or_compute_block_hashes(
     files: &CacheFiles,
     entry: &CacheEntry,
@@ -29,6 +33,9 @@ pub(super) fn load_or_compute_block_hashes(
     let matches_object = |block_hashes: &Vec<ChainingValue>| {
         block_hashes.len() == count && blocks::object_hash_from_blocks(block_hashes) == Some(entry.object)
     };
+    if entry.size <= HASHED_ON_OPEN_BYTES_MAX {
+        return compute_block_hashes(file, entry.size).filter(matches_object);
+    }
     read_block_hash_file(&files.block_hashes_path(&entry.object)).filter(matches_object).or_else(|| {
         let block_hashes = compute_block_hashes(file, entry.size)?;
         matches_object(&block_hashes).then(|| {
