@@ -195,6 +195,17 @@ fn late_nodes_do_not_delay_earlier_ones() {
     OFFICE.assert(prepare, |it| it.time < 1.5 && it.uplink < 1.05);
 }
 
+/// Each node joins just before the last one, which therefore gets more than 64 predecessors in a row.
+#[test]
+fn early_node_stays_in_the_chain_while_a_large_crowd_joins_before_it() {
+    let setting = Setting { nodes: 72, ..CLASS };
+    let outcome = setting.run_in(&mut setting.start(0), |crowd| {
+        crowd.machines.iter_mut().zip(1..).for_each(|(machine, number)| machine.delay = number * 10 * MILLISECOND);
+        crowd.machines[setting.nodes - 1].delay = 20 * MILLISECOND;
+    });
+    assert!(outcome.time < 1.3 && outcome.busiest_node < 1.1, "{outcome:.2?}");
+}
+
 #[test]
 fn nodes_without_chains_share_the_download_of_the_chain() {
     let prepare = |crowd: &mut Crowd<'_>| crowd.machines.iter_mut().step_by(3).for_each(|it| it.ignores_chains = true);

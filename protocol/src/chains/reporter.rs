@@ -25,6 +25,9 @@ const SILENT_TRACKER_SKIP_PERIOD: Duration = Duration::from_secs(10);
 const RATE_WINDOW_INTERVALS: usize = 3;
 
 /// A download ignores the tracker after this many assignments, so that a faulty tracker cannot keep it from finishing.
+///
+/// All assignments within one [`REPORT_INTERVAL`] count as one. A node that requests a file early gets a new predecessor
+/// whenever another node joins just before it, which can happen once for each node of the site.
 const ASSIGNMENTS_PER_DOWNLOAD_MAX: u32 = 64;
 
 /// The number of assignments that taking the lead counts as. A node that has to do so twice stays outside the chain.
@@ -90,6 +93,8 @@ struct OwnDownload {
     progress: DownloadProgress,
     assignment: Option<Assignment>,
     assignment_count: u32,
+    /// The earliest time at which a further assignment is counted.
+    counts_assignment_at: Instant,
     /// The peer that has failed, while the download waits for another.
     failed_source: Option<NodeId>,
     /// When the download stops waiting for an assignment.
@@ -155,6 +160,7 @@ impl Reporter {
             progress: DownloadProgress { key, size: size.unwrap_or(0), received: 0, source: None },
             assignment: None,
             assignment_count: 0,
+            counts_assignment_at: now,
             failed_source: None,
             gives_up_at: None,
             is_known_to_tracker: false,
@@ -267,7 +273,10 @@ impl Reporter {
         (self.response_due_at, self.may_compare) = (None, plan.may_compare);
         for &(key, assignment) in plan.assignments.iter() {
             let Some(download) = self.downloads.get_mut(&key) else { continue };
-            download.assignment_count += 1;
+            if now >= download.counts_assignment_at {
+                download.assignment_count += 1;
+                download.counts_assignment_at = now + REPORT_INTERVAL;
+            }
             match assignment {
                 _ if download.assignment_count > ASSIGNMENTS_PER_DOWNLOAD_MAX => {
                     download.assign(Assignment::Lead { replaces: download.failed_source }, out);

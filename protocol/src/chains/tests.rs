@@ -57,10 +57,11 @@ fn download_leads_if_the_tracker_is_silent_and_ignores_other_nodes() {
 fn download_stops_obeying_a_tracker_that_keeps_changing_its_source() {
     let (mut reporter, mut out) = waiting_reporter();
     for number in 1..200 {
-        reporter.handle_plan(START, (node(0), &plan_to_follow(number)), |_| true, &mut out);
+        let now = START + REPORT_INTERVAL / 2 * number.into();
+        reporter.handle_plan(now, (node(0), &plan_to_follow(number)), |_| true, &mut out);
     }
     let assignments = assignments(&mut out);
-    assert_eq!((assignments.len(), assignments.last()), (65, Some(&LEAD)));
+    assert_eq!((assignments.len(), assignments.last()), (2 * 64 + 1, Some(&LEAD)));
 }
 
 #[test]
