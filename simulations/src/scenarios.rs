@@ -20,7 +20,7 @@ mod crowds;
 mod school;
 mod zones;
 pub use copies::{drain, node_loss_and_repair};
-pub use crowds::crowds;
+pub use crowds::{crowds, upgrade_in_rooms};
 pub use school::school_week;
 pub use zones::zones;
 
@@ -71,6 +71,7 @@ pub const ALL_SCENARIOS: &[(&str, Scenario)] = &[
     ("split and heal", split_and_heal),
     ("release day", release_day),
     ("crowds", crowds),
+    ("upgrade in rooms", upgrade_in_rooms),
     ("rolling upgrade", rolling_upgrade),
     ("lies", dishonest_nodes),
     ("clock jumps", clock_jumps),
