@@ -76,14 +76,15 @@ async fn bytes_are_served_only_after_hash_verification() {
 
 #[tokio::test]
 async fn damage_is_detected_only_when_the_affected_block_is_read() {
-    for damaged in 0..4u64 {
+    let last = HASHED_ON_OPEN_BYTES_MAX / HASH_BLOCK_BYTES;
+    for damaged in [0, 1, last - 1, last] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open_store_in(&dir);
-        let content = example_content(3 * HASH_BLOCK_LEN + 100);
+        let content = example_content(HASHED_ON_OPEN_BYTES_MAX as usize + 100);
         let entry = cache_content(&store, EXAMPLE_URL, &content).await;
         corrupt_cached_byte(&store, EXAMPLE_URL, damaged * HASH_BLOCK_BYTES + 50);
         let open = || Blob::open(store.files(), &entry, store.clock()).unwrap();
-        for block in 0..4 {
+        for block in 0..=last {
             let checked = open().read_and_verify(block * HASH_BLOCK_BYTES..block * HASH_BLOCK_BYTES + 1);
             assert_eq!(checked.is_err(), block == damaged, "block {block}, damaged {damaged}");
         }
