@@ -623,7 +623,9 @@ fn unresponsive_node_is_tried_once_per_run() {
 fn repositories_are_probed_before_zypper_starts_only_if_it_refreshes_all() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
-    client.sh(r#"cd /etc/zypp/repos.d; sed 's/lab/second/; s,^baseurl=.*,&/second,' lab.repo >second.repo
+    // A repository of an unknown type is probed in every run.
+    client.sh(r#"cd /etc/zypp/repos.d; echo type=rpm-md >>lab.repo
+        sed 's/lab/second/; s,^baseurl=.*,&/second,' lab.repo >second.repo
         mv /usr/bin/zypper /zypper
         printf '%s\n' '#!/bin/sh' 'case $* in *services*) exec /zypper "$@" ;; esac' \
             'cat /run/imirror-client/zypper.$$/results 2>/dev/null | wc -l' >/usr/bin/zypper
