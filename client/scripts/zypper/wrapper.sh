@@ -79,6 +79,8 @@ print_report() {
 # Reads $command, $has_operands, $selected, $work.
 resolve_repositories_in_parallel() {
   case $command:$has_operands in ref: | refresh:) ;; *) return 0 ;; esac
+  # zypper refuses the command for other users than root.
+  [ -w /etc/zypp ] || return 0
   printf '%s' "${selected#"$newline"}" | {
     while IFS=$tab read -r _ query; do resolves_to_node & done
     wait
