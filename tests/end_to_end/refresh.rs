@@ -247,3 +247,14 @@ fn connections_of_one_run_share_the_confirmation_of_the_metadata() {
     publish(&origin, 2);
     assert!(get_in_run(3, &package) == rebuilt_package(2));
 }
+
+#[test]
+fn parallel_connections_of_one_run_all_get_a_frequently_requested_package() {
+    let (origin, node) = start_on_first_day();
+    let url = origin.url(&pool_path("rebuilt"));
+    for run in 0..10 {
+        let agent = format!("User-Agent: libdnf imirror-run/{run} imirror-parallel/8");
+        let get = || assert!(node.get_with_headers(&url, &[&agent]).body == rebuilt_package(1));
+        std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(get))));
+    }
+}

@@ -195,15 +195,16 @@ impl RepositorySnapshots {
         class: ContentClass,
         client: Option<ClientConnection>,
     ) {
-        let (top_level, now) = (top_level.clone(), self.components().clock.now());
-        let Some(client) = client.filter(|it| !self.state.client_generations.is_same_run(*it, &top_level, class, now))
-        else {
-            return;
-        };
-        let Some(_revalidation_guard) = self.state.refreshes.begin_revalidation_if_due(client, &top_level, now).await
-        else {
-            return;
-        };
+        let now = self.components().clock.now();
+        if let Some(client) = client.filter(|it| !self.state.client_generations.is_same_run(*it, top_level, class, now))
+        {
+            let revalidation = self.revalidate_for_client(top_level.clone(), now);
+            self.state.refreshes.revalidate_if_due(client, top_level.key_hash(), now, revalidation).await;
+        }
+    }
+
+    /// Revalidates `top_level` in a separate task, and waits for a limited time unless upstream has just been silent.
+    async fn revalidate_for_client(&self, top_level: Url, now: Timestamp) {
         let is_unresponsive = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
         let snapshots = self.clone();
         let revalidation_task = tasks::spawn("revalidate metadata for a client", async move {

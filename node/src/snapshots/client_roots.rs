@@ -10,7 +10,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use http::header::{USER_AGENT, VIA};
 use quick_cache::sync::Cache;
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::Mutex;
 
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
@@ -147,7 +147,10 @@ impl ClientMetadataVersions {
 /// Rate-limits the revalidations of top-level metadata that package requests trigger. A client that requests packages
 /// without first fetching the metadata on that connection may have newer package indexes from elsewhere.
 pub(super) struct MetadataRevalidationLimiter {
-    requested_at: Cache<(ClientConnection, KeyHash), Arc<Mutex<LastRefresh>>>,
+    /// The locks that are held during a revalidation.
+    locks: Cache<(ClientConnection, KeyHash), Arc<Mutex<()>>>,
+    /// When the last completed revalidation began. Reading it needs no lock, for which other requests may be queued.
+    revalidated_at: Cache<(ClientConnection, KeyHash), Timestamp>,
     /// When the revalidation of each metadata file last failed or timed out.
     failed_at: Cache<KeyHash, Timestamp>,
 }
@@ -155,39 +158,36 @@ pub(super) struct MetadataRevalidationLimiter {
 /// Minimum interval between the revalidations of top-level metadata that one client connection can trigger.
 const METADATA_REVALIDATION_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
-type LastRefresh = Option<Timestamp>;
-
 impl MetadataRevalidationLimiter {
     pub(super) fn new() -> Self {
         Self {
-            requested_at: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
+            locks: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
+            revalidated_at: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
             failed_at: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
         }
     }
 
-    /// Returns a guard if it is time to revalidate `top_level` for this connection. While the guard is held, the
-    /// connection's other pipelined requests wait in this function, so that their packages are not looked up in the
-    /// outdated metadata.
-    pub(super) async fn begin_revalidation_if_due(
+    /// Runs `revalidation` if it is time to revalidate the metadata with the key `top_level` for this connection. The
+    /// connection's other requests wait here meanwhile, so that their packages are not looked up in the outdated
+    /// metadata. If the caller is cancelled, the next of those requests takes over.
+    pub(super) async fn revalidate_if_due(
         &self,
         client: ClientConnection,
-        top_level: &Url,
+        top_level: KeyHash,
         now: Timestamp,
-    ) -> Option<OwnedMutexGuard<LastRefresh>> {
-        let Ok(last) = self
-            .requested_at
-            .get_or_insert_with(&(client, top_level.key_hash()), || Ok::<_, Infallible>(Arc::default()));
-        let mut last = last.lock_owned().await;
-        if last.is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN) {
-            return None;
+        revalidation: impl Future<Output = ()>,
+    ) {
+        let Ok(lock) = self.locks.get_or_insert_with(&(client, top_level), || Ok::<_, Infallible>(Arc::default()));
+        let _guard = lock.lock().await;
+        if !self.is_done(client, top_level, now) {
+            revalidation.await;
+            self.revalidated_at.insert((client, top_level), now);
         }
-        *last = Some(now);
-        Some(last)
     }
 
     /// Returns whether a revalidation of the metadata with the key `top_level` has recently ended for this connection.
     pub(super) fn is_done(&self, client: ClientConnection, top_level: KeyHash, now: Timestamp) -> bool {
-        let last = self.requested_at.get(&(client, top_level)).and_then(|last| *last.try_lock().ok()?);
+        let last = self.revalidated_at.get(&(client, top_level));
         last.is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN)
     }
 
@@ -213,32 +213,45 @@ impl MetadataRevalidationLimiter {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+    use std::pin::pin;
+
+    fn example_key() -> KeyHash {
+        Url::parse("http://example.org/d/dists/s/InRelease").unwrap().key_hash()
+    }
 
     #[test]
     fn requests_on_one_connection_wait_for_the_same_revalidation() {
-        let (limiter, top_level) =
-            (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let (limiter, now) = (MetadataRevalidationLimiter::new(), Timestamp(1000));
         let client = ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1]));
-        let begin = || limiter.begin_revalidation_if_due(client, &top_level, Timestamp(1000)).now_or_never();
-        let first = begin().unwrap();
-        assert!(first.is_some() && begin().is_none());
-        drop(first);
-        assert!(begin().unwrap().is_none());
+        let (finish, finished) = tokio::sync::oneshot::channel();
+        let mut first = pin!(limiter.revalidate_if_due(client, example_key(), now, finished.map(Result::unwrap)));
+        let mut second = pin!(limiter.revalidate_if_due(client, example_key(), now, async { panic!("repeated") }));
+        assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+        assert!(!limiter.is_done(client, example_key(), now));
+        finish.send(()).unwrap();
+        assert!(first.now_or_never().is_some());
+        assert!(limiter.is_done(client, example_key(), now), "although the second request now has the lock");
+        assert!(second.now_or_never().is_some());
+    }
+
+    #[test]
+    fn cancelled_revalidation_confirms_nothing() {
+        let (limiter, now) = (MetadataRevalidationLimiter::new(), Timestamp(1000));
+        let client = ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1]));
+        assert!(limiter.revalidate_if_due(client, example_key(), now, std::future::pending()).now_or_never().is_none());
+        assert!(!limiter.is_done(client, example_key(), now));
     }
 
     #[test]
     fn revalidation_is_due_once_a_minute_per_connection() {
-        let (limiter, top_level) =
-            (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let limiter = MetadataRevalidationLimiter::new();
         let clients = [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
-        let begin = |client: usize, second: u64| {
-            limiter
-                .begin_revalidation_if_due(clients[client], &top_level, Timestamp(second * 1000))
-                .now_or_never()
-                .unwrap()
-                .is_some()
+        let runs = |client: usize, second: u64| {
+            let (now, mut has_run) = (Timestamp(second * 1000), false);
+            limiter.revalidate_if_due(clients[client], example_key(), now, async { has_run = true }).now_or_never();
+            has_run
         };
-        assert!(begin(0, 1) && !begin(0, 2) && begin(1, 2) && !begin(0, 60) && begin(0, 61));
+        assert!(runs(0, 1) && !runs(0, 2) && runs(1, 2) && !runs(0, 60) && runs(0, 61));
     }
 
     #[test]
