@@ -419,7 +419,8 @@ pub fn release_day_with_load(site: impl Into<SiteSize>, clients: usize, size: u6
     let busiest = served.iter().copied().max().unwrap_or(0) as f64;
     let mut durations: Vec<f64> = data.request_durations.iter().map(|(_, took)| *took as f64 / 1e6).collect();
     durations.sort_unstable_by(f64::total_cmp);
-    let (median, last) = (durations[durations.len() / 2], durations[durations.len() - 1]);
+    let Some(&last) = durations.last() else { return run.outcome };
+    let median = durations[durations.len() / 2];
     // Compute the theoretical minimum download time. The uplink carries the object once. Each node's link carries the
     // object once per client and, on average, once more for a peer.
     let mut clients_of = vec![0; nodes];
