@@ -174,7 +174,7 @@ stage_builds() {
       /usr/lib/ssl/cert.pem /var/lib/apt/lists --no-recursion /tmp /etc/apt/apt.conf.d | podman import - base
     printf "FROM base\nRUN apt-get -o Dir::Cache=/ -o Dir::State::status=/dev/null download small\n" >Dockerfile'
   build_image x86
-  [[ $security != selinux ]] || on x86 'hooks=/usr/local/lib/imirror/builds/hooks
+  [[ $security != selinux ]] || on x86 'hooks=/usr/local/lib/imirror/builds/step
     [[ $(imirror-setup --family builds 2>&1) = *"SELinux does not let"* && ! -e $hooks ]]
     [ ! -e /etc/containers/containers.conf.d/00-imirror.conf ]
     mkdir -p $hooks; chcon -t container_ro_file_t $hooks'
