@@ -180,6 +180,10 @@ stage_builds() {
     mkdir -p $hooks; chcon -t container_ro_file_t $hooks'
   on x86 'imirror-setup --family builds'
   check_cached x86 debian/pool/small_1_all.deb build_image
+  # The runtime offers the container's state to its `startContainer` hook on a pipe. Debian's SELinux policy withholds that
+  # pipe, which the hook does not read.
+  expect 'other denials' "$(denials x86 | sed -E '/\{ read \} .* comm="sh" path="pipe:.* scontext=\S+:container_t:/d')" ''
+  on x86 'dmesg --clear'
   on x86 'imirror-setup --undo --family builds; podman rmi --all --force; rm -rf /var/tmp/build /usr/local/lib/imirror/builds'
 }
 
