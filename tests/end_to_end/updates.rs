@@ -129,7 +129,7 @@ fn dnf_sees_an_update_in_its_first_run_after_the_mirror_has_completed_it() {
     for system in ClientDistribution::BOTH {
         let lab = RpmFixture::new(system, "dnf", "baseurl");
         lab.client.sh(&format!("{DNF} makecache"));
-        // A node checks only an index whose name has no digest.
+        // A node compares an index with repomd.xml in advance only if the mirror overwrites it, so give it a fixed name.
         let (hashed_path, path) = (lab.publish("2.0"), "/repodata/primary.xml.gz");
         let (index, mut repomd) = (lab.origin.page(&hashed_path), lab.origin.page(REPOMD_PATH));
         repomd.body = str::from_utf8(&repomd.body).unwrap().replace(&hashed_path[1..], &path[1..]).into_bytes().into();

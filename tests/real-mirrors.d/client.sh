@@ -61,7 +61,7 @@ download() { # TOOL
   done
 }
 
-# Copies each package from a package manager's cache to the current directory. Both arguments are patterns.
+# Copies each package from a package manager's cache to the current directory. Both arguments can contain wildcards.
 copy_packages() { # DIRECTORY SUFFIX
   for package in $PACKAGES; do
     # shellcheck disable=SC2231

@@ -23,7 +23,7 @@ def find_problem(command: str) -> str | None:
         return error.strerror
     if result.returncode:
         return result.stderr.strip()
-    # Some parsers print their help although an option is unknown.
+    # With --help, some programs succeed despite an unknown option, so look for each option in the help text.
     known = re.findall(r"(?<![\w-])--?\w[\w-]*", result.stdout)
     unknown = [word for word in words if word.startswith("-") and word.split("=")[0] not in known]
     return f"its help does not list {unknown[0]}" if unknown else None

@@ -101,7 +101,7 @@ start_mirrors() { # SERVER_SCRIPT
   gpg --armor --export >key.asc
   write_payloads
   for kind in apt rpm pacman apk wheel image; do publish_$kind; done
-  # A node does not rely on a modification time that is only seconds old.
+  # Backdate the files, because a node does not trust a Last-Modified date that is only seconds old.
   find served -exec touch --date yesterday {} +
 
   ip link set lo up

@@ -26,7 +26,7 @@ class Handler(SimpleHTTPRequestHandler):
         super().send_header(name, value)
 
     def do_HEAD(self) -> None:
-        # The registry for pushes claims to have every blob, so it receives only manifests.
+        # The mock registry reports that it has every layer, so a push uploads only the manifests.
         if self.headers["Host"] == "ghcr.io":
             self.respond(200, b"blob")
         else:

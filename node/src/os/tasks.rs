@@ -78,7 +78,7 @@ where
     T: Send + 'static,
 {
     let span = tracing::debug_span!("task", name);
-    // As in `spawn_boxed`, the box saves compile time.
+    // With a boxed closure, the compiler generates tokio's task code once for each result type, not for each caller.
     let work: Box<dyn FnOnce() -> T + Send> = Box::new(move || span.in_scope(work));
     tokio::task::spawn_blocking(work)
 }
