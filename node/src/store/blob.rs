@@ -23,6 +23,7 @@ use crate::os::clock::{Clock, Timestamp};
 use crate::os::mapping::FileMapping;
 use crate::os::tasks;
 use mapped::{ASSUMED_RESIDENT_FILE_BYTES_MAX, FILE_RECHECK_INTERVAL, MappedFile, SizeAndMtime};
+pub(super) use values::HASHED_ON_OPEN_BYTES_MAX;
 use values::load_or_compute_block_hashes;
 
 pub(super) use values::compute_block_hashes;

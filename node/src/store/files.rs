@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! objects/ab/<blake3>              immutable content
-//! objects/ab/<blake3>.groups       hashes of the 64 KiB blocks, if there is more than one
+//! objects/ab/<blake3>.groups       hashes of the 64 KiB blocks, if the object is too large to hash on opening
 //! objects/ab/<blake3>.<key>.entry  copy of the index entry for a key that refers to the object
 //! partial/<key>                    download that is in progress or was interrupted
 //! partial/<key>.journal            ranges of the download that have been received

@@ -444,7 +444,8 @@ async fn object_removed_before_fsync_leaves_no_files() {
         all.iter().filter(|path| path.exists()).count()
     };
     // An object's files are kept if the next version of the URL has identical content.
-    let ([older, _, same], batch) = without_index_writer(&store, || [1, 2, 2].map(|byte| publish(&[byte; 200_000])));
+    let ([older, _, same], batch) =
+        without_index_writer(&store, || [1, 2, 2].map(|byte| publish(&vec![byte; 600_000])));
     assert_eq!((remaining(&older), remaining(&same)), (3, 3));
     store.0.commit_index_changes(&batch).unwrap();
     assert_eq!((remaining(&older), remaining(&same), store.usage().objects), (0, 3, 1));

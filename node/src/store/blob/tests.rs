@@ -5,7 +5,7 @@ use crate::store::Store;
 use crate::store::tests::{cache_content, corrupt_cached_byte, open_store_in};
 use mapped::HASH_VERIFICATION_TTL;
 use std::fs::File;
-use values::{HASHED_ON_OPEN_BYTES_MAX, read_block_hash_file};
+use values::read_block_hash_file;
 
 const EXAMPLE_URL: &str = "http://example.org/p";
 const HASH_BLOCK_LEN: usize = HASH_BLOCK_BYTES as usize;
@@ -142,7 +142,7 @@ async fn reread_from_disk_is_verified_again_after_a_day() {
 async fn new_object_is_verified_on_first_read_from_disk() {
     let dir = temp_dir_on_disk();
     let (store, _) = open_store_in(&dir);
-    let entry = cache_content(&store, EXAMPLE_URL, &example_content(3 * HASH_BLOCK_LEN)).await;
+    let entry = cache_content(&store, EXAMPLE_URL, &example_content(9 * HASH_BLOCK_LEN)).await;
     let path = store.files().object_path(&entry.object);
     let mapping = FileMapping::new(File::open(&path).unwrap(), entry.size).unwrap();
     let block_hashes = read_block_hash_file(&store.files().block_hashes_path(&entry.object)).unwrap();
@@ -194,6 +194,7 @@ async fn small_object_is_verified_when_it_is_opened() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open_store_in(&dir);
         let (entry, _) = store_and_open_unverified(&store, &example_content(len)).await;
+        assert!(!store.files().block_hashes_path(&entry.object).exists(), "{len}");
         corrupt_cached_byte(&store, EXAMPLE_URL, len as u64 - 1);
         let opened = Blob::open(store.files(), &entry, store.clock());
         assert!(matches!(opened.unwrap_err().cause, Cause::Corrupt { .. }), "{len}");

@@ -12,7 +12,7 @@ use crate::store::CacheEntry;
 
 /// An object of up to this size is hashed when it is opened, which takes less time than a hard disk needs to find the
 /// `.groups` file.
-pub(super) const HASHED_ON_OPEN_BYTES_MAX: u64 = 512 * 1024;
+pub(in crate::store) const HASHED_ON_OPEN_BYTES_MAX: u64 = 512 * 1024;
 
 /// Returns the hashes of the object's 64 KiB blocks, which must combine to the object's hash. They are computed from the
 /// content if the object is small, or if its `.groups` file is missing or damaged. Returns `None` if the content is

@@ -107,7 +107,7 @@ impl PartialObject {
             return Ok(entry);
         }
         let block_hashes = std::mem::take(&mut *self.lock_hasher()).block_hashes;
-        if block_hashes.len() > 1 {
+        if total > blob::HASHED_ON_OPEN_BYTES_MAX {
             let write = || files.write_atomically(&files.block_hashes_path(&object), block_hashes.as_flattened());
             self.store.write_evicting_if_full(self.purpose, write).map_err(error)?;
         }
