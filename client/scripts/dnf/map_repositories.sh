@@ -324,7 +324,7 @@ save_result() {
     # dnf uses a separate cache directory for each repository URL. Link the directory for the new URL to the
     # directory for the upstream URL, so that dnf still finds the downloaded files when it runs without the node.
     original_directory=$id-$(print_url_hash "$original") directory=$id-$(print_url_hash "$url")
-    mkdir -p "$cachedir/$original_directory" || return 0
+    [ -d "$cachedir/$original_directory" ] || mkdir -p "$cachedir/$original_directory" || return 0
     [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   fi
   [ -d "$cachedir" ] || mkdir -p "$cachedir"
@@ -341,11 +341,11 @@ print_url_hash() { # TEXT
 # responds in time, dnf waits for the first slow one with its own timeout.
 # Reads $list, $upstream_urls, $node. Sets $at (the base URL on the node), and $why if it fails.
 probe_repository() {
-  if [ -n "$list" ]; then serves_repomd || is_upstream_slow "$list"; return; fi
+  if [ -n "$list" ]; then serves_repomd 10 || is_upstream_slow "$list"; return; fi
   slow_url=''
   for url in $upstream_urls; do
     at_node "$url" || continue
-    ! serves_repomd || return 0
+    ! serves_repomd 10 || return 0
     ! is_upstream_slow "$url" || slow_url=${slow_url:-$at}
   done
   at=$slow_url
@@ -353,9 +353,11 @@ probe_repository() {
 }
 
 # Succeeds if the node serves a repomd.xml under $at.
-# Reads $at. Sets the variables of `request`.
-serves_repomd() {
-  url_of_file "$at" $REPOMD && request 10 "$file_url" || return
+# Reads $at, $freshness_probe. Sets the variables of `request`.
+serves_repomd() { # SECONDS
+  url_of_file "$at" $REPOMD
+  [ "$freshness_probe" != "current $file_url" ] || return 0
+  request "$1" "$file_url" || return
   case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
 }
 

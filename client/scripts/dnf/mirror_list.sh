@@ -16,16 +16,18 @@ map_list() {
 }
 
 # Makes one attempt for `map_list`.
-# Reads $list_on_node, $base_urls and the variables of `map_list`. Sets those of `map_list`, and $list_text.
+# Reads $list_on_node, $base_urls and the variables of `map_list`. Sets those of `map_list`, $list_text and
+# $freshness_probe.
 map_list_within() { # CONNECT_SECONDS SECONDS
-  url_of_file "$list_on_node" ''
-  # The node and this machine download the list at the same time. The node's status and mirrors come before the `|`.
+  # The node is queried while this machine downloads the list. In $lists, a `|` separates the two results.
   # A final dot protects the newlines at the end of the list, which dnf saves in its cache.
-  lists=$({ request "$2" "$file_url" && print_mirrors "$answer"; printf %s "$code"; } | {
+  lists=$(query_node_for_list "$2" | {
     text=$(run_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 "$list" && printf .) || text=''
     cat && printf '|%s' "$text"
   })
   node_mirrors=${lists%%|*} list_text=${lists#*|} list_text=${list_text%.}
+  url_of_file "$list_on_node" $REPOMD
+  case $node_mirrors in *' current') freshness_probe="current $file_url" ;; esac
   why='its mirror list cannot be downloaded or has no usable mirror'
   [ -n "$list_text" ] || case $node_mirrors in
     '') return 1 ;;
@@ -33,17 +35,41 @@ map_list_within() { # CONNECT_SECONDS SECONDS
     # The node skips mirrors whose URL contains a variable, so read the list itself through the node.
     *) at_node "$list" list && request 10 "$at" || return ;;
   esac
-  upstream_urls=$(print_mirrors "${list_text:-$answer}" | sed "s/\$basearch/$basearch/g; s|\$releasever|$releasever|g")
+  upstream_urls=$(print_mirrors "${list_text:-$answer}")
+  case $upstream_urls in
+    *\$*) upstream_urls=$(echo "$upstream_urls" | sed "s/\$basearch/$basearch/g; s|\$releasever|$releasever|g") ;;
+  esac
   # shellcheck disable=SC2086
   node_resolves_alike $upstream_urls || return
   at=$list_on_node
   # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
   # directories above the repository, which the node's /-/list/ URLs cannot address.
   first=${upstream_urls%%"$newline"*}
-  { [ "$first" != "$upstream_urls" ] && printf '%s\n' "$upstream_urls" | grep -qxF -e "$node_mirrors"; } ||
-    at_node "$first" || return
+  { [ "$first" != "$upstream_urls" ] && node_knows_a_listed_mirror; } || at_node "$first" || return
   if [ -n "$list_text" ]; then write_list_copy; return; fi
   ! print_working_mirror $REPOMD echo "$upstream_urls" >/dev/null && upstream_urls=$base_urls
+}
+
+# Prints the mirrors in the node's version of the list, and the HTTP status of that request. Appends `current` if the
+# node serves a current repomd.xml from those mirrors, which saves a probe after the list has arrived.
+# Reads $list_on_node, $is_node_proxied and the variables of `request`. Sets $at, $mirrors and those of `request`.
+query_node_for_list() { # SECONDS
+  at=$list_on_node mirrors=''
+  url_of_file "$at" ''
+  ! request "$1" "$file_url" || mirrors=$(print_mirrors "$answer")
+  printf %s "${mirrors:+$mirrors$newline}$code"
+  # A single mirror gets another URL on the node, and has to be probed there.
+  case $is_node_proxied:$mirrors in :*"$newline"*) ;; *) return ;; esac
+  serves_repomd 2 && probe_node "/-/freshness${file_url#"http://$node"}" && printf ' current'
+}
+
+# Succeeds if the node's version of the list shares a mirror with this machine's.
+# Reads $node_mirrors, $upstream_urls.
+node_knows_a_listed_mirror() {
+  for mirror in $node_mirrors; do
+    case $newline$upstream_urls$newline in *"$newline$mirror$newline"*) return 0 ;; esac
+  done
+  return 1
 }
 
 # Succeeds if `map_list` got no list because of an outage, in which the node confirms its copy against an old metalink.
@@ -70,5 +96,6 @@ write_list_copy() {
     repeat_for_connections "# imirror$newline$at$newline"
     list_key=mirrorlist list_text=$repeated$list_text
   fi
-  mkdir -p "$cachedir" && printf %s "$list_text" >"$list_copy.$$" && mv -f "$list_copy.$$" "$list_copy"
+  [ -d "$cachedir" ] || mkdir -p "$cachedir"
+  printf %s "$list_text" >"$list_copy.$$" && mv -f "$list_copy.$$" "$list_copy"
 } 2>/dev/null
