@@ -44,16 +44,36 @@ print_sections() {
 
 # Prints an `ID` line for each repository in the .repo files, and an `ID.metalink` or `ID.mirrorlist` line if the
 # repository sets that option. The caller then queries only the options that are set, because dnf5 logs an error when an
-# unset option is queried.
+# unset option is queried. This function replaces its shell with sed, so it must run in a subshell.
 # Reads $main.
-print_list_options() (
-  set +f
-  for directory in $(printf '%s\n' "$main" | sed -n -e 's/,/ /g' -e 's/^reposdir=//p') /etc/dnf/repos.override.d \
-    /usr/share/dnf5/repos.override.d; do
-    cat "$directory"/*.repo
-  done 2>/dev/null | sed -n -e '/^\[/{s/^\[\([^]]*\).*/\1/;h;p;}' \
-    -e '/^\(metalink\|mirrorlist\)[ =]/{s/[ =].*//;G;s/\(.*\)\n\(.*\)/\2.\1/p;}'
-)
+print_list_options() {
+  directories=${main#*"${newline}reposdir="} IFS=', '
+  set +f --
+  for directory in ${directories%%"$newline"*} /etc/dnf/repos.override.d /usr/share/dnf5/repos.override.d; do
+    for file in "$directory"/*.repo; do [ ! -f "$file" ] || set -- "$@" "$file"; done
+  done
+  exec sed -n -e '/^\[/{s/^\[\([^]]*\).*/\1/;h;p;}' \
+    -e '/^\(metalink\|mirrorlist\)[ =]/{s/[ =].*//;G;s/\(.*\)\n\(.*\)/\2.\1/p;}' "$@"
+} </dev/null 2>/dev/null
+
+# Queries the options that depend on one setting of a repository: the login for its proxy, or its mirror list.
+# Reads $line, $written. Sets $reply, and appends each response to $replies.
+query_dependent_options() {
+  id=${line%%=*} id=${id%.*}
+  case ${line#"$id."} in
+    proxy=?*) query_options "$id.proxy_username" "$id.proxy_password" "$id.proxy_auth_method" ;;
+    enabled=1)
+      for list in metalink mirrorlist; do
+        case $written in
+          *"$newline$id.$list$newline"*) ;;
+          *"$newline$id$newline"*) continue ;;
+        esac
+        query_options "$id.$list"
+        case $reply in *'"value": "'[!\"]*) break ;; esac
+      done
+      ;;
+  esac
+}
 
 # Succeeds if the first call has left the repositories unchanged, and the transaction takes packages from one.
 # Sets $reply, $replies.
@@ -74,20 +94,8 @@ replies=''
 query_options '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' \
   '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire' \
   '*.countme' '*.sslcacert' '*.sslverify' '*.user_agent'
-for id in $(print_values | sed -n 's/\.proxy=..*//p'); do
-  query_options "$id.proxy_username" "$id.proxy_password" "$id.proxy_auth_method"
-done
 written=$newline$(print_list_options)$newline
-for id in $(print_values | sed -n 's/\.enabled=1$//p'); do
-  for list in metalink mirrorlist; do
-    case $written in
-      *"$newline$id.$list$newline"*) ;;
-      *"$newline$id$newline"*) continue ;;
-    esac
-    query_options "$id.$list"
-    case $reply in *'"value": "'[!\"]*) break ;; esac
-  done
-done
+for_each_line "$(print_values)" query_dependent_options
 changes=$({ printf '%s\n' "$main" && print_values | print_sections; } | "$HERE/dnf-repositories" "$PPID" "$1" 2>&4)
 [ $? != 3 ] || call_dnf set actions_vars '"name":"imirror","value":"deferred"'
 printf %s "${changes:+$changes$newline}" | {
