@@ -620,7 +620,7 @@ fn unresponsive_node_is_tried_once_per_run() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn repositories_are_probed_before_zypper_starts_only_if_it_refreshes_all() {
+fn repositories_are_probed_in_advance_only_if_zypper_refreshes_all() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
     // A repository of an unknown type is probed in every run.
@@ -628,7 +628,7 @@ fn repositories_are_probed_before_zypper_starts_only_if_it_refreshes_all() {
         sed 's/lab/second/; s,^baseurl=.*,&/second,' lab.repo >second.repo
         mv /usr/bin/zypper /zypper
         printf '%s\n' '#!/bin/sh' 'case $* in *services*) exec /zypper "$@" ;; esac' \
-            'cat /run/imirror-client/zypper.$$/results 2>/dev/null | wc -l' >/usr/bin/zypper
+            'cd /run/imirror-client/zypper.$$; flock -s resolving cat results 2>/dev/null | wc -l' >/usr/bin/zypper
         chmod 755 /usr/bin/zypper"#);
     assert_eq!(client.sh("zypper refresh; zypper refresh lab; zypper search hello"), "2\n0\n0\n");
 }

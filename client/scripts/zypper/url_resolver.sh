@@ -76,6 +76,10 @@ use_upstream() {
   [ "$proxy" != _none_ ] || disable_proxy
 }
 
+# When libzypp calls, the wrapper's `resolve_repositories_in_parallel` may still be producing the result.
+case $ZYPP_CONF in
+  /proc/*) [ ! -e "$work/resolving" ] || load_result || flock -s -w 20 "$work/resolving" true 2>/dev/null ;;
+esac
 if ! load_node; then
   use_upstream
 elif ! load_result; then

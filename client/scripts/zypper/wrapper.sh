@@ -76,16 +76,18 @@ print_report() {
 
 # Runs the URL resolver for all repositories at once if zypper is going to refresh them all. The resolver saves its
 # results. zypper would run it for one repository at a time, and each run waits for a round trip to upstream.
+# The resolvers hold the lock $work/resolving, so that zypper can start meanwhile. Without flock, this function waits.
 # Reads $command, $has_operands, $selected, $work.
-resolve_repositories_in_parallel() {
-  case $command:$has_operands in ref: | refresh:) ;; *) return 0 ;; esac
+resolve_repositories_in_parallel() (
+  case $command:$has_operands in ref: | refresh:) ;; *) exit ;; esac
   # zypper refuses the command for other users than root.
-  [ -w /etc/zypp ] || return 0
+  [ -w /etc/zypp ] && exec 8>"$work/resolving" || exit
+  flock 8 && is_locked=yes
   printf '%s' "${selected#"$newline"}" | {
     while IFS=$tab read -r _ query; do resolves_to_node & done
-    wait
+    [ -n "${is_locked:-}" ] || wait
   }
-} 2>/dev/null
+) </dev/null >/dev/null 2>&1
 
 # Expires zypper's metadata if the URL resolver accepted a copy that may be old in an earlier run. zypper would
 # otherwise skip its automatic refresh for `repo.refresh.delay`, which it counts from the modification of these files.
