@@ -3,7 +3,7 @@
 
 use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::node::{Node, reserve_loopback_port};
-use imirror_tests::origin::{Origin, Page};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
@@ -326,6 +326,26 @@ fn mirrorlist_repository_uses_the_node_and_falls_back_when_it_is_down() {
         lab.node.stop();
         assert!(lab.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
     }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf_hook_probes_the_node_before_the_mirror_list_arrives() {
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    let list = Page::new(format!("{}\n{}\n", lab.origin.url(""), lab.origin.url("/other")).into_bytes());
+    lab.origin.put("/list", list.clone());
+    lab.client.sh(&format!("printf '[lab]\\nmirrorlist={}' >/etc/yum.repos.d/lab.repo", lab.origin.url("/list")));
+    assert!(!lab.bypasses_node_with_empty_cache(""));
+
+    lab.origin.put("/list", list.with_misbehaviour(Misbehaviour::NoResponse));
+    let counts = || (lab.origin.requests("/list").len(), lab.origin.requests(REPOMD_PATH).len());
+    let (list_requests, repomd_requests) = counts();
+    std::thread::scope(|scope| {
+        scope.spawn(|| lab.client.sh("dnf --releasever=1 makecache --refresh"));
+        lab.node.wait_for(|| counts().1 > repomd_requests);
+        lab.origin.release_stalled_responses();
+    });
+    assert_eq!(counts().0, list_requests + 1, "the hook's request has not timed out");
 }
 
 #[test]
