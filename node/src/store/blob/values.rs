@@ -24,8 +24,8 @@ pub(super) fn load_or_compute_block_hashes(
 ) -> Option<Vec<ChainingValue>> {
     let count = usize::try_from(blocks::block_count(entry.size)).ok()?;
     if count == 1 {
-        // An object of at most 64 KiB has only one block, and therefore no file of block hashes. Verify its plain
-        // BLAKE3 hash, then compute the hash of that block.
+        // An object of at most 64 KiB has only one block, whose hash does not yield that of the object. Verify
+        // the plain BLAKE3 hash, then compute the hash of that block.
         let mut bytes = vec![0; usize::try_from(entry.size).ok()?];
         file.read_exact_at(&mut bytes, 0).ok()?;
         return (blake3::hash(&bytes).as_bytes() == &entry.object.0).then(|| vec![blocks::block_hash(0, &bytes)]);
