@@ -8,6 +8,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, sym
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use imirror_common::sort::SharedSort;
 use rustix::fs::{Access, XattrFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -126,7 +127,7 @@ impl<'a> Machine<'a> {
         for component in pattern.split('/').filter(|component| !component.is_empty()) {
             paths = paths.iter().flat_map(|directory| self.glob_in_directory(directory, component)).collect();
         }
-        paths.sort();
+        paths.order_by(Ord::cmp);
         paths
     }
 

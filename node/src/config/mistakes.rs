@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use imirror_common::sort::SharedSort;
+
 use super::Config;
 use super::raw::RawSettings;
 use super::surroundings::drop_in_files;
@@ -15,7 +17,7 @@ const BACKUP_FILE_SUFFIXES: [&str; 10] =
 pub(super) fn ignored_drop_in_warnings(dir: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(dir.join("conf.d")).into_iter().flatten().flatten();
     let mut paths: Vec<_> = entries.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
-    paths.sort();
+    paths.order_by(Ord::cmp);
     let warning = |path: &Path| {
         let name = path.file_name()?.to_string_lossy();
         let is_intended = name.ends_with(".toml")

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use imirror_common::sort::SharedSort;
 use imirror_protocol::{MemberStatus, NodeId};
 use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
@@ -117,7 +118,7 @@ impl SiteStatistics {
     pub(super) fn random_peers(&self, count: usize) -> Vec<MemberStatus> {
         let mut members = self.site.status().members;
         members.retain(|member| member.connected);
-        members.sort_by_cached_key(|_| entropy::random_bytes());
+        members.order_by_key(|_| entropy::random_bytes());
         members.truncate(count);
         members
     }

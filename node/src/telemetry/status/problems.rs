@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use imirror_common::sort::SharedSort;
+
 use super::{Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::{quote_for_shell, shorten_for_display};
@@ -110,7 +112,7 @@ impl Status {
         problems
             .extend(self.peer_status_reports().flat_map(|(node, it)| problems_of_node(node, &it.health, &it.settings)));
         problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
-        problems.sort_by_key(|problem| problem.kind);
+        problems.order_by_key(|problem| problem.kind);
         problems
     }
 

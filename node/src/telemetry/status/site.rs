@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use super::client_list::sum_by_machine;
@@ -93,7 +94,7 @@ impl UpstreamServerTraffic {
             sums.entry(&server.name).and_modify(add).or_insert_with(|| server.clone());
         }
         let mut sums: Vec<Self> = sums.into_values().collect();
-        sums.sort_by_key(|server| std::cmp::Reverse(server.bytes));
+        sums.order_by_key(|server| std::cmp::Reverse(server.bytes));
         sums.truncate(MERGED_UPSTREAM_SERVERS_MAX);
         sums
     }
@@ -196,7 +197,7 @@ impl Status {
         let others =
             self.peer_status_reports().flat_map(|(name, it)| it.errors.iter().map(move |failure| (name, failure)));
         let mut all: Vec<_> = own.chain(others).collect();
-        all.sort_by_key(|(_, failure)| std::cmp::Reverse(failure.at));
+        all.order_by_key(|(_, failure)| std::cmp::Reverse(failure.at));
         all
     }
 
@@ -278,7 +279,7 @@ impl Status {
             .peer_status_reports()
             .flat_map(|(name, it)| it.recent_requests.iter().map(move |request| (name, request)));
         let mut all: Vec<_> = own.chain(others).collect();
-        all.sort_by_key(|(_, request)| std::cmp::Reverse(request.at));
+        all.order_by_key(|(_, request)| std::cmp::Reverse(request.at));
         all
     }
 
@@ -305,7 +306,7 @@ impl Status {
                 None => self.popular.push(reported.clone()),
             }
         }
-        self.popular.sort_by(|first, second| second.demand.total_cmp(&first.demand));
+        self.popular.order_by(|first, second| second.demand.total_cmp(&first.demand));
         self.popular.truncate(count_max);
     }
 
