@@ -58,7 +58,7 @@ query_node_for_list() { # SECONDS
   url_of_file "$at" ''
   ! request "$1" "$file_url" || mirrors=$(print_mirrors "$answer")
   printf %s "${mirrors:+$mirrors$newline}$code"
-  # A single mirror gets another URL on the node, and has to be probed there.
+  # dnf requests a list's only mirror by that mirror's own URL, so a probe of the list's URL would be wasted.
   case $is_node_proxied:$mirrors in :*"$newline"*) ;; *) return ;; esac
   serves_repomd 2 && probe_node "/-/freshness${file_url#"http://$node"}" && printf ' current'
 }

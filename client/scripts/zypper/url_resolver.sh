@@ -76,7 +76,7 @@ use_upstream() {
   [ "$proxy" != _none_ ] || disable_proxy
 }
 
-# When libzypp calls, the wrapper's `resolve_repositories_in_parallel` may still be producing the result.
+# If libzypp has started this resolver, wait for the probes that the wrapper is still running in the background.
 case $ZYPP_CONF in
   /proc/*) [ ! -e "$work/resolving" ] || load_result || flock -s -w 20 "$work/resolving" true 2>/dev/null ;;
 esac

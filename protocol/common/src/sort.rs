@@ -31,7 +31,7 @@ fn swaps_that_sort(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering
     let mut swaps: Vec<_> = (0..len).collect();
     swaps.sort_by(|a, b| compare(*a, *b));
     for position in 0..len {
-        // Follow the earlier swaps that have moved the item.
+        // An earlier swap may have moved the item that belongs at this position, so find out where it is now.
         while swaps[position] < position {
             swaps[position] = swaps[swaps[position]];
         }
