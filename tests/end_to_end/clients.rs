@@ -269,8 +269,12 @@ fn dnf_gets_stale_metadata_from_its_proxy_only_if_it_has_no_other_mirror() {
     };
     install(&mirrors[..1]);
     mirrors[0].set_down(true);
-    install(&mirrors);
-    assert_eq!(mirrors[1].requests("/repodata/repomd.xml").len(), 1);
+    let downloads = || mirrors[1].requests("/repodata/repomd.xml").iter().filter(|it| it.method == "GET").count();
+    for _ in 0..2 {
+        let before = downloads();
+        install(&mirrors);
+        assert!(downloads() > before);
+    }
     install(&mirrors[..1]);
 }
 

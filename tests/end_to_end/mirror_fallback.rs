@@ -1,10 +1,10 @@
 //! Tests that a file is delivered and cached as long as one mirror of its repository works.
 
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-use super::repositories::{RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+use super::repositories::{RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository};
 
 /// Starts a node for a repository with one package, and has it read the repository's metadata.
 fn start_node_for_mirrors(mirrors: &[Origin], package: &[u8]) -> Node {
@@ -101,4 +101,50 @@ fn listed_files_come_from_the_mirror_behind_a_redirector_until_it_lacks_one() {
         assert_eq!(node.get(&redirector.url(&pool_path(name))).body, body);
     }
     assert!(redirector.requests(&pool_path("first")).is_empty());
+}
+
+const PACMAN: &str = "User-Agent: pacman/6.0.2 (Linux x86_64) libalpm/13.0.2";
+const DATABASE_PATH: &str = "/core/core.db";
+
+/// Requests the database as pacman does, and returns it from the first of `mirrors` for which that succeeds.
+fn sync_database(node: &Node, mirrors: &[Origin]) -> Option<Vec<u8>> {
+    let mut responses = mirrors.iter().map(|mirror| node.get_with_headers(&mirror.url(DATABASE_PATH), &[PACMAN]));
+    responses.find(|response| response.status == 200).map(|response| response.body)
+}
+
+fn database_on(mirror: &Origin) -> Option<Vec<u8>> {
+    Some(mirror.page(DATABASE_PATH).body.to_vec())
+}
+
+#[test]
+fn pacman_gets_a_stale_database_only_after_all_its_mirrors_have_failed() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    publish_arch_repository(&mirrors[0], 1, b"first build");
+    publish_arch_repository(&mirrors[1], 2, b"second build");
+    let node = Node::start(&["127.0.0.1"], "");
+    assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
+    node.wait_for_objects(1);
+    mirrors.iter().for_each(|mirror| mirror.set_down(true));
+    assert_eq!(sync_database(&node, &mirrors), None);
+    mirrors[1].set_down(false);
+    (0..3).for_each(|_| assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[1])));
+    assert_eq!(sync_database(&node, &mirrors[..1]), None);
+    assert_eq!(sync_database(&node, &mirrors[..1]), database_on(&mirrors[0]));
+}
+
+#[test]
+fn stale_database_is_served_at_the_first_attempt_after_a_restart_without_an_uplink() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let mut node = Node::start(&["127.0.0.1"], "");
+    for (day, mirror) in (1..).zip(&mirrors) {
+        publish_arch_repository(mirror, day, &[day]);
+        assert_eq!(node.get(&mirror.url(DATABASE_PATH)).status, 200);
+    }
+    node.wait_for(|| node.status()["repos"].as_array().unwrap().len() == 2);
+    node.stop();
+    let mut node = node.with_env_var("IMIRROR_UPSTREAM_PROXY", &format!("http://{}", reserve_loopback_port()));
+    node.run();
+    publish_arch_repository(&mirrors[1], 3, b"out of reach");
+    assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
+    assert_eq!(mirrors[0].requests(DATABASE_PATH).len(), 1);
 }

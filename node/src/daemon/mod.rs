@@ -121,7 +121,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         public_address: components.config.public_address.clone(),
         clock: components.clock.clone(),
         recent_waits: Default::default(),
-        stale_refusals: Default::default(),
+        client_histories: Default::default(),
         hosts: HostIsNodeCache::default(),
         read_ahead: Default::default(),
         client_quota: Default::default(),

@@ -20,7 +20,7 @@
 //! different servers.
 //!
 //! [`Provenance`] describes where the bytes of a download come from, and `reading` what a client may read of them.
-//! [`access`] decides what a client may reach at all.
+//! [`access`] decides what a client may reach at all, and [`stale_metadata`] when an error is better than a stale copy.
 
 pub mod access;
 mod age;
@@ -38,6 +38,7 @@ pub mod reading;
 pub mod resume;
 mod reuse;
 mod shared_request;
+pub mod stale_metadata;
 mod storing;
 pub mod supplier;
 mod variant;

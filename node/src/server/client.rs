@@ -107,7 +107,7 @@ pub struct ClientService {
     pub public_address: Option<config::HostPort>,
     pub clock: Clock,
     pub recent_waits: super::freshness::RecentWaits,
-    pub stale_refusals: super::dnf_failover::StaleRefusals,
+    pub client_histories: super::stale_metadata::ClientHistories,
     pub hosts: HostIsNodeCache,
     pub read_ahead: ReadAheadLimiter,
     /// Each open CONNECT tunnel holds one permit.

@@ -1,6 +1,5 @@
 //! Tells a package manager hook whether the node's copy of a repository's metadata is current. A hook that learns of a
-//! stale copy tries upstream itself. Other clients have no such fallback, and are served the stale copy,
-//! as far as `dnf_failover.rs` permits.
+//! stale copy tries upstream itself. For clients without a hook, `stale_metadata.rs` decides instead.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -105,14 +104,22 @@ impl ClientService {
         };
         let requester = Requester::default();
         self.admit(client, &Method::HEAD, &file, &requester)?;
+        let url = file.upstream_url();
         let ResolvedUrl { key, sources } = file.resolved;
         let classification = classify_url(&key);
         let cached = self.proxy.components().find_cached_entry(&key, &classification.expected_content()).await;
         let may_be_stale = classification.class == ContentClass::MutableMetadata
             && cached.is_some_and(|entry| self.clock.now().since(entry.revalidated_at()) > JUST_REVALIDATED_WINDOW);
-        let (method, url, headers) = (Method::HEAD, sources[0].clone(), headers.clone());
-        let request =
-            ClientRequest { method, url, key: key.clone(), sources, headers, line: None, client: None, requester };
+        let request = ClientRequest {
+            method: Method::HEAD,
+            url: url.clone(),
+            key: key.clone(),
+            sources,
+            headers: headers.clone(),
+            line: None,
+            client: None,
+            requester,
+        };
         let started_at = self.clock.now();
         let outcome = match self.recent_wait(client, &key).await {
             _ if !may_be_stale => Outcome::Hit,
@@ -121,6 +128,9 @@ impl ClientService {
         };
         if let Some(wait) = self.recent_wait(client, &key).await {
             self.recent_waits.0.insert((client, key.key_hash()), Wait { is_reported: true, ..wait });
+        }
+        if outcome == Outcome::Stale {
+            self.client_histories.of(client).lock().record_hook_report(&url, self.clock.now());
         }
         let (status, text) = match outcome {
             // Respond with 502 rather than 504, because wget retries a 504 for several minutes.

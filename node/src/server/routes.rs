@@ -13,7 +13,6 @@ use imirror_common::sort::SharedSort;
 
 use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
-use super::dnf_failover::is_dnf_refresh;
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::meter::{RequestTarget, ResponseRecorder};
 use super::redirected::IntendedServer;
@@ -300,7 +299,7 @@ impl ClientService {
         file: NamedFile,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
-        let is_proxy_request = file.route == Route::Proxy;
+        let route = file.route;
         let (client_request, body) = self.admit_client_request(request, file.upstream_url(), file, recorder)?;
         if let Some(repo) = self.repos.find_by_repomd_url(&client_request.key) {
             self.mirror_lists.refresh_if_stale(&repo).await;
@@ -309,10 +308,7 @@ impl ClientService {
             Some(body) => {
                 self.proxy.handle(client_request, Some(MinimumRateRequestBody::new(body).boxed_unsync())).await
             }
-            None if is_proxy_request && is_dnf_refresh(&client_request) => {
-                self.handle_dnf_refresh(client_request, recorder.client().address).await
-            }
-            None => self.handle_with_one_wait(client_request, recorder.client().address).await,
+            None => self.handle_preserving_failover(client_request, route, recorder.client().address).await,
         })
     }
 

@@ -32,6 +32,7 @@ mod parent;
 mod parent_limit;
 mod pipelining;
 mod pool;
+mod probes;
 mod queue;
 mod records;
 mod redirect;

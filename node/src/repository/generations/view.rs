@@ -143,6 +143,14 @@ impl MetadataGenerations {
         Some(self.read_state().top_level_metadata(top_level)?.generations.first()?.object)
     }
 
+    /// Returns the URL of each known top-level metadata file, and when a client last requested it.
+    pub fn top_level_requests(&self) -> Vec<(Url, Timestamp)> {
+        let state = self.read_state();
+        let all = state.all_top_level_metadata();
+        all.map(|(_, url, top_level)| (url.clone(), Timestamp(top_level.requested_at.load(Ordering::Relaxed))))
+            .collect()
+    }
+
     /// Records that a client requested the top-level metadata at `top_level`.
     pub fn record_metadata_request(&self, top_level: &Url, now: Timestamp) {
         if let Some(top_level) = self.read_state().top_level_metadata(top_level) {

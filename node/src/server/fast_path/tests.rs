@@ -84,7 +84,7 @@ impl TestNode {
             public_address: None,
             clock: clock.clone(),
             recent_waits: Default::default(),
-            stale_refusals: Default::default(),
+            client_histories: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
             client_quota: Default::default(),
