@@ -48,23 +48,33 @@ fn weaknesses_of_first_mirror(node: &Node) -> String {
 }
 
 #[test]
-fn silent_or_lagging_mirror_is_shown_and_not_asked_first_for_the_next_package() {
-    for (misbehaviour, weakness) in [(Misbehaviour::NoResponse, "silent"), (Misbehaviour::Status(404), "lagging")] {
-        let mirrors = [(); 2].map(|()| Origin::start());
-        let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
-        let node = start_node_for_packages(&mirrors, &packages);
-        for (name, body) in packages {
-            let path = pool_path(name);
-            mirrors[0].put(&path, mirrors[0].page(&path).with_misbehaviour(misbehaviour.clone()));
-            assert_eq!(node.get(&mirrors[0].url(&path)).body, body);
-            // A response for any file would end the silence.
-            mirrors[0].put(RELEASE_PATH, mirrors[0].page(RELEASE_PATH).with_misbehaviour(misbehaviour.clone()));
-        }
-        assert!(mirrors[0].requests(&pool_path("second")).iter().all(|request| request.method == "HEAD"));
-        assert_eq!(weaknesses_of_first_mirror(&node), format!("[{weakness:?}]"));
-        let status = String::from_utf8(node.command(&["status"]).output().unwrap().stdout).unwrap();
-        assert!(status.contains(&format!("{} is {weakness}", mirrors[0].address())), "{status}");
+fn silent_mirror_is_shown_and_not_asked_first_for_the_next_package() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
+    let node = start_node_for_packages(&mirrors, &packages);
+    for (name, body) in packages {
+        let path = pool_path(name);
+        mirrors[0].put(&path, mirrors[0].page(&path).with_misbehaviour(Misbehaviour::NoResponse));
+        assert_eq!(node.get(&mirrors[0].url(&path)).body, body);
+        // A response for any file would end the silence.
+        mirrors[0].put(RELEASE_PATH, mirrors[0].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
     }
+    assert!(mirrors[0].requests(&pool_path("second")).iter().all(|request| request.method == "HEAD"));
+    assert_eq!(weaknesses_of_first_mirror(&node), "[\"silent\"]");
+    let status = String::from_utf8(node.command(&["status"]).output().unwrap().stdout).unwrap();
+    assert!(status.contains(&format!("{} is silent", mirrors[0].address())), "{status}");
+}
+
+#[test]
+fn mirror_that_lacks_one_package_stays_the_first_choice() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
+    let node = start_node_for_packages(&mirrors, &packages);
+    mirrors[0].remove(&pool_path("first"));
+    for (name, body) in packages {
+        assert_eq!(node.get(&mirrors[1].url(&pool_path(name))).body, body);
+    }
+    assert!(mirrors[1].requests(&pool_path("second")).is_empty());
 }
 
 #[test]

@@ -4,11 +4,11 @@ use http::StatusCode;
 
 use super::silence::{SILENCE_LIMIT_MIN, no_response_fault};
 use super::{FetchRequest, SharedComponents};
-use crate::content::{Digest, Url, is_same_origin};
+use crate::content::{Digest, Url};
 use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::telemetry::status::MirrorWeakness::{Lagging, SingleRange};
+use crate::telemetry::status::MirrorWeakness::SingleRange;
 use crate::upstream::UpstreamClient;
 
 /// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
@@ -42,7 +42,7 @@ impl SharedComponents {
     }
 
     /// Lists the reasons to try `mirror` later, with the most serious first.
-    fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 6] {
+    fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 5] {
         let (upstreams, digest) = (&self.upstreams, fetch.needed.expected.digest());
         [
             upstreams.known_outage_error(mirror).is_some(),
@@ -50,8 +50,6 @@ impl SharedComponents {
             upstreams.should_avoid_silent_mirror(mirror),
             // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
             !fetch.sources.contains(mirror),
-            // Without a digest, any mirror may have the newest version, even if it has lagged a moment ago.
-            digest.is_some() && upstreams.has_weakness(mirror, Lagging),
             fetch.is_zchunk() && upstreams.has_weakness(mirror, SingleRange),
         ]
     }
@@ -79,30 +77,21 @@ pub(super) struct MirrorRace {
     began_at: Timestamp,
     /// The mirrors without a result, in the order in which they are asked.
     pending: Vec<Url>,
-    /// The mirrors that lack the file.
-    lacking: Vec<Url>,
 }
 
 impl MirrorRace {
     pub(super) fn new(components: &SharedComponents, mirrors: &[Url]) -> Self {
         let (upstreams, began_at) = (components.upstreams.clone(), components.clock.now());
-        Self { upstreams, began_at, pending: mirrors.to_vec(), lacking: Vec::new() }
+        Self { upstreams, began_at, pending: mirrors.to_vec() }
     }
 
     /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
     /// is silent. That must be recorded now, because its request is usually dropped before it times out.
     pub(super) fn record_result(&mut self, mirror: &Url, status: Option<StatusCode>) {
         let Some(index) = self.pending.iter().position(|it| it == mirror) else { return };
-        let mirror = self.pending.remove(index);
-        let Some(status) = status else { return };
-        self.pending[..index].iter().for_each(|earlier| self.upstreams.record_silence(earlier, self.began_at));
-        self.lacking.extend(matches!(status.as_u16(), 404 | 410).then_some(mirror));
-    }
-
-    /// Records that `mirror` has the file, which the repository's metadata lists. The mirrors that lack it are lagging.
-    pub(super) fn record_supplier_of_listed_file(&self, mirror: &Url) {
-        for other in self.lacking.iter().filter(|other| !is_same_origin(other, mirror)) {
-            self.upstreams.record_weakness(other, Lagging);
+        self.pending.remove(index);
+        if status.is_some() {
+            self.pending[..index].iter().for_each(|earlier| self.upstreams.record_silence(earlier, self.began_at));
         }
     }
 }

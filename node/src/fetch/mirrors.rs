@@ -16,7 +16,7 @@ use super::mirror_order::MirrorRace;
 use super::response::{MirrorResults, unverifiable_status_error};
 use super::{BufferedResponse, CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::content::{Url, is_same_origin};
-use crate::family::{ContentClass, DigestOrigin};
+use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
@@ -103,9 +103,6 @@ impl Fetcher {
                         if let Some(outcome) =
                             self.evaluate_mirror_response(fetch, sources, mirror, *response, &mut results).await
                         {
-                            if fetch.needed.expected.digest_origin() == Some(DigestOrigin::Metadata) {
-                                race.record_supplier_of_listed_file(mirror);
-                            }
                             return outcome;
                         }
                     }

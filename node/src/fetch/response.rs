@@ -153,7 +153,9 @@ impl Fetcher {
                         if fetch.supplier_of_cached_version() == Some(source) {
                             (results.is_supplier_older, results.older_response) = (true, None);
                         }
-                        self.components().upstreams.record_weakness(source, MirrorWeakness::Lagging);
+                        if fetch.conditions.is_top_level {
+                            self.components().upstreams.record_weakness(source, MirrorWeakness::Lagging);
+                        }
                         results.older_count += 1;
                         results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
                         None

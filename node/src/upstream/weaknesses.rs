@@ -1,5 +1,5 @@
 //! Remembers what each mirror has recently shown, so that the next request does not pay for finding it out again. A weak
-//! mirror is not down: it is only tried after the others.
+//! mirror is not down: at most, it is tried after the others.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ impl MirrorRecords {
 impl UpstreamClient {
     /// Records a weakness of the server of `url`, for all its paths.
     pub fn record_weakness(&self, url: &Url, weakness: MirrorWeakness) {
-        tracing::debug!(%url, ?weakness, "other mirrors will be tried first");
+        tracing::debug!(%url, ?weakness, "a mirror has shown a weakness");
         self.0.mirror_records.insert(host_and_port(url), weakness, self.0.clock.now());
     }
 

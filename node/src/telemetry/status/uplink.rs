@@ -27,13 +27,13 @@ pub enum ParentProxyCheck {
     Failed(String),
 }
 
-/// A reason to try a mirror after the others.
+/// A shortcoming of a mirror that is not down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MirrorWeakness {
     /// The mirror has left a request unanswered, and has not responded since.
     Silent,
-    /// The mirror has older metadata than the node has seen, or lacks a file that another mirror has.
+    /// The mirror has older metadata than the node has seen. This is only reported, and does not change its rank.
     Lagging,
     /// The mirror sends only one range for each request.
     SingleRange,
