@@ -4,7 +4,9 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-use super::repositories::{RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository};
+use super::repositories::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
+};
 
 /// Starts a node for a repository with one package, and has it read the repository's metadata.
 fn start_node_for_mirrors(mirrors: &[Origin], package: &[u8]) -> Node {
@@ -97,20 +99,30 @@ fn cached_packages_wait_only_once_for_a_silent_mirror_and_are_revalidated_after_
 }
 
 #[test]
-fn listed_files_come_from_the_mirror_behind_a_redirector_until_it_lacks_one() {
-    let [redirector, first, second] = [(); 3].map(|()| Origin::start());
-    let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
-    [&first, &second].iter().for_each(|mirror| publish_deb_repository(mirror, 1, &packages));
-    first.remove(&pool_path("second"));
-    for (path, mirror) in [(RELEASE_PATH, &first), (&pool_path("second"), &second)] {
-        redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(mirror.url(path))));
-    }
+fn only_indexes_bypass_a_redirector_and_come_from_the_mirror_of_the_served_release() {
+    let [redirector, current, lagging] = [(); 3].map(|()| Origin::start());
+    publish_deb_repository(&current, 2, &[("tool", b"a package"), ("new", b"another package")]);
+    publish_deb_repository(&lagging, 1, &[("tool", b"a package")]);
     let node = Node::start(&["127.0.0.1"], "");
-    fetch_metadata(&node, &redirector);
-    for (name, body) in packages {
-        assert_eq!(node.get(&redirector.url(&pool_path(name))).body, body);
+    let paths = [RELEASE_PATH, PACKAGES_PATH, &pool_path("tool")];
+    for (mirror, paths) in [(&current, &paths[..1]), (&lagging, &paths[..])] {
+        for path in paths {
+            redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(mirror.url(path))));
+            assert_eq!(node.get(&redirector.url(path)).body, *current.page(path).body, "{path}");
+        }
+        node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
     }
-    assert!(redirector.requests(&pool_path("first")).is_empty());
+    assert!(redirector.requests(PACKAGES_PATH).is_empty() && current.requests(&pool_path("tool")).is_empty());
+}
+
+#[test]
+fn rebuilt_package_comes_from_the_mirror_of_the_served_metadata() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
+    mirrors[0].remove(RELEASE_PATH);
+    fetch_metadata(&node, &mirrors[0]);
+    assert_eq!(node.get(&mirrors[0].url(&pool_path("tool"))).body, b"new build");
 }
 
 const PACMAN: &str = "User-Agent: pacman/6.0.2 (Linux x86_64) libalpm/13.0.2";

@@ -42,7 +42,7 @@ impl SharedComponents {
     }
 
     /// Lists the reasons to try `mirror` later, with the most serious first.
-    fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 5] {
+    fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 6] {
         let (upstreams, digest) = (&self.upstreams, fetch.needed.expected.digest());
         [
             upstreams.known_outage_error(mirror).is_some(),
@@ -51,6 +51,7 @@ impl SharedComponents {
             // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
             !fetch.sources.contains(mirror),
             fetch.is_zchunk() && upstreams.has_weakness(mirror, SingleRange),
+            fetch.preferred_mirror.as_ref().is_some_and(|preferred| preferred != mirror),
         ]
     }
 

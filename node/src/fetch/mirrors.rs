@@ -158,14 +158,7 @@ impl Fetcher {
         let send = |extra_headers: HeaderMap| {
             let mut request = fetch.upstream_request(Method::GET, source, &self.components().hops);
             request.headers.extend(extra_headers);
-            let has_failed = |digest| self.components().checksum_mismatches.has_digest_failed(digest);
             match fetch.caching {
-                // After wrong bytes, a redirector may know a better mirror.
-                CachingPolicy::Repository { .. }
-                    if fetch.needed.expected.digest().is_some_and(|it| !has_failed(it)) =>
-                {
-                    self.components().upstreams.fetch_past_redirector(request).boxed()
-                }
                 CachingPolicy::Repository { .. } => self
                     .components()
                     .upstreams

@@ -22,6 +22,7 @@ impl Fetcher {
     /// requests. If a peer's copy of metadata needs revalidation, that copy is cached and put in `fetch.cached`.
     pub(crate) fn fetch_from_sources<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, SourceOutcome> {
         async move {
+            self.components().prefer_mirror_of_served_metadata(fetch).await;
             let sources = self.sources_for(fetch);
             let result = if fetch.plan.may_use_peers { self.run_peer_stage(fetch, &sources).await } else { None };
             let mut leases = match result {

@@ -10,6 +10,7 @@ mod delayed_updates;
 mod download;
 mod for_peers;
 mod joining;
+mod metadata_mirror;
 mod mirror_order;
 mod mirrors;
 mod mismatches;

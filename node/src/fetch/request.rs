@@ -1,5 +1,6 @@
 //! Describes a fetch.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use http::HeaderMap;
 use http::header::{AUTHORIZATION, COOKIE};
 
 use super::{PrefetchThrottle, Rfc9111FetchState, SharedComponents, matches_digest};
-use crate::content::{KeyHash, Url};
+use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::ExpectedContent;
 use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
 use crate::rules::copies::Requirement;
@@ -26,6 +27,8 @@ pub(crate) struct FetchRequest {
     pub(crate) url: Url,
     /// The upstream URLs that the request or the node's configuration names for the content, in order of preference.
     pub(crate) sources: Vec<Url>,
+    /// The one of `sources` that has the version that this fetch needs, if the others may have another.
+    pub(crate) preferred_mirror: Option<Url>,
     pub(crate) needed: Requirement,
     /// The stored copy to revalidate.
     pub(crate) cached: Option<Arc<CacheEntry>>,
@@ -108,6 +111,7 @@ impl SharedComponents {
             key: expected.cache_lookup_key(&url),
             url,
             sources,
+            preferred_mirror: None,
             plan: FetchPlan::new(expected, conditions),
             conditions,
             needed,
@@ -144,6 +148,14 @@ impl FetchRequest {
             expected: &self.needed.expected,
             range_request: None,
         }
+    }
+
+    /// Returns the index of the source that is on the same mirror as `file`, another file of the same repository.
+    pub(super) fn source_on_mirror_of(&self, file: &Url) -> Option<usize> {
+        let common_bytes =
+            |source: &Url| source.as_str().bytes().zip(file.as_str().bytes()).take_while(|(a, b)| a == b).count();
+        let on_same_server = self.sources.iter().enumerate().filter(|(_, source)| is_same_origin(source, file));
+        on_same_server.min_by_key(|(_, source)| Reverse(common_bytes(source))).map(|(index, _)| index)
     }
 
     /// Returns this fetch with `no-cache`, so that no parent cache responds from its own copy.

@@ -27,12 +27,14 @@ const DOWNLOADED_INDEX_BYTES_MAX: u64 = 64 * 1024;
 
 impl RepositorySnapshots {
     /// Returns whether to keep serving the `cached` top-level metadata, because the mirror fails to deliver a file that
-    /// `next` lists and whose previous version clients have requested. [`UpdateDelayReason`] limits that delay.
+    /// `next` lists and whose previous version clients have requested. `entry` is the file of `next`.
+    /// [`UpdateDelayReason`] limits that delay.
     pub(super) async fn should_wait_for_mirror(
         &self,
         fetch: &FetchRequest,
         from: &MetadataSource,
         cached: &CacheEntry,
+        entry: &CacheEntry,
         next: &MetadataListing,
     ) -> bool {
         let (url, delayed_updates) = (&fetch.url, &self.components().delayed_updates);
@@ -43,7 +45,8 @@ impl RepositorySnapshots {
                 in_use.push(change.new);
             }
         }
-        let checks = in_use.into_iter().map(|new| async move { (self.check_file(fetch, from, next, &new).await, new) });
+        let checks =
+            in_use.into_iter().map(|new| async move { (self.check_file(fetch, from, entry, next, &new).await, new) });
         let checks = stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS_MAX);
         let mut checks = checks.take_until(tokio::time::sleep(CHECK_TIMEOUT)).boxed();
         let mut is_any_missing = false;
@@ -79,16 +82,18 @@ impl RepositorySnapshots {
         false
     }
 
-    /// Checks that clients can get `file`, which the response to the fetch `top_level` lists in `next`.
+    /// Checks that clients can get `file`, which `entry`, the response to the fetch `top_level`, lists in `next`.
     async fn check_file(
         &self,
         top_level: &FetchRequest,
         from: &MetadataSource,
+        entry: &CacheEntry,
         next: &MetadataListing,
         file: &ListedFile,
     ) -> Result<(), UpdateDelayReason> {
-        let fetch =
+        let mut fetch =
             FetchRequest { headers: top_level.headers.clone(), ..self.fetch_for_listed_file(file, next.by_hash) };
+        self.components().prefer_mirror_of_metadata(&mut fetch, &top_level.url, entry);
         // The peer may have the file without having announced it yet.
         if let (MetadataSource::Peer(peer), Some(key)) = (from, file.checksum.digest.content_cache_key()) {
             self.fetcher.replicate_from_peer(key, *peer).await;

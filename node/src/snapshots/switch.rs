@@ -196,7 +196,7 @@ impl RepositorySnapshots {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 return Ok(FetchOutcome::UpstreamOlder);
             }
-            if self.should_wait_for_mirror(fetch, from, cached, &listing).await {
+            if self.should_wait_for_mirror(fetch, from, cached, entry, &listing).await {
                 return Ok(self.hold_update(url));
             }
             if root::has_separate_package_indexes(url) {

@@ -1,16 +1,15 @@
 //! Reads the body of a redirect response, and remembers where apt's Release files lead. The rules for following
 //! redirects are in `imirror_common`, because `imirror client` uses them too.
 
-use http::Response;
-use http::header::LOCATION;
+use http::header::{LAST_MODIFIED, LOCATION};
+use http::{HeaderMap, Response};
 pub use imirror_common::redirect::resolve_reference;
 pub(super) use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, parse_location, safe_redirect_target};
 use percent_encoding::percent_decode_str;
 use quick_cache::sync::Cache;
 
-use super::{Request, UpstreamClient, UpstreamResponse};
+use super::{UpstreamClient, UpstreamResponse};
 use crate::content::{KeyHash, Url};
-use crate::fault::Fault;
 
 const RELEASE_REDIRECTS_MAX: usize = 1024;
 
@@ -18,8 +17,8 @@ const RELEASE_REDIRECTS_MAX: usize = 1024;
 /// takes all indexes from the same server.
 pub(super) struct ReleaseRedirects {
     targets: Cache<KeyHash, Url>,
-    /// The base URL of the mirror behind each redirected repository, by the repository's own base URL.
-    mirrors: Cache<String, String>,
+    /// The most recent target for each version of such a file. Mirrors preserve `Last-Modified`, which names the version.
+    mirrors: Cache<(KeyHash, KeyHash), Url>,
 }
 
 impl Default for ReleaseRedirects {
@@ -37,21 +36,16 @@ impl ReleaseRedirects {
         let is_public = !imirror_common::privacy::is_private_url(response.url.as_str());
         let is_redirected =
             matches!(response.status.as_u16(), 200 | 304) && response.url.authority() != url.authority() && is_public;
-        match is_redirected {
-            true => self.targets.insert(url.key_hash(), response.url.clone()),
-            false => drop(self.targets.remove(&url.key_hash())),
+        if !is_redirected {
+            self.targets.remove(&url.key_hash());
+            return;
         }
-        let Some((base, path)) = url.as_str().rfind("/dists/").map(|at| url.as_str().split_at(at)) else { return };
-        match response.url.as_str().strip_suffix(path).filter(|_| is_redirected) {
-            Some(mirror) => self.mirrors.insert(base.into(), mirror.into()),
-            None => drop(self.mirrors.remove(base)),
+        self.targets.insert(url.key_hash(), response.url.clone());
+        if let Some(version) = response.headers.get(LAST_MODIFIED)
+            && response.url.as_str().ends_with("Release")
+        {
+            self.mirrors.insert((url.key_hash(), KeyHash::of(version.as_bytes())), response.url.clone());
         }
-    }
-
-    /// Returns the base URL of the redirected repository that contains `url`, and the file's URL on its mirror.
-    fn on_mirror<'u>(&self, url: &'u Url) -> Option<(&'u str, Url)> {
-        let mut splits = url.as_str().rmatch_indices('/').map(|(at, _)| url.as_str().split_at(at));
-        splits.find_map(|(base, path)| Some((base, Url::parse(&(self.mirrors.get(base)? + path)).ok()?)))
     }
 }
 
@@ -61,21 +55,10 @@ impl UpstreamClient {
         self.0.release_redirects.targets.get(&url.key_hash())
     }
 
-    /// Like [`Self::fetch`], for a file that a digest verifies. If its repository's Release file was redirected to a
-    /// mirror, that mirror is asked first, which saves a round trip for each file. apt does so for the indexes.
-    ///
-    /// # Errors
-    /// The same as for [`Self::fetch`].
-    pub async fn fetch_past_redirector(&self, mut request: Request) -> Result<UpstreamResponse, Fault> {
-        request.settle_access();
-        if let Some((base, url)) = self.0.release_redirects.on_mirror(&request.url) {
-            let from_mirror = self.fetch_with_redirect_policy(Request { url, ..request.clone_without_body() }, true);
-            match Box::pin(from_mirror).await {
-                Ok(response) if response.status.is_success() => return Ok(response),
-                _ => drop(self.0.release_redirects.mirrors.remove(base)),
-            }
-        }
-        self.fetch_with_redirect_policy(request, true).await
+    /// Returns the URL on another server at which the Release file at `url` had the version with these `headers`.
+    pub fn mirror_of_release(&self, url: &Url, headers: &HeaderMap) -> Option<Url> {
+        let version = KeyHash::of(headers.get(LAST_MODIFIED)?.as_bytes());
+        self.0.release_redirects.mirrors.get(&(url.key_hash(), version))
     }
 }
 
