@@ -112,14 +112,36 @@ fn metadata_is_stale_while_its_metalink_cannot_be_refreshed() {
 
 const REPOMD_PATH: &str = "/r/repodata/repomd.xml";
 
+fn index_of_day(day: u8) -> String {
+    let digest = imirror_tests::sha256_hex(&[day]);
+    format!(
+        "<metadata><package type=\"rpm\"><name>a</name><arch>noarch</arch><version epoch=\"0\" ver=\"{day}\" rel=\"1\"/>\
+         <checksum type=\"sha256\">{digest}</checksum><size package=\"1\"/><location href=\"a-{day}-1.noarch.rpm\"/>\
+         </package></metadata>"
+    )
+}
+
 fn repomd_of_day(day: u8) -> Vec<u8> {
-    format!("<repomd><revision>{day}</revision></repomd>").into()
+    let index = index_of_day(day);
+    format!(
+        "<repomd><revision>{day}</revision><data type=\"primary\"><checksum type=\"sha256\">{}</checksum>\
+         <location href=\"repodata/{day}-primary.xml\"/><size>{}</size></data></repomd>",
+        imirror_tests::sha256_hex(index.as_bytes()),
+        index.len()
+    )
+    .into()
+}
+
+fn publish_day(mirror: &Origin, day: u8) {
+    mirror.put(REPOMD_PATH, Page::new(repomd_of_day(day)));
+    mirror.put(&format!("/r/repodata/{day}-primary.xml"), Page::new(index_of_day(day).into()));
+    mirror.put(&format!("/r/a-{day}-1.noarch.rpm"), Page::new(vec![day]));
 }
 
 /// Starts one mirror for each of `days`, and a node whose metalink names the second day, and the first as an alternate.
 fn start_after_push<const COUNT: usize>(days: [u8; COUNT]) -> ([Origin; COUNT], Node) {
     let (lists, mirrors) = (Origin::start(), days.map(|_| Origin::start()));
-    mirrors.iter().zip(days).for_each(|(mirror, day)| mirror.put(REPOMD_PATH, Page::new(repomd_of_day(day))));
+    mirrors.iter().zip(days).for_each(|(mirror, day)| publish_day(mirror, day));
     let [newest, alternate] = [2, 1].map(|day| {
         let digest = imirror_tests::sha256_hex(&repomd_of_day(day));
         format!("<verification><hash type=\"sha256\">{digest}</hash></verification>")
@@ -174,6 +196,31 @@ fn newest_version_is_kept_if_its_mirror_responds_after_the_client_was_served() {
     assert_eq!(served_repomd(&node), repomd_of_day(1));
     mirrors[0].release_stalled_responses();
     node.wait_for(|| mirrors[0].body_bytes_sent(REPOMD_PATH) > 0);
-    mirrors[0].set_down(true);
+    mirrors[0].remove(REPOMD_PATH);
     node.wait_for(|| served_repomd(&node) == repomd_of_day(2));
+}
+
+const FILES_OF_SECOND_DAY: [&str; 2] = ["/repodata/2-primary.xml", "/a-2-1.noarch.rpm"];
+
+#[test]
+fn incomplete_version_on_the_second_mirror_does_not_replace_that_of_the_first() {
+    for path in FILES_OF_SECOND_DAY {
+        let (mirrors, node) = start_after_push([1, 2]);
+        mirrors[1].remove(&format!("/r{path}"));
+        (0..2).for_each(|_| assert_eq!(served_repomd(&node), repomd_of_day(1), "{path}"));
+    }
+}
+
+#[test]
+fn served_version_yields_to_a_complete_one_for_as_long_as_its_file_is_missing() {
+    for path in FILES_OF_SECOND_DAY {
+        let (mirrors, node) = start_after_push([2, 1]);
+        mirrors[0].remove(&format!("/r{path}"));
+        assert_eq!(served_repomd(&node), repomd_of_day(2));
+        node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
+        assert!(FILES_OF_SECOND_DAY.iter().any(|path| get(&node, &format!("/lab{path}")).status == 404));
+        assert_eq!(served_repomd(&node), repomd_of_day(1), "{path}");
+        publish_day(&mirrors[0], 2);
+        assert_eq!(served_repomd(&node), repomd_of_day(2), "{path}");
+    }
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 use http::header::{CACHE_CONTROL, CONTENT_LENGTH};
 use http::{Method, StatusCode};
@@ -26,7 +27,7 @@ use crate::rules::RequestResponseTimes;
 use crate::telemetry::status::MirrorWeakness;
 use crate::upstream::UpstreamBody;
 
-/// How long an older valid version waits for the others among the first mirrors. It allows for a TLS handshake more.
+/// How long a valid version waits for the others among the first mirrors. It allows for a TLS handshake more.
 const SLOWER_MIRROR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fedora's `repomd.xml` has about 7 kB.
@@ -41,6 +42,7 @@ const UNLISTED: VersionRank = VersionRank::MAX;
 /// A valid version, whose body is in memory.
 pub(crate) struct FoundVersion {
     pub(crate) rank: VersionRank,
+    pub(crate) body: Bytes,
     mirror: Url,
     response: MirrorResponse,
 }
@@ -55,7 +57,10 @@ pub(crate) struct VersionSearch {
     ranks: Vec<(Url, VersionRank)>,
     /// The rank of the newest version that has been found or was already known.
     newest_rank: VersionRank,
-    newest: Option<FoundVersion>,
+    /// The valid versions that have been found and not yet returned.
+    found: Vec<FoundVersion>,
+    /// All mirrors, in the order in which they are asked.
+    mirrors: Vec<Url>,
     first_fault: Option<Fault>,
 }
 
@@ -85,38 +90,46 @@ impl VersionSearch {
             attempts: HedgedAttempts::new(timeouts::MIRROR_RESPONSE, mirrors.iter().map(ask))
                 .starting_with(first_mirrors),
             race: MirrorRace::new(fetcher.components(), &mirrors),
-            awaited: mirrors.into_iter().take(first_mirrors).collect(),
+            awaited: mirrors.iter().take(first_mirrors).cloned().collect(),
             ranks: Vec::new(),
             newest_rank: known_rank.unwrap_or(UNLISTED),
-            newest: None,
+            found: Vec::new(),
+            mirrors,
             first_fault: None,
         }
     }
 
-    /// Returns the newest version on the first mirrors, or else the first valid one on another.
+    /// Returns the first valid version in the order of the mirrors, which dnf would take, and a newer one if another of
+    /// the first mirrors has one.
     ///
     /// # Errors
     /// Fails with the first mirror's error if no mirror has a valid version.
-    pub(crate) async fn find_without_delay(&mut self) -> Result<FoundVersion, Fault> {
-        while self.newest.is_none() && self.take_next_result().await {}
-        let slower_mirrors = async { while !self.awaited.is_empty() && self.take_next_result().await {} };
+    pub(crate) async fn find_without_delay(&mut self) -> Result<(FoundVersion, Option<FoundVersion>), Fault> {
+        while self.found.is_empty() && self.take_next_result().await {}
+        let slower_mirrors = async { while self.awaits_first_mirrors() && self.take_next_result().await {} };
         let _ = timeout(SLOWER_MIRROR_TIMEOUT, slower_mirrors).await;
+        self.found.sort_by_key(|found| self.mirrors.iter().position(|mirror| *mirror == found.mirror));
+        let mut found = std::mem::take(&mut self.found).into_iter();
         let no_mirror = || Fault::internal("no upstream URL is known for this file");
-        self.newest.take().ok_or_else(|| self.first_fault.take().unwrap_or_else(no_mirror))
+        let first = found.next().ok_or_else(|| self.first_fault.take().unwrap_or_else(no_mirror))?;
+        let newer = found.filter(|other| other.rank < first.rank).min_by_key(|other| other.rank);
+        Ok((first, newer))
+    }
+
+    fn awaits_first_mirrors(&self) -> bool {
+        let has_first_the_newest = self.found.iter().any(|it| it.rank == 0 && self.mirrors.first() == Some(&it.mirror));
+        !self.awaited.is_empty() && !has_first_the_newest
     }
 
     /// Asks the remaining mirrors, and returns the newest version if it is newer than all earlier ones.
     pub(crate) async fn finish(mut self) -> Option<FoundVersion> {
         let rank = self.newest_rank;
-        while self.take_next_result().await {}
-        self.newest.filter(|found| found.rank < rank)
+        while self.newest_rank > 0 && self.take_next_result().await {}
+        self.found.into_iter().filter(|found| found.rank < rank).min_by_key(|found| found.rank)
     }
 
-    /// Waits for one mirror. Returns false if there is nothing left to find.
+    /// Waits for one mirror. Returns false if none is left.
     async fn take_next_result(&mut self) -> bool {
-        if self.newest_rank == 0 {
-            return false;
-        }
         let Some((mirror, result)) = self.attempts.next().await else { return false };
         self.awaited.retain(|it| *it != mirror);
         self.race.record_result(&mirror, result.is_ok().then_some(StatusCode::OK));
@@ -129,7 +142,7 @@ impl VersionSearch {
             Ok(found) => {
                 self.ranks.push((mirror, found.rank));
                 self.newest_rank = self.newest_rank.min(found.rank);
-                self.newest = self.newest.take().into_iter().chain([found]).min_by_key(|it| it.rank);
+                self.found.push(found);
             }
             Err(fault) => {
                 self.ranks.extend((fault.http_status() == StatusCode::NOT_FOUND).then_some((mirror, UNLISTED)));
@@ -169,10 +182,10 @@ async fn request_version(
     let rank = valid.iter().position(|it| digest_of(it.digest.algorithm(), &body).as_ref() == Some(&it.digest));
     response.headers.insert(CONTENT_LENGTH, body.len().into());
     let (sender, chunks) = mpsc::channel(1);
-    let _ = sender.send(body).await;
+    let _ = sender.send(body.clone()).await;
     response.body = UpstreamBody::assembled(chunks, &response.headers, mirror.host());
     let response = MirrorResponse { response, partial: None, exchange };
-    Ok(FoundVersion { rank: rank.unwrap_or(UNLISTED), mirror, response })
+    Ok(FoundVersion { rank: rank.unwrap_or(UNLISTED), body, mirror, response })
 }
 
 impl Fetcher {

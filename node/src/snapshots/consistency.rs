@@ -23,7 +23,7 @@ const CONCURRENT_CHECKS_MAX: usize = 16;
 
 /// A package index of up to this size is downloaded before the metadata is served, if the mirror overwrites it under the
 /// same URL. The client then saves that round trip, and is protected if the mirror overwrites the index again.
-const DOWNLOADED_INDEX_BYTES_MAX: u64 = 64 * 1024;
+pub(super) const DOWNLOADED_INDEX_BYTES_MAX: u64 = 64 * 1024;
 
 impl RepositorySnapshots {
     /// Returns whether to keep serving the `cached` top-level metadata, because the mirror fails to deliver a file that

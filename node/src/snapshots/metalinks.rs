@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
 use super::RepositorySnapshots;
@@ -21,7 +22,8 @@ const FIRST_MIRRORS: usize = 2;
 const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 impl RepositorySnapshots {
-    /// Fetches the newest valid version of `repomd.xml` that the site or the first mirrors have.
+    /// Fetches the newest valid version of `repomd.xml` that the site or the first mirrors have. A complete version
+    /// beats a newer one whose files are missing.
     pub(super) async fn fetch_repomd_listed_in_metalink(
         &self,
         fetch: FetchRequest,
@@ -32,6 +34,11 @@ impl RepositorySnapshots {
         let Some(newest) = valid.first().map(|checksum| fetch.clone().with_checksum(checksum)) else {
             return FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"));
         };
+        let checks = valid.iter().map(|version| self.is_still_incomplete(&fetch, &version.digest));
+        let is_incomplete = join_all(checks).await;
+        if is_incomplete.contains(&true) {
+            return self.fetch_complete_repomd(fetch, valid, is_incomplete).await;
+        }
         let cached = self.find_newest_cached(&fetch, &valid).await;
         let is_on_peer = newest.plan.may_use_peers && self.components().site.is_available_from_peers(&newest.key);
         let (client_is_served, _serving) = oneshot::channel();
@@ -43,8 +50,29 @@ impl RepositorySnapshots {
         match (found, cached) {
             (Ok(found), Some((rank, entry))) if rank <= found.rank => self.use_cached_repomd(&fetch, &entry).await,
             (Ok(found), _) => self.use_found_repomd(fetch, &valid, found).await,
-            (Err(fault), _) if fetch.cached.is_some() => FetchOutcome::Stale(fault),
-            (Err(fault), _) => FetchOutcome::Failed(fault),
+            (Err(fault), _) => outcome_of_failure(&fetch, fault),
+        }
+    }
+
+    /// Fetches the best of the `valid` versions on the first mirrors, with the incomplete ones last. A version that only
+    /// the cache still has is no alternative, because the mirrors may have deleted its files.
+    async fn fetch_complete_repomd(
+        &self,
+        fetch: FetchRequest,
+        valid: Vec<ExpectedChecksum>,
+        is_incomplete: Vec<bool>,
+    ) -> FetchOutcome {
+        let mut ranked: Vec<_> = is_incomplete.into_iter().zip(valid).collect();
+        ranked.sort_by_key(|(is_incomplete, _)| *is_incomplete);
+        let valid: Vec<_> = ranked.into_iter().map(|(_, version)| version).collect();
+        let mut search = VersionSearch::begin(&self.fetcher, &fetch, &valid, None, FIRST_MIRRORS);
+        let found = match search.find_without_delay().await {
+            Ok((first, better)) => better.unwrap_or(first),
+            Err(fault) => return outcome_of_failure(&fetch, fault),
+        };
+        match self.find_newest_cached(&fetch, &valid[found.rank..=found.rank]).await {
+            Some((_, entry)) => self.use_cached_repomd(&fetch, &entry).await,
+            None => self.use_found_repomd(fetch, &valid, found).await,
         }
     }
 
@@ -75,12 +103,19 @@ impl RepositorySnapshots {
         let is_due = searches.get(&newest.key).is_none_or(|at| now.since(at) >= SEARCH_INTERVAL_MIN);
         let mut search =
             VersionSearch::begin(&self.fetcher, newest, valid, cached_rank, if is_due { FIRST_MIRRORS } else { 1 });
-        let found = search.find_without_delay().await?;
+        let (mut found, newer) = search.find_without_delay().await?;
+        if let Some(newer) = newer
+            && !self.is_found_incomplete(newest, &newer.body).await
+        {
+            found = newer;
+        }
         if is_due && found.rank > 0 {
             searches.insert(newest.key, now);
             let (snapshots, fetch, valid) = (self.clone(), newest.clone(), valid.to_vec());
             tasks::spawn("search for newer metadata", async move {
-                if let Some(found) = search.finish().await {
+                if let Some(found) = search.finish().await
+                    && !snapshots.is_found_incomplete(&fetch, &found.body).await
+                {
                     // Two switches of one repository must not overlap, so the client's own comes first.
                     client_is_served.closed().await;
                     let expected = classify_url(&fetch.url).expected_content();
@@ -138,4 +173,8 @@ impl RepositorySnapshots {
         self.components().store.link_url_and_digest(&entry).await;
         outcome
     }
+}
+
+fn outcome_of_failure(fetch: &FetchRequest, fault: Fault) -> FetchOutcome {
+    if fetch.cached.is_some() { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) }
 }

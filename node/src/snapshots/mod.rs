@@ -12,6 +12,7 @@ mod fallback;
 mod imported;
 mod index_loading;
 mod metalinks;
+mod missing_files;
 mod package_signatures;
 mod patches;
 mod rechecks;
@@ -77,6 +78,8 @@ struct RepositorySnapshotsInner {
     held_updates: Cache<KeyHash, Timestamp>,
     /// When the mirrors were last searched in the background for the version of `repomd.xml` with this key.
     version_searches: Cache<KeyHash, Timestamp>,
+    /// A listed file that could not be fetched, by the key and the digest of its `repomd.xml`.
+    missing_files: Cache<(KeyHash, Digest), Url>,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
@@ -100,6 +103,7 @@ impl RepositorySnapshots {
             unverified_requests: index_loading::UnverifiedRequests::new(),
             held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
             version_searches: Cache::new(TRACKED_REPOSITORIES_MAX),
+            missing_files: Cache::new(TRACKED_REPOSITORIES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
             patching_slot: Semaphore::new(1),
@@ -119,10 +123,13 @@ impl RepositorySnapshots {
     /// Fetches a file without joining a concurrent fetch of the same key.
     async fn fetch_without_collapsing(&self, fetch: FetchRequest) -> FetchOutcome {
         let repo = self.components().options.repos.find_by_repomd_url(&fetch.url);
-        match repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
-            Some(permitted) => self.fetch_repomd_listed_in_metalink(fetch, &permitted).await,
-            None => self.fetch_file_or_switch_metadata(fetch).await,
+        if let Some(permitted) = repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
+            return self.fetch_repomd_listed_in_metalink(fetch, &permitted).await;
         }
+        let url = fetch.url.clone();
+        let outcome = self.fetch_file_or_switch_metadata(fetch).await;
+        self.record_if_missing(&url, &outcome).await;
+        outcome
     }
 
     /// Returns the repository of a `repomd.xml` that has a mirror list, with the list's refresher. A metalink names the

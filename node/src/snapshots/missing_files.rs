@@ -1,0 +1,94 @@
+//! Finds out whether a version of `repomd.xml` is incomplete, because no mirror has a file that it lists. A mirror in the
+//! middle of a sync can have the newest version before its files, while other mirrors have all of the previous one.
+
+use futures_util::future::join_all;
+use http::StatusCode;
+
+use super::RepositorySnapshots;
+use super::consistency::DOWNLOADED_INDEX_BYTES_MAX;
+use crate::content::{Digest, Url};
+use crate::fetch::{FetchOutcome, FetchRequest};
+use crate::os::tasks;
+use crate::repository::root::{self, TopLevelMetadataLocation};
+use crate::repository::{ListedFile, list, package_request_url};
+
+/// How many of a version's new packages are checked before it is served.
+const CHECKED_PACKAGES_MAX: usize = 8;
+
+impl RepositorySnapshots {
+    /// Notes that the current metadata may be incomplete, if it lists the file at `url` and `outcome` is a failure.
+    pub(super) async fn record_if_missing(&self, url: &Url, outcome: &FetchOutcome) {
+        let has_failed = match outcome {
+            FetchOutcome::SmallResponse(response) => {
+                matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE)
+            }
+            FetchOutcome::Failed(_) => true,
+            _ => false,
+        };
+        if has_failed
+            && let Some(top_level) = self.components().options.generations.top_level_url_for_file(url)
+            && let Ok(Some(entry)) = self.components().store.lookup(top_level.key_hash()).await
+            && let Some(version) = &entry.digest
+        {
+            self.state.missing_files.insert((top_level.key_hash(), version.clone()), url.clone());
+        }
+    }
+
+    /// Returns whether a file of this `version` of the metadata of `fetch` has been missing, and still is.
+    pub(super) async fn is_still_incomplete(&self, fetch: &FetchRequest, version: &Digest) -> bool {
+        let key = (fetch.url.key_hash(), version.clone());
+        let Some(file) = self.state.missing_files.get(&key) else { return false };
+        let is_missing = self.is_missing(fetch, &file).await;
+        if !is_missing {
+            self.state.missing_files.remove(&key);
+        }
+        is_missing
+    }
+
+    /// Returns whether the mirrors lack the package index of the metadata `body`. If that index is small, also checks
+    /// some of its new packages. A large index would delay the refresh, so a client must find such a gap first.
+    pub(super) async fn is_found_incomplete(&self, fetch: &FetchRequest, body: &[u8]) -> bool {
+        let Some(location) = root::locate_top_level_metadata(&fetch.url) else { return false };
+        let Some(index) = smallest_index(&location, body) else { return false };
+        if self.is_missing(fetch, &index.url).await {
+            return true;
+        }
+        if index.checksum.size.is_none_or(|size| size > DOWNLOADED_INDEX_BYTES_MAX) {
+            return false;
+        }
+        let packages = self.new_packages_in(&index, location).await.unwrap_or_default();
+        join_all(packages.iter().map(|package| self.is_missing(fetch, package))).await.contains(&true)
+    }
+
+    /// Returns the first few packages in `index` that the node's metadata does not list.
+    async fn new_packages_in(&self, index: &ListedFile, location: TopLevelMetadataLocation) -> Option<Vec<Url>> {
+        let entry = self.find_or_download(&self.fetch_for_listed_file(index, false)).await?;
+        let blob = self.components().store.open_blob(&entry).await.ok()?;
+        let format = location.kind.metadata_format()?;
+        let generations = self.components().options.generations.clone();
+        let reading = tasks::run_blocking("read a package index", move || {
+            let mut packages = Vec::new();
+            let result = list::read_package_index(format, blob.reader(), |package| {
+                if packages.len() < CHECKED_PACKAGES_MAX {
+                    let url = package_request_url(&location.base, &package.path);
+                    packages.extend(url.filter(|url| !generations.is_listed_in_retained_metadata(url)));
+                }
+                Ok(())
+            });
+            result.is_ok().then_some(packages)
+        });
+        reading.await.ok()?
+    }
+
+    async fn is_missing(&self, fetch: &FetchRequest, file: &Url) -> bool {
+        let mirrors = self.components().options.repos.resolve(file).sources;
+        self.components().upstreams.has_any_mirror_file(&mirrors, &fetch.headers, &fetch.requester).await == Some(false)
+    }
+}
+
+fn smallest_index(location: &TopLevelMetadataLocation, body: &[u8]) -> Option<ListedFile> {
+    let listing = root::parse_top_level_metadata(location.kind, body).ok()?;
+    let indexes = listing.package_indexes.iter().filter_map(|path| listing.files.get_key_value(path));
+    let (path, checksum) = indexes.min_by_key(|(_, checksum)| checksum.size)?;
+    Some(ListedFile { url: Url::parse(&format!("{}{path}", location.dir)).ok()?, checksum: checksum.clone() })
+}
