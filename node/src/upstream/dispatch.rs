@@ -99,7 +99,7 @@ impl UpstreamClient {
                     };
                     let status = result.as_ref().ok().map(|exchange| exchange.response.status());
                     if let Some((status, refusal)) = status.zip(refusal)
-                        && !(refusal.concerns_file || refusal.may_concern_file || refusal.is_slow)
+                        && refusal.deserves_check()
                         && let Some(checks) = self.check_for_room(request, &ticket, checks).await
                     {
                         // The check itself counts towards a limit on the rate of requests.

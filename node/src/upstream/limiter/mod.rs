@@ -13,6 +13,7 @@
 mod clients;
 mod lane;
 mod refusals;
+mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -328,6 +329,10 @@ impl HostLimiter {
             lane.remove(id);
             self.clients.changed.insert(owner);
             if lane.request_count() == 0 {
+                // A host may limit only its packages.
+                if request.profile.priority != Priority::Metadata {
+                    self.evidence.record_capacity(lane_id, lane.opened_at, now);
+                }
                 self.lanes.remove(&lane_id);
                 self.actions.push(Action::Release(lane_id));
                 self.record_end_of_lane(lane_id, now);

@@ -4,15 +4,14 @@
 //! or until it expires. The refusal may concern only one file, so at first the limit applies only to extra work. It
 //! applies to demand too if a retry has confirmed it, and demand alone then exceeds it with a file that exists.
 //!
-//! Refused extra work is sent again, at the latest when it has become demand. Refused demand waits for as long as
-//! the node's other lanes explain the refusal, unless the file is known to be the cause. Otherwise it is retried once, or a few times if the host evidently has a
-//! limit.
+//! `verdict.rs` decides whether the refused request is sent again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::verdict::{RefusalFacts, Verdict};
 use super::{HostLimiter, LaneId, Place, Priority, RequestId, Transport};
 
 /// The shortest pause before a refused request is retried. It lets the host notice that other lanes have ended.
@@ -33,8 +32,11 @@ const SILENT_LIMIT_EXTENSION: Duration = Duration::from_secs(60);
 /// How long an observation counts as an explanation for a refusal.
 const EVIDENCE_LIFETIME: Duration = Duration::from_secs(5);
 
-/// The number of attempts that demand gets if the host evidently has a limit.
-const ATTEMPTS_UNDER_LIMIT_MAX: u32 = 4;
+/// The node receives the end of a response up to about this long after the host has stopped counting that download.
+const DELIVERY_TIME: Duration = Duration::from_millis(500);
+
+/// For how long the downloads that a host has served at once say something about downloads that begin later.
+const CAPACITY_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A response or a failure that a limit on concurrent downloads can cause.
 #[derive(Debug, Clone, Copy, Default)]
@@ -52,6 +54,13 @@ pub(crate) struct Refusal {
     /// Whether the host has taken seconds to send the refusal. A limit is enforced at once, so the host is
     /// probably failing, and retries would only keep the client from its next mirror.
     pub(crate) is_slow: bool,
+}
+
+impl Refusal {
+    /// Returns whether a request for another file could change the verdict.
+    pub(crate) fn deserves_check(&self) -> bool {
+        !(self.concerns_file || self.may_concern_file || self.is_slow)
+    }
 }
 
 /// The recent refusals of one request.
@@ -81,8 +90,13 @@ pub(super) struct HostEvidence {
     extra_work_at: Option<Instant>,
     /// The requests that are being retried.
     pub(super) refused: BTreeSet<RequestId>,
-    served_lanes: BTreeSet<LaneId>,
+    /// The lanes on which the host is sending, each with the time at which its latest response began.
+    served_lanes: BTreeMap<LaneId, Instant>,
     served_at: Option<Instant>,
+    /// The most downloads that the host has served at once, and when it last did so.
+    capacity: Option<(usize, Instant)>,
+    /// The first and the last refusal below `capacity` since the host has last accepted a request.
+    refused_despite_room: Option<(Instant, Instant)>,
 }
 
 fn is_recent(time: Option<Instant>, now: Instant) -> bool {
@@ -90,6 +104,24 @@ fn is_recent(time: Option<Instant>, now: Instant) -> bool {
 }
 
 impl HostEvidence {
+    /// Records how many downloads the host has served together with one that ends now, on a lane from `opened_at`.
+    pub(super) fn record_capacity(&mut self, ended: LaneId, opened_at: Instant, now: Instant) {
+        if !self.served_lanes.contains_key(&ended) {
+            return;
+        }
+        // A response that has only just begun may have got the place of the download that ends.
+        let has_overlapped = |began_at: Instant| began_at < opened_at || began_at + DELIVERY_TIME <= now;
+        let count = self.served_lanes.iter().filter(|(lane, at)| **lane == ended || has_overlapped(**at)).count();
+        self.capacity = self.capacity.max(Some((count, now)));
+    }
+
+    fn record_refusal_beside(&mut self, other_lanes: usize, now: Instant) {
+        if self.capacity.is_some_and(|(capacity, _)| other_lanes < capacity) {
+            let first = self.refused_despite_room.map_or(now, |(first, _)| first);
+            self.refused_despite_room = Some((first, now));
+        }
+    }
+
     pub(super) fn lanes_allowed(&self, now: Instant) -> usize {
         let Some((lanes, refused_at)) = self.limit else { return usize::MAX };
         let rising_for = now.checked_duration_since(refused_at + LIMIT_HOLD_TIME);
@@ -128,7 +160,7 @@ impl HostLimiter {
 
     /// Returns the lanes on which the host is sending responses, apart from the lane of this request.
     pub(crate) fn other_served_lanes(&self, id: RequestId) -> BTreeSet<LaneId> {
-        self.evidence.served_lanes.iter().copied().filter(|lane| Some(*lane) != self.lane_of(id)).collect()
+        self.evidence.served_lanes.keys().copied().filter(|lane| Some(*lane) != self.lane_of(id)).collect()
     }
 
     pub(crate) fn is_retry(&self, id: RequestId) -> bool {
@@ -145,7 +177,7 @@ impl HostLimiter {
 
     /// Gives the place of a finished download to a request that is refused repeatedly, so that it is not overtaken again.
     pub(super) fn record_end_of_lane(&mut self, lane: LaneId, now: Instant) {
-        if self.evidence.served_lanes.remove(&lane) {
+        if self.evidence.served_lanes.remove(&lane).is_some() {
             self.evidence.served_at = Some(now);
             let paused = || self.paused.iter().filter_map(|(_, id)| Some((*id, self.requests.get(id)?.refusals)));
             let oldest_waiting = paused().filter(|(_, history)| history.is_waiting).min_by_key(|(id, _)| *id);
@@ -163,12 +195,16 @@ impl HostLimiter {
             self.evidence.extra_work_at = Some(now);
         }
         let evidence = &mut self.evidence;
-        evidence.served_lanes.insert(*lane_id);
+        evidence.served_lanes.insert(*lane_id, now);
+        evidence.refused_despite_room = None;
         evidence.limit = evidence.limit.map(|(lanes, at)| (lanes.max(evidence.served_lanes.len()), at));
         if let Some(request) = evidence.refused.take(&id).and_then(|id| self.requests.get(&id)) {
             evidence.confirmed_at = Some(now);
             evidence.overloaded_at = request.refusals.suggests_overload.then_some(now).or(evidence.overloaded_at);
         }
+        // A limit that the host enforces now outranks what it has served before.
+        let is_limited = evidence.confirmed_at.is_some_and(|at| now < at + LIMIT_LIFETIME);
+        evidence.capacity.take_if(|(_, at)| is_limited || now >= *at + CAPACITY_LIFETIME);
     }
 
     /// Records a refusal, and returns whether the request now waits for a retry. Otherwise it keeps its lane.
@@ -181,43 +217,39 @@ impl HostLimiter {
         // Many servers respond with 403 for optional metadata that does not exist.
         let (is_file, is_first) = (request.profile.priority != Priority::Metadata, history.total == 1);
         let confirmed = self.confirmed_limit(now);
-        if refusal.concerns_file {
-            if !are_others_refused && confirmed.is_none() {
-                self.lift_limit();
-            }
-            return false;
-        }
-        let are_many_refused = is_file && self.evidence.refused.len() > 1;
+
         let is_above_limit = confirmed.is_some_and(|limit| other_lanes >= limit);
         // A request that has joined a lane is not a further connection.
         let has_opened_lane = self.lanes.get(&lane).is_some_and(|lane| lane.opened_by == id);
         history.suggests_overload |= is_above_limit && is_file && has_opened_lane && !self.has_extra_lanes();
         let mut is_excess = is_above_limit && self.limits_demand(now);
+        let may_lower_ceiling = is_file && is_first && !refusal.concerns_file;
         for key in self.clients_of(id) {
-            is_excess |= is_file && is_first && self.clients.update(key, |it| it.lower_ceiling(are_others_refused));
+            is_excess |= may_lower_ceiling && self.clients.update(key, |it| it.lower_ceiling(are_others_refused));
             is_excess |= !self.is_demand(&lane);
         }
-        // Behind a node, all clients share one address. The host's limit for that address explains a refusal unless the
-        // host has served more lanes than it has now.
-        let served_lanes = self.evidence.served_lanes.iter().filter(|served| **served != lane).count();
-        history.served_lanes = history.served_lanes.max(served_lanes);
-        history.is_waiting = other_lanes >= history.served_lanes.max(1)
-            && !refusal.is_slow
-            && (self.lanes.iter().any(|(id, other)| *id != lane && other.was_opened_as_extra && !self.is_demand(id))
-                || served_lanes > 0 && !refusal.may_concern_file);
-        is_excess |= history.is_waiting && self.is_serving(now);
-        // Only time relieves a limit on the request rate, so a retry before the end of its pause is not an attempt.
+        if !refusal.concerns_file && !refusal.may_concern_file {
+            self.evidence.record_refusal_beside(other_lanes, now);
+        }
         history.pause_ends_at.take_if(|end| now >= *end || !refusal.retry_after.is_zero());
-        let may_be_final = !is_excess && !refusal.needs_retry && history.pause_ends_at.is_none();
-        history.as_demand += u32::from(may_be_final);
-        if may_be_final && (refusal.is_slow || !self.deserves_retry(id, history, are_many_refused, now)) {
+        let facts = RefusalFacts {
+            refusal,
+            is_excess,
+            are_many_files_refused: is_file && self.evidence.refused.len() > 1,
+            ..self.facts_about(id, lane, history, now)
+        };
+        let verdict = facts.verdict();
+        history.served_lanes = facts.served_lanes_max;
+        history.is_waiting = facts.may_be_at_limit();
+        history.as_demand += u32::from(verdict == Verdict::Retry);
+        if verdict == Verdict::Final {
             if !are_others_refused && confirmed.is_none() || other_lanes == 0 && !self.is_serving(now) {
                 self.lift_limit();
             }
             return false;
         }
         let is_silent_limit = refusal.is_silent && is_recent(self.evidence.served_at, now);
-        let remaining_lanes = other_lanes + usize::from(self.evidence.served_lanes.contains(&lane));
+        let remaining_lanes = other_lanes + usize::from(self.evidence.served_lanes.contains_key(&lane));
         // The remaining lanes include attempts that are about to be refused too, so they never raise a confirmed limit.
         // Only the first refusal of a request lowers that limit, because the file itself may be the cause.
         let lanes = confirmed.map_or(remaining_lanes, |it| if is_first { it.min(remaining_lanes) } else { it }).max(1);
@@ -234,11 +266,27 @@ impl HostLimiter {
         true
     }
 
-    fn deserves_retry(&self, id: RequestId, history: RefusalHistory, are_many_refused: bool, now: Instant) -> bool {
-        let is_limit_likely = are_many_refused && (self.lanes.len() > 1 || self.is_serving(now));
-        let has_extra_work = self.has_extra_lanes() || is_recent(self.evidence.extra_work_at, now);
-        self.confirmed_limit(now).is_some() && history.as_demand < ATTEMPTS_UNDER_LIMIT_MAX
-            || is_limit_likely && history.total < ATTEMPTS_UNDER_LIMIT_MAX
-            || history.as_demand == 1 && (has_extra_work || !self.is_alone(id))
+    /// Returns the facts that follow from the host's state and from the history of the request `id` on `lane`.
+    fn facts_about(&self, id: RequestId, lane: LaneId, history: RefusalHistory, now: Instant) -> RefusalFacts {
+        let evidence = &self.evidence;
+        let served_lanes = evidence.served_lanes.keys().filter(|served| **served != lane).count();
+        let has_extra_work = self.has_extra_lanes() || is_recent(evidence.extra_work_at, now);
+        let mut others = self.lanes.iter().filter(|(other, _)| **other != lane);
+        RefusalFacts {
+            refusals: history.total,
+            retries: history.as_demand,
+            was_sent_early: history.pause_ends_at.is_some(),
+            was_alone: self.is_alone(id) && !has_extra_work,
+            other_lanes: self.lanes.len() - 1,
+            served_lanes,
+            served_lanes_max: history.served_lanes.max(served_lanes),
+            has_extra_lane: others.any(|(id, other)| other.was_opened_as_extra && !self.is_demand(id)),
+            is_serving: self.is_serving(now),
+            has_confirmed_limit: self.confirmed_limit(now).is_some(),
+            refused_despite_room_for: evidence
+                .refused_despite_room
+                .map_or(Duration::ZERO, |(first, last)| last - first),
+            ..RefusalFacts::default()
+        }
     }
 }

@@ -185,6 +185,37 @@ fn mirror_that_refuses_everything_fails_all_requests_quickly() {
     assert!(outcome.clients[0].ended_at <= 2500, "{outcome:?}");
 }
 
+#[test]
+fn outage_reaches_the_clients_although_a_long_download_continues() {
+    let mirror = Mirror { outage: 5000..Millis::MAX, limits_each_address: true, ..MIRROR };
+    let single = Tool::without_hook(1);
+    let three_at_once = plan(Tool::without_hook(3), 1000, &[File { bytes: 1_000_000, ..TINY }; 3]);
+    for (long_start, earlier) in [(0, &three_at_once), (4000, &three_at_once), (0, &plan(single, 400, &[TINY]))] {
+        for (tool, count) in [(single, 1), (single, 30), (Tool::Apt, 1), (DNF, 5)] {
+            let mut plans = vec![plan(single, long_start, &[LARGE]), earlier.clone()];
+            plans.extend(vec![plan(tool, 20_000, &[MEDIUM]); count]);
+            let outcome = run_with_node(&mirror, &plans);
+            assert!(outcome.clients[2..].iter().all(|it| it.ended_at < 27_000), "{tool:?}: {outcome:?}");
+        }
+    }
+}
+
+#[test]
+fn response_that_may_have_replaced_another_does_not_show_room_for_both() {
+    let mut limiter = HostLimiter::new(8);
+    let [ending, next] = [1, 2].map(|host| send(&mut limiter, RequestProfile::default(), &[waiter(host)]).0);
+    let mut now = Instant::now();
+    limiter.accept(ending, now);
+    limiter.accept(next, now);
+    limiter.remove(ending, now);
+    let (refused, _) = send(&mut limiter, RequestProfile::default(), &[waiter(3)]);
+    for _ in 0..10 {
+        assert!(limiter.refuse(refused, Refusal::default(), now));
+        now += Duration::from_secs(3);
+        limiter.schedule(now);
+    }
+}
+
 /// A limiter that scans its queue for each event needs many minutes for this test.
 #[test]
 fn ten_thousand_queued_requests_are_all_served() {
