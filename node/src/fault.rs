@@ -99,7 +99,7 @@ pub struct Fault {
     pub error_source: ErrorSource,
     pub retry: RetryPolicy,
     pub cause: Cause,
-    /// The rule that has kept the site's other servers from trying the request.
+    /// The rule or the outage that has kept the site's other servers from trying the request.
     pub no_peer_reason: Option<Arc<str>>,
 }
 
@@ -140,6 +140,17 @@ impl Fault {
     /// Creates a fault for a request that a rule of this node or of the site does not permit.
     pub fn forbidden(detail: impl Into<Arc<str>>) -> Self {
         Self::new(Cause::DestinationForbidden { detail: detail.into() })
+    }
+
+    /// Creates a fault for a request that one of the site's servers refuses, while another permits it but cannot connect.
+    /// The client gets a stale copy if there is one, and otherwise both reasons.
+    pub fn forbidden_during_outage(refusal: String, outage: String) -> Self {
+        Self {
+            error_source: ErrorSource::Upstream,
+            retry: RetryPolicy::OtherSource,
+            no_peer_reason: Some(outage.into()),
+            ..Self::forbidden(refusal)
+        }
     }
 
     /// Creates a fault for an invalid client request.
@@ -186,6 +197,7 @@ impl Fault {
             | Limit { .. }
             | Malformed { .. } => true,
             Status { status, .. } => *status >= 500 || *status == 429,
+            DestinationForbidden { .. } => self.no_peer_reason.is_some(),
             _ => false,
         }
     }

@@ -6,7 +6,7 @@ use imirror_tests::http::Connection;
 use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
-use imirror_tests::origin::{Origin, Page};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::squid::Squid;
 use imirror_tests::terminal::Terminal;
 use imirror_tests::tls::CertificateAuthority;
@@ -178,6 +178,67 @@ fn site_without_any_uplink_reports_the_cause_and_sends_no_request_in_a_loop() {
         let response = node.get(&origin.url("/a_1.deb"));
         assert!(response.status == 502 && String::from_utf8(response.body).unwrap().contains("refused the connection"));
     }
+}
+
+/// Starts a server without an uplink, and two servers with these settings.
+fn start_branch_and_peers(peers: [String; 2]) -> Vec<Node> {
+    let settings = |index: usize| if index == 0 { "uplink = false".into() } else { peers[index - 1].clone() };
+    start_site_at_addresses(&[(); 3].map(|()| reserve_loopback_port()), &["127.0.0.1"], settings)
+}
+
+#[test]
+fn server_without_an_uplink_uses_the_peer_that_works_and_raises_an_alarm_if_none_does() {
+    let proxies = [(); 2].map(|()| Origin::start());
+    let site = start_branch_and_peers(proxies.each_ref().map(|proxy| format!("proxy = '{}'", proxy.address())));
+    let origin = Origin::start();
+    let mut number = 0;
+    let mut status_with = |pages: [&Page; 2]| {
+        number += 1;
+        let url = origin.url(&format!("/p{number}_1_all.deb"));
+        proxies.iter().zip(pages).for_each(|(proxy, page)| proxy.put(&url, page.clone()));
+        site[0].get(&url).status
+    };
+    let package = Page::new(b"!<arch>\n".to_vec());
+    let error = |status| Page::new(Vec::new()).with_status(status);
+    let outage = error(503).with_header("X-Squid-Error: ERR_CONNECT_FAIL 101");
+    let denial = error(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0");
+    let silence = error(504).with_misbehaviour(Misbehaviour::NoResponse);
+    for failure in [&outage, &denial, &error(502), &error(407), &silence] {
+        assert_eq!([status_with([failure, &package]), status_with([&package, failure])], [200; 2]);
+    }
+    let has_alarm = || page(&site[0], "/-/api/health").contains("through the other servers fail");
+    assert!(!has_alarm());
+    assert_eq!(status_with([&outage, &outage]), 503);
+    site[0].wait_for(has_alarm);
+    assert_eq!(status_with([&outage, &package]), 200);
+    site[0].wait_for(|| !has_alarm());
+}
+
+#[test]
+fn error_of_the_mirror_itself_is_not_repeated_through_another_peer() {
+    let origin = Origin::start();
+    origin.put("/a_1_all.deb", Page::new(Vec::new()).with_status(503));
+    let site = start_branch_and_peers(Default::default());
+    assert_eq!(site[0].get(&origin.url("/a_1_all.deb")).status, 503);
+    assert_eq!(origin.requests("/a_1_all.deb").len(), 1);
+}
+
+#[test]
+fn refusal_by_one_peer_and_outage_of_another_give_a_stale_copy_or_both_reasons() {
+    let origin = Origin::start();
+    origin.put("/dists/a/Release", Page::new(b"Suite: a\n".to_vec()));
+    let mut site = start_branch_and_peers(["hosts = ['example.org']".into(), String::new()]);
+    assert_eq!(site[0].get(&origin.url("/dists/a/Release")).status, 200);
+    site[0].wait_for_objects(1);
+    site[2].stop();
+    edit_config(&site[2], "[upstream]", &format!("[upstream]\n{}", dead_proxy()));
+    site[2].run();
+    site[0].wait_for(|| {
+        let response = site[0].get(&origin.url("/a_1_all.deb"));
+        let text = String::from_utf8(response.body).unwrap();
+        response.status == 403 && text.contains("`[upstream] hosts`") && text.contains("refused the connection")
+    });
+    assert_eq!(site[0].get_with_headers(&origin.url("/dists/a/Release"), &["Cache-Control: max-age=0"]).status, 200);
 }
 
 #[test]

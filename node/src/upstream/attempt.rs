@@ -11,15 +11,15 @@ use http::{HeaderMap, Method, StatusCode, Uri};
 use parking_lot::Mutex;
 
 use super::connect::{ConnectDeadline, NextHop, address_health_key};
-use super::detour::{Detour, DetourFailure, DialProgress, Usability};
+use super::detour::{Detour, DetourFailure, DialProgress, ERROR_FROM_HOST, Usability};
 use super::exchange::{self, Exchange};
 use super::expectation::ResponseValidator;
 use super::pool::{Connection, PoolRoute};
 use super::queue::Ticket;
-use super::records::{HEALTH_RECORD_TTL, ServerHealth};
+use super::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
 use super::{
     Request, Requester, SLOW_HOST_RESPONSE_TIME, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse, blocked,
-    headers, origin_of, parent, strip_hop_by_hop,
+    headers, host_and_port, origin_of, parent, strip_hop_by_hop,
 };
 use crate::cluster::site::{DeclinedDetour, DetourPurpose};
 use crate::config::ParentProxy;
@@ -27,7 +27,6 @@ use crate::content::Url;
 use crate::family::{ContentClass, ExpectedChecksum, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::rules::access::AccessRequest;
-use crate::rules::packages::has_html_content_type;
 
 /// Whose request the node sends. Only its own requests wait for the limiter of their host. Any other stands for one
 /// connection that its sender would have opened itself.
@@ -145,6 +144,7 @@ impl UpstreamClient {
         let rate = if let NextHop::Peer(_) = hop { &self.0.detour_rate_limiter } else { &self.0.rate_limiter };
         let body = UpstreamBody::new(source, &headers, tickets, host, rate.clone(), timeouts.stall);
         strip_hop_by_hop(&mut headers);
+        headers.remove(ERROR_FROM_HOST);
         Ok(UpstreamResponse { status, headers, body, url, via: hop })
     }
 
@@ -231,11 +231,39 @@ impl UpstreamClient {
         let (detour, dial) = (self.detour_for(request, ticket), &DialProgress::default());
         let own = self.connect(request, ticket, offers_http2, dialled, dial).boxed();
         let use_detour = |connection| self.send_on_detour(request, connection).boxed();
-        match self.0.connector.own_route_or_detour(detour, dial, own, use_detour, |it| usability(it)).await? {
+        let result = self.0.connector.own_route_or_detour(detour, dial, own, use_detour, |it| usability(it)).await;
+        if !request.access.is_private() {
+            self.update_detour_alarm(request.url, &result);
+        }
+        match result? {
             Either::Left(connection) if connection.stream.is_http2() => Ok(AttemptResult::Http2Selected(connection)),
             Either::Left(connection) => send(connection).await,
             Either::Right(exchange) => Ok(AttemptResult::Response(exchange)),
         }
+    }
+
+    /// Raises an alarm if no other server has got a usable response, until one does. The host does not count as down,
+    /// because the error can concern a single file.
+    fn update_detour_alarm(&self, url: &Url, result: &Result<Either<Connection, Box<Exchange>>, Fault>) {
+        let key = (HealthRecordScope::BlockPage, host_and_port(url));
+        let fault = match result {
+            Ok(Either::Right(exchange)) => {
+                let status = exchange.response.status();
+                match usability(exchange) {
+                    Usability::Usable => return self.0.records.remove(&key),
+                    Usability::RouteFailure if status.is_server_error() => {}
+                    _ => return,
+                }
+                let detail =
+                    format!("requests through the other servers fail with {status}; check their uplinks and proxies");
+                Fault::new(Cause::NoConnection { address: url.host().into(), detail: detail.into() })
+            }
+            Err(fault @ Fault { cause: Cause::DestinationForbidden { .. }, .. }) if fault.is_upstream_unreachable() => {
+                fault.clone()
+            }
+            _ => return,
+        };
+        self.0.records.insert(key, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
     }
 
     async fn send_on_detour(
@@ -250,7 +278,7 @@ impl UpstreamClient {
                 if blocked::is_squid_denial(exchange.response.status(), exchange.response.headers()) =>
             {
                 let reason = format!("the parent proxy of {server} denies the request");
-                Err(DetourFailure::Declined(DeclinedDetour::RefusedByRule(reason)))
+                Err(DetourFailure::Declined(DeclinedDetour { refusal: Some(reason), outage: None }))
             }
             _ => Ok(Box::new(exchange)),
         }
@@ -358,11 +386,7 @@ impl UpstreamClient {
 }
 
 fn usability(exchange: &Exchange) -> Usability {
-    match exchange.response.status().as_u16() {
-        200..=299 | 304 if !has_html_content_type(exchange.response.headers()) => Usability::Usable,
-        ..400 | 404 | 410 | 412 | 416 => Usability::Doubtful,
-        _ => Usability::Refusal,
-    }
+    Usability::of_response(exchange.response.status(), exchange.response.headers())
 }
 
 /// Copies header values out of hyper's read buffer. Otherwise, keeping one value would keep the whole buffer allocated,

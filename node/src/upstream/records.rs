@@ -35,7 +35,7 @@ pub(super) enum HealthRecordScope {
     /// A server whose content did not match the repository metadata. Other servers are tried first. The server is not
     /// considered down, and is still used for files that no other server has.
     WrongContent,
-    /// A server for which a proxy returned its own block page instead of a package.
+    /// A server for which a proxy returned its own block page instead of a package, or for which all detours fail.
     BlockPage,
 }
 

@@ -53,12 +53,20 @@ pub struct AcceptedDetour {
     pub is_within_stream_limit: bool,
 }
 
-/// Why a server does not provide a detour.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DeclinedDetour {
-    NoReason,
-    CannotConnect(String),
-    RefusedByRule(String),
+/// Why no server provides a detour. One reason of each kind is kept, so that the order of the responses does not matter.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DeclinedDetour {
+    /// The rule by which a server has refused.
+    pub refusal: Option<String>,
+    /// Why a server that permits the request cannot connect.
+    pub outage: Option<String>,
+}
+
+impl DeclinedDetour {
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self { refusal: self.refusal.or(other.refusal), outage: self.outage.or(other.outage) }
+    }
 }
 
 /// What an accepted detour carries.
@@ -90,27 +98,30 @@ impl Site {
         }
     }
 
-    /// Returns a stream through the first server that accepts `request`. The caller must apply a timeout.
+    /// Returns a stream through the first server that accepts `request` and is not `excluded`. The caller must apply a
+    /// timeout.
     ///
     /// # Errors
-    /// If all servers decline, returns the first reason.
+    /// If all servers decline, returns their reasons.
     pub async fn open_detour(
         &self,
         request: &DetourRequest,
         last_used: Option<NodeId>,
+        excluded: &[NodeId],
     ) -> Result<AcceptedDetour, DeclinedDetour> {
         let ask = |server| self.request_detour(server, request).boxed();
-        let servers = self.0.lock_state().cluster.detour_servers(last_used);
+        let mut servers = self.0.lock_state().cluster.detour_servers(last_used);
+        servers.retain(|server| !excluded.contains(server));
         let mut attempts = HedgedAttempts::new(NEXT_SERVER_DELAY, servers.into_iter().take(SERVERS_ASKED_MAX).map(ask));
-        let mut declined = None;
+        let mut declined = DeclinedDetour::default();
         while let Some(response) = attempts.next().await {
             match response {
                 Some(Ok(accepted)) => return Ok(accepted),
-                Some(Err(reason)) => declined = declined.or(Some(reason)),
+                Some(Err(reason)) => declined = declined.merge(reason),
                 None => {}
             }
         }
-        Err(declined.unwrap_or(DeclinedDetour::NoReason))
+        Err(declined)
     }
 
     async fn request_detour(
@@ -121,13 +132,13 @@ impl Site {
         let json = serde_json::to_vec(request).ok()?;
         let mut stream = self.open_stream(server, StreamKind::Detour).await.ok()?.exempt_from_limits()?;
         stream.write_all(&[&u16::try_from(json.len()).ok()?.to_be_bytes()[..], &json].concat()).await.ok()?;
-        let decline = match stream.read_u8().await.ok()? {
+        let decline: fn(String) -> DeclinedDetour = match stream.read_u8().await.ok()? {
             ACCEPTED => return Some(Ok(AcceptedDetour { server, stream, is_within_stream_limit: false })),
             ACCEPTED_WITHIN_STREAM_LIMIT => {
                 return Some(Ok(AcceptedDetour { server, stream, is_within_stream_limit: true }));
             }
-            REFUSED_BY_RULE => DeclinedDetour::RefusedByRule,
-            CANNOT_CONNECT => DeclinedDetour::CannotConnect,
+            REFUSED_BY_RULE => |reason| DeclinedDetour { refusal: Some(reason), outage: None },
+            CANNOT_CONNECT => |reason| DeclinedDetour { refusal: None, outage: Some(reason) },
             _ => return None,
         };
         let mut reason = Vec::new();

@@ -5,6 +5,7 @@
 //! The rest of the node sees an ordinary exchange, so limits, revalidation, redirects and leases work as usual. A
 //! request that arrives over a detour never takes another one, and therefore cannot loop.
 
+mod failover;
 mod race;
 mod slots;
 
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either};
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -33,6 +34,7 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 use crate::rules::access::{AccessRequest, Content, Step};
+pub(super) use failover::ERROR_FROM_HOST;
 pub(super) use race::{DetourFailure, DialProgress, DialState, Usability};
 use race::{OwnRoute, RaceFailure};
 pub(super) use slots::DetourSlot;
@@ -83,7 +85,7 @@ impl Connector {
         detour: Option<Detour<'_>>,
         dial: &DialProgress,
         own: BoxFuture<'_, Result<Connection, Fault>>,
-        use_detour: impl FnOnce(Connection) -> BoxFuture<'a, Result<T, DetourFailure>>,
+        use_detour: impl Fn(Connection) -> BoxFuture<'a, Result<T, DetourFailure>> + Send + Sync,
         usability: fn(&T) -> Usability,
     ) -> Result<Either<Connection, T>, Fault> {
         let detours = self.detours.get().filter(|_| !self.has_uplink() || self.has_other_servers());
@@ -108,10 +110,12 @@ impl Connector {
         }
         // While the node holds back a peer's result, upstream is not silent, and a client must not get a stale copy.
         let held_back = || detour.requester.count_queued();
-        let use_detour =
-            |(server, connection)| use_detour(connection).map(move |result| Ok((server, result?, held_back())));
-        let open = self.open_detour(detours, detour).boxed();
-        match race::race(route, dial, own, open, use_detour, |(_, result, _)| usability(result)).await {
+        let open = |excluded| self.open_detour(detours, detour, excluded).boxed();
+        let use_detour = |first| {
+            let result = failover::use_working_server(first, open, use_detour, usability).boxed();
+            result.map(|result| result.map(|(server, result)| (server, result, held_back())))
+        };
+        match race::race(route, dial, own, open(Vec::new()), use_detour, |(_, result, _)| usability(result)).await {
             Ok(Either::Left(connection)) => Ok(Either::Left(connection)),
             Ok(Either::Right((server, result, _))) => {
                 self.record_detour(detours, detour, server);
@@ -123,18 +127,26 @@ impl Connector {
                     Fault::new(Cause::NoConnection { address: detour.host.into(), detail: detail.into() })
                 };
                 let own = own.or(hop.and_then(|hop| hop.fault)).unwrap_or_else(|| no_connection("no response"));
-                Err(match declined {
-                    DeclinedDetour::RefusedByRule(reason) if route == OwnRoute::Blocked => Fault::forbidden(reason),
+                Err(match (declined.refusal, declined.outage) {
+                    (Some(refusal), None) if route == OwnRoute::Blocked => Fault::forbidden(refusal),
+                    (Some(refusal), Some(outage)) if route == OwnRoute::Blocked => {
+                        Fault::forbidden_during_outage(refusal, outage)
+                    }
                     // The host may just be down, in which case the client can get a stale copy.
-                    DeclinedDetour::RefusedByRule(reason) => Fault { no_peer_reason: Some(reason.into()), ..own },
-                    DeclinedDetour::CannotConnect(reason) if !self.has_uplink() => no_connection(&reason),
-                    DeclinedDetour::CannotConnect(_) | DeclinedDetour::NoReason => own,
+                    (Some(refusal), _) => Fault { no_peer_reason: Some(refusal.into()), ..own },
+                    (None, Some(outage)) if !self.has_uplink() => no_connection(&outage),
+                    (None, _) => own,
                 })
             }
         }
     }
 
-    async fn open_detour(&self, detours: &Detours, detour: Detour<'_>) -> Result<(NodeId, Connection), DetourFailure> {
+    async fn open_detour(
+        &self,
+        detours: &Detours,
+        detour: Detour<'_>,
+        excluded: Vec<NodeId>,
+    ) -> Result<(NodeId, Connection), DetourFailure> {
         let Detour { host, port, purpose, access, requester, .. } = detour;
         let (slots, limited_streams) =
             if purpose == DetourPurpose::Tunnel { &detours.tunnels } else { &detours.exchanges };
@@ -160,9 +172,10 @@ impl Connector {
             needs_public_address: self.access_rules.get().is_some_and(|rules| rules.needs_public_address(host)),
         };
         loop {
-            let opened = timeout_at(deadline, detours.site.open_detour(&request, self.detour_server(host, port))).await;
+            let preferred = self.detour_server(host, port);
+            let opened = timeout_at(deadline, detours.site.open_detour(&request, preferred, &excluded)).await;
             let AcceptedDetour { server, stream, is_within_stream_limit } =
-                opened.unwrap_or(Err(DeclinedDetour::NoReason)).map_err(DetourFailure::Declined)?;
+                opened.unwrap_or(Err(DeclinedDetour::default())).map_err(DetourFailure::Declined)?;
             if is_within_stream_limit {
                 slot.limited_stream = slot.limited_stream.take().or(limited_streams.clone().try_acquire_owned().ok());
             }
@@ -280,7 +293,12 @@ impl UpstreamClient {
     /// # Errors
     /// The same as for [`Self::send`].
     pub async fn send_for_peer(&self, request: Request) -> Result<UpstreamResponse, Fault> {
-        self.send_and_validate_response(request, Sender::Peer).await
+        let mut response = self.send_and_validate_response(request, Sender::Peer).await?;
+        let is_from_host = response.url.is_https() || matches!(response.via, NextHop::Direct(_));
+        if is_from_host && Usability::of_response(response.status, &response.headers) == Usability::RouteFailure {
+            response.headers.insert(ERROR_FROM_HOST, HeaderValue::from_static("1"));
+        }
+        Ok(response)
     }
 
     /// Like [`Self::open_tunnel`], for a detour.

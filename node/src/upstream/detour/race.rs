@@ -47,6 +47,8 @@ pub(in crate::upstream) enum Usability {
     /// A filter on the peer's route can have caused the result, such as a redirect or a web page.
     Doubtful,
     Refusal,
+    /// An error that the peer or its proxy may have caused, so that another peer may succeed.
+    RouteFailure,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -85,7 +87,7 @@ pub(super) async fn race<C, S, T, F: Future<Output = Result<T, DetourFailure>>>(
         };
         let stream = tokio::select! {
             stream = open_detour => stream?,
-            () = give_up => return Err(DetourFailure::Declined(DeclinedDetour::NoReason)),
+            () = give_up => return Err(DetourFailure::Declined(DeclinedDetour::default())),
         };
         use_detour(stream).await
     };
@@ -98,7 +100,7 @@ pub(super) async fn race<C, S, T, F: Future<Output = Result<T, DetourFailure>>>(
         (Ok(Usability::Usable), _) | (Ok(Usability::Doubtful), OwnRoute::Blocked) => Duration::ZERO,
         (_, OwnRoute::Blocked) | (Ok(Usability::Doubtful), OwnRoute::Doubtful) => LAST_RESORT_TIMEOUT,
         (Ok(Usability::Doubtful), _) => SLOW_HOST_RESPONSE_TIME,
-        (Ok(Usability::Refusal), _) => DOWN_HOST_CONNECT_TIMEOUT,
+        (Ok(Usability::Refusal | Usability::RouteFailure), _) => DOWN_HOST_CONNECT_TIMEOUT,
         (Err(_), _) => Duration::MAX,
     };
     if !wait.is_zero() {
@@ -173,7 +175,7 @@ mod tests {
             let fault = Fault::new(Cause::Refused { address: "example.org".into() });
             if let Own::Connects(_) = own { Ok(()) } else { Err(fault) }
         };
-        let open = async { peer.ok_or(DetourFailure::Declined(DeclinedDetour::NoReason)) };
+        let open = async { peer.ok_or(DetourFailure::Declined(DeclinedDetour::default())) };
         let winner = match race(route, &dial, attempt, open, |it| async move { Ok(it) }, |it| *it).await {
             Ok(Either::Left(())) => "own",
             Ok(Either::Right(_)) => "peer",
