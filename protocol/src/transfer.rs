@@ -91,6 +91,8 @@ pub struct DelegatedDownload {
     pub is_direct: bool,
     /// The client on whose behalf the file is requested. The peer applies its access rules to that client.
     pub client: OptionalTrailingField<RequestingClient>,
+    /// A number that is the same for all requests from one run of a package manager. Versions up to 0.12 omit it.
+    pub run: OptionalTrailingField<u64>,
 }
 
 /// The party for which a node asks a peer to contact upstream.

@@ -13,6 +13,7 @@ use imirror_tests::relay::RecordingRelay;
 use imirror_tests::tls::CertificateAuthority;
 
 use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, pool_path, publish_deb_repository};
+use crate::site::{configure_site_node, live_node_count};
 
 /// The number of packages that are downloaded at once.
 const PACKAGE_COUNT: usize = 30;
@@ -267,4 +268,31 @@ fn several_refused_files_do_not_wait_for_another_download_even_if_head_is_reject
         assert!(!download.is_finished());
         mirror.origin.release_stalled_responses();
     });
+}
+
+#[test]
+fn runs_of_apt_on_one_workstation_do_not_wait_for_each_other_at_the_server() {
+    let origin = Origin::start();
+    publish_deb_repository(&origin, 1, &[("slow", &vec![1; 2_000_000]), ("other", &vec![2; 300_000])]);
+    let slow = pool_path("slow");
+    origin.put(&slow, origin.page(&slow).with_misbehaviour(Misbehaviour::TrickleFrom(100)));
+    let addresses = [(); 2].map(|()| reserve_loopback_port());
+    let site = [(0, "server"), (1, "workstation")].map(|(index, role)| {
+        let mut node =
+            configure_site_node(index, &addresses, &[origin.address()], "").with_env_var("IMIRROR_ROLE", role);
+        node.run();
+        node
+    });
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
+    crate::repositories::fetch_metadata(&site[1], &origin);
+    let download =
+        |path: &str| site[1].get_with_headers(&origin.url(path), &["User-Agent: Debian APT-HTTP/1.3 (2.6.1)"]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| download(&slow));
+        site[0].wait_for(|| !origin.requests(&slow).is_empty());
+        assert_eq!(download(&pool_path("other")).body.len(), 300_000);
+        origin.release_stalled_responses();
+    });
+    // A workstation that is kept waiting downloads the package itself.
+    assert!(origin.requests(&pool_path("other")).iter().all(|request| request.headers["via"].contains("lab1")));
 }

@@ -61,6 +61,7 @@ impl FetchRequest {
             client: OptionalTrailingField(
                 self.requester.client_address().map_or(RequestingClient::Node, RequestingClient::Address),
             ),
+            run: OptionalTrailingField(self.requester.run_number()),
         })
     }
 }

@@ -184,9 +184,13 @@ impl PeerTransferService {
         request: &GetRequest,
     ) -> io::Result<TransferOutcome> {
         let key = KeyHash(request.key.0);
-        let requester = Requester::for_client(ClientId::Peer(peer), Parallelism::Unchanged);
-        let _presence = requester.presence();
         let is_workstation = self.0.fetcher.components().site.is_workstation(peer);
+        let client = match &request.delegation.0 {
+            Some(delegation) if is_workstation => ClientId::WorkstationRun(peer, delegation.run.0),
+            _ => ClientId::Peer(peer),
+        };
+        let requester = Requester::for_client(client, Parallelism::Unchanged);
+        let _presence = requester.presence();
         let mut content = pin!(async {
             match &request.delegation.0 {
                 Some(delegation)

@@ -3,6 +3,7 @@
 //! Locks are taken in this order: an [`Interest`], the links of an [`UpstreamWork`], a host's queue.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -152,6 +153,12 @@ impl Requester {
 
     pub fn client_address(&self) -> Option<IpAddr> {
         self.work.access.get()?.client
+    }
+
+    /// Returns a number by which a peer can tell this requester's client from the node's other clients.
+    pub fn run_number(&self) -> u64 {
+        let client = self.interest.lock().waiter.map(|waiter| waiter.client);
+        BuildHasherDefault::<DefaultHasher>::default().hash_one(client)
     }
 
     /// Records that the cache, a peer, another download or upstream is serving the request, so that the client's later

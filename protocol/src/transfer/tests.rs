@@ -73,10 +73,17 @@ fn encoding_matches_the_golden_bytes() {
         size: Some(5),
         is_direct: true,
         client: OptionalTrailingField(RequestingClient::Address([10, 0, 0, 1].into())),
+        run: OptionalTrailingField(9),
     };
     let delegated = GetRequest { delegation: OptionalTrailingField(Some(delegation)), ..example_request() };
     let client = "02000a000001";
-    assert_eq!(hex(&delegated.encode()), format!("015c{key}01{sevens}01010101ac0201{described}03633a64010501{client}"));
+    assert_eq!(
+        hex(&delegated.encode()),
+        format!("015d{key}01{sevens}01010101ac0201{described}03633a64010501{client}09")
+    );
+    // Version 0.12 omits the run.
+    let earlier = GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &delegated.encode()[2..2 + 0x5c]));
+    assert_eq!(earlier.unwrap().unwrap().delegation.0.unwrap().run.0, 0);
     // Versions of imirror up to 0.11 omit the client.
     let earlier = GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &delegated.encode()[2..2 + 0x56]));
     assert_eq!(earlier.unwrap().unwrap().delegation.0.unwrap().client.0, RequestingClient::Unknown);

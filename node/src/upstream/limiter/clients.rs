@@ -14,12 +14,14 @@ const USUAL_PARALLELISM: usize = 3;
 const CONNECTIONS_OF_ONE_MACHINE: usize = 8;
 
 /// A party that would have its own connections to upstream without this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ClientId {
     Address(IpAddr),
     /// One run of a package manager, among several that can share the address.
     Run(IpAddr, u64),
     Peer(NodeId),
+    /// One run of a package manager on a workstation that downloads through this node.
+    WorkstationRun(NodeId, u64),
     /// This node, when it needs a file in order to serve its clients.
     Node,
 }
