@@ -167,14 +167,14 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
     let blob = store.open_blob(&entry).await?;
     // Read the cached page once, so that a damaged file is detected before the response begins. The response is still
     // sent from the cache file, so that slow clients do not each hold a copy in memory.
-    let object = StoredContent { entry: entry.clone(), blob: blob.clone() };
-    let page = proxy.read_cached_object(object, REWRITTEN_PAGE_BYTES_MAX as u64).await?;
+    let object = StoredContent { entry: entry.clone(), blob };
+    let page = proxy.read_cached_object(&object, REWRITTEN_PAGE_BYTES_MAX as u64).await?;
     if matches!(outcome, Outcome::RefreshUnmodified | Outcome::Stale) {
         let parse = record_digests_of_rewritten_page(proxy, &request.url, page);
         proxy.components().options.generations.parse_index_page_once(entry.object.0, parse).await?;
     }
     let upstream = if outcome == Outcome::Stale { UpstreamResult::Unconfirmed } else { UpstreamResult::Confirmed };
-    Ok(proxy.respond_after_revalidation(request, &fetch.needed, StoredContent { entry, blob }, upstream, outcome))
+    Ok(proxy.respond_after_revalidation(request, &fetch.needed, object, upstream, outcome))
 }
 
 /// Serves a page that a peer has cached, while the index server is down.

@@ -9,7 +9,7 @@ use http::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
 
-use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent};
+use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, StoredContent};
 use crate::fault::{Cause, Fault};
 use crate::fetch::Download;
 use crate::rules::copies::{Requirement, UpstreamResult, after_revalidation};
@@ -37,21 +37,16 @@ impl Proxy {
         loop {
             let chunk = match content {
                 ResponseContent::Text(text) => (at < text.len() as u64).then(|| text.clone()),
-                ResponseContent::Stored(StoredContent { entry, blob }, _) if at < blob.len() => {
-                    let chunk = blob.read_bytes(at..blob.len()).await;
-                    Some(chunk.inspect_err(|fault| _ = self.components().store.remove_if_damaged(entry, fault))?)
-                }
-                ResponseContent::Stored(..) | ResponseContent::Empty => None,
-                ResponseContent::Partial(reader, _) => reader.next_chunk_in_memory(at..max + 1).await?,
+                ResponseContent::Stored(object, ..) => return self.read_cached_object(object, max).await,
+                ResponseContent::Empty => None,
+                ResponseContent::Streamed(stream, _) => stream.reader_mut().next_chunk_in_memory(at..max + 1).await?,
+                ResponseContent::Partial(reader, ..) => reader.next_chunk_in_memory(at..max + 1).await?,
                 ResponseContent::PassedThrough(body) => body.next_chunk().await?,
                 ResponseContent::Live(_) => return Err(Fault::internal("cannot buffer an endless streaming response")),
             };
             let Some(chunk) = chunk else { return Ok(chunks) };
             at += chunk.len() as u64;
-            if at > max {
-                let detail = format!("the response is longer than the limit of {max} bytes").into();
-                return Err(Fault::new(Cause::Limit { detail }));
-            }
+            check_length(at, max)?;
             chunks.push(chunk);
         }
     }
@@ -72,9 +67,18 @@ impl Proxy {
     ///
     /// # Errors
     /// See `read_whole_body`.
-    pub(crate) async fn read_cached_object(&self, object: StoredContent, max: u64) -> Result<Vec<Bytes>, Fault> {
-        let segments = RemainingBodySegments::whole(Some(object.entry.size));
-        self.read_whole_body(&mut ResponseContent::Stored(object, segments), max).await
+    pub(crate) async fn read_cached_object(&self, object: &StoredContent, max: u64) -> Result<Vec<Bytes>, Fault> {
+        let StoredContent { entry, blob } = object;
+        check_length(blob.len(), max)?;
+        let mut chunks = Vec::new();
+        let mut at = 0;
+        while at < blob.len() {
+            let chunk = blob.read_bytes(at..blob.len()).await;
+            let chunk = chunk.inspect_err(|fault| _ = self.components().store.remove_if_damaged(entry, fault))?;
+            at += chunk.len() as u64;
+            chunks.push(chunk);
+        }
+        Ok(chunks)
     }
 
     /// Returns a stale response with the whole of a peer's copy in memory. This also works if the disk is full.
@@ -97,4 +101,12 @@ impl Proxy {
         self.buffer_body(&mut response, max).await?;
         Ok(response)
     }
+}
+
+fn check_length(length: u64, max: u64) -> Result<(), Fault> {
+    if length > max {
+        let detail = format!("the response is longer than the limit of {max} bytes").into();
+        return Err(Fault::new(Cause::Limit { detail }));
+    }
+    Ok(())
 }

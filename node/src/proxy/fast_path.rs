@@ -183,7 +183,7 @@ pub struct FastPathHit {
     pub hot: Arc<HotObject>,
     /// The value of the `Age` header, in seconds.
     pub age: u64,
-    _permit: Permit,
+    permit: Permit,
 }
 
 impl Proxy {
@@ -202,9 +202,9 @@ impl Proxy {
         {
             return None;
         }
-        let _permit = judge_at(&entry.needed, facts_of_entry(&hot.entry), now).permit()?;
+        let permit = judge_at(&entry.needed, facts_of_entry(&hot.entry), now).permit()?;
         let age = now.since(hot.entry.revalidated_at()).as_secs() + entry.initial_age;
-        Some(FastPathHit { fast_path_entry: entry, hot, age, _permit })
+        Some(FastPathHit { fast_path_entry: entry, hot, age, permit })
     }
 
     /// Returns the revalidation of top-level metadata for which the prepared response to `line` must wait, if any.
@@ -242,7 +242,7 @@ impl Proxy {
         hot: &Arc<HotObject>,
         response: &ProxyResponse,
     ) {
-        let (ResponseContent::Stored(_, segments), Some(line)) = (&response.content, &request.line) else { return };
+        let (ResponseContent::Stored(_, segments, _), Some(line)) = (&response.content, &request.line) else { return };
         let is_whole_file =
             *segments == RemainingBodySegments::whole(Some(hot.entry.size)) && response.status == StatusCode::OK;
         // The checksum file of an installer file, such as a kernel, is revalidated for each request.
@@ -285,8 +285,11 @@ impl FastPathHit {
     pub fn response(&self) -> ProxyResponse {
         let Self { fast_path_entry: entry, hot, age, .. } = self;
         let segments = RemainingBodySegments::whole(Some(hot.entry.size));
-        let content =
-            ResponseContent::Stored(StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() }, segments);
+        let content = ResponseContent::Stored(
+            StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() },
+            segments,
+            self.permit,
+        );
         ProxyResponse {
             status: StatusCode::OK,
             headers: entry.headers(*age),

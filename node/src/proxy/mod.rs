@@ -230,7 +230,7 @@ impl Proxy {
             }
             response => response?,
         };
-        if let ResponseContent::Partial(reader, _) = &mut response.content {
+        if let Some(reader) = response.content.reader_mut() {
             reader.accept_digest_mismatch_from(&request.sources);
         }
         Ok(response)

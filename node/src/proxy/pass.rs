@@ -12,7 +12,7 @@ use super::response::{CACHE_STATUS, set_content_length};
 use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent};
 use crate::family::classify_url;
 use crate::fault::Fault;
-use crate::fetch::BufferedResponse;
+use crate::fetch::{BufferedResponse, DownloadReader};
 use crate::rules::copies::Requirement;
 use crate::rules::hops::append_via;
 use crate::rules::packages::RequestDirectives;
@@ -23,6 +23,24 @@ use crate::upstream::{Request, RequestBody, Timeouts, UpstreamResponse};
 
 /// Timeout for the headers of a pass-through response and for stalls in its body, similar to that of other proxies.
 const PASS_THROUGH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Reads an upstream response that only one client gets. The field is private, so that no other module can use this type to
+/// send a shared download without a permit.
+pub struct UncachedStream(Box<DownloadReader>);
+
+impl UncachedStream {
+    pub(super) fn reader(&self) -> &DownloadReader {
+        &self.0
+    }
+
+    pub(super) fn reader_mut(&mut self) -> &mut DownloadReader {
+        &mut self.0
+    }
+
+    pub fn into_reader(self) -> Box<DownloadReader> {
+        self.0
+    }
+}
 
 impl Proxy {
     pub(super) async fn pass_through(
@@ -111,7 +129,7 @@ impl Proxy {
         }
         let (headers, from, length) = (response.headers.clone(), response.via.to_string(), response.body.length());
         let reader = Box::new(self.fetcher.stream_response_uncached(&self.fetch_for(request, needed), response)?);
-        let content = ResponseContent::Partial(reader, RemainingBodySegments::whole(length));
+        let content = ResponseContent::Streamed(UncachedStream(reader), RemainingBodySegments::whole(length));
         Ok(self.build_forwarded_response(status, headers, from, content))
     }
 

@@ -110,7 +110,8 @@ impl ProxyResponse {
     /// Returns the download from which the body is read, if there is one.
     pub fn download(&self) -> Option<Arc<Download>> {
         match &self.content {
-            ResponseContent::Partial(reader, _) => Some(reader.download.clone()),
+            ResponseContent::Partial(reader, ..) => Some(reader.download.clone()),
+            ResponseContent::Streamed(stream, _) => Some(stream.reader().download.clone()),
             _ => None,
         }
     }
@@ -118,8 +119,8 @@ impl ProxyResponse {
     /// Returns whether the body is not cached, so that the upstream transfer stalls until the client reads the body.
     pub fn blocks_upstream_until_read(&self) -> bool {
         match &self.content {
-            ResponseContent::Partial(reader, _) => reader.download.could_not_be_cached(),
-            content => matches!(content, ResponseContent::PassedThrough(_)),
+            ResponseContent::Partial(reader, ..) => reader.download.could_not_be_cached(),
+            content => matches!(content, ResponseContent::Streamed(..) | ResponseContent::PassedThrough(_)),
         }
     }
 }

@@ -11,11 +11,13 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, StatusCode};
 use imirror_common::privacy::redact_login;
 
+use super::pass::UncachedStream;
 use super::{ClientRequest, RemainingBodySegments};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::fetch::DownloadReader;
 use crate::os::clock::CachedDateHeader;
+use crate::rules::copies::Permit;
 use crate::rules::hops::append_via;
 use crate::rules::version::has_several_etags;
 use crate::store::{Blob, CacheEntry, CachedResponseHead};
@@ -43,15 +45,28 @@ pub struct ProxyResponse {
     pub from: Option<String>,
 }
 
-/// The body of a response.
+/// The body of a response. A copy cannot be sent without the permit of the rule that has judged it.
 pub enum ResponseContent {
     Empty,
     Text(Bytes),
-    Stored(StoredContent, RemainingBodySegments),
-    Partial(Box<DownloadReader>, RemainingBodySegments),
+    Stored(StoredContent, RemainingBodySegments, Permit),
+    Partial(Box<DownloadReader>, RemainingBodySegments, Permit),
+    /// Upstream's response to this request alone, which is verified on its way but not cached.
+    Streamed(UncachedStream, RemainingBodySegments),
     PassedThrough(Box<UpstreamBody>),
     /// A stream of text that the node itself generates.
     Live(BoxStream<'static, Bytes>),
+}
+
+impl ResponseContent {
+    /// Returns the reader of the download or stream from which the body comes, if any.
+    pub(super) fn reader_mut(&mut self) -> Option<&mut DownloadReader> {
+        match self {
+            Self::Partial(reader, ..) => Some(reader),
+            Self::Streamed(stream, _) => Some(stream.reader_mut()),
+            _ => None,
+        }
+    }
 }
 
 /// A stored object that is being sent.
@@ -100,8 +115,9 @@ impl ProxyResponse {
     /// # Errors
     /// Fails if the expected content is not empty.
     pub(super) async fn verify_if_empty(mut self) -> Result<Self, Fault> {
-        if let ResponseContent::Partial(reader, segments) = &mut self.content
+        if let ResponseContent::Partial(_, segments, _) | ResponseContent::Streamed(_, segments) = &self.content
             && segments.remaining_bytes() == Some(0)
+            && let Some(reader) = self.content.reader_mut()
         {
             Box::pin(reader.next_chunk(0..u64::MAX)).await?;
         }

@@ -81,8 +81,9 @@ impl Proxy {
         }
         let selected = apply_conditions_and_ranges(request, &head, Some(entry.size), headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Stored(&entry));
-        selected
-            .into_response(outcome, None, |segments| ResponseContent::Stored(StoredContent { entry, blob }, segments))
+        selected.into_response(outcome, None, |segments| {
+            ResponseContent::Stored(StoredContent { entry, blob }, segments, permit)
+        })
     }
 
     /// Serves a download while it arrives. Returns `None` if this client must not get the download's unverified bytes.
@@ -125,7 +126,7 @@ impl Proxy {
             download.keep_running();
         }
         download.add_waiter(&request.requester);
-        let content = |segments| ResponseContent::Partial(Box::new(reader), segments);
+        let content = |segments| ResponseContent::Partial(Box::new(reader), segments, permit);
         Some(selected.into_response(outcome, Some(download.source_name()), content))
     }
 

@@ -47,8 +47,9 @@ impl ResponseBody {
             ResponseContent::Empty => (BodySource::Done, RemainingBodySegments::default()),
             ResponseContent::Text(text) if text.is_empty() => (BodySource::Done, RemainingBodySegments::default()),
             ResponseContent::Text(text) => (BodySource::Text(text), RemainingBodySegments::default()),
-            ResponseContent::Stored(stored, segments) => (BodySource::Stored(stored), segments),
-            ResponseContent::Partial(reader, segments) => (BodySource::Partial(reader), segments),
+            ResponseContent::Stored(stored, segments, _) => (BodySource::Stored(stored), segments),
+            ResponseContent::Partial(reader, segments, _) => (BodySource::Partial(reader), segments),
+            ResponseContent::Streamed(stream, segments) => (BodySource::Partial(stream.into_reader()), segments),
             ResponseContent::PassedThrough(body) => (BodySource::PassedThrough(body), RemainingBodySegments::default()),
             ResponseContent::Live(events) => (BodySource::Live(events), RemainingBodySegments::default()),
         };

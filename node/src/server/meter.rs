@@ -133,7 +133,7 @@ impl ResponseRecorder {
         // count as a cache miss.
         let is_absent = matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
         self.outcome = if is_absent && response.outcome == Outcome::Miss { Outcome::Pass } else { response.outcome };
-        if let (Outcome::PeerHit, ResponseContent::Partial(reader, _)) = (self.outcome, &response.content) {
+        if let (Outcome::PeerHit, ResponseContent::Partial(reader, ..)) = (self.outcome, &response.content) {
             self.peer_download = Some(reader.download.clone());
         }
         if matches!(self.outcome, Outcome::Error | Outcome::Denied) {
