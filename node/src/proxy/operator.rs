@@ -38,7 +38,7 @@ impl Proxy {
                 let copy = self.components().find_usable_copy(key, &needed).await;
                 expected = needed.expected;
                 match copy {
-                    Some(UsableCopy { entry, permit: Some(_) }) => (Some(entry), CacheDecision::Serve),
+                    Some(UsableCopy { entry, permit: Some(permit) }) => (Some(entry), CacheDecision::Serve(permit)),
                     Some(UsableCopy { entry, permit: None }) => (Some(entry), CacheDecision::Validate),
                     None => (None, CacheDecision::Fetch),
                 }
@@ -48,8 +48,8 @@ impl Proxy {
             _ if !uses_rfc9111 && !expected.class.is_repository_content() => {
                 "forward it to upstream without caching it"
             }
-            CacheDecision::Serve => "serve it from the cache without contacting upstream",
-            CacheDecision::ServeAndValidate => "serve it from the cache and then revalidate it with upstream",
+            CacheDecision::Serve(_) => "serve it from the cache without contacting upstream",
+            CacheDecision::ServeAndValidate(_) => "serve it from the cache and then revalidate it with upstream",
             CacheDecision::Validate => "revalidate it with upstream, then serve it from the cache",
             _ if uses_rfc9111 => "fetch it from upstream and cache it if HTTP caching rules allow",
             CacheDecision::Fetch | CacheDecision::NotCached => "fetch it from upstream and cache it",
@@ -65,7 +65,7 @@ impl Proxy {
         if !classification.class.is_repository_content() {
             return matches!(
                 self.rfc9111_cache_decision(key).await.1,
-                CacheDecision::Serve | CacheDecision::ServeAndValidate
+                CacheDecision::Serve(_) | CacheDecision::ServeAndValidate(_)
             );
         }
         // Squid never revalidates what a sibling serves, although package managers demand that for metadata.

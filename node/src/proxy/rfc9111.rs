@@ -17,7 +17,6 @@ use crate::fetch::{CachingPolicy, Download, FetchRequest, Rfc9111FetchState, Rfc
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::cache_control::Directives;
-use crate::rules::copies::Permit;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{self, CacheDecision, FetchPurpose, FileVersion, RevalidationFailure, StoredResponse, Variants};
 use crate::store::{Blob, CacheEntry};
@@ -40,26 +39,22 @@ impl Proxy {
             return self.pass_through_and_invalidate(request, body).await;
         }
         let mut fetch = self.non_repository_fetch_for(&request);
-        let Some(permit) = Permit::for_other_content(fetch.needed.expected.class) else {
-            return self.pass_through(request, None).await;
-        };
         for _ in 0..CACHE_LOOKUP_ATTEMPTS_MAX {
             let (cached, download) = self.look_up_non_repository_content(&mut fetch).await;
             let usable = cached.clone().filter(|(entry, _)| may_share_response_with(&request, &entry.head.headers));
             let decide = |stored: Option<StoredResponse<'_>>| {
                 rules::decide_cached_response_use(&request.headers, stored, self.components().clock.now())
             };
-            let is_fresh = |download: &Arc<Download>| {
-                let head = &download.object_metadata().head;
-                let running = StoredResponse { head, confirmed_at: download.started };
-                may_share_response_with(&request, &head.headers) && decide(Some(running)) == CacheDecision::Serve
-            };
-            match (decide(usable.as_ref().map(|(entry, _)| as_stored_response(entry))), usable, &download) {
-                (CacheDecision::Serve, Some((entry, blob)), _) => {
+            let running = download
+                .as_ref()
+                .filter(|download| may_share_response_with(&request, &download.object_metadata().head.headers))
+                .map(|download| (download, decide(Some(as_arriving_response(download)))));
+            match (decide(usable.as_ref().map(|(entry, _)| as_stored_response(entry))), usable, running) {
+                (CacheDecision::Serve(permit), Some((entry, blob)), _) => {
                     return Ok(self.respond_from_cache(&request, StoredContent { entry, blob }, permit, Outcome::Hit));
                 }
                 // A running download is newer than the cached response.
-                (_, _, Some(download)) if is_fresh(download) => {
+                (_, _, Some((download, CacheDecision::Serve(permit)))) => {
                     match self.respond_from_running_download(
                         &request,
                         &fetch.needed.expected,
@@ -71,7 +66,7 @@ impl Proxy {
                         None => break,
                     }
                 }
-                (CacheDecision::ServeAndValidate, Some((entry, blob)), _) => {
+                (CacheDecision::ServeAndValidate(permit), Some((entry, blob)), _) => {
                     if !fetch.sources.is_empty() && !self.components().downloads.is_downloading(&fetch.key) {
                         let fetcher = self.fetcher.clone();
                         tasks::spawn("revalidate in the background", async move {
@@ -111,7 +106,7 @@ impl Proxy {
             if !may_fetch || download.is_some() {
                 break;
             }
-            if let Some(response) = self.fetch_by_rfc9111_and_respond(&request, &mut fetch, cached, permit).await? {
+            if let Some(response) = self.fetch_by_rfc9111_and_respond(&request, &mut fetch, cached).await? {
                 return Ok(response);
             }
         }
@@ -162,7 +157,6 @@ impl Proxy {
         request: &ClientRequest,
         fetch: &mut FetchRequest,
         cached: OpenedCacheEntry,
-        permit: Permit,
     ) -> Result<Option<ProxyResponse>, Fault> {
         let client_headers = match &fetch.caching {
             CachingPolicy::Rfc9111(state) => state.client_headers.clone(),
@@ -176,13 +170,12 @@ impl Proxy {
         };
         if let (Some(failure), Some((entry, blob))) = (failure, &cached)
             && may_share_response_with(request, &entry.head.headers)
-            && rules::age_if_servable_after_error(
+            && let Some(permit) = rules::permit_after_error(
                 &request.headers,
                 as_stored_response(entry),
                 failure,
                 self.components().clock.now(),
             )
-            .is_some()
         {
             return Ok(Some(self.respond_from_cache(
                 request,
@@ -198,6 +191,7 @@ impl Proxy {
             Rfc9111Outcome::Revalidated => {
                 // Look the cache entry up again, because revalidation has updated its headers.
                 let Some((entry, blob)) = self.look_up_non_repository_content(fetch).await.0 else { return Ok(None) };
+                let Some(permit) = as_stored_response(&entry).permit_after_fetch() else { return Ok(None) };
                 self.respond_from_cache(request, StoredContent { entry, blob }, permit, Outcome::RefreshUnmodified)
             }
             Rfc9111Outcome::Downloading(download) => {
@@ -210,6 +204,7 @@ impl Proxy {
                         return Ok(None);
                     }
                 }
+                let Some(permit) = as_arriving_response(&download).permit_after_fetch() else { return Ok(None) };
                 let outcome = outcome_of_download(&download, has_joined, cached.is_some());
                 let response =
                     self.respond_from_running_download(request, &fetch.needed.expected, &download, permit, outcome);
@@ -294,7 +289,12 @@ fn may_share_response_with(request: &ClientRequest, headers: &HeaderMap) -> bool
 }
 
 fn as_stored_response(entry: &CacheEntry) -> StoredResponse<'_> {
-    StoredResponse { head: &entry.head, confirmed_at: entry.revalidated_at() }
+    StoredResponse { url: &entry.url, head: &entry.head, confirmed_at: entry.revalidated_at() }
+}
+
+fn as_arriving_response(download: &Download) -> StoredResponse<'_> {
+    let metadata = download.object_metadata();
+    StoredResponse { url: &metadata.url, head: &metadata.head, confirmed_at: download.started }
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@
 //! 2. [`judge`] compares one copy with that requirement.
 //! 3. [`after_revalidation`] decides about a copy once upstream has confirmed it, or has failed to do so.
 //!
-//! Only this module creates a [`Permit`], which every response from a copy requires. A guess, such as the metadata that
-//! the client's address last received, confirms nothing. It only chooses among the site's copies if upstream fails.
+//! Every response from a copy requires a [`Permit`]. For repository content, only this module creates one. A guess, such
+//! as the metadata that the client's address last received, confirms nothing. It only chooses among the site's copies if
+//! upstream fails.
 
 use std::time::Duration;
 
@@ -282,10 +283,8 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Returns the permit for content that belongs to no repository, and that `reuse.rs` judges by RFC 9111 instead.
-    pub fn for_other_content(class: ContentClass) -> Option<Self> {
-        (!class.is_repository_content()).then_some(Self { is_stale: false })
-    }
+    /// The permit with which `reuse.rs` serves content that belongs to no repository.
+    pub(super) const BY_RFC9111: Self = Self { is_stale: false };
 
     /// Returns whether the copy may be another version than upstream's. A client then gets no range without `If-Range`,
     /// because it would join that range to the bytes of another version.

@@ -47,9 +47,7 @@ pub mod version;
 pub use age::{RequestResponseTimes, current_age, freshness_lifetime};
 pub use fetch_plan::{FetchConditions, FetchPlan, FetchPurpose};
 pub use provenance::Provenance;
-pub use reuse::{
-    CacheDecision, RevalidationFailure, StoredResponse, age_if_servable_after_error, decide_cached_response_use,
-};
+pub use reuse::{CacheDecision, RevalidationFailure, StoredResponse, decide_cached_response_use, permit_after_error};
 pub use shared_request::{carries_credentials, is_conditional_or_partial, shareable_request_headers};
 pub use storing::{
     CachedResponseHead, NotCachedReason, check_storable, client_specific_headers, ensure_date_header,

@@ -7,7 +7,10 @@ use http::{HeaderMap, StatusCode};
 
 use super::age::{current_age, freshness_lifetime};
 use super::cache_control::Directives;
+use super::copies::Permit;
 use super::storing::CachedResponseHead;
+use crate::content::Url;
+use crate::family::classify_url;
 use crate::os::clock::Timestamp;
 
 /// How long past its expiry a response can be served while upstream is unreachable, unless `stale-if-error` sets a
@@ -18,18 +21,32 @@ const OFFLINE_STALENESS_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// arrival, as set when the response was cached.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredResponse<'a> {
+    /// The URL under which the response is cached.
+    pub url: &'a Url,
     pub head: &'a CachedResponseHead,
     /// When the response arrived or was last revalidated.
     pub confirmed_at: Timestamp,
+}
+
+impl StoredResponse<'_> {
+    /// Returns the permit for a response that upstream has sent or confirmed during the request.
+    pub fn permit_after_fetch(self) -> Option<Permit> {
+        self.permit()
+    }
+
+    /// Returns `None` for repository content, which only `copies.rs` may judge.
+    fn permit(self) -> Option<Permit> {
+        if classify_url(self.url).class.is_repository_content() { None } else { Some(Permit::BY_RFC9111) }
+    }
 }
 
 /// Whether a request is served from the cache, revalidated or fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheDecision {
     /// Serve the cached response without contacting upstream.
-    Serve,
+    Serve(Permit),
     /// Serve the cached response and revalidate it in the background (RFC 5861 3).
-    ServeAndValidate,
+    ServeAndValidate(Permit),
     /// Send a conditional request upstream. If the content has changed, the response contains the new version.
     Validate,
     /// Fetch the content, because nothing is cached.
@@ -54,14 +71,14 @@ pub fn decide_cached_response_use(
     now: Timestamp,
 ) -> CacheDecision {
     let request_directives = Directives::from_headers(request);
-    let Some(stored) = stored else {
+    let Some((stored, permit)) = stored.zip(stored.and_then(StoredResponse::permit)) else {
         return if request_directives.has("only-if-cached") { CacheDecision::NotCached } else { CacheDecision::Fetch };
     };
     let age = current_age(&stored.head.headers, stored.confirmed_at, now);
     match revalidation_reason(request, &request_directives, &stored, age) {
-        None => CacheDecision::Serve,
+        None => CacheDecision::Serve(permit),
         Some(RevalidationReason::Stale) if allows_stale_while_revalidate(&request_directives, &stored, age) => {
-            CacheDecision::ServeAndValidate
+            CacheDecision::ServeAndValidate(permit)
         }
         Some(_) if request_directives.has("only-if-cached") => CacheDecision::NotCached,
         Some(_) => CacheDecision::Validate,
@@ -141,18 +158,18 @@ pub enum RevalidationFailure {
     Status(StatusCode),
 }
 
-/// Returns the cached response's age if it can be served despite a failed revalidation. On `None`, the caller forwards
+/// Returns a permit if the cached response can be served despite a failed revalidation. On `None`, the caller forwards
 /// the error, or sends 504 if upstream did not respond (RFC 9111 5.2.2.2).
 ///
 /// By default, a stale response can be served while upstream is unreachable (RFC 9111 4.2.4), but not after a 5xx
 /// status. Serving it after a 5xx status requires `stale-if-error` in the response or the request (RFC 5861 4), which
 /// also sets the time limit.
-pub fn age_if_servable_after_error(
+pub fn permit_after_error(
     request: &HeaderMap,
     stored: StoredResponse<'_>,
     failure: RevalidationFailure,
     now: Timestamp,
-) -> Option<Duration> {
+) -> Option<Permit> {
     let response_directives = Directives::from_response(&stored.head.headers);
     let request_directives = Directives::from_headers(request);
     if !allows_serving_stale(&response_directives) || request_directives.has("no-cache") {
@@ -168,7 +185,7 @@ pub fn age_if_servable_after_error(
     };
     let age = current_age(&stored.head.headers, stored.confirmed_at, now);
     let stale_by = age.saturating_sub(freshness_lifetime(stored.head.status, &stored.head.headers));
-    (stale_by <= max_staleness).then_some(age)
+    if stale_by <= max_staleness { stored.permit() } else { None }
 }
 
 #[cfg(test)]

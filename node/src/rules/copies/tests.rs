@@ -143,9 +143,3 @@ fn copy_that_is_not_a_plain_file_is_refused() {
     let needed = needed(PACKAGE, RequestDirectives::default(), ListedVersions::default(), FreshnessWindow::Immutable);
     assert_eq!(judge(&needed, CopyFacts { is_plain_file: false, ..copy_of_age(&headers, 0) }), Verdict::Refuse);
 }
-
-#[test]
-fn repository_content_gets_no_permit_for_other_content() {
-    assert_eq!(Permit::for_other_content(ContentClass::Package), None);
-    assert!(Permit::for_other_content(ContentClass::Other).is_some());
-}
