@@ -55,5 +55,11 @@ impl SharedComponents {
 pub(crate) fn facts_of_entry(entry: &CacheEntry) -> CopyFacts<'_> {
     let version = FileVersion { digest: entry.digest.as_ref(), ..entry.version_identifiers() };
     let is_plain_file = is_plain_file(&entry.url, entry.class, &entry.head);
-    CopyFacts { version, confirmed_at: entry.revalidated_at(), is_arriving: false, is_plain_file }
+    CopyFacts {
+        version,
+        confirmed_at: entry.revalidated_at(),
+        is_arriving: false,
+        is_confirmed_during_request: false,
+        is_plain_file,
+    }
 }

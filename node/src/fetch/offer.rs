@@ -9,7 +9,7 @@ use crate::cluster::source::PeerObjectInfo;
 use crate::content::{Digest, KeyHash};
 use crate::family::{ContentClass, ExpectedContent};
 use crate::os::clock::Timestamp;
-use crate::rules::copies::{CopyFacts, Verdict, judge};
+use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
 use crate::rules::{CachedResponseHead, FileVersion, Provenance, cross_server};
 use crate::store::ObjectId;
 
@@ -33,8 +33,10 @@ pub(crate) struct AcceptedOffer {
     pub(super) object: Option<ObjectId>,
     /// When upstream last sent or confirmed the file.
     pub(crate) confirmed_at: Timestamp,
-    /// Whether the file is arriving from upstream, or upstream has just confirmed it for this download.
+    /// Whether the file is arriving from upstream.
     pub(super) is_arriving: bool,
+    /// Whether upstream has just confirmed the file for this download.
+    pub(super) is_confirmed_during_request: bool,
     /// Whether the file may be another build with the same name and length, and is verified before it is served.
     pub(super) must_verify_first: bool,
 }
@@ -43,7 +45,24 @@ impl AcceptedOffer {
     /// Describes the peer's copy for `rules::copies`, assuming that the transfer will match its digest.
     pub(crate) fn facts(&self) -> CopyFacts<'_> {
         let version = FileVersion { headers: &self.head.headers, total: self.total, digest: self.digest.as_ref() };
-        CopyFacts { version, confirmed_at: self.confirmed_at, is_arriving: self.is_arriving, is_plain_file: true }
+        CopyFacts {
+            version,
+            confirmed_at: self.confirmed_at,
+            is_arriving: self.is_arriving,
+            is_confirmed_during_request: self.is_confirmed_during_request,
+            is_plain_file: true,
+        }
+    }
+
+    /// Records what upstream has shown about the offered copy at the time `now`.
+    pub(super) fn record_revalidation(&mut self, upstream: UpstreamResult, now: Timestamp) {
+        match upstream {
+            UpstreamResult::Confirmed => {
+                self.confirmed_at = now;
+                self.is_confirmed_during_request = true;
+            }
+            UpstreamResult::Unconfirmed => self.is_arriving = false,
+        }
     }
 }
 
@@ -106,6 +125,7 @@ pub(super) fn check_offer(
         object: offer.object,
         confirmed_at: copy.confirmed_at,
         is_arriving: copy.is_arriving,
+        is_confirmed_during_request: false,
         must_verify_first: unproved_digest.is_some() && !copy.is_arriving,
     })
 }

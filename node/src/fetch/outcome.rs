@@ -11,6 +11,7 @@ use super::peers::UpstreamAccessLeases;
 use super::{Download, DownloadParameters};
 use crate::content::Url;
 use crate::fault::Fault;
+use crate::rules::copies::UpstreamResult;
 use crate::store::CacheEntry;
 use crate::upstream::UpstreamResponse;
 
@@ -64,6 +65,21 @@ pub(crate) enum FetchOutcome {
 }
 
 impl FetchOutcome {
+    /// Returns what upstream has shown about the stored copy that remains after the fetch. A download records any
+    /// confirmation itself.
+    pub(crate) fn upstream_result(&self) -> UpstreamResult {
+        match self {
+            Self::Revalidated | Self::Replaced(_) => UpstreamResult::Confirmed,
+            Self::Downloading(_)
+            | Self::AlreadyStored
+            | Self::UpstreamOlder
+            | Self::Stale(_)
+            | Self::SmallResponse(_)
+            | Self::Unshared(..)
+            | Self::Failed(_) => UpstreamResult::Unconfirmed,
+        }
+    }
+
     /// Returns whether the outcome is an upstream response that reaches the client as the server sent it.
     pub(super) fn is_forwarded_response(&self) -> bool {
         matches!(self, Self::SmallResponse(_) | Self::Unshared(..))

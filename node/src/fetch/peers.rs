@@ -32,7 +32,7 @@ use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
-use crate::rules::copies::{UpstreamResult, Verdict, judge};
+use crate::rules::copies::{Verdict, judge};
 use crate::store::WritePurpose;
 
 /// How long a revalidation may wait for other nodes in total, before this node contacts upstream itself. This is shorter
@@ -156,10 +156,7 @@ impl Fetcher {
             let is_package = fetch.needed.expected.class == ContentClass::Package;
             if is_package && judge(&fetch.needed, offer.facts()) == Verdict::Revalidate {
                 match self.revalidate_copy(fetch, offer.facts()).await {
-                    Revalidation::Done(UpstreamResult::Confirmed) => {
-                        (offer.confirmed_at, offer.is_arriving) = (self.components().clock.now(), true);
-                    }
-                    Revalidation::Done(UpstreamResult::Unconfirmed) => offer.is_arriving = false,
+                    Revalidation::Done(upstream) => offer.record_revalidation(upstream, self.components().clock.now()),
                     Revalidation::Outdated(response) => return self.use_newer_response(fetch, sources, response).await,
                 }
             }

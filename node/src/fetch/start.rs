@@ -97,7 +97,8 @@ impl Fetcher {
         });
         // Content that is arriving from upstream gets no revalidation time, so that the nodes that join this download
         // take it for upstream's too.
-        let confirmed_at = (!offer.is_arriving).then_some(offer.confirmed_at);
+        let confirmed_at =
+            if offer.is_arriving || offer.is_confirmed_during_request { None } else { Some(offer.confirmed_at) };
         let metadata =
             NewObjectMetadata { digest: offer.digest, confirmed_at, ..object_metadata(fetch, offer.head, offer.total) };
         DownloadParameters {

@@ -27,7 +27,7 @@ use crate::proxy::privacy::has_credentials;
 use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, StoredContent};
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
-use crate::rules::copies::{Requirement, UpstreamResult};
+use crate::rules::copies::Requirement;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
@@ -142,6 +142,7 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
     let (task_proxy, task_fetch, page_url) = (proxy.clone(), fetch.clone(), request.url.clone());
     let work = async move { revalidate_and_cache_page(&task_proxy, &task_fetch, &page_url, accept).await };
     let (fetch_outcome, has_joined) = fetcher.share_fetch(&fetch, work.boxed()).await;
+    let upstream = fetch_outcome.upstream_result();
     let (entry, outcome) = match fetch_outcome {
         FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.forward_buffered_response(request, &response))),
         FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
@@ -173,7 +174,6 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
         let parse = record_digests_of_rewritten_page(proxy, &request.url, page);
         proxy.components().options.generations.parse_index_page_once(entry.object.0, parse).await?;
     }
-    let upstream = if outcome == Outcome::Stale { UpstreamResult::Unconfirmed } else { UpstreamResult::Confirmed };
     Ok(proxy.respond_after_revalidation(request, &fetch.needed, object, upstream, outcome))
 }
 

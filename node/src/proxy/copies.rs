@@ -1,5 +1,5 @@
 //! Finds the copy that a request for repository content gets: the stored file, a running download, or the result of a
-//! fetch. This module only does the I/O, and `rules/copies.rs` makes every decision about a copy.
+//! fetch. This module chooses where to look, and `rules/copies.rs` decides whether a copy may be served.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -194,10 +194,8 @@ impl Proxy {
     ) -> Option<Result<ProxyResponse, Fault>> {
         let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
         match self.snapshots.find_signature(&top_level, self.fetch_for(request, needed), request.client).await? {
-            SignatureOutcome::Paired(entry, outcome) => {
+            SignatureOutcome::Paired(entry, upstream, outcome) => {
                 let stored = StoredContent { blob: self.components().store.open_blob(&entry).await.ok()?, entry };
-                let upstream =
-                    if outcome == Outcome::Stale { UpstreamResult::Unconfirmed } else { UpstreamResult::Confirmed };
                 self.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)
             }
             SignatureOutcome::Fetched(outcome, has_joined) => {
@@ -252,29 +250,28 @@ impl Proxy {
         outcome: FetchOutcome,
         has_joined: bool,
     ) -> Result<ProxyResponse, Fault> {
-        use UpstreamResult::{Confirmed, Unconfirmed};
+        let upstream = outcome.upstream_result();
         let was_cached = cached.is_some();
-        let (cached, upstream, outcome) = match outcome {
-            FetchOutcome::Revalidated => (cached, Confirmed, Outcome::RefreshUnmodified),
-            FetchOutcome::Replaced(_) => (None, Confirmed, Outcome::RefreshModified),
+        let (cached, outcome) = match outcome {
+            FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
+            FetchOutcome::Replaced(_) => (None, Outcome::RefreshModified),
             FetchOutcome::UpstreamOlder => {
-                (self.open_fallback_metadata(request).await.or(cached), Unconfirmed, Outcome::RefreshUnmodified)
+                (self.open_fallback_metadata(request).await.or(cached), Outcome::RefreshUnmodified)
             }
             FetchOutcome::Stale(fault) => {
                 tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
-                (self.open_fallback_metadata(request).await.or(cached), Unconfirmed, Outcome::Stale)
+                (self.open_fallback_metadata(request).await.or(cached), Outcome::Stale)
             }
             FetchOutcome::AlreadyStored => {
-                // The file was still arriving when this request began.
                 let response = self.open_usable_copy(request, needed).await.and_then(|(stored, _)| {
-                    let permit = judge(needed, CopyFacts { is_arriving: true, ..facts_of_entry(&stored.entry) });
-                    Some(self.respond_from_cache(request, stored, permit.permit()?, Outcome::Collapsed))
+                    let copy = CopyFacts { is_confirmed_during_request: true, ..facts_of_entry(&stored.entry) };
+                    let permit = judge(needed, copy).permit()?;
+                    Some(self.respond_from_cache(request, stored, permit, Outcome::Collapsed))
                 });
                 return self.or_uncached(request, needed, response).await;
             }
             FetchOutcome::Downloading(download) => {
-                // The download has recorded any confirmation itself.
-                let response = match after_revalidation(needed, download.facts(), Unconfirmed) {
+                let response = match after_revalidation(needed, download.facts(), upstream) {
                     Some(permit) => {
                         let outcome = outcome_of_download(&download, has_joined, was_cached);
                         self.respond_from_running_download(request, &needed.expected, &download, permit, outcome)
@@ -301,7 +298,7 @@ impl Proxy {
         };
         let response =
             match cached.and_then(|it| self.respond_after_revalidation(request, needed, it, upstream, outcome)) {
-                None if upstream == Unconfirmed => self.serve_most_likely_build(request, needed).await,
+                None if upstream == UpstreamResult::Unconfirmed => self.serve_most_likely_build(request, needed).await,
                 response => response,
             };
         self.or_uncached(request, needed, response).await

@@ -231,7 +231,11 @@ impl Requirement {
         // A copy with a digest has once been listed in metadata, whose successor may list another build.
         let lifetime = || remaining_explicit_lifetime(copy.version.headers).filter(|_| copy.version.digest.is_none());
         let max_age = self.max_age.or_else(|| Some(lifetime()?.min(UPSTREAM_LIFETIME_MAX))).unwrap_or_default();
-        if copy.is_arriving { max_age.max(SHARED_CONFIRMATION_AGE_MAX) } else { max_age }
+        if copy.is_arriving || copy.is_confirmed_during_request {
+            max_age.max(SHARED_CONFIRMATION_AGE_MAX)
+        } else {
+            max_age
+        }
     }
 }
 
@@ -244,6 +248,8 @@ pub struct CopyFacts<'a> {
     pub confirmed_at: Timestamp,
     /// Whether the copy is a running download for which upstream has sent or confirmed the file.
     pub is_arriving: bool,
+    /// Whether a download or a revalidation of the copy has ended since the request began.
+    pub is_confirmed_during_request: bool,
     /// The result of [`super::packages::is_plain_file`].
     pub is_plain_file: bool,
 }

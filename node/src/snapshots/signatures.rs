@@ -18,7 +18,7 @@ use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, copy_into_cache, 
 use crate::os::tasks;
 use crate::repository::signature::{MetadataSignature, verify_metadata_signature};
 use crate::repository::{ClientGeneration, ContentId, root};
-use crate::rules::copies::judge;
+use crate::rules::copies::{UpstreamResult, judge};
 use crate::rules::packages;
 use crate::rules::supplier::find_supplier;
 use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
@@ -28,7 +28,7 @@ use crate::upstream::Request;
 /// The result of a request for a detached signature.
 pub(crate) enum SignatureOutcome {
     /// The cached signature of the client's version of the metadata.
-    Paired(Arc<CacheEntry>, Outcome),
+    Paired(Arc<CacheEntry>, UpstreamResult, Outcome),
     /// The outcome of a fetch, and whether the request joined another request's fetch.
     Fetched(FetchOutcome, bool),
 }
@@ -206,7 +206,7 @@ impl RepositorySnapshots {
         let is_fresh = |paired| judge(&fetch.needed, facts_of_entry(paired)).permit().is_some();
         match &paired {
             Some(paired) if current != Some(object) || is_fresh(paired) => {
-                return Some(Paired(paired.clone(), Outcome::Hit));
+                return Some(Paired(paired.clone(), UpstreamResult::Unconfirmed, Outcome::Hit));
             }
             Some(_) => self.components().telemetry.count_revalidation(),
             None if fetch.needed.directives.only_if_cached => return None,
@@ -253,10 +253,13 @@ impl RepositorySnapshots {
             let _ = store.remove(signature_cache_key(&object)).await;
             return Some(Fetched(outcome, has_joined));
         }
+        let upstream = outcome.upstream_result();
         Some(match (paired, outcome) {
             (None, outcome) | (_, outcome @ FetchOutcome::Unshared(..)) => Fetched(outcome, has_joined),
-            (Some(paired), FetchOutcome::Stale(_) | FetchOutcome::Failed(_)) => Paired(paired, Outcome::Stale),
-            (Some(paired), _) => Paired(paired, Outcome::RefreshUnmodified),
+            (Some(paired), FetchOutcome::Stale(_) | FetchOutcome::Failed(_)) => {
+                Paired(paired, upstream, Outcome::Stale)
+            }
+            (Some(paired), _) => Paired(paired, upstream, Outcome::RefreshUnmodified),
         })
     }
 

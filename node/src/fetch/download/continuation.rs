@@ -41,6 +41,7 @@ pub(crate) fn facts_of_offer(offer: &PeerObjectInfo, now: Timestamp) -> CopyFact
         version: FileVersion { headers, total: offer.total, digest: offer.metadata.digest.as_ref() },
         confirmed_at: if is_arriving { began_at() } else { now.earlier_by(offer.confirmed_age) },
         is_arriving,
+        is_confirmed_during_request: false,
         is_plain_file: is_plain_file(&offer.metadata.url, offer.metadata.class, &offer.metadata.head),
     }
 }

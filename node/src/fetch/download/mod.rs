@@ -326,6 +326,7 @@ impl Download {
             version: FileVersion { digest: metadata.digest.as_ref(), ..self.content_version() },
             confirmed_at: reconfirmed_at.or(metadata.confirmed_at).unwrap_or(self.started),
             is_arriving: reconfirmed_at.is_some() || metadata.confirmed_at.is_none(),
+            is_confirmed_during_request: false,
             is_plain_file: is_plain_file(&metadata.url, metadata.class, &metadata.head),
         }
     }

@@ -27,6 +27,7 @@ fn copy_of_age(headers: &HeaderMap, seconds: u64) -> CopyFacts<'_> {
         version,
         confirmed_at: NOW.earlier_by(Duration::from_secs(seconds)),
         is_arriving: false,
+        is_confirmed_during_request: false,
         is_plain_file: true,
     }
 }

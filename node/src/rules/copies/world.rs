@@ -154,6 +154,7 @@ impl World {
             version: FileVersion { headers, total: SIZE, digest },
             confirmed_at: Timestamp(confirmed_at),
             is_arriving,
+            is_confirmed_during_request: false,
             is_plain_file: true,
         }
     }
