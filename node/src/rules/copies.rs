@@ -18,7 +18,9 @@ use super::listed_versions::ListedVersions;
 use super::packages::{RequestDirectives, remaining_explicit_lifetime};
 use crate::config::FreshnessWindow;
 use crate::content::{Digest, Url};
-use crate::family::{ContentClass, ExpectedContent, UrlClassification, VersionSelector, file_name_has_version};
+use crate::family::{
+    ContentClass, ExpectedChecksum, ExpectedContent, UrlClassification, VersionSelector, file_name_has_version,
+};
 use crate::os::clock::Timestamp;
 
 /// The longest time for which a package whose digest is unknown is served without revalidation, whatever lifetime
@@ -38,24 +40,85 @@ pub fn requirement(
     policy: FreshnessPolicy,
     now: Timestamp,
 ) -> Requirement {
-    let (mut expected, current) = (classification.expected_content(), listed.current.as_ref());
-    let certain = listed.for_client.as_ref().filter(|_| !listed.is_disputed).or(match expected.class {
-        // Firmware and boot loaders read no metadata.
-        _ if classification.is_installer => current,
-        // If the package has been rebuilt under its name, the client may have the metadata of either build.
-        ContentClass::Package => current.filter(|_| !listed.has_several_builds()),
-        // The node may not contact upstream, and so cannot find out whether its top-level metadata is current.
-        ContentClass::MutableMetadata => current.filter(|_| !directives.only_if_cached),
-        ContentClass::ImmutableMetadata | ContentClass::Other => current.or(listed.guess.as_ref()),
-    });
-    if let Some(checksum) = certain {
+    let mut expected = classification.expected_content();
+    if let Some(checksum) = certain_checksum(classification, directives, &listed) {
         expected = expected.with_checksum(checksum);
-    } else if (expected.class, &expected.selector) == (ContentClass::Package, &VersionSelector::Immutable)
-        && (listed.has_several_builds() || listed.differs_on_other_mirror || !file_name_has_version(url))
-    {
-        expected.selector = VersionSelector::Current;
+    } else if is_versioned_package(&expected) {
+        let has_been_rebuilt = listed.has_several_builds() || listed.differs_on_other_mirror;
+        if has_been_rebuilt || !file_name_has_version(url) {
+            expected.selector = VersionSelector::Current;
+        }
     }
     Requirement::new(expected, directives, listed, policy, now)
+}
+
+/// Returns the listed checksum that the client certainly expects, if there is one.
+fn certain_checksum<'a>(
+    classification: &UrlClassification,
+    directives: RequestDirectives,
+    listed: &'a ListedVersions,
+) -> Option<&'a ExpectedChecksum> {
+    if listed.for_client.is_some() && !listed.is_disputed {
+        return listed.for_client.as_ref();
+    }
+    let current = listed.current.as_ref();
+    // Firmware and boot loaders read no metadata.
+    if classification.is_installer {
+        return current;
+    }
+    match classification.class {
+        // If the package has been rebuilt under its name, the client may have the metadata of either build.
+        ContentClass::Package if listed.has_several_builds() => None,
+        // The node may not contact upstream, and so cannot find out whether its top-level metadata is current.
+        ContentClass::MutableMetadata if directives.only_if_cached => None,
+        ContentClass::Package | ContentClass::MutableMetadata => current,
+        ContentClass::ImmutableMetadata | ContentClass::Other => current.or(listed.guess.as_ref()),
+    }
+}
+
+fn is_versioned_package(expected: &ExpectedContent) -> bool {
+    expected.class == ContentClass::Package && expected.selector == VersionSelector::Immutable
+}
+
+/// Returns how old a confirmation may be, or `None` if upstream's headers decide that.
+fn confirmation_age_max(
+    window: FreshnessWindow,
+    expected: &ExpectedContent,
+    directives: RequestDirectives,
+    listed: &ListedVersions,
+) -> Option<Duration> {
+    if window == FreshnessWindow::Immutable {
+        return Some(Duration::MAX);
+    }
+    if directives.revalidate {
+        return Some(Duration::ZERO);
+    }
+    if let FreshnessWindow::For(period) = window {
+        return Some(period);
+    }
+    let is_in_doubt = expected.may_change() || directives.has_local_copy || !listed.retained.is_empty();
+    is_in_doubt.then_some(Duration::ZERO)
+}
+
+/// Returns the time before which no confirmation counts, if there is one.
+fn earliest_confirmation(
+    window: FreshnessWindow,
+    expected: &ExpectedContent,
+    directives: RequestDirectives,
+    listed: &ListedVersions,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    // Package managers demand the revalidation of all metadata, and a crowd must still share it.
+    if expected.class != ContentClass::Package || window == FreshnessWindow::Immutable {
+        return None;
+    }
+    if directives.revalidate {
+        return Some(listed.arrived_at.max(now));
+    }
+    if matches!(window, FreshnessWindow::For(_)) && !expected.may_change() {
+        return None;
+    }
+    Some(if listed.is_being_replaced { now } else { listed.arrived_at })
 }
 
 /// Compares a copy with what the request needs.
@@ -135,36 +198,21 @@ impl Requirement {
     /// Returns the requirement for content whose digest, or the lack of one, is already settled.
     pub fn new(
         expected: ExpectedContent,
-        directives: RequestDirectives,
+        mut directives: RequestDirectives,
         listed: ListedVersions,
         policy: FreshnessPolicy,
         now: Timestamp,
     ) -> Self {
-        let is_versioned_package =
-            expected.class == ContentClass::Package && expected.selector == VersionSelector::Immutable;
-        let (window, directives) = match policy.keep_fresh.filter(|_| is_versioned_package) {
+        let mut window = if expected.may_change() { policy.metadata } else { policy.package };
+        if let Some(period) = policy.keep_fresh
+            && is_versioned_package(&expected)
+        {
+            window = FreshnessWindow::For(period);
             // Maven demands a revalidation with every request.
-            Some(period) => (FreshnessWindow::For(period), RequestDirectives { revalidate: false, ..directives }),
-            None => (if expected.may_change() { policy.metadata } else { policy.package }, directives),
-        };
-        let max_age = match window {
-            FreshnessWindow::Immutable => Some(Duration::MAX),
-            _ if directives.revalidate => Some(Duration::ZERO),
-            FreshnessWindow::For(window) => Some(window),
-            FreshnessWindow::Revalidate => {
-                let is_in_doubt = expected.may_change() || directives.has_local_copy || !listed.retained.is_empty();
-                is_in_doubt.then_some(Duration::ZERO)
-            }
-        };
-        let not_before = match window {
-            // Package managers demand the revalidation of all metadata, and a crowd must still share it.
-            _ if expected.class != ContentClass::Package => Timestamp::default(),
-            FreshnessWindow::Immutable => Timestamp::default(),
-            _ if directives.revalidate => listed.arrived_at.max(now),
-            FreshnessWindow::For(_) if !expected.may_change() => Timestamp::default(),
-            _ if listed.is_being_replaced => now,
-            _ => listed.arrived_at,
-        };
+            directives.revalidate = false;
+        }
+        let max_age = confirmation_age_max(window, &expected, directives, &listed);
+        let not_before = earliest_confirmation(window, &expected, directives, &listed, now).unwrap_or_default();
         Self {
             expected,
             directives,
