@@ -4,6 +4,8 @@
 //! lagging and half-synced mirrors, damage and repair. The first node also sees the metadata, with or without its index.
 //! In every state, every kind of client sends a request to each node, with and without an outage. [`World::request`]
 //! follows the order of `proxy/copies.rs` and `fetch/`.
+//!
+//! The world has one package, the default settings and no requests for metadata. `tests.rs` covers the rest.
 
 use std::collections::HashSet;
 use std::sync::LazyLock;
@@ -218,7 +220,9 @@ impl World {
                 Verdict::Revalidate | Verdict::Refuse => continue,
             };
             response.served = permit.map(|permit| (copy.build, permit));
-            self.copies[request.node] = Some(copy);
+            if permit.is_some() {
+                self.copies[request.node] = Some(copy);
+            }
             return;
         }
         response.has_asked_upstream |= may_ask;
@@ -281,6 +285,16 @@ impl World {
                 build.is_none_or(|build| build == known),
                 "a client with known metadata gets only its build",
             );
+        }
+        if request.is_outage {
+            let likely = request.guess.or(listed);
+            let is_in_site = self.copies.iter().flatten().any(|copy| Some(copy.build) == likely);
+            require(build.is_some() || !is_in_site, "an outage causes no error if the site has the listed build")?;
+            if let Some(guess) = request.guess
+                && let Some((build, permit)) = response.served
+            {
+                require(build == guess || !permit.is_stale(), "a stale copy is the guessed build")?;
+            }
         }
         if request.directives.only_if_cached || request.is_outage {
             require(
