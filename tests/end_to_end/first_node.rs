@@ -148,6 +148,7 @@ fn another_installation_changes_only_what_it_names_and_a_failed_one_changes_noth
     machine.shell("echo 'name = \"late\"' > /etc/imirror/conf.d/z.toml; systemctl restart imirror");
     for (options, expected) in [
         ("--cache-size big", "flag --cache-size"),
+        ("--set upstream.no_proxy=example.org,10.0.0.0/33", "\"10.0.0.0/33\""),
         ("--cache-dir /etc", "/etc is in use"),
         ("--proxy 10.77.0.1:9", "refused the connection"),
         ("--proxy ann:wrong@10.77.0.254:3128", "rejected the user name and password"),
@@ -203,4 +204,23 @@ fn block_page_for_the_source_of_one_client_raises_no_alarm() {
     assert_eq!(node.get("http://blocked.example.org/a_1_all.deb").status, 403);
     let health = String::from_utf8(node.request("GET", "/-/api/health", &node.address(), &[]).body).unwrap();
     assert!(health.contains(r#""unreachable":[]"#), "{health}");
+}
+
+#[test]
+fn exception_bypasses_the_proxy_and_lifts_no_restriction() {
+    let proxy = Origin::start();
+    let mirror = Origin::start();
+    mirror.put("/a_1_all.deb", Page::new(vec![1; 100]));
+    let allowed = [mirror.address()];
+    for (allow, restriction, status) in [
+        (&allowed[..], "", 200),
+        (&[], "", 403),
+        (&allowed, "hosts = ['example.org']", 403),
+        (&allowed, "uplink = false", 504),
+    ] {
+        let node =
+            Node::start(allow, &format!("proxy = '{}'\nno_proxy = '127.0.0.0/8'\n{restriction}", proxy.address()));
+        assert_eq!(node.get(&mirror.url("/a_1_all.deb")).status, status, "{allow:?} {restriction}");
+    }
+    assert_eq!(mirror.requests("/a_1_all.deb").len(), 1);
 }

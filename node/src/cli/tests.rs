@@ -333,6 +333,7 @@ repositories_only = false               # default
 
 [upstream]
 proxy = "http://(secret)@squid:3128"    # flag --set
+no_proxy = []                           # default
 allow = []                              # default
 hosts = []                              # default
 uplink = true                           # default

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use imirror_common::proxy_url::ProxyUrl;
 
+use super::no_proxy;
 use super::raw::{RawSettings, RawValue, SettingOrigin};
 use super::surroundings::ProcessEnvironment;
 use super::units::{self, DEFAULT_HTTP_PROXY_PORT};
@@ -14,13 +15,12 @@ use crate::os::net;
 pub const PROXY_VARIABLES: [&str; 6] =
     ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
-/// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
-/// `no_proxy`. An invalid or unsupported proxy URL causes only a warning, because it may be meant for other programs.
-pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &ProcessEnvironment) -> Vec<String> {
-    if raw.settings.get("upstream.proxy").is_some_and(|proxy| proxy.origin.is_administrator()) {
-        return Vec::new();
+/// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set. An invalid or unsupported
+/// proxy URL causes only a warning, because it may be meant for other programs.
+pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &ProcessEnvironment) {
+    if is_set_by_administrator(raw, "upstream.proxy") {
+        return;
     }
-    let exceptions = environment.variable("no_proxy").or_else(|| environment.variable("NO_PROXY")).unwrap_or_default();
     for name in PROXY_VARIABLES {
         let reason = match environment.variable(name).map(normalise_proxy_url) {
             None => continue,
@@ -28,12 +28,31 @@ pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &Process
             Some(Ok(url)) if proxy_points_at_this_node(&url, raw) => "points to this node itself".into(),
             Some(Ok(url)) => {
                 raw.set("upstream.proxy", RawValue::Text(url), SettingOrigin::Variable(name.into()));
-                return exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
+                return apply_exceptions(raw, environment);
             }
         };
         raw.warnings.push(format!("{name} {reason}, so the node ignores this variable"));
     }
-    Vec::new()
+}
+
+fn is_set_by_administrator(raw: &RawSettings, key: &str) -> bool {
+    raw.settings.get(key).is_some_and(|setting| setting.origin.is_administrator())
+}
+
+fn apply_exceptions(raw: &mut RawSettings, environment: &ProcessEnvironment) {
+    if is_set_by_administrator(raw, no_proxy::KEY) {
+        return;
+    }
+    let Some((name, entries)) = no_proxy::read_variable(&environment.variables) else { return };
+    let (valid, malformed): (Vec<_>, Vec<_>) = entries.into_iter().partition(|it| no_proxy::parse_entry(it).is_some());
+    raw.warnings.extend(malformed.iter().map(|entry| format!("{name}: {}", no_proxy::ignored_entry_warning(entry))));
+    raw.set(no_proxy::KEY, RawValue::Texts(valid), SettingOrigin::Variable(name.into()));
+}
+
+/// Returns whether the exceptions to the proxy come from the variable that all programs share.
+pub(super) fn has_exceptions_from_variable(raw: &RawSettings) -> bool {
+    let origin = raw.settings.get(no_proxy::KEY).map(|setting| &setting.origin);
+    matches!(origin, Some(SettingOrigin::Variable(name)) if no_proxy::VARIABLES.contains(&name.as_str()))
 }
 
 /// Normalises a proxy URL by adding the default scheme and port. The error message omits the URL, because it may

@@ -89,7 +89,7 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
         &mut raw,
         if is_workstation { WORKSTATION_CACHE_DISK_PERCENT_MAX } else { DEFAULT_CACHE_DISK_PERCENT_MAX },
     );
-    let no_proxy = environment::apply_proxy_variables(&mut raw, process_env);
+    environment::apply_proxy_variables(&mut raw, process_env);
     let (token, token_problem) = match read_token(&mut raw) {
         Ok(token) => (token, None),
         Err(problem) => (None, Some(problem)),
@@ -111,7 +111,6 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     let is_container = std::process::id() == 1;
     config.is_trial = files.is_empty() && !is_service && !is_container;
     config.site.token = token;
-    config.upstream.no_proxy = no_proxy;
     let missing = missing_keyring_warnings(&raw, &config);
     raw.warnings.extend(missing);
     Ok(LoadedConfig {

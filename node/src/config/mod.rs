@@ -9,6 +9,7 @@ mod environment;
 pub mod keys;
 mod load;
 mod mistakes;
+pub mod no_proxy;
 pub mod raw;
 mod saved;
 mod secrets;
@@ -147,13 +148,17 @@ section! {
 section! {
     /// Settings for connections to upstream hosts.
     pub struct Upstream in "upstream." {
-        /// Send all upstream requests through this proxy (default: the environment variables http_proxy, https_proxy
-        /// and no_proxy).
+        /// Send all upstream requests through this proxy (default: the environment variables http_proxy and
+        /// https_proxy).
         Site proxy: Option<ParentProxy> = unset like "http://squid.example.org:3128",
             |key| key.parse_secret(units::parse_parent_proxy,
                 "a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \
              \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows \
              `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both");
+        /// The hosts that the node reaches without the proxy, for example ["example.org", "10.0.0.0/8"] or
+        /// "example.org,10.0.0.0/8". A domain includes its subdomains, and a network applies only to URLs that have an
+        /// address. If the proxy comes from the environment, the default is the variable no_proxy.
+        Site no_proxy: Vec<String> = [], |key| key.parse_text_list(no_proxy::parse_entry, no_proxy::EXPECTED_ENTRY);
         /// Loopback or link-local hosts that clients can reach through the node, for example ["127.0.0.1:8080"].
         Machine allow: Vec<AllowedDestination> = [], |key| key.parse_text_list(
             units::parse_upstream_allow_entry,
@@ -179,11 +184,6 @@ section! {
         Site http2: bool = true, ConfigKeyReader::parse_bool;
         /// The bandwidth limit for upstream downloads of the whole site, such as "10MiB/s". "0" means no limit.
         Site rate_limit: Option<u64> = "0", ConfigKeyReader::parse_rate;
-    }
-    also {
-        /// Hosts that bypass the parent proxy: host names, `.suffixes`, addresses, CIDR ranges or `*`. They can be set
-        /// only through the `no_proxy` environment variable.
-        no_proxy: Vec<String> = |_| Ok(Vec::new());
     }
 }
 
@@ -374,8 +374,11 @@ impl Config {
 
     /// Returns the site-wide keys and sections in which this node deliberately differs from the other servers.
     pub fn own_settings(&self) -> Vec<String> {
-        let unused_proxy = (!self.upstream.uplink).then(|| "upstream.proxy".into());
-        self.site.own_settings.iter().cloned().chain(unused_proxy).collect()
+        let mut own = self.site.own_settings.clone();
+        if !self.upstream.uplink {
+            own.extend(["upstream.proxy", no_proxy::KEY].map(String::from));
+        }
+        own
     }
 
     /// Returns the TCP address for clients. It is `listen`, except on a workstation that allows no other machine.

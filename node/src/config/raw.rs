@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::mistakes::pasted_character_hint;
 use super::surroundings::COPIED_SETTINGS_FILE;
-use super::{Key, ValueKind, keys, units};
+use super::{Key, ValueKind, keys, no_proxy, units};
 
 /// Where a configuration value was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -229,7 +229,12 @@ impl TomlReader<'_> {
             }
             return self.report_problem(at, message);
         };
-        match convert_toml_value(key.kind(), value) {
+        let converted = match value.as_str() {
+            // Administrators paste the value of the variable with the same name.
+            Some(text) if name == no_proxy::KEY => parse_flag_or_variable_value(key.kind(), text),
+            _ => convert_toml_value(key.kind(), value),
+        };
+        match converted {
             Some(value) => {
                 let origin = self.file_and_line_at_offset(at);
                 self.settings.set(name, value, origin);

@@ -7,9 +7,10 @@ use std::net::IpAddr;
 use imirror_common::url::Url;
 use serde::{Deserialize, Serialize};
 
+use super::environment::has_exceptions_from_variable;
 use super::raw::{RawSettings, toml_line};
 use super::secrets::is_secret;
-use super::{Config, KeyScope, LoadedConfig, is_valid_toml, keys};
+use super::{Config, KeyScope, LoadedConfig, is_valid_toml, keys, no_proxy};
 
 /// A server's site-wide keys that do not have their default, each with its value in TOML syntax. Nodes of all versions
 /// exchange this as JSON. A value is `None` if it is withheld: it is a secret, which every workstation could request,
@@ -23,6 +24,9 @@ pub struct SiteSettings {
     /// The keys and sections in which the server deliberately differs, so that it does not know the site's values.
     #[serde(default)]
     own: Vec<String>,
+    /// Whether the absence of `upstream.no_proxy` means that the site has no exceptions. Earlier versions lack that key.
+    #[serde(default)]
+    supports_no_proxy: bool,
     /// The site-wide keys that are set on this machine, where a copy would not change them.
     #[serde(skip)]
     pub local: BTreeSet<String>,
@@ -40,15 +44,18 @@ pub struct SettingsCopy {
 impl SiteSettings {
     pub(super) fn of(raw: &RawSettings, config: &Config) -> Self {
         let defaults = RawSettings::defaults().settings;
-        let mut site = Self { name: config.name.clone(), own: config.own_settings(), ..Self::default() };
+        let mut site =
+            Self { name: config.name.clone(), own: config.own_settings(), supports_no_proxy: true, ..Self::default() };
         for (key, setting) in raw.settings.iter().filter(|(key, _)| is_site_wide(key)) {
             site.local.extend(setting.origin.is_administrator().then(|| key.clone()));
             let depends_on_machine = match (key.as_str(), &setting.value) {
                 (_, value) if defaults.get(key).is_some_and(|default| default.value == *value) => continue,
+                // The variable `no_proxy` belongs to the machine, so it is withheld together with its proxy. Earlier
+                // versions do the same, and therefore have the same fingerprints.
+                (no_proxy::KEY, _) if has_exceptions_from_variable(raw) => continue,
                 ("upstream.proxy", _) => {
                     let Some(proxy) = &config.upstream.proxy else { continue };
-                    // A file cannot express the exceptions in `no_proxy`.
-                    is_loopback(&proxy.host) || !config.upstream.no_proxy.is_empty()
+                    is_loopback(&proxy.host) || has_exceptions_from_variable(raw)
                 }
                 (_, value) => value.texts().iter().any(|it| Url::parse(it).is_ok_and(|url| is_loopback(url.host()))),
             };
@@ -78,6 +85,9 @@ impl SiteSettings {
     /// copied keeps the value of an earlier copy. Returns `None` if the result would make that configuration invalid.
     pub fn copy_for(&self, own: &LoadedConfig) -> Option<SettingsCopy> {
         let (mut copy, mut uncopied) = (SettingsCopy::default(), self.own.clone());
+        if !self.supports_no_proxy {
+            uncopied.push(no_proxy::KEY.into());
+        }
         let (known, unknown): (Vec<_>, Vec<_>) = self.values.iter().partition(|(key, _)| is_site_wide(key));
         let unsupported = |name: &str| {
             format!("Not copied: this version of imirror does not support the site's `{name}`. Upgrade this node.")
@@ -183,17 +193,27 @@ mod tests {
     #[test]
     fn setting_that_cannot_be_copied_keeps_its_earlier_value() {
         let earlier = "repos.a.upstreams = [\"http://example.org\"]\nupstream.proxy = \"example.org:3128\"\n";
-        for (first, expected) in [
-            ("upstream.proxy = 'ann:sesame@example.org'\nrepos.a.upstreams = ['http://[::1]:8080']", earlier),
-            ("upstream.proxy = 'example.net'\nsite.own_settings = ['upstream.proxy', 'repos']", earlier),
-            ("upstream.uplink = false\nrepos.a.metalink = 'http://localhost/list'", earlier),
-            ("", ""),
+        for (first, expected, notes) in [
+            ("upstream.proxy = 'ann:sesame@example.org'\nrepos.a.upstreams = ['http://[::1]:8080']", earlier, 2),
+            ("upstream.proxy = 'example.net'\nsite.own_settings = ['upstream.proxy', 'repos']", earlier, 2),
+            ("upstream.uplink = false\nrepos.a.metalink = 'http://localhost/list'", earlier, 3),
+            ("", "", 0),
         ] {
             let sent = serde_json::to_string(&load_files(first, "").site_settings).unwrap();
             assert!(!sent.contains("example.net"), "an earlier version would copy it: {sent}");
             let copy = serde_json::from_str::<SiteSettings>(&sent).unwrap().copy_for(&load_files("", earlier)).unwrap();
-            assert_eq!((copy.toml.as_str(), copy.notes.len()), (expected, expected.lines().count()), "{first}");
+            assert_eq!((copy.toml.as_str(), copy.notes.len()), (expected, notes), "{first}");
         }
+    }
+
+    #[test]
+    fn exceptions_are_copied_without_the_password_and_survive_a_copy_from_an_earlier_version() {
+        let copied = "upstream.no_proxy = [\"example.org\", \"localhost\"]\n";
+        let first = "upstream.proxy = 'ann:sesame@example.org'\nupstream.no_proxy = 'example.org, localhost'";
+        assert_eq!(load_files(first, "").site_settings.copy_for(&load_files("", "")).unwrap().toml, copied);
+        let earlier_version: SiteSettings = serde_json::from_str(r#"{"values":{}}"#).unwrap();
+        assert_eq!(earlier_version.copy_for(&load_files("", copied)).unwrap().toml, copied);
+        assert_eq!(load_files("", "").site_settings.copy_for(&load_files("", copied)).unwrap().toml, "");
     }
 
     #[test]

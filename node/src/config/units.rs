@@ -228,7 +228,7 @@ pub fn parse_client_networks(text: &str) -> Option<Vec<ClientNetwork>> {
     }
 }
 
-fn parse_network(text: &str) -> Option<IpNet> {
+pub(super) fn parse_network(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 

@@ -2,7 +2,6 @@
 //! absolute form, and everything else uses CONNECT (RFC 9110 section 9.3.6).
 
 use std::io::ErrorKind;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use base64::Engine;
@@ -14,6 +13,7 @@ use tokio::time::timeout;
 
 use super::UpstreamClient;
 use super::connect::ConnectDeadline;
+pub(super) use crate::config::no_proxy::bypasses_parent;
 use crate::config::{HostPort, ParentProxy};
 use crate::fault::{Cause, Fault, RetryPolicy};
 
@@ -260,42 +260,10 @@ pub(super) fn proxy_authorization(parent: &ParentProxy) -> Option<String> {
     parent.credentials.as_ref().map(|secret| format!("Basic {}", BASE64.encode(&secret.0)))
 }
 
-/// Returns whether requests for `host` bypass the parent proxy. `no_proxy` contains addresses, CIDR ranges, `*` and
-/// domain names. A domain also matches its subdomains, with or without a leading `.` or `*.`.
-pub(super) fn bypasses_parent(no_proxy: &[String], host: &str) -> bool {
-    no_proxy.iter().map(|entry| entry.trim().to_ascii_lowercase()).any(|entry| {
-        let name = entry.trim_start_matches('*').trim_start_matches('.');
-        let in_net = || matches!((entry.parse::<ipnet::IpNet>(), host.parse::<IpAddr>()), (Ok(net), Ok(ip)) if net.contains(&ip));
-        let is_in_domain = || host.strip_suffix(name).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'));
-        entry == "*" || !name.is_empty() && is_in_domain() || in_net()
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config;
-
-    #[test]
-    fn no_proxy_matches_domains_addresses_and_networks() {
-        let entries = ["Example.org", ".example.net", "*.example.com", "10.0.0.0/8", "2001:db8::1"].map(String::from);
-        for (host, expected) in [
-            ("example.org", true),
-            ("www.example.org", true),
-            ("badexample.org", false),
-            ("example.net", true),
-            ("a.example.net", true),
-            ("10.1.2.3", true),
-            ("11.1.2.3", false),
-            ("a.example.com", true),
-            ("2001:db8::1", true),
-            ("2001:db8::2", false),
-        ] {
-            assert_eq!(bypasses_parent(&entries, host), expected, "{host}");
-        }
-        assert!(bypasses_parent(&["*".into()], "anything"));
-        assert!(!bypasses_parent(&["".into()], "anything"));
-    }
 
     fn parent_proxy_with_credentials(credentials: Option<&str>) -> ParentProxy {
         let credentials = credentials.map(|text| config::Secret(text.into()));

@@ -120,6 +120,7 @@ repositories_only = true
 proxy = "http://user:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@squid:3128"
 allow = ["127.0.0.1:8000", "10.0.0.0/8", "[::1]:81", "192.0.2.0/24:99"]
 hosts = ["*.example.org"]
+no_proxy = ["example.org"]
 uplink = false
 through_peers = "nothing"
 connections_per_host = 4
@@ -355,7 +356,7 @@ fn environment_proxy_applies_only_if_none_is_configured() {
     let loaded = machine.load(&env).unwrap();
     let proxy = loaded.config.upstream.proxy.as_ref().unwrap();
     assert_eq!((proxy.host.as_str(), proxy.port), ("proxy.example.org", 3128));
-    assert_eq!(loaded.config.upstream.no_proxy, ["localhost", ".example.net"]);
+    assert_eq!(loaded.config.upstream.no_proxy, ["localhost", "example.net"]);
     assert_eq!(setting_origin(&loaded, "upstream.proxy"), "environment http_proxy");
 
     let variables =
@@ -380,6 +381,20 @@ fn environment_proxy_applies_only_if_none_is_configured() {
     assert_eq!((proxy.host.as_str(), proxy.port), ("squid", 1080));
     assert_eq!(loaded.config.upstream.no_proxy, ["a", "b", "c"]);
     assert_eq!(setting_origin(&loaded, "upstream.proxy"), "environment HTTPS_PROXY");
+}
+
+#[test]
+fn malformed_exception_is_an_error_in_the_key_and_a_warning_in_the_shared_variable() {
+    let error = load_from_text("upstream.no_proxy = 'example.org,10.*'").unwrap_err();
+    assert!(error.contains("`upstream.no_proxy` = \"10.*\": expected a domain"), "{error}");
+    let machine = Machine::new();
+    let variables = [("http_proxy", "proxy.example.org"), ("no_proxy", "example.org,10.*")];
+    let loaded = machine.load(&variables).unwrap();
+    assert_eq!(loaded.config.upstream.no_proxy, ["example.org"]);
+    assert!(loaded.warnings[0].contains("\"10.*\""), "{:?}", loaded.warnings);
+    assert!(loaded.site_settings.is_withheld("upstream.proxy") && loaded.site_settings.fingerprints().len() == 1);
+    machine.write("etc/imirror/imirror.toml", "upstream.no_proxy = ['example.net']");
+    assert_eq!(machine.load(&variables).unwrap().config.upstream.no_proxy, ["example.net"]);
 }
 
 #[test]
