@@ -177,6 +177,35 @@ fn another_installation_changes_only_what_it_names_and_a_failed_one_changes_noth
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn installation_adopts_the_exceptions_of_the_machine_and_a_new_node_copies_them() {
+    let lan = Lan::new(2);
+    let dir = tempfile::tempdir().unwrap();
+    let _internet = start_internet(&lan, dir.path());
+    let [first, second] = &[0, 1].map(|host| start_machine(&lan, host));
+    let internal =
+        lan.host(1).run_in_network_namespace(|| Origin::start_on(std::net::TcpListener::bind("10.77.0.2:80").unwrap()));
+    internal.set_handler(|_| Page::new(vec![1; 100]));
+    first.shell(&format!(
+        r#"echo 'deb http://10.77.0.2 stable main' >> /etc/apt/sources.list
+           echo 'Acquire::http::Proxy::10.77.0.2 "DIRECT";' > /etc/apt/apt.conf.d/proxy
+           printf 'http_proxy={PROXY}\nno_proxy=localhost,.example.net,10.*\n' > /etc/environment"#
+    ));
+    let saved = r#"upstream.no_proxy = ["10.77.0.2", "example.net"]"#;
+    for options in [String::new(), format!("--proxy {PROXY}")] {
+        let output = first.shell(&format!("rm -f {SETTINGS}; {LOCAL_BINARY} install {options}"));
+        assert!(output.contains(saved) && output.contains(r#"exception "10.*""#), "{output}");
+    }
+    first.shell("curl -fsS --noproxy '' -x localhost:3142 http://10.77.0.2/a_1_all.deb");
+
+    second.shell("echo no_proxy=example.com > /etc/environment");
+    let shown: serde_json::Value = serde_json::from_str(&first.shell("imirror site show --json")).unwrap();
+    let output = second.shell(&format!("{} --proxy {PROXY}", shown["install"].as_str().unwrap()));
+    assert!(output.contains(saved) && output.contains("no_proxy=10.77.0.2,example.net,example.com"), "{output}");
+    assert!(!second.shell(&format!("cat {SETTINGS}")).contains("no_proxy"));
+}
+
+#[test]
 #[ignore = "needs nginx"]
 fn doctor_does_not_take_a_web_server_for_a_proxy() {
     let server = Nginx::start_mirror("return 200;");

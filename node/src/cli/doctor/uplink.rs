@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Finding, block_on_probe, failure_finding, ok_finding, upstream_http_client, warning_finding};
-use crate::cli::install::parent_proxy::{ProxyCandidate, lacks_direct_route};
+use crate::cli::install::parent_proxy::ProxyCandidate;
 use crate::cli::{control, parse_node_response};
 use crate::config::Config;
 use crate::content::Url;
@@ -21,7 +21,7 @@ pub(super) fn check_uplink(config: &Config, is_service: bool) -> Vec<Finding> {
     let check: UplinkCheck = of_node.and_then(parse_node_response).unwrap_or_else(without_node);
     let may_need_proxy = check.proxy == ParentProxyCheck::NotConfigured && !matches!(check.download, Some(Ok(_)));
     let candidate = (is_service && config.upstream.uplink && may_need_proxy).then(|| ProxyCandidate::find(None));
-    match candidate.flatten().filter(|_| lacks_direct_route()) {
+    match candidate.flatten().filter(ProxyCandidate::is_needed) {
         Some(proxy) => {
             let found = format!("none configured, but no repository is reachable directly, and {}", proxy.describe());
             vec![Finding { advice: proxy.advice(), ..warning_finding("parent proxy", found, "") }]

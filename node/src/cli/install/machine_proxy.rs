@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::ToSocketAddrs;
 use std::path::Path;
 
 use imirror_common::proxy_url::ProxyUrl;
@@ -9,8 +10,14 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::machine::command_output;
 use crate::config::units::DEFAULT_HTTP_PROXY_PORT;
-use crate::config::{PROXY_VARIABLES, ProcessEnvironment};
+use crate::config::{PROXY_VARIABLES, ParentProxy, ProcessEnvironment};
 use crate::content::Url;
+
+// These are the sources of proxy settings, with the names that they have in messages.
+pub(super) const APT: &str = "apt";
+pub(super) const DNF: &str = "dnf";
+pub(super) const ENVIRONMENT: &str = "the environment";
+pub(super) const ENVIRONMENT_FILE: &str = "/etc/environment";
 
 const APT_DEFAULT_PROXY_PORT: u16 = 80;
 
@@ -41,7 +48,7 @@ impl MachineProxy {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let apt = command_output("apt-config", &["shell", "a", "Acquire::http::Proxy", "b", "Acquire::https::Proxy"]);
         let variables = ProcessEnvironment::capture().variables;
-        Self::parse(&apt.unwrap_or_default(), &read("/etc/dnf/dnf.conf"), &variables, &read("/etc/environment"))
+        Self::parse(&apt.unwrap_or_default(), &read("/etc/dnf/dnf.conf"), &variables, &read(ENVIRONMENT_FILE))
     }
 
     /// `apt` is the output of `apt-config shell`. sudo removes the variables, so their file is read as well.
@@ -54,12 +61,10 @@ impl MachineProxy {
         };
         // apt also accepts the words DIRECT and false.
         for text in assignments(apt).into_values().filter(|text| text.contains("://")) {
-            add("apt", &text, APT_DEFAULT_PROXY_PORT);
+            add(APT, &text, APT_DEFAULT_PROXY_PORT);
         }
-        add("dnf", &dnf_proxy(dnf_conf).unwrap_or_default(), DEFAULT_HTTP_PROXY_PORT);
-        for (source, variables) in
-            [("the environment", variables), ("/etc/environment", &assignments(environment_file))]
-        {
+        add(DNF, &dnf_proxy(dnf_conf).unwrap_or_default(), DEFAULT_HTTP_PROXY_PORT);
+        for (source, variables) in [(ENVIRONMENT, variables), (ENVIRONMENT_FILE, &assignments(environment_file))] {
             for text in PROXY_VARIABLES.iter().filter_map(|name| variables.get(*name)) {
                 add(source, text, DEFAULT_HTTP_PROXY_PORT);
             }
@@ -69,6 +74,16 @@ impl MachineProxy {
 
     pub(super) fn address(&self) -> String {
         self.url.address(DEFAULT_HTTP_PROXY_PORT)
+    }
+
+    /// Returns whether this proxy is `parent`, possibly under another name.
+    pub(super) fn is_same_server(&self, parent: &ParentProxy) -> bool {
+        let resolve = |host: &str| Vec::from_iter((host, parent.port).to_socket_addrs().into_iter().flatten());
+        let shares_address = || {
+            let addresses = resolve(&parent.host);
+            resolve(&self.url.host).iter().any(|address| addresses.contains(address))
+        };
+        self.url.port == Some(parent.port) && (self.url.host == parent.host || shares_address())
     }
 
     pub(super) fn full_url(&self) -> String {
@@ -83,7 +98,7 @@ impl MachineProxy {
 }
 
 /// Parses lines of the form `NAME=VALUE`, with the quotes of a shell.
-fn assignments(text: &str) -> BTreeMap<String, String> {
+pub(super) fn assignments(text: &str) -> BTreeMap<String, String> {
     let words = text.lines().filter_map(shlex::split).flatten();
     words.filter_map(|word| word.split_once('=').map(|(name, value)| (name.into(), value.into()))).collect()
 }
@@ -111,7 +126,7 @@ pub(super) fn repository_servers() -> Vec<Url> {
     servers_in(&files.filter_map(|file| fs::read_to_string(file).ok()).collect::<Vec<_>>().join("\n"))
 }
 
-fn servers_in(sources: &str) -> Vec<Url> {
+pub(super) fn servers_in(sources: &str) -> Vec<Url> {
     let lines = sources.lines().filter(|line| !line.trim_start().starts_with('#'));
     let mut servers = Vec::new();
     for (scheme, rest) in lines.flat_map(|line| line.split([' ', '\t', '='])).filter_map(|word| word.split_once("://"))

@@ -5,6 +5,7 @@ pub(super) mod apt_cacher_ng;
 mod files;
 mod interruption;
 mod machine;
+mod machine_exceptions;
 mod machine_proxy;
 pub(super) mod parent_proxy;
 mod settings;
@@ -256,7 +257,7 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
             let write = |path: &Path, bytes: &[u8]| replaced.install(path.into(), bytes);
             report += &site_settings::copy_for_join(&load()?, token, options.node, write);
         }
-        report += &parent_proxy::adopt_from_machine(&load()?, options.node, &mut replaced)?;
+        report += &parent_proxy::adopt_from_machine(flags, options.node, &mut replaced)?;
         interruption.check()?;
         // Decide on a restart before installing the binaries for other architectures. The node reads those binaries
         // from disk on demand, so changing them needs no restart.

@@ -7,10 +7,11 @@ use anyhow::bail;
 use futures_util::future::join_all;
 
 use super::files::ReplacedFiles;
+use super::machine_exceptions::MachineExceptions;
 use super::machine_proxy::{MachineProxy, repository_servers};
 use super::settings;
 use crate::cli::{detect, doctor, request_node_api};
-use crate::config::{CommandLineOverrides, Config, LoadedConfig};
+use crate::config::{CommandLineOverrides, Config, LoadedConfig, no_proxy};
 use crate::content::Url;
 use crate::os::net;
 use crate::telemetry::status::{ParentProxyCheck, Status};
@@ -33,8 +34,7 @@ pub(super) fn check_given(
     planned: &Config,
     node: Option<SocketAddr>,
 ) -> anyhow::Result<()> {
-    let is_given = flags.settings.iter().any(|(_, key, _)| key == PROXY_KEY);
-    if !is_given {
+    if !is_given(flags) {
         return Ok(());
     }
     if is_node_of_site(planned, node) {
@@ -48,9 +48,59 @@ pub(super) fn check_given(
     Ok(())
 }
 
+fn is_given(flags: &CommandLineOverrides) -> bool {
+    flags.settings.iter().any(|(_, key, _)| key == PROXY_KEY)
+}
+
+/// Completes the service's saved settings with this machine's proxy and its exceptions. Returns a message for the user.
+pub(super) fn adopt_from_machine(
+    flags: &CommandLineOverrides,
+    node: Option<SocketAddr>,
+    replaced: &mut ReplacedFiles,
+) -> anyhow::Result<String> {
+    let load = || settings::load_as_service(&CommandLineOverrides::default());
+    let before = load()?;
+    let report = adopt_proxy(&before, node, replaced)?;
+    let is_proxy_new = is_given(flags) || before.config.upstream.proxy.is_none();
+    Ok(report + &adopt_exceptions(&load()?, is_proxy_new, replaced)?)
+}
+
+/// Saves this machine's exceptions with a new proxy. In other cases, the message only has the command that adds them,
+/// because an upgrade must not change routes, and a saved list would override the site's list.
+fn adopt_exceptions(loaded: &LoadedConfig, is_proxy_new: bool, replaced: &mut ReplacedFiles) -> anyhow::Result<String> {
+    let upstream = &loaded.config.upstream;
+    let Some(proxy) = &upstream.proxy else { return Ok(String::new()) };
+    if !upstream.uplink || loaded.sources.is_set_by_administrator(no_proxy::KEY) {
+        return Ok(String::new());
+    }
+    let MachineExceptions { valid: mut missing, malformed } = MachineExceptions::read(proxy);
+    let warnings: String =
+        malformed.iter().map(|it| format!("Warning: {}.\n", no_proxy::ignored_entry_warning(it))).collect();
+    missing.retain(|entry| !no_proxy::bypasses_parent(&upstream.no_proxy, entry));
+    if upstream.allow.is_empty() {
+        // Most machines list these hosts, to which the node may not connect. They would only make servers differ.
+        missing.retain(|entry| !["localhost", "127.0.0.1", "127.0.0.0/8", "::1"].contains(&entry.as_str()));
+    }
+    if missing.is_empty() {
+        return Ok(warnings);
+    }
+    let all = [upstream.no_proxy.as_slice(), &missing].concat().join(",");
+    if is_proxy_new && upstream.no_proxy.is_empty() {
+        let settings = vec![("--set".into(), no_proxy::KEY.into(), all)];
+        let saved = settings::save(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, replaced)?;
+        return Ok(format!("{warnings}This machine reaches some hosts without the proxy. {saved}"));
+    }
+    Ok(format!(
+        "{warnings}This machine reaches {} without the proxy. If the node must do the same, run: sudo imirror install \
+         --set {}\n",
+        missing.join(", "),
+        quote_for_shell(&format!("{}={all}", no_proxy::KEY))
+    ))
+}
+
 /// Saves this machine's own proxy for a service that has none and needs one. Returns a message for the user, which has
 /// the command that adopts the proxy if the need is not certain.
-pub(super) fn adopt_from_machine(
+fn adopt_proxy(
     loaded: &LoadedConfig,
     node: Option<SocketAddr>,
     replaced: &mut ReplacedFiles,
@@ -66,8 +116,8 @@ pub(super) fn adopt_from_machine(
         return Ok(String::new());
     }
     let is_accepted =
-        || matches!(doctor::check_parent_proxy(&candidate.config, repository_servers()), ParentProxyCheck::Accepted(_));
-    if lacks_direct_route() && is_accepted() {
+        || matches!(doctor::check_parent_proxy(&candidate.config, candidate.servers()), ParentProxyCheck::Accepted(_));
+    if candidate.is_needed() && is_accepted() {
         let (source, saved) = (&candidate.proxy.source, settings::save(&candidate.flags, replaced)?);
         return Ok(format!("This machine reaches its repositories only through the proxy of {source}.\n{saved}"));
     }
@@ -93,6 +143,18 @@ impl ProxyCandidate {
             let is_node = is_node_of_site(&config, joined) || detect::node_responds_to_health_check(&proxy.address());
             (!is_node).then_some(Self { proxy, flags, config })
         })
+    }
+
+    /// Returns the servers of this machine's repositories, except those that bypass the proxy.
+    fn servers(&self) -> Vec<Url> {
+        let upstream = &self.config.upstream;
+        let mut exceptions = upstream.proxy.as_ref().map(MachineExceptions::read).unwrap_or_default().valid;
+        exceptions.extend_from_slice(&upstream.no_proxy);
+        repository_servers().into_iter().filter(|url| !no_proxy::bypasses_parent(&exceptions, url.host())).collect()
+    }
+
+    pub(in crate::cli) fn is_needed(&self) -> bool {
+        lacks_direct_route(&self.servers())
     }
 
     pub(in crate::cli) fn describe(&self) -> String {
@@ -121,13 +183,12 @@ fn is_node_of_site(config: &Config, joined: Option<SocketAddr>) -> bool {
     })
 }
 
-/// Returns whether this machine has repositories, and can connect to none of their servers without a proxy.
-pub(in crate::cli) fn lacks_direct_route() -> bool {
+/// Returns whether there are `servers`, and this machine can connect to none of them without a proxy.
+fn lacks_direct_route(servers: &[Url]) -> bool {
     let connect = async |url: &Url| {
         let connection = tokio::net::TcpStream::connect((url.host(), url.port()));
         matches!(tokio::time::timeout(DIRECT_CONNECTION_TIMEOUT, connection).await, Ok(Ok(_)))
     };
-    let servers = repository_servers();
     let results = doctor::block_on_probe(async { join_all(servers.iter().map(connect)).await }).unwrap_or_default();
     !results.is_empty() && !results.contains(&true)
 }

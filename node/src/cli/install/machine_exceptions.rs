@@ -1,0 +1,90 @@
+//! Reads the hosts that this machine's own programs reach without their proxy.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use super::machine::command_output;
+use super::machine_proxy::{APT, DNF, ENVIRONMENT, ENVIRONMENT_FILE, MachineProxy, assignments, servers_in};
+use crate::config::{ParentProxy, ProcessEnvironment, no_proxy};
+
+/// This machine's exceptions to one proxy.
+#[derive(Debug, Default)]
+pub(super) struct MachineExceptions {
+    /// The entries for `upstream.no_proxy`, sorted, so that machines with the same exceptions have the same setting.
+    pub(super) valid: Vec<String>,
+    pub(super) malformed: BTreeSet<String>,
+}
+
+impl MachineExceptions {
+    pub(super) fn read(parent: &ParentProxy) -> Self {
+        let query = ["dump", "--format", "%f=%v%n", "Acquire::http::Proxy", "Acquire::https::Proxy"];
+        let dnf_files = fs::read_dir("/etc/yum.repos.d").into_iter().flatten().flatten().map(|entry| entry.path());
+        let dnf_files = dnf_files.filter(|path| path.extension().is_some_and(|it| it == "repo"));
+        let dnf_repositories: Vec<String> = dnf_files.filter_map(|path| fs::read_to_string(path).ok()).collect();
+        let in_variable = |variables| no_proxy::read_variable(&variables).unwrap_or_default().1;
+        let sources = [
+            (APT, direct_hosts_of_apt(&command_output("apt-config", &query).unwrap_or_default())),
+            (DNF, direct_hosts_of_dnf(&dnf_repositories.join("\n"))),
+            (ENVIRONMENT, in_variable(ProcessEnvironment::capture().variables)),
+            (ENVIRONMENT_FILE, in_variable(assignments(&fs::read_to_string(ENVIRONMENT_FILE).unwrap_or_default()))),
+        ];
+        Self::select(&sources, &MachineProxy::all(), parent)
+    }
+
+    /// Omits each source that has another proxy. Hosts that bypass an apt cache, for example, can still need `parent`.
+    fn select(sources: &[(&str, Vec<String>)], proxies: &[MachineProxy], parent: &ParentProxy) -> Self {
+        let applies = |source: &str| {
+            let own: Vec<_> = proxies.iter().filter(|proxy| proxy.source == source).collect();
+            own.is_empty() || own.iter().any(|proxy| proxy.is_same_server(parent))
+        };
+        let mut valid = BTreeSet::new();
+        let mut malformed = BTreeSet::new();
+        for entry in sources.iter().filter(|(source, _)| applies(source)).flat_map(|(_, entries)| entries) {
+            match no_proxy::parse_entry(entry) {
+                Some(entry) => valid.insert(entry),
+                None => malformed.insert(entry.clone()),
+            };
+        }
+        // This entry would turn off the proxy that the administrator has just named.
+        valid.remove("*");
+        Self { valid: valid.into_iter().collect(), malformed }
+    }
+}
+
+/// `settings` has lines such as `Acquire::http::Proxy::HOST=DIRECT`.
+fn direct_hosts_of_apt(settings: &str) -> Vec<String> {
+    let hosts = settings.lines().filter_map(|line| line.strip_suffix("=DIRECT")?.splitn(4, "::").nth(3));
+    hosts.map(str::to_owned).collect()
+}
+
+/// Returns the hosts of the repositories that turn off dnf's proxy.
+fn direct_hosts_of_dnf(repositories: &str) -> Vec<String> {
+    let turns_off_proxy = |line: &str| matches!(&*line.replace([' ', '\t'], ""), "proxy=" | "proxy=_none_");
+    let sections = repositories.split("\n[").filter(|section| section.lines().any(turns_off_proxy));
+    sections.flat_map(servers_in).map(|url| url.host().to_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::units::parse_parent_proxy;
+
+    #[test]
+    fn direct_hosts_are_found_in_the_settings_of_apt_and_dnf() {
+        let apt = "Acquire::https::Proxy=DIRECT\nAcquire::http::proxy::a.example.org=DIRECT\n\
+                   Acquire::http::Proxy::b.example.org=http://example.org\n";
+        assert_eq!(direct_hosts_of_apt(apt), ["a.example.org"]);
+        let dnf = "[a]\nbaseurl=http://a.example.org:81/a\nproxy = _none_\n[b]\nbaseurl=http://b.example.org\n#proxy=";
+        assert_eq!(direct_hosts_of_dnf(dnf), ["a.example.org"]);
+    }
+
+    #[test]
+    fn exceptions_to_another_proxy_are_omitted() {
+        let proxies = [MachineProxy { source: APT.into(), url: "192.0.2.1:3142".parse().unwrap() }];
+        let sources = [(APT, vec!["b".into()]), (ENVIRONMENT, [".a", "a", "*", "<local>"].map(String::from).into())];
+        let select = |parent| MachineExceptions::select(&sources, &proxies, &parse_parent_proxy(parent).unwrap());
+        assert_eq!(select("ann:sesame@192.0.2.1:3142").valid, ["a", "b"]);
+        assert_eq!(select("192.0.2.1:3128").valid, ["a"]);
+        assert!(select("192.0.2.1:3128").malformed.contains("<local>"));
+    }
+}
