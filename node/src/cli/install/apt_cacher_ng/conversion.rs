@@ -10,6 +10,7 @@ use toml::{Table, Value};
 use super::settings::Settings;
 use super::tunnel_pattern;
 use crate::config::{self, units};
+use crate::content::Url;
 
 /// The remapping rules that apt-cacher-ng is installed with. They are carried over only if they have been used or
 /// have been given backends.
@@ -47,6 +48,9 @@ const NOTICEABLE_OPTIONS: [(&[&str], &str); 7] = [
 const HARMLESS_VALUES: [&str; 4] =
     ["0", "/etc/ssl/certs", "/etc/ssl/certs/ca-certificates.crt", "acng-doc /usr/share/doc/apt-cacher-ng"];
 
+/// The flag with which a rule bypasses the proxy.
+const DIRECT_FLAG: &str = "proxy=";
+
 const DEFAULT_PORT: u16 = 3142;
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
@@ -71,11 +75,15 @@ pub(super) struct Conversion {
 impl Conversion {
     pub(super) fn of(settings: &Settings) -> Self {
         let (config, result, dropped) = Default::default();
-        let mut converter = Converter { settings, config, result, dropped };
+        let mut converter = Converter { settings, config, result, dropped, direct_hosts: BTreeSet::new() };
         converter.convert_address();
         converter.convert_upstream();
         converter.convert_restrictions();
         settings.rules.iter().for_each(|(rule, lines)| converter.convert_rule(rule, lines));
+        if !converter.direct_hosts.is_empty() {
+            let hosts = Vec::from_iter(converter.direct_hosts.clone());
+            converter.set(DIRECT_FLAG, "upstream", "no_proxy", hosts);
+        }
         converter.report_other_options();
         let Converter { config, mut result, dropped, .. } = converter;
         if !dropped.is_empty() {
@@ -91,6 +99,8 @@ struct Converter<'a> {
     result: Conversion,
     /// The names of the options that are not carried over, and that clients will not miss.
     dropped: BTreeSet<String>,
+    /// The hosts of the rules that have [`DIRECT_FLAG`].
+    direct_hosts: BTreeSet<String>,
 }
 
 impl Converter<'_> {
@@ -206,7 +216,13 @@ impl Converter<'_> {
         let (settings, option) = (self.settings, format!("Remap-{rule}"));
         let words =
             |field| lines.iter().filter_map(move |line| line.split(';').nth(field)).flat_map(str::split_whitespace);
-        if words(2).next().is_some() {
+        if words(2).any(|flag| flag == DIRECT_FLAG) {
+            // A rule without backends downloads from the requested URLs.
+            let field = usize::from(words(1).next().is_some());
+            let urls = self.base_urls(&option, words(field).filter(|word| !word.starts_with('/')));
+            self.direct_hosts.extend(urls.iter().filter_map(|url| Some(Url::parse(url).ok()?.host().to_owned())));
+        }
+        if words(2).any(|flag| flag != DIRECT_FLAG) {
             self.report_loss(&format!("The third field of {option}"), "The node ignores its proxy and other flags.");
         }
         // A rule without backends only merges the caches of mirrors, which a node does by itself.

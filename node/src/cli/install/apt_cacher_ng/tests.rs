@@ -33,6 +33,17 @@ fn proxy_and_used_or_own_rules_are_carried_over_without_printing_the_password() 
 }
 
 #[test]
+fn rule_without_a_proxy_becomes_an_exception() {
+    let dir = tempfile::tempdir().unwrap();
+    let rules = "Proxy: http://proxy.example.org\nRemap-a: http://alias.example.org ; http://a.example.org:81 ; proxy=\n\
+                 Remap-b: http://b.example.org/apt ; ; proxy=\nRemap-c: /c ; http://c.example.org";
+    fs::write(dir.path().join("acng.conf"), rules).unwrap();
+    let Conversion { toml, warnings, .. } = Conversion::of(&Settings::read(dir.path()));
+    assert!(toml.contains(r#"no_proxy = ["a.example.org", "b.example.org"]"#), "{toml}");
+    assert!(warnings.is_empty(), "{warnings:?}");
+}
+
+#[test]
 fn missing_configuration_yields_the_default_steps() {
     let steps = switching_steps(Path::new("/nonexistent"), Some("sudo imirror install"));
     assert!(steps.contains("import /var/cache/apt-cacher-ng"), "{steps}");
