@@ -253,3 +253,28 @@ fn exception_bypasses_the_proxy_and_lifts_no_restriction() {
     }
     assert_eq!(mirror.requests("/a_1_all.deb").len(), 1);
 }
+
+#[test]
+fn refusal_by_the_proxy_is_reported_with_its_own_remedy() {
+    for (status, error, headline, remedy) in [
+        (403, "ERR_ACCESS_DENIED", "intranet.example.org", "`[upstream] no_proxy`"),
+        (407, "ERR_CACHE_ACCESS_DENIED", "the proxy rejects lab1's password", "imirror install --proxy"),
+    ] {
+        let proxy = Origin::start();
+        proxy.set_handler(move |request| {
+            if request.path.ends_with("/a_1_all.deb") {
+                return Page::new(vec![1; 100]);
+            }
+            Page::new(Vec::new()).with_status(status).with_header(&format!("X-Squid-Error: {error} 0"))
+        });
+        let node = Node::start(&[], &format!("proxy = 'ann:sesame@{}'", proxy.address()));
+        assert_eq!(node.get("http://deb.example.org/a_1_all.deb").status, 200);
+        let host = if status == 407 { "deb.example.org" } else { "intranet.example.org" };
+        node.get(&format!("http://{host}/b_1_all.deb"));
+        let shown = || run_command(&mut node.command(&["status"]));
+        node.wait_for(|| shown().contains(remedy));
+        for text in [shown(), String::from_utf8(node.doctor().stdout).unwrap()] {
+            assert!(text.contains(headline) && text.contains(remedy) && !text.contains("uplink = false"), "{text}");
+        }
+    }
+}

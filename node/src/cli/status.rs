@@ -8,8 +8,8 @@ use super::screen::{format_bytes, format_duration, format_percent, truncate};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
-    ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage, Problem, ProblemKind,
-    RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
+    ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage, Problem, RecentFailure,
+    RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
 };
 use crate::telemetry::text::{replace_control_characters, shorten_for_display};
 use crate::web::setup;
@@ -84,8 +84,7 @@ fn add_problems(screen: &mut StatusScreen, problems: &[Problem], is_service: boo
         screen.add_list(&of_kind[0].kind.label(), 2, of_kind, ToString::to_string);
     }
     if problems.iter().any(|problem| !problem.advice.is_empty()) {
-        let is_cut_off = problems.iter().any(|problem| problem.kind == ProblemKind::Unreachable);
-        let hint = if is_cut_off { "Check `[upstream] proxy`. " } else { "" };
+        let hint = problems.iter().find_map(|problem| problem.hint).map(|hint| format!("{hint}. ")).unwrap_or_default();
         screen.add_row("", &format!("{hint}Run `{}imirror doctor` for advice.", if is_service { "sudo " } else { "" }));
     }
 }

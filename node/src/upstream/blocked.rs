@@ -4,6 +4,7 @@
 use http::{HeaderMap, StatusCode};
 
 use super::health::host_and_port;
+use super::parent::EXCEPTION_ADVICE;
 use super::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
 use super::{UpstreamClient, UpstreamResponse, parent};
 use crate::config::ParentProxy;
@@ -70,12 +71,14 @@ fn fault_for_proxy_block_page(
     let (host, code) = (url.host(), status.as_u16());
     let advice = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
     match parent {
-        Some(proxy) if is_denied_by_squid => {
-            Some(parent::parent_proxy_fault(proxy, format!("its access rules deny the request ({code}): {}", advice())))
-        }
+        Some(proxy) if is_denied_by_squid => Some(parent::parent_proxy_fault(
+            proxy,
+            format!("its access rules deny the request ({code}): {}. {EXCEPTION_ADVICE}", advice()),
+        )),
         Some(proxy) if is_page || is_refusal_page(status, headers) => {
             let detail = format!(
-                "received a web page instead of a package ({code}). If the page comes from the proxy, {}",
+                "received a web page instead of a package ({code}). If the page comes from the proxy, {}. \
+                 {EXCEPTION_ADVICE}",
                 advice()
             );
             Some(parent::parent_proxy_fault(proxy, detail))

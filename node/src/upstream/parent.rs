@@ -16,9 +16,13 @@ use super::connect::ConnectDeadline;
 pub(super) use crate::config::no_proxy::bypasses_parent;
 use crate::config::{HostPort, ParentProxy};
 use crate::fault::{Cause, Fault, RetryPolicy};
+use crate::telemetry::status::Health;
 
 /// Maximum size of the headers in a response to CONNECT, in bytes.
 const PROXY_RESPONSE_HEADER_BYTES_MAX: usize = 8 * 1024;
+
+/// The remedy for a host that the parent proxy refuses or cannot reach.
+pub(super) const EXCEPTION_ADVICE: &str = "If the host is internal, add it to `[upstream] no_proxy`";
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 pub(super) fn format_host_and_port(host: &str, port: u16) -> String {
@@ -178,10 +182,12 @@ where
             let advice = "ask the proxy's administrator to allow this request from this machine";
             Err(proxy_access_denied_fault(
                 parent,
-                format!("CONNECT {target}: its access rules deny the request (403): {advice}"),
+                format!("CONNECT {target}: its access rules deny the request (403): {advice}. {EXCEPTION_ADVICE}"),
             ))
         }
-        Some(status) => Err(parent_proxy_fault(parent, format!("CONNECT {target} failed with status {status}"))),
+        Some(status) => {
+            Err(parent_proxy_fault(parent, format!("CONNECT {target} failed with status {status}. {EXCEPTION_ADVICE}")))
+        }
         None => Err(parent_proxy_fault(parent, format!("the response to CONNECT {target} is not valid HTTP"))),
     }
 }
@@ -198,10 +204,8 @@ pub(super) fn explain_407<'a>(parent: &ParentProxy, challenges: impl IntoIterato
             schemes.join(" or ")
         ),
         // This message has no example URL, because the credentials in any URL are redacted from messages.
-        None => {
-            "the proxy requires authentication (407). Add `USER:PASSWORD@` before the host in `[upstream] proxy`".into()
-        }
-        Some(_) => "the proxy rejected the user name and password (407). Correct them in `[upstream] proxy`".into(),
+        None => format!("{}. Add `USER:PASSWORD@` before the host in `[upstream] proxy`", Health::PROXY_LOGIN_MISSING),
+        Some(_) => format!("{}. Correct them in `[upstream] proxy`", Health::PROXY_LOGIN_REJECTED),
     }
 }
 
@@ -316,6 +320,7 @@ mod tests {
         for (response, expected_text) in [
             (&b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n"[..], "rejected the user"),
             (b"HTTP/1.1 403 Forbidden\r\n\r\n", "rules"),
+            (b"HTTP/1.1 403 Forbidden\r\n\r\n", "no_proxy"),
             (b"HTTP/1.0 503 No\r\n\r\n", "503"),
             (b"HTTP/1.1 508 Loop Detected\r\n\r\n", "proxy loop"),
             (b"HTTP/1.1 2000 OK\r\n\r\n", "not valid HTTP"),

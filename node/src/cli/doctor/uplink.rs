@@ -7,7 +7,7 @@ use crate::cli::install::parent_proxy::ProxyCandidate;
 use crate::cli::{control, parse_node_response};
 use crate::config::Config;
 use crate::content::Url;
-use crate::telemetry::status::{ParentProxyCheck, UplinkCheck};
+use crate::telemetry::status::{Health, ParentProxyCheck, UplinkCheck};
 use crate::web::endpoint::Endpoint;
 
 /// The node gives up sooner than this.
@@ -55,8 +55,13 @@ fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck, has_uplink: boo
             subject,
             format!("{address} denies requests for the site's repositories (403)"),
             "Ask the proxy's administrator to allow them for this machine. In squid.conf, that line must come before \
-             `http_access deny all`.",
+             `http_access deny all`. Add internal hosts to `[upstream] no_proxy` instead.",
         ),
+        (Failed(reason), _)
+            if reason.contains(Health::PROXY_LOGIN_REJECTED) || reason.contains(Health::PROXY_LOGIN_MISSING) =>
+        {
+            failure_finding(subject, reason, "Run `sudo imirror install --proxy 'http://USER:PASSWORD@HOST:PORT'`.")
+        }
         (Failed(reason), _) => failure_finding(
             subject,
             reason,

@@ -79,7 +79,9 @@ fn busy_node_status() -> (Status, Health) {
     };
     let health = Health {
         degraded: vec!["the cache directory is read-only".into()],
-        unreachable: vec!["example.net: example.net refused the connection".into(); 3],
+        unreachable: ["net", "org", "com"]
+            .map(|it| format!("example.{it}: example.{it} refused the connection"))
+            .into(),
         ..Health::default()
     };
     (status, health)

@@ -5,12 +5,20 @@ use std::time::Duration;
 
 use imirror_common::sort::SharedSort;
 
-use super::{Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
+use super::{ClientError, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::{quote_for_shell, shorten_for_display};
 
 /// How long a refused client is mentioned. The list of clients keeps showing it.
 const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
+
+const REFUSED_HOST_HINT: &str = "Check `[upstream] no_proxy`";
+
+/// Nodes of all versions report their health as text, so these phrases must not change.
+impl Health {
+    pub const PROXY_LOGIN_REJECTED: &str = "the proxy rejected the user name and password (407)";
+    pub const PROXY_LOGIN_MISSING: &str = "the proxy requires authentication (407)";
+}
 
 /// The kinds of problem, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,12 +86,23 @@ pub struct Problem {
     pub details: String,
     /// The remedy, or an empty string.
     pub advice: String,
+    /// The remedy in a few words, for a view that omits the advice.
+    pub hint: Option<&'static str>,
 }
 
 impl Problem {
     pub(super) fn new(kind: ProblemKind, subject: &str, summary: String, advice: &str) -> Self {
         let (reason, details) = Default::default();
-        Self { kind, subject: subject.into(), is_own: false, summary, reason, details, advice: advice.into() }
+        Self {
+            kind,
+            subject: subject.into(),
+            is_own: false,
+            summary,
+            reason,
+            details,
+            advice: advice.into(),
+            hint: None,
+        }
     }
 
     /// Sets the cause. Any text after its first semicolon becomes the details.
@@ -153,7 +172,13 @@ impl Status {
 
     fn client_problems(&self, now: Timestamp) -> Vec<Problem> {
         let notes = self.site_client_notes().into_iter().map(|note| {
-            Problem::new(ProblemKind::Client, &note.first.client, note.describe(), "Check the package sources there")
+            let problem = |advice| Problem::new(ProblemKind::Client, &note.first.client, note.describe(), advice);
+            if is_refused_by_proxy(&note.first.why) {
+                let advice = "If the host is internal, add it to `[upstream] no_proxy`. Otherwise check the proxy's rules \
+                              and that client's package sources";
+                return Problem { hint: Some(REFUSED_HOST_HINT), ..problem(advice) };
+            }
+            problem("Check the package sources there")
         });
         let mut refused = self.site_refused_clients();
         refused.retain(|(_, client)| now.since(client.last_seen) < REFUSAL_NOTE_LIFETIME);
@@ -176,17 +201,48 @@ fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> V
             "Free some disk space, or remount the disk read-write. Until then, files are served but not cached";
         add(ProblemKind::Degraded, format!("{node} is degraded"), reason, advice);
     }
-    for entry in &health.unreachable {
-        let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
-        let advice = "Check that machine's uplink and firewall, `[upstream] proxy` and the proxy's rules. If it is meant to \
-                      have no uplink, set `[upstream] uplink = false`";
-        add(ProblemKind::Unreachable, format!("{node} cannot reach {server}"), reason, advice);
-    }
     for entry in &health.checksum_mismatches {
         let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
         let advice =
             format!("The node {node} now tries other mirrors first. If this continues, tell the server's operator");
         add(ProblemKind::Mismatch, format!("checksum mismatch at {server}"), reason, &advice);
     }
+    for problem in health.unreachable.iter().map(|entry| unreachable_problem(node, entry)) {
+        // A wrong password is one problem, however many hosts it affects.
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
     problems
+}
+
+/// Describes an entry of [`Health::unreachable`], with the remedy for its cause.
+fn unreachable_problem(node: &str, entry: &str) -> Problem {
+    let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
+    let problem = |summary, advice: &str, hint| Problem {
+        hint: Some(hint),
+        ..Problem::new(ProblemKind::Unreachable, node, summary, advice)
+    };
+    let login_problem = |summary| {
+        let advice = format!("Run `sudo imirror install --proxy 'http://USER:PASSWORD@HOST:PORT'` on {node}");
+        problem(summary, &advice, "Run `sudo imirror install --proxy URL` on that node")
+    };
+    if reason.contains(Health::PROXY_LOGIN_REJECTED) {
+        return login_problem(format!("the proxy rejects {node}'s password"));
+    }
+    if reason.contains(Health::PROXY_LOGIN_MISSING) {
+        return login_problem(format!("the proxy requires a password from {node}"));
+    }
+    let summary = format!("{node} cannot reach {server}");
+    if is_refused_by_proxy(reason) {
+        let advice = "Check the proxy's rules and `[upstream] proxy`. Internal hosts belong in `[upstream] no_proxy`";
+        return problem(summary, advice, REFUSED_HOST_HINT).because(reason);
+    }
+    let advice = "Check that machine's uplink and firewall, `[upstream] proxy` and the proxy's rules. If it is meant to \
+                  have no uplink, set `[upstream] uplink = false`";
+    problem(summary, advice, "Check `[upstream] proxy`").because(reason)
+}
+
+fn is_refused_by_proxy(reason: &str) -> bool {
+    reason.starts_with(&ClientError::describe_cause_label("parent-proxy"))
 }
