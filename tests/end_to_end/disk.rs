@@ -247,6 +247,42 @@ fn read_only_disk_is_bypassed() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
+fn node_starts_on_a_read_only_disk_serves_its_files_and_caches_again_after_the_repair() {
+    let clean_stop: fn(&mut Node) = Node::stop;
+    for (stop, damage, downloads) in [
+        (clean_stop, ":", 1),
+        (Node::kill, ":", 1),
+        (Node::kill, "echo damaged > index.redb", 2),
+        (Node::kill, "rm -r ./*", 2),
+    ] {
+        let (origin, mut node) = start_node_with_small_disk("size=32m");
+        let cache = node.dir().join("cache");
+        let [old, new] = [1, 2].map(|seed| pseudo_random_bytes(seed, 300_000));
+        publish_and_download(&origin, &node, "/old_1.deb", &old);
+        node.wait_for_objects(1);
+        stop(&mut node);
+        node.namespace().shell(&format!("cd \"$1\" && {damage} && mount -o remount,bind,ro \"$1\""), &cache);
+        node.namespace()
+            .shell("mount --bind \"$1\" \"$1\"; mount -o remount,bind,ro \"$1\"", &node.dir().join("state"));
+        let socket = node.dir().join("other.sock");
+        let mut node = node.with_env_var("IMIRROR_SOCKET", socket.to_str().unwrap());
+        node.run();
+        assert!(get_health_response(&node).1.contains("Read-only file system"), "{}", node.log());
+        assert_complete_download(&origin, &node, "/old_1.deb", &old);
+        publish_and_download(&origin, &node, "/new_1.deb", &new);
+        assert_eq!(origin.body_bytes_sent("/old_1.deb"), downloads * old.len(), "{damage}");
+        assert_eq!(get_health_response(&node).0, 503);
+
+        node.namespace().shell("mount -o remount,bind,rw \"$1\"", &cache);
+        assert_complete_download(&origin, &node, "/new_1.deb", &new);
+        assert_complete_download(&origin, &node, "/old_1.deb", &old);
+        node.wait_for_objects(2);
+        node.wait_for(|| get_health_response(&node).0 == 200);
+    }
+}
+
+#[test]
 fn cache_index_recovers_after_a_write_failure() {
     let origin = Origin::start();
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "").with_env_var("IMIRROR_MEMORY_SIZE", "1KiB");

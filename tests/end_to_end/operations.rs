@@ -202,6 +202,7 @@ fn startup_failure_reports_cause_and_remedy() {
     let cache = node.dir().join("cache");
     let namespace = Namespace::new();
     namespace.mount_tmpfs(&cache, "ro");
+    let node = node.with_env_var("IMIRROR_CACHE_DIR", cache.join("missing").to_str().unwrap());
     expect(&node.in_mount_namespace(namespace), &["/cache", "read-only", "`cache_dir`"], 1);
 
     let node = new_node();

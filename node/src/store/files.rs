@@ -67,6 +67,17 @@ impl CacheFiles {
         Ok(files)
     }
 
+    /// Returns the cache in `root` if that directory exists on a read-only file system.
+    pub(super) fn on_read_only_file_system(root: &Path) -> Option<Self> {
+        let files = Self { root: root.to_owned() };
+        let error = File::create(files.path("lock")).err()?;
+        (error.kind() == ErrorKind::ReadOnlyFilesystem).then_some(files)
+    }
+
+    pub(super) fn has_current_format(&self) -> bool {
+        fs::read_to_string(self.path("format")).is_ok_and(|format| format == CACHE_FORMAT_MARKER)
+    }
+
     /// Checks that files can be created in the cache directory. A full disk is not an error, because cached objects can
     /// still be served.
     pub(super) fn check_writable(&self) -> io::Result<()> {

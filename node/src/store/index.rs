@@ -3,6 +3,7 @@
 
 mod database;
 mod entry_bytes;
+mod overlay;
 mod pending;
 mod shares;
 #[cfg(test)]
@@ -12,7 +13,7 @@ use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use redb::{AccessGuard, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable};
@@ -29,9 +30,10 @@ use crate::os::clock::Clock;
 pub use shares::DiskUsageCategory;
 
 use database::{
-    ENTRIES_TABLE, OBJECTS_TABLE, OpenDatabase, TOTALS_TABLE, database_fault, open_or_replace_database,
-    read_object_count_and_bytes,
+    DatabaseWithTotals, ENTRIES_TABLE, OBJECTS_TABLE, OpenDatabase, TOTALS_TABLE, database_fault,
+    open_or_replace_database, open_overlay, read_object_count_and_bytes,
 };
+use overlay::MemoryOverlay;
 use pending::PendingChanges;
 
 /// A change to the cache index.
@@ -68,6 +70,8 @@ pub(super) struct Index {
     /// The open redb database. After a failed write, redb rejects all operations until it is reopened. `None` means
     /// that reopening failed too.
     db: Mutex<Option<Arc<OpenDatabase>>>,
+    /// Whether `db` uses a [`MemoryOverlay`].
+    is_read_only: AtomicBool,
     /// Number of times that the index file has been lost and replaced.
     replacements: AtomicU64,
     /// Serialises index commits, so that the totals in memory (`objects`, `bytes` and `category_totals`) always match
@@ -91,12 +95,25 @@ impl Index {
         let is_disk_full =
             |error: &redb::Error| matches!(error, redb::Error::Io(e) if e.kind() == io::ErrorKind::StorageFull);
         let opened = open_or_replace_database(path, |error| !is_disk_full(error));
-        let ((db, objects, bytes), is_lost) = opened.map_err(database_fault)?;
-        let index = Self {
+        let (database, is_lost) = opened.map_err(database_fault)?;
+        Ok(Self { replacements: u64::from(is_lost).into(), ..Self::new(path, clock, database) }.with_saved_totals())
+    }
+
+    /// Opens the index on a read-only file system. The index is empty if its file is unusable.
+    pub(super) fn open_read_only(path: &Path, has_current_format: bool, clock: Clock) -> Result<Self, Fault> {
+        let file = if has_current_format { MemoryOverlay::over(path).ok() } else { None };
+        let opened = open_overlay(file.unwrap_or_default()).or_else(|_| open_overlay(MemoryOverlay::default()));
+        let database = opened.map_err(database_fault)?;
+        Ok(Self { is_read_only: true.into(), ..Self::new(path, clock, database) }.with_saved_totals())
+    }
+
+    fn new(path: &Path, clock: Clock, (db, objects, bytes): DatabaseWithTotals) -> Self {
+        Self {
             path: path.to_owned(),
             clock,
             db: Mutex::new(Some(db)),
-            replacements: u64::from(is_lost).into(),
+            is_read_only: AtomicBool::new(false),
+            replacements: AtomicU64::new(0),
             commit_lock: Mutex::default(),
             pending: Mutex::default(),
             filter: BloomFilter::new(objects == 0),
@@ -104,10 +121,18 @@ impl Index {
             bytes: bytes.into(),
             entry_bytes: AtomicU64::new(0),
             category_totals: Mutex::default(),
-        };
-        index.read_usage_by_category();
-        index.load_entry_bytes();
-        Ok(index)
+        }
+    }
+
+    fn with_saved_totals(self) -> Self {
+        self.read_usage_by_category();
+        self.load_entry_bytes();
+        self
+    }
+
+    /// Returns whether the index was opened on a read-only file system, and has not been reopened since.
+    pub(super) fn is_read_only(&self) -> bool {
+        self.is_read_only.load(Ordering::Relaxed)
     }
 
     /// Returns how many times the index file has been lost and replaced. A rebuild notes this count when it starts, to
@@ -314,9 +339,9 @@ impl Index {
     ) -> Result<UnreferencedFiles, Fault> {
         // Do not attempt a write on a read-only file system. After a failed write, redb must be reopened. Reopening is
         // impossible on such a file system, so all later lookups would fail.
-        rustix::fs::access(&self.path, Access::WRITE_OK)
-            .or_else(|error| if error == Errno::ROFS { Err(error) } else { Ok(()) })
-            .map_err(|error| Fault::from_disk_error("the index", &error.into()))?;
+        if self.is_read_only() || rustix::fs::access(&self.path, Access::WRITE_OK) == Err(Errno::ROFS) {
+            return Err(Fault::from_disk_error("the index", &Errno::ROFS.into()));
+        }
         let mut unreferenced = {
             let _guard = self.lock_commits();
             let selected: Vec<_> = batch.iter().filter(|change| is_selected(change)).cloned().collect();

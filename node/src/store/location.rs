@@ -55,16 +55,18 @@ impl Store {
     }
 
     /// If the cache directory has been emptied or replaced, reopens it with its current contents, which blocks briefly.
+    /// A directory that was read-only at startup is reopened in the same way.
     ///
     /// # Errors
     /// Fails if the file system is not mounted or the directory cannot be recreated.
     pub(super) fn reopen_cache_dir_if_replaced(&self) -> Result<(), Fault> {
-        if self.is_on_original_device() {
+        if self.is_on_original_device() && !self.0.index.is_read_only() {
             return Ok(());
         }
         let (files, root) = (&self.0.files, self.0.files.cache_dir());
         let mut location = self.0.location.write();
-        if location.is_unchanged(files) {
+        let was_read_only = self.0.index.is_read_only();
+        if location.is_unchanged(files) && !was_read_only {
             return Ok(());
         }
         if location.is_unmounted(root) {
@@ -77,16 +79,19 @@ impl Store {
         }
         CacheFiles::create(root)?;
         // If the lock file has survived, this process still holds its lock, and a second `flock` would fail.
-        let is_locked = is_same_file(&self.0.lock.lock(), &files.path("lock"));
+        let is_locked = self.0.lock.lock().as_ref().is_some_and(|lock| is_same_file(lock, &files.path("lock")));
         if !is_locked {
             // The directory looks unchanged now that it has been recreated. Forget its device, so that the next call
             // tries again if locking fails. Until then, the disk fault makes downloads bypass the cache.
             location.device = None;
             let as_disk_fault = |fault: Fault| Fault::new(Cause::Disk { detail: Arc::from(fault.to_string()) });
-            *self.0.lock.lock() = lock_cache_dir(files).map_err(as_disk_fault)?;
+            *self.0.lock.lock() = Some(lock_cache_dir(files).map_err(as_disk_fault)?);
         }
+        // A marker from an earlier run would hide a crash of this one.
+        let _ = std::fs::remove_file(files.path("clean"));
+        let change = if was_read_only { "become writable" } else { "been emptied or replaced" };
         tracing::warn!(
-            "{} has been emptied or replaced; the cache continues with the current contents of the directory",
+            "{} has {change}; the cache continues with the current contents of the directory",
             root.display()
         );
         *self.lock_partial_files() = PartialDownloadFiles::open(files);
@@ -116,7 +121,7 @@ mod tests {
         }
         rustix::fs::flock(&other_lock, rustix::fs::FlockOperation::Unlock).unwrap();
         store.reopen_cache_dir_if_replaced().unwrap();
-        assert!(is_same_file(&store.0.lock.lock(), &store.files().path("lock")));
+        assert!(is_same_file(store.0.lock.lock().as_ref().unwrap(), &store.files().path("lock")));
     }
 
     #[test]

@@ -172,7 +172,7 @@ struct StoreInner {
     observer: OnceLock<Arc<dyn StoreObserver>>,
     clock: Clock,
     /// The lock file, which keeps other processes from using the cache directory while the store is open.
-    lock: Mutex<File>,
+    lock: Mutex<Option<File>>,
 }
 
 /// A background thread and its queue of wake-ups. The thread exits when the queue is closed.
@@ -218,14 +218,25 @@ pub struct StoreUsage {
 
 impl Store {
     /// Opens or creates the store. A damaged index is rebuilt in the background from the `.entry` files next to the
-    /// objects.
+    /// objects. On a read-only file system, the store serves its objects and reports a disk problem.
     pub fn open(options: StoreOptions) -> Result<Self, Fault> {
-        let files = CacheFiles::create(&options.dir)?;
-        let lock = lock_cache_dir(&files)?;
+        let (files, read_only_fault) = match CacheFiles::create(&options.dir) {
+            Ok(files) => (files, None),
+            Err(fault) => match CacheFiles::on_read_only_file_system(&options.dir) {
+                Some(files) => (files, Some(fault)),
+                None => return Err(fault),
+            },
+        };
+        let is_read_only = read_only_fault.is_some();
+        let lock = if is_read_only { lock_read_only_cache_dir(&files)? } else { Some(lock_cache_dir(&files)?) };
         let clean = std::fs::remove_file(files.path("clean")).is_ok();
         let path = files.path("index.redb");
         let had_index = path.exists();
-        let index = Index::open(&path, options.clock.clone())?;
+        let index = if is_read_only {
+            Index::open_read_only(&path, files.has_current_format(), options.clock.clone())?
+        } else {
+            Index::open(&path, options.clock.clone())?
+        };
         let (changes, queue) = channel();
         // Scan `partial/` before any download starts. The scan deletes every partial file that has no resume journal,
         // so it would also delete the file of a download that had just started.
@@ -274,6 +285,7 @@ impl Store {
             clock: options.clock,
             lock: Mutex::new(lock),
         }));
+        store.record_write_result(read_only_fault.as_ref());
         store.delete_expired_suspended_downloads();
         let weak = || Arc::downgrade(&store.0);
         let (inner, clock) = (weak(), store.clock().clone());
@@ -350,6 +362,15 @@ impl Store {
 fn lock_cache_dir(files: &CacheFiles) -> Result<File, Fault> {
     let path = files.path("lock");
     let file = File::create(&path).map_err(|e| Fault::from_disk_error(path.display(), &e))?;
+    take_lock(file, files)
+}
+
+/// Locks the cache directory if it has a lock file. Another process can have a writable mount of the same directory.
+fn lock_read_only_cache_dir(files: &CacheFiles) -> Result<Option<File>, Fault> {
+    File::open(files.path("lock")).ok().map(|file| take_lock(file, files)).transpose()
+}
+
+fn take_lock(file: File, files: &CacheFiles) -> Result<File, Fault> {
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
     check_cache_dir_lock_result(locked, files.cache_dir()).map(|()| file)
 }

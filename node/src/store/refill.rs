@@ -15,6 +15,10 @@ impl Store {
     /// Checks the index for damage. After an unclean shutdown or the loss of the index, also adds all objects in the
     /// cache directory to the index and deletes orphaned files. Blocks the caller, but the store keeps serving.
     pub fn reconcile_index_with_files(&self) {
+        // A read-only index cannot record the result. It is rebuilt when it becomes writable.
+        if self.0.index.is_read_only() {
+            return;
+        }
         let _guard = self.0.scan_lock.lock();
         self.check_index_for_damage(self.0.needs_scan.load(Ordering::Relaxed));
         let replacements = self.0.index.replacement_count();

@@ -76,7 +76,17 @@ impl AccessLog {
         if let Err(error) = trim_damaged_end(path) {
             tracing::warn!(path = %path.display(), %error, "cannot check the end of the access log for damage");
         }
-        let file = OpenLogFile::open(path.to_owned()).map_err(|e| Fault::from_disk_error(operation(), &e))?;
+        let file = match OpenLogFile::open(path.to_owned()) {
+            // The log is usually on the same disk as the cache, whose failure must not stop the node.
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                tracing::error!(
+                    "cannot {}: {error}. To log requests, repair the disk and restart the node",
+                    operation()
+                );
+                return Ok(None);
+            }
+            opened => opened.map_err(|e| Fault::from_disk_error(operation(), &e))?,
+        };
         let shared = Arc::new(SharedWriterState::default());
         let writer_state = shared.clone();
         let writer = std::thread::Builder::new()

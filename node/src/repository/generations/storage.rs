@@ -44,7 +44,11 @@ pub(super) struct MetadataDir {
 impl MetadataDir {
     /// Opens or creates the directory and returns the records that a previous run saved there.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<RetainedVersionsRecord>)> {
-        fs::create_dir_all(path)?;
+        if let Err(error) = fs::create_dir_all(path)
+            && error.kind() != io::ErrorKind::ReadOnlyFilesystem
+        {
+            return Err(error);
+        }
         let read = |name: &str| fs::read(path.join(name)).unwrap_or_default();
         let mut records: Vec<RetainedVersionsRecord> = postcard::from_bytes(&read("roots")).unwrap_or_default();
         let log = read("roots.log");
@@ -117,6 +121,8 @@ impl MetadataDir {
     }
 
     pub(super) fn save_top_level_metadata(&self, object: &ContentId, bytes: &[u8]) -> io::Result<()> {
+        // The directory is missing if the cache was read-only at startup, or has been emptied since.
+        let _ = fs::create_dir(&self.path);
         fs::write(self.path.join(saved_metadata_file_name(object)), bytes)
     }
 
@@ -145,6 +151,9 @@ impl MetadataDir {
     /// Deletes unused metadata files and temporary files left by a crash. No other thread may write to the directory
     /// meanwhile.
     pub(super) fn delete_unneeded_and_temporary_files(&self, needed: &BTreeSet<String>) -> io::Result<()> {
+        if !self.path.exists() {
+            return Ok(());
+        }
         for file in fs::read_dir(&self.path)?.flatten() {
             let name = file.file_name().to_string_lossy().into_owned();
             let is_metadata_file = [".root", ".list"].iter().any(|suffix| name.ends_with(suffix));

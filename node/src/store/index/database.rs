@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::MutexGuard;
-use redb::{Database, ReadTransaction, ReadableDatabase, TableDefinition};
+use redb::{Builder, Database, DatabaseError, ReadTransaction, ReadableDatabase, TableDefinition};
 use rustix::io::Errno;
 
 use super::Index;
+use super::overlay::MemoryOverlay;
 use crate::fault::{Cause, Fault};
 
 pub(super) const ENTRIES_TABLE: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("entries.1");
@@ -72,17 +73,23 @@ impl Index {
     pub(super) fn replace_database(&self, damaged: Arc<OpenDatabase>, reason: &redb::Error) {
         let mut db = self.lock_database();
         if db.take_if(|db| Arc::ptr_eq(db, &damaged)).is_some() {
+            if self.is_read_only() {
+                tracing::error!("the read-only index is damaged ({reason}), so no cached files are served");
+                *db = open_overlay(MemoryOverlay::default()).ok().map(|(empty, ..)| empty);
+                return;
+            }
             rename_damaged_index(&self.path, reason);
             self.replacements.fetch_add(1, Ordering::Relaxed);
             self.reopen_database(&mut db);
         }
     }
 
-    /// Reopens the index after the cache directory has been replaced.
+    /// Reopens the index after the cache directory has been replaced or has become writable.
     pub(in crate::store) fn reopen_in_new_dir(&self) {
         let _commit_guard = self.lock_commits();
         let mut db = self.lock_database();
         *db = None;
+        self.is_read_only.store(false, Ordering::Relaxed);
         self.filter.mark_keys_missing();
         self.replacements.fetch_add(1, Ordering::Relaxed);
         self.reopen_database(&mut db);
@@ -176,11 +183,21 @@ pub(super) fn open_or_replace_database(
 }
 
 /// The database, its number of objects, and their total size in bytes.
-type DatabaseWithTotals = (Arc<OpenDatabase>, u64, u64);
+pub(super) type DatabaseWithTotals = (Arc<OpenDatabase>, u64, u64);
 
 fn open_database(path: &Path) -> Result<DatabaseWithTotals, redb::Error> {
+    open_database_with(|builder| builder.create(path))
+}
+
+pub(super) fn open_overlay(overlay: MemoryOverlay) -> Result<DatabaseWithTotals, redb::Error> {
+    open_database_with(|builder| builder.create_with_backend(overlay))
+}
+
+fn open_database_with(
+    create: impl FnOnce(&Builder) -> Result<Database, DatabaseError>,
+) -> Result<DatabaseWithTotals, redb::Error> {
     catch_panic(|| {
-        let db = Database::builder().set_cache_size(REDB_PAGE_CACHE_BYTES).create(path)?;
+        let db = create(Database::builder().set_cache_size(REDB_PAGE_CACHE_BYTES))?;
         // If the index database already exists, only read from it here, so that it can be opened on a full disk.
         let (objects, bytes) = match read_object_count_and_bytes(&db.begin_read()?) {
             Ok(totals) => totals,
