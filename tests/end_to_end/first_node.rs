@@ -206,6 +206,23 @@ fn installation_adopts_the_exceptions_of_the_machine_and_a_new_node_copies_them(
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn uninstalling_removes_only_the_files_of_the_node_from_its_configured_directories() {
+    let lan = Lan::new(1);
+    let machine = start_machine(&lan, 0);
+    let install = format!("{LOCAL_BINARY} install --cache-dir /srv/node/cache --state-dir /srv/node/state");
+    machine.shell(&format!("mkdir -p /srv/node/cache; mount -t tmpfs tmpfs /srv/node/cache; {install}"));
+    assert!(machine.shell("imirror uninstall --keep").contains("/srv/node/state, /srv/node/cache"));
+    machine.shell(&format!("{install}; imirror uninstall --yes"));
+    assert_eq!(machine.shell("find /srv/node -mindepth 1 -printf '%P %u'"), "cache root");
+
+    let foreign = "/srv/node/state/token.backup\n/var/cache/imirror/notes\n";
+    let output = machine.shell(&format!("{install}; touch {}; imirror uninstall --yes", foreign.replace('\n', " ")));
+    assert!(output.contains("/srv/node/state remains"), "{output}");
+    assert_eq!(machine.shell("find /srv/node /var/cache/imirror -type f"), foreign);
+}
+
+#[test]
 #[ignore = "needs nginx"]
 fn doctor_does_not_take_a_web_server_for_a_proxy() {
     let server = Nginx::start_mirror("return 200;");

@@ -2,6 +2,7 @@
 //! the distribution packages, and can remove all of them again.
 
 pub(super) mod apt_cacher_ng;
+mod data_dirs;
 mod files;
 mod interruption;
 mod machine;
@@ -29,6 +30,7 @@ use crate::telemetry::text::quote_for_shell;
 use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
 use crate::web::endpoint::Endpoint;
 use crate::web::setup;
+use data_dirs::DataDir;
 use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
 pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically};
 use interruption::InterruptionGuard;
@@ -451,14 +453,26 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
     if !Path::new(INSTALLED_BINARY_PATH).exists() && !Path::new(SYSTEMD_UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
     }
+    let config = settings::load_as_service(&CommandLineOverrides::default()).ok().map(|loaded| loaded.config);
+    let socket = config.as_ref().map_or(Path::new(control::SERVICE_CONTROL_SOCKET), |config| &config.socket);
+    let dirs = DataDir::all(config.as_ref());
     if !keep && !is_confirmed && io::stdin().is_terminal() {
-        confirm_loss_of_site_token()?;
+        confirm_loss_of_site_token(socket, &dirs)?;
     }
     workstation::undo_client_setup()?;
     // Tell the peers that this node is leaving for good. If the node is not running, this request fails, and the peers
     // list the node as down until somebody runs `imirror nodes remove`.
-    let _ = readers::remove_node(Path::new(control::SERVICE_CONTROL_SOCKET), None);
+    let _ = readers::remove_node(socket, None);
     disable_service()?;
+    if !keep {
+        // The data is removed first, so that the command can be repeated after a failure.
+        let service_user = User::look_up(machine::SERVICE_USER).map(|user| user.id);
+        for dir in &dirs {
+            dir.remove(service_user).with_context(|| {
+                format!("cannot remove the node's files in {}. To leave them, add --keep", dir.path.display())
+            })?;
+        }
+    }
     let installed = files::files_to_install(command)?.into_iter().map(|(path, _)| path);
     let installed = installed.chain(binary_paths_by_architecture(Path::new(OTHER_ARCHITECTURES_DIR)).into_values());
     let installed = installed.chain((!keep).then(|| settings::DIRECTORIES_DROP_IN_PATH.into()));
@@ -471,27 +485,41 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
     if keep {
         return Ok(format!(
             "imirror was removed. Its data remains in {}. Delete these directories, or install imirror again to reuse them.\n",
-            SERVICE_DIRS.join(", ")
+            [vec![SERVICE_DIRS[0].to_owned()], data_dirs::list_existing(&dirs)].concat().join(", ")
         ));
     }
-    remove_dirs(&SERVICE_DIRS)?;
-    Ok(match remove_service_user()? {
-        true => "imirror was removed, including its configuration, identity and cache.\n".into(),
-        false => "imirror was removed. The user `imirror` remains because this system has no userdel command.\n".into(),
-    })
+    remove_dirs(&SERVICE_DIRS[..1])?;
+    let mut report = removal_summary(config.is_some(), &dirs);
+    if !remove_service_user()? {
+        report += "The user `imirror` remains because this system has no userdel command.\n";
+    }
+    Ok(report)
+}
+
+fn removal_summary(was_config_valid: bool, dirs: &[DataDir]) -> String {
+    let result = if was_config_valid {
+        "imirror was removed, including its configuration, identity and cache.\n"
+    } else {
+        "imirror was removed. Its configuration was invalid, so its data was removed only from the default \
+         directories. If you had set `state_dir` or `cache_dir`, delete the token and the cache there.\n"
+    };
+    let remaining = data_dirs::list_existing(dirs).into_iter();
+    let notes =
+        remaining.map(|dir| format!("{dir} remains, because it has other files or is a mount point or a link.\n"));
+    result.to_owned() + &notes.collect::<String>()
 }
 
 /// Asks whether to delete the site's token, unless another node of the site is known to have the token too.
 ///
 /// # Errors
 /// Fails unless the user agrees.
-fn confirm_loss_of_site_token() -> anyhow::Result<()> {
-    let (socket, timeout) = (Path::new(control::SERVICE_CONTROL_SOCKET), Some(std::time::Duration::from_secs(10)));
+fn confirm_loss_of_site_token(socket: &Path, dirs: &[DataDir]) -> anyhow::Result<()> {
+    let timeout = Some(std::time::Duration::from_secs(10));
     let status = control::request_with_timeout(socket, "GET", Endpoint::Status.path(), timeout);
     let situation = match status.and_then(super::parse_node_response::<Status>) {
         Ok(status) if status.site.running_node_count() > 1 => return Ok(()),
         Ok(_) => "No other node of this site is running, so this node may have the only copy of the site's token.",
-        Err(_) if !Path::new(SERVICE_DIRS[1]).join("token").exists() => return Ok(()),
+        Err(_) if !dirs.iter().any(|dir| dir.path.join("token").exists()) => return Ok(()),
         Err(_) => "The node is not running, and it may have the only copy of the site's token.",
     };
     write!(
