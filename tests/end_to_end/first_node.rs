@@ -73,7 +73,7 @@ fn one_command_for_each_node_gives_a_healthy_site_behind_a_strict_proxy() {
 
     let shown = first.shell("imirror site show");
     assert!(shown.contains("append `--proxy URL`") && !shown.contains("sesame"), "{shown}");
-    let command = shown.lines().last().unwrap();
+    let command = shown.split_once(":\n\n").unwrap().1.lines().next().unwrap();
     // The second machine uses the first node for apt, and has the proxy in its environment.
     second.shell(&format!(
         "echo 'Acquire::http::Proxy \"http://10.77.0.1:3142\";' > /etc/apt/apt.conf.d/proxy

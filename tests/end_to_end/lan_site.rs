@@ -124,8 +124,7 @@ fn machine_behind_a_router_joins_the_site_with_the_printed_join_command() {
     lan.shell(multicast, &[]);
     let first = start_node(&lan, 0, SITE_TOKEN, "");
     let output = String::from_utf8(first.command(&["site", "show"]).output().unwrap().stdout).unwrap();
-    let line =
-        output.lines().find_map(|line| line.strip_prefix("To add another machine, run this on it: imirror ")).unwrap();
+    let line = output.lines().find_map(|line| line.strip_prefix("sudo imirror ")).unwrap();
     let mut second = Node::on_host(lan.host(1), "lab2", "");
     let joined = second.command(&line.split(' ').collect::<Vec<_>>()).output().unwrap();
     assert!(joined.status.success(), "{joined:?}");

@@ -79,33 +79,31 @@ impl SiteInfo {
 
 pub(super) fn format_site_info(info: &SiteInfo) -> String {
     let SiteInfo { id, key, token, join, lines, is_workstation, is_proxy_withheld } = info;
-    let join = match is_workstation {
-        true => format!(
-            "To add a machine, copy the imirror binary to it, and run this in the binary's directory:\n\n\
-            sudo ./{join}\n\nIf the machine has the imirror package, leave out `./`."
-        ),
-        false => format!("To add another machine, run this on it: {join}"),
-    };
-    let install_label = format!(
-        "{}For a machine without an uplink, append `--set upstream.uplink=false` to the next command.\n\
-         To install or upgrade a node on another machine without an imirror package, run this on it",
-        match is_proxy_withheld {
-            true => "This node's proxy is not copied, so append `--proxy URL` to the next command.\n",
-            false => "",
-        }
+    let mut text = format!(
+        "site    {id}\nkey     {key}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n"
     );
-    let instructions = [
+    if *is_workstation {
+        return format!(
+            "{text}To add a machine, copy the imirror binary to it, and run this in the binary's directory:\n\n\
+             sudo ./{join}\n\nIf the machine has the imirror package, leave out `./`.\n"
+        );
+    }
+    if let Some(install) = &lines.install {
+        text +=
+            &format!("\nTo add another machine as a node, or to upgrade it later, run this on it:\n\n{install}\n\n");
+        if *is_proxy_withheld {
+            text += "This node's proxy is not copied, so append `--proxy URL` to that command.\n";
+        }
+        text += "For a machine without an uplink, append `--set upstream.uplink=false`.\n";
+    }
+    text += &format!("\nIf imirror is already installed on the new machine, run this on it:\n\nsudo {join}\n");
+    for (label, command) in [
         ("To set up a client, run this on it", &lines.client),
         ("To set up a client and verify the script first, run this instead", &lines.client_checked),
-        (&install_label, &lines.install),
-    ];
-    let instructions =
-        instructions.iter().filter_map(|(label, line)| Some(format!("\n{label}:\n\n{}\n", line.as_ref()?)));
-    format!(
-        "site    {id}\nkey     {key}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n\
-         {join}\n{}",
-        instructions.collect::<String>()
-    )
+    ] {
+        text.extend(command.as_ref().map(|command| format!("\n{label}:\n\n{command}\n")));
+    }
+    text
 }
 
 /// Creates a new site by generating and saving a token.
