@@ -181,7 +181,7 @@ fn server_that_has_never_worked_is_a_note_and_one_that_stops_working_is_an_alarm
     assert_eq!(node.get(&format!("http://{retired}/a_1_all.deb")).status, 502);
     node.wait_for(|| output_of(&node, &["status"]).contains("which has never worked"));
     let findings = output_of(&node, &["doctor"]);
-    assert!(findings.contains("ok    client ") && !findings.contains("warn  upstream"), "{findings}");
+    assert!(findings.contains("note  client ") && !findings.contains("warn  upstream"), "{findings}");
     assert!(page_text(&node, "/-/").contains("Healthy"));
 
     assert_eq!(node.get(&format!("http://{address}/a_1_all.deb")).status, 502);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Finding, ok_finding};
+use super::{Finding, Verdict};
 use crate::content::Url;
 use crate::telemetry::status::RepositoryStatus;
 
@@ -22,7 +22,7 @@ pub(super) fn suggest_named_repositories(repos: &[&RepositoryStatus]) -> Vec<Fin
             "If these mirrors have the same packages and you trust them all, add this to each node's configuration:\n\
              [repos.{name}]\nupstreams = [\n{lines}]"
         );
-        Finding { advice, ..ok_finding("mirrors", found) }
+        Finding { what: "mirrors", verdict: Verdict::Note, found, advice }
     };
     mirror_groups(&urls).into_iter().zip(names).map(suggest).collect()
 }

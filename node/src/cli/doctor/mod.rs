@@ -50,6 +50,9 @@ const PLAUSIBLE_UNIX_TIME_MIN: u64 = 1_767_225_600;
 #[serde(rename_all = "lowercase")]
 enum Verdict {
     Ok,
+    /// Information that needs no action. Scripts know only the other verdicts.
+    #[serde(rename = "ok")]
+    Note,
     Warn,
     Fail,
 }
@@ -80,7 +83,8 @@ fn serialize_subject<S: serde::Serializer>(subject: &str, serializer: S) -> Resu
 impl Finding {
     /// Returns the problem and its remedy, or `None` if the check passed.
     pub(super) fn describe_problem(&self) -> Option<String> {
-        (self.verdict != Verdict::Ok).then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
+        matches!(self.verdict, Verdict::Warn | Verdict::Fail)
+            .then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
     }
 }
 
@@ -181,6 +185,7 @@ pub(super) fn format_findings(findings: &[Finding]) -> String {
     let lines = findings.iter().map(|finding| {
         let mark = match finding.verdict {
             Verdict::Ok => "ok  ",
+            Verdict::Note => "note",
             Verdict::Warn => "warn",
             Verdict::Fail => "FAIL",
         };

@@ -32,7 +32,7 @@ pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
 
 fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
     let mut findings: Vec<_> = status.problems(health, Clock::system().now()).iter().map(finding_for).collect();
-    if findings.iter().all(|finding| finding.verdict == Verdict::Ok) {
+    if findings.iter().all(|finding| finding.verdict == Verdict::Note) {
         findings.insert(0, ok_finding("running node", "reports no problems"));
     }
     findings.extend(super::mirrors::suggest_named_repositories(&status.site_repos()));
@@ -42,7 +42,7 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
 /// Scripts depend on the subjects and verdicts, so they differ from the names and severities in the other views.
 fn finding_for(problem: &Problem) -> Finding {
     use ProblemKind::*;
-    let by_severity = if problem.kind.is_alarm() { Verdict::Warn } else { Verdict::Ok };
+    let by_severity = if problem.kind.is_alarm() { Verdict::Warn } else { Verdict::Note };
     let (what, verdict) = match problem.kind {
         Degraded if problem.is_own => ("store", Verdict::Fail),
         Mismatch if problem.is_own => ("upstream", Verdict::Warn),
@@ -75,6 +75,7 @@ mod tests {
         let alone = format_findings(&health_findings(&status, &Health::default()));
         assert!(alone.contains("another site was found (srv2 and 1 more)"), "{alone}");
         assert!(alone.contains("another site was found (srv9)") && !alone.contains("warn"), "{alone}");
+        assert_eq!(serde_json::json!(Verdict::Note), "ok");
         let (name, id, address) = ("lab3".into(), "x".into(), "192.0.2.3:3142".into());
         let (details, today) = Default::default();
         status.site.down.push(DownNode {
