@@ -172,7 +172,8 @@ fn another_installation_changes_only_what_it_names_and_a_failed_one_changes_noth
 
     let site = || machine.shell("imirror site show | sed q");
     let earlier_site = site();
-    machine.shell("imirror install --state-dir /srv/state");
+    let output = machine.shell("imirror install --state-dir /srv/state --cache-size 900TiB");
+    assert!(output.contains("Note: /srv/new cache has space for only"), "{output}");
     assert_eq!(site(), earlier_site);
 }
 

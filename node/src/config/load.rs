@@ -107,6 +107,7 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     config.public_socket = public_socket_path(service_socket.as_ref().unwrap_or(&config.socket));
     let warnings = mistakes::prefetch_package_list_warnings(&raw, &config);
     raw.warnings.extend(warnings);
+    raw.warnings.extend(mistakes::missing_route_warning(&config));
     let is_service = ["NOTIFY_SOCKET", "STATE_DIRECTORY"].iter().any(|name| process_env.variable(name).is_some());
     let is_container = std::process::id() == 1;
     config.is_trial = files.is_empty() && !is_service && !is_container;

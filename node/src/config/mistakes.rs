@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use imirror_common::sort::SharedSort;
 
-use super::Config;
 use super::raw::RawSettings;
 use super::surroundings::drop_in_files;
+use super::{Config, ThroughPeers};
 
 /// File name suffixes of the backups that editors and package managers leave behind, and of files that were disabled on
 /// purpose.
@@ -67,6 +67,13 @@ pub(super) fn prefetch_package_list_warnings(settings: &RawSettings, config: &Co
         )
     });
     joined.chain(unused).collect()
+}
+
+/// Returns a warning if the settings leave the node no route to upstream.
+pub(super) fn missing_route_warning(config: &Config) -> Option<String> {
+    let warning = "`upstream.uplink` is false and `upstream.through_peers` is \"nothing\", so this node cannot download \
+                   new files. Change one of these keys.";
+    (!config.upstream.uplink && config.upstream.through_peers == ThroughPeers::Nothing).then(|| warning.into())
 }
 
 /// Returns advice if `text` has a character that was probably pasted from a web page or a word processor.

@@ -194,11 +194,11 @@ section! {
         /// such as "60s".
         Site metadata: FreshnessWindow = "revalidate",
             |key| key.parse_string(units::parse_metadata_freshness_window,
-                "\"revalidate\" or a duration such as \"60s\"");
+                "\"revalidate\" or a duration in s, m, h or d, such as \"60s\"");
         /// How often to revalidate packages: "revalidate", a period such as "60s", or never ("immutable").
         Site package: FreshnessWindow = "revalidate",
             |key| key.parse_string(units::parse_freshness_window,
-                "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
+                "\"revalidate\", \"immutable\" or a duration in s, m, h or d, such as \"60s\"");
         /// How to handle all other content: forward it without caching ("pass"), or cache it under the RFC 9111 rules
         /// for shared caches ("rfc9111").
         Site other: NonRepositoryContentPolicy = "pass",
@@ -233,7 +233,7 @@ section! {
         /// How often to check repositories for new metadata.
         Site interval: Duration = "1h",
             |key| key.parse_string(units::parse_nonzero_duration,
-                "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
+                "a duration above 0 in s, m, h or d, such as \"1h\"");
         /// Prefetch only during these hours, in local time (default: at any time). The period can span midnight.
         // The start and the end are stored as minutes since midnight.
         Site window: Option<(u16, u16)> = unset like "01:00-06:00",
@@ -325,7 +325,7 @@ section! {
         /// Serve a cached package for this period without revalidation, even if the client demands one, as Maven does.
         /// Metadata, snapshots and requests with credentials are never covered.
         Site keep_fresh: Option<Duration> = unset like "1d",
-            |key| key.parse_optional(units::parse_nonzero_duration, "a duration such as \"1d\"");
+            |key| key.parse_optional(units::parse_nonzero_duration, "a duration above 0 in s, m, h or d, such as \"7d\"");
     }
 }
 

@@ -282,13 +282,16 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
             drop(interruption);
             let unchanged =
                 (!was_restarted).then(|| "The node already runs this binary, so it was not restarted.\n".into());
+            let takeover_report = takeover.map(Takeover::commit);
+            let loaded = load()?;
             let notes = [
                 unchanged,
                 Some(report),
-                takeover.map(Takeover::commit),
+                Some(loaded.warnings.iter().map(|warning| format!("Warning: {warning}\n")).collect()),
+                settings::cache_size_note(flags, &loaded.config),
+                takeover_report,
                 skipped_user.map(|user| options.takeover_hint(&user) + "\n"),
             ];
-            let loaded = load()?;
             if client_setup_lock.is_some() {
                 workstation::finish_installation(&loaded.config)?;
             }

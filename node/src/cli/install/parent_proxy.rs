@@ -167,7 +167,7 @@ impl ProxyCandidate {
     }
 }
 
-fn running_node_status(config: &Config) -> Option<Status> {
+pub(super) fn running_node_status(config: &Config) -> Option<Status> {
     request_node_api(&config.socket, "GET", Endpoint::Status.path()).ok()
 }
 

@@ -10,8 +10,11 @@ use anyhow::{Context, ensure};
 use super::SERVICE_DIRS;
 use super::files::{ReplacedFiles, write_file_atomically};
 use super::machine::{SERVICE_USER, User};
+use super::parent_proxy::running_node_status;
+use crate::cli::screen::format_bytes;
 use crate::cli::{UsageError, sanitise_for_terminal};
-use crate::config::{self, CommandLineOverrides, Config, LoadedConfig, ProcessEnvironment, SavedSettings};
+use crate::config::{self, CacheSize, CommandLineOverrides, Config, LoadedConfig, ProcessEnvironment, SavedSettings};
+use crate::os::disk;
 
 /// `deploy/tmpfiles.d/imirror.conf` sets the group of this file in a disk image.
 const SETTINGS_PATH: &str = "/etc/imirror/conf.d/install.toml";
@@ -33,6 +36,23 @@ pub(super) fn unsaved_variable_warnings() -> String {
         format!("Warning: the service does not get {variable}. Add `--set {}=VALUE` to this command.\n", key.name)
     };
     config::keys::all_keys().filter(is_set).map(warning).collect()
+}
+
+/// Returns a note if `flags` gives the running node a cache size that its file system cannot provide.
+pub(super) fn cache_size_note(flags: &CommandLineOverrides, config: &Config) -> Option<String> {
+    let CacheSize::Bytes(size) = config.cache_size else { return None };
+    if !flags.settings.iter().any(|(_, key, _)| key == "cache_size") {
+        return None;
+    }
+    let space = disk::disk_space(&config.cache_dir).ok()?;
+    let available = running_node_status(config)?.cache.bytes + space.free.saturating_sub(space.bytes_to_keep_free());
+    (available < size).then(|| {
+        format!(
+            "Note: {} has space for only {}, so the node will evict files before it reaches `cache_size`.\n",
+            config.cache_dir.display(),
+            format_bytes(available)
+        )
+    })
 }
 
 /// Saves `flags` for the service, and returns a message that lists them.

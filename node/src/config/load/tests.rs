@@ -196,7 +196,7 @@ fn invalid_values_are_reported_with_file_and_line() {
         ("\nname = \"a b\"", "2: `name` = \"a b\": expected at most 63 letters, digits, `-`, `_` or `.`"),
         (
             "[freshness]\nmetadata = \"immutable\"",
-            "2: `freshness.metadata` = \"immutable\": expected \"revalidate\" or a duration such as \"60s\"",
+            "2: `freshness.metadata` = \"immutable\": expected \"revalidate\" or a duration in s, m, h or d, such as \"60s\"",
         ),
         ("[freshness]\nother = \"rfc\"", "2: `freshness.other` = \"rfc\": expected \"pass\" or \"rfc9111\""),
         (
@@ -256,7 +256,7 @@ fn invalid_values_are_reported_with_file_and_line() {
         ),
         (
             "[prefetch]\ninterval = \"0s\"",
-            "2: `prefetch.interval` = \"0s\": expected a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"",
+            "2: `prefetch.interval` = \"0s\": expected a duration above 0 in s, m, h or d, such as \"1h\"",
         ),
     ] {
         let error = load_from_text(text).unwrap_err();
@@ -395,6 +395,13 @@ fn malformed_exception_is_an_error_in_the_key_and_a_warning_in_the_shared_variab
     assert!(loaded.site_settings.is_withheld("upstream.proxy") && loaded.site_settings.fingerprints().len() == 1);
     machine.write("etc/imirror/imirror.toml", "upstream.no_proxy = ['example.net']");
     assert_eq!(machine.load(&variables).unwrap().config.upstream.no_proxy, ["example.net"]);
+}
+
+#[test]
+fn node_without_any_route_to_upstream_gets_a_warning() {
+    let warnings = |text: &str| load_from_text(&format!("[upstream]\n{text}")).unwrap().warnings.len();
+    let texts = ["uplink = false", "through_peers = 'nothing'", "uplink = false\nthrough_peers = 'nothing'"];
+    assert_eq!(texts.map(warnings), [0, 0, 1]);
 }
 
 #[test]
