@@ -19,8 +19,22 @@ const PACKAGE_MANAGERS: [(&str, &str); 6] = [
 pub(super) enum SystemEvidence {
     /// The distribution and its release, such as `Fedora Linux 42` or `Ubuntu noble`.
     Release(String),
+    /// The distribution whose repository the client uses, if the release is not known.
+    Distribution(&'static str),
     /// The name of the client's package manager, if the distribution is not known.
     PackageManager(&'static str),
+}
+
+impl SystemEvidence {
+    /// Returns the name of a system that was `known` before this evidence. A name never replaces a more precise one.
+    pub(super) fn refine(self, known: Option<String>) -> String {
+        let is_package_manager = |name: &str| PACKAGE_MANAGERS.iter().any(|(_, manager)| *manager == name);
+        match self {
+            Self::Release(name) => name,
+            Self::Distribution(name) => known.filter(|it| !is_package_manager(it)).unwrap_or_else(|| name.into()),
+            Self::PackageManager(name) => known.unwrap_or_else(|| name.into()),
+        }
+    }
 }
 
 /// Returns what a request for `url` reveals about the client's system, or `None` if no package manager sent it.
@@ -38,27 +52,44 @@ pub(super) fn infer_system(user_agent: &str, url: &str) -> Option<SystemEvidence
     let is_displayable = |name: &String| {
         (1..=SYSTEM_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b' '..=b'~'))
     };
-    Some(release.filter(is_displayable).map_or(SystemEvidence::PackageManager(manager), SystemEvidence::Release))
+    if let Some(release) = release.filter(is_displayable) {
+        return Some(SystemEvidence::Release(release));
+    }
+    Some(
+        distribution_of_apt_repository(url)
+            .map_or(SystemEvidence::PackageManager(manager), SystemEvidence::Distribution),
+    )
+}
+
+fn distribution_of_apt_repository(url: &str) -> Option<&'static str> {
+    match url.split_once("/dists/")?.0.rsplit('/').next()? {
+        "debian" | "debian-security" => Some("Debian"),
+        "ubuntu" | "ubuntu-ports" => Some("Ubuntu"),
+        _ => None,
+    }
 }
 
 /// apt's `User-Agent` is the same on all distributions, so the release comes from the URL. Only the suites for updates
 /// count, because third-party repositories use suites such as `stable` for every release.
 fn release_from_apt_suite(url: &str) -> Option<String> {
-    let (base, rest) = url.split_once("/dists/")?;
+    let (_, rest) = url.split_once("/dists/")?;
     let suite = rest.split('/').next()?;
     let codename = suite.strip_suffix("-updates").or(suite.strip_suffix("-security"))?;
-    let distribution = match base.rsplit('/').next()? {
-        "debian" | "debian-security" => "Debian",
-        "ubuntu" | "ubuntu-ports" => "Ubuntu",
-        _ => return None,
-    };
+    let distribution = distribution_of_apt_repository(url)?;
     codename.bytes().all(|byte| byte.is_ascii_lowercase()).then(|| format!("{distribution} {codename}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::SystemEvidence::{PackageManager, Release};
+    use super::SystemEvidence::{Distribution, PackageManager, Release};
     use super::*;
+
+    #[test]
+    fn distribution_replaces_only_the_name_of_a_package_manager() {
+        assert_eq!(Distribution("Debian").refine(Some("apt".into())), "Debian");
+        assert_eq!(Distribution("Debian").refine(Some("Ubuntu noble".into())), "Ubuntu noble");
+        assert_eq!(PackageManager("apt").refine(Some("Debian".into())), "Debian");
+    }
 
     #[test]
     fn system_is_inferred_from_the_user_agent_and_the_suite() {
@@ -66,8 +97,9 @@ mod tests {
         for (agent, path, expected) in [
             (apt, "ubuntu/dists/noble-security/InRelease", Some(Release("Ubuntu noble".into()))),
             (apt, "debian-security/dists/trixie-security/InRelease", Some(Release("Debian trixie".into()))),
-            (apt, "debian/dists/stable/InRelease", Some(PackageManager("apt"))),
-            (apt, "debian/dists/trixie-proposed-updates/InRelease", Some(PackageManager("apt"))),
+            (apt, "debian/dists/stable/InRelease", Some(Distribution("Debian"))),
+            (apt, "debian/dists/trixie-proposed-updates/InRelease", Some(Distribution("Debian"))),
+            (apt, "tools/dists/stable/InRelease", Some(PackageManager("apt"))),
             ("libdnf (Fedora Linux 42; workstation; Linux.x86_64)", "", Some(Release("Fedora Linux 42".into()))),
             ("libdnf (\x1b[2J; a; b)", "", Some(PackageManager("dnf"))),
             ("ZYpp 17.31.8 (curl 8.0.1) openSUSE-Leap-15.5-x86_64", "", Some(Release("openSUSE Leap 15.5".into()))),

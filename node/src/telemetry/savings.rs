@@ -188,13 +188,10 @@ impl UsageStatistics {
         }
     }
 
-    /// Records a client's system. The name of a package manager never replaces that of a release.
     pub(super) fn record_client_system(&self, now: Timestamp, client: IpAddr, evidence: SystemEvidence) {
         let systems = &mut self.0.lock().systems;
-        match evidence {
-            SystemEvidence::Release(name) => _ = systems.insert(client, (name, now)),
-            SystemEvidence::PackageManager(name) => systems.entry(client).or_insert_with(|| (name.into(), now)).1 = now,
-        }
+        let known = systems.remove(&client).map(|(name, _)| name);
+        systems.insert(client, (evidence.refine(known), now));
         shrink_table_if_full(systems, KNOWN_CLIENTS_MAX);
     }
 
