@@ -33,7 +33,7 @@ download() { # TOOL
       ;;
     zypper)
       zypper --non-interactive --gpg-auto-import-keys install --download-only $PACKAGES
-      copy_packages '/var/cache/zypp/packages/*/*' '-[0-9]*.rpm'
+      copy_packages '/var/cache/zypp/packages' '-[0-9]*.rpm'
       ;;
     pacman)
       pacman --sync --refresh --downloadonly --noconfirm $PACKAGES
@@ -64,9 +64,17 @@ download() { # TOOL
 # Copies each package from a package manager's cache to the current directory. Both arguments can contain wildcards.
 copy_packages() { # DIRECTORY SUFFIX
   for package in $PACKAGES; do
-    # shellcheck disable=SC2231
-    for file in $1/$package$2; do cp "$file" .; done
+    for directory in $1; do copy_matching_files "$directory" "$package$2"; done
+    # shellcheck disable=SC2086
+    ls $package$2 || { echo "$1 has no file $package$2" && exit 1; }
   done
+}
+
+# Searches at any depth, because zypper's cache has the layout of the repository. Some images lack `find`.
+copy_matching_files() { # DIRECTORY PATTERN
+  # shellcheck disable=SC2231
+  for file in "$1"/$2; do [ ! -f "$file" ] || cp "$file" .; done
+  for child in "$1"/*; do [ ! -d "$child" ] || copy_matching_files "$child" "$2"; done
 }
 
 "$@"

@@ -65,8 +65,8 @@ build_images() { # TARGET_DIRECTORY
   add_trust
   build_image dnf4 dnf4-system 'ln -s mawk /usr/bin/awk'
 
-  printf '%b' "${repository}baseurl=$MIRROR/rpm\n" | add_file etc/zypp/repos.d/lab.repo
-  build_image zypper base
+  printf '%b' "${repository}baseurl=$MIRROR/suse/x86_64\n" | add_file etc/zypp/repos.d/lab.repo
+  build_image zypper base 'rm /usr/bin/find'
 
   printf '[options]\nArchitecture = auto\nSigLevel = Required DatabaseOptional\n[lab]\nServer = %s\n' "$MIRROR/pacman" |
     add_file etc/pacman.conf

@@ -46,6 +46,14 @@ publish_rpm() {
 END
 }
 
+# Like openSUSE Leap 16, this repository has metadata for each architecture, whose locations begin with `../`.
+publish_suse() {
+  mkdir -p served/suse/x86_64
+  cp -r served/rpm/noarch served/suse
+  createrepo_c --location-prefix ../ --outputdir served/suse/x86_64 served/suse
+  gpg --armor --detach-sign served/suse/x86_64/repodata/repomd.xml
+}
+
 publish_pacman() {
   local package
   mkdir served/pacman
@@ -100,7 +108,7 @@ start_mirrors() { # SERVER_SCRIPT
   gpg --batch --passphrase '' --quick-generate-key test@example.org rsa2048 sign
   gpg --armor --export >key.asc
   write_payloads
-  for kind in apt rpm pacman apk wheel image; do publish_$kind; done
+  for kind in apt rpm suse pacman apk wheel image; do publish_$kind; done
   # Backdate the files, because a node does not trust a Last-Modified date that is only seconds old.
   find served -exec touch --date yesterday {} +
 
