@@ -5,6 +5,10 @@ on:
   push:
     tags: ['v*']
   workflow_dispatch:
+    inputs:
+      allow-inconclusive:
+        description: Images whose result may be inconclusive, separated by spaces
+        type: string
 permissions:
   contents: read
 jobs:
@@ -34,7 +38,9 @@ jobs:
         with:
           name: dist
           path: dist
-      - run: tests/real-mirrors --binary dist/imirror-x86_64 --out real-mirrors
+      - run: tests/real-mirrors --binary dist/imirror-x86_64 --out real-mirrors --allow-inconclusive "$IMAGES"
+        env:
+          IMAGES: ${{ inputs.allow-inconclusive }}
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         if: ${{ !cancelled() }}
         with:

@@ -10,6 +10,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
+requested_paths: set[str] = set()
 
 
 class Handler(SimpleHTTPRequestHandler):
@@ -24,6 +25,15 @@ class Handler(SimpleHTTPRequestHandler):
             super().send_header("Docker-Content-Digest", "sha256:" + hashlib.sha256(manifest.read_bytes()).hexdigest())
             value = MANIFEST_TYPE
         super().send_header(name, value)
+
+    def do_GET(self) -> None:
+        if self.path.startswith("/once/") and self.path not in requested_paths:
+            requested_paths.add(self.path)
+            self.respond(200, b"This file exists only for the first request.")
+        elif "unavailable" in self.path:
+            self.respond(500, b"")
+        else:
+            super().do_GET()
 
     def do_HEAD(self) -> None:
         # The mock registry reports that it has every layer, so a push uploads only the manifests.
