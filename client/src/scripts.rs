@@ -59,10 +59,20 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
             "apt/transport.pl"
         ),
     ),
-    ("dnf-repositories", sources!("dnf/network_use.sh", "dnf/mirror_list.sh", "dnf/map_repositories.sh")),
+    (
+        "dnf-repositories",
+        sources!(
+            "dnf/command_line.sh",
+            "dnf/network_use.sh",
+            "dnf/proxy.sh",
+            "dnf/mirror_list.sh",
+            "dnf/map_repositories.sh"
+        ),
+    ),
     ("dnf-cache", sources!("dnf/repair_cache.sh")),
     ("dnf4.py", sources!("dnf/dnf4_plugin.py")),
     ("dnf5", sources!("dnf/dnf5_action.sh")),
+    ("dnf5-no-proxy", sources!("dnf/command_line.sh", "dnf/dnf5_no_proxy.sh")),
     ("dnf5-in-front", sources!("dnf/dnf5_options.sh", "dnf/dnf5_wrapper.sh")),
     (
         "dnf-copies",

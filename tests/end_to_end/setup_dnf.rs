@@ -406,18 +406,24 @@ fn dnf_hook_maps_a_listed_mirror_whose_url_has_a_release_variable_and_an_at_sign
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn dnf_hook_logs_in_to_the_proxy() {
-    for system in ClientDistribution::BOTH {
-        let (lab, proxy) = (DnfFixture::new(system), Origin::start());
-        lab.client.sh(&format!(
-            "printf 'proxy={}\\nproxy_auth_method=basic\\nproxy_username=me\\nproxy_password=a@\"}}/b' >>/etc/dnf/dnf.conf
-             IMIRROR_CHECK=yes dnf --releasever=1 --repo=lab1 repolist",
-            proxy.url("")
-        ));
-        let seen =
-            proxy.requests(&format!("http://{}/HTTPS///{}{REPOMD_PATH}", lab.node.address(), lab.origin.address()));
-        assert_eq!(seen[0].headers["proxy-authorization"], "Basic bWU6YUAifS9i", "{system:?}");
-    }
+fn dnf5_without_its_wrapper_uses_the_node_only_if_its_proxy_forwards_the_requests() {
+    let lab = DnfFixture::new(ClientDistribution::Today);
+    let proxy = Origin::start();
+    lab.client.sh(&format!(
+        "printf 'proxy={}\\nproxy_auth_method=basic\\nproxy_username=me\\nproxy_password=a@\"}}/b' >>/etc/dnf/dnf.conf",
+        proxy.url("")
+    ));
+    let check = |program| lab.client.sh(&format!("IMIRROR_CHECK=yes {program} --releasever=1 repolist 2>&1"));
+    let output = check("dnf");
+    assert!(output.contains(&format!("lab1 the proxy {} does not forward", proxy.url(""))), "{output}");
+    let probe = format!("http://{}/-/proxy.pac", lab.node.address());
+    assert_eq!(proxy.requests(&probe).len(), 1);
+    assert_eq!(proxy.requests(&probe)[0].headers["proxy-authorization"], "Basic bWU6YUAifS9i");
+
+    lab.client.sh("imirror-setup --family dnf");
+    assert!(check("dnf").contains("lab1 comes from"));
+    proxy.put(&probe, Page::new(b"FindProxyForURL".to_vec()));
+    assert!(check("/usr/bin/dnf5").contains("lab1 comes from"));
 }
 
 #[test]

@@ -15,7 +15,6 @@ import dnf
 logger = logging.getLogger('dnf')
 PROGRAM = '/usr/local/lib/imirror/dnf-repositories'
 CACHE_PROGRAM = '/usr/local/lib/imirror/dnf-cache'
-NODE_LIST = '/usr/local/lib/imirror/nodes'
 # The exit status of PROGRAM if nothing is about to be downloaded.
 DEFERRED = 3
 
@@ -30,15 +29,6 @@ def describe(repo: Any) -> str:
     if repo._repo.getSyncStrategy() != dnf.repo.SYNC_TRY_CACHE:
         sync = 'lazy'
     return f'{repo.dump()}sync={sync}\n'
-
-
-def bypass_proxy_for_local_node(proxy: str) -> None:
-    """Makes dnf connect directly to a node on this machine, which a proxy on another machine cannot reach."""
-    with contextlib.suppress(OSError), open(NODE_LIST, encoding='utf-8') as nodes:
-        hosts = os.environ.get('no_proxy', os.environ.get('NO_PROXY', ''))
-        is_needed = proxy and '127.0.0.1:' not in proxy and hosts != '*' and '127.0.0.1' not in hosts.split(',')
-        if is_needed and any(node.startswith('127.0.0.1:') for node in nodes):
-            os.environ['no_proxy'] = f'127.0.0.1,{hosts}'.rstrip(',')
 
 
 class Imirror(dnf.Plugin):
@@ -81,11 +71,11 @@ class Imirror(dnf.Plugin):
             repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in self.handled}
             if self.handled and not repos or conf.cacheonly or not os.access(PROGRAM, os.X_OK):
                 return
-            bypass_proxy_for_local_node(conf.proxy or os.environ.get('http_proxy', ''))
             # Older versions of dnf lack this option, and always download the file lists.
             indexes = list(getattr(conf, 'optional_metadata_types', []))
             indexes += ['other' for repo in repos.values() if repo.load_metadata_other]
             settings = f'basearch={conf.basearch}\nreleasever={conf.releasever}\nreposdir={",".join(conf.reposdir)}\n'
+            settings += 'sets_no_proxy=yes\n'
             settings += f'optional_metadata_types={",".join(indexes)}\n' + ''.join(map(describe, repos.values()))
             # Use a file rather than a pipe, because dnf exits silently if it writes to a pipe that has no reader.
             with tempfile.TemporaryFile() as file:
@@ -97,7 +87,10 @@ class Imirror(dnf.Plugin):
                 self.handled.update(repos)
             for line in result.stdout.decode().splitlines():
                 repo_id, key, value = line.split(' ', 2)
-                setattr(repos[repo_id], key, value.split(',') if key == 'baseurl' else value)
+                if key == 'no_proxy':
+                    os.environ[key] = value
+                else:
+                    setattr(repos[repo_id], key, value.split(',') if key == 'baseurl' else value)
             if 'IMIRROR_CHECK' in os.environ:
                 print('imirror: done', file=sys.stderr)
         except Exception:

@@ -6,7 +6,7 @@
 # why.
 
 set -f
-basearch='' releasever='' cachedir='' system_cachedir='' reposdir='' optional_metadata_types=''
+basearch='' releasever='' cachedir='' system_cachedir='' reposdir='' optional_metadata_types='' sets_no_proxy=''
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
@@ -14,8 +14,8 @@ NODE_DOWNLOADS=15
 
 # Parses standard input and runs COMMAND at the end of each section.
 # Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
-# first section $basearch, $releasever, $cachedir, $system_cachedir, $reposdir, $optional_metadata_types and
-# $user_agent.
+# first section $basearch, $releasever, $cachedir, $system_cachedir, $reposdir, $optional_metadata_types,
+# $sets_no_proxy and $user_agent.
 for_each_section() { # COMMAND
   id=''
   while IFS= read -r line || [ -n "$line" ]; do
@@ -34,7 +34,7 @@ for_each_section() { # COMMAND
       enabled | baseurl | metalink | mirrorlist | gpgcheck | repo_gpgcheck | sslcacert | sslverify | countme | proxy | \
         proxy_username | proxy_password | proxy_auth_method | fastestmirror | metadata_expire | basearch | cachedir | \
         releasever | system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror | reposdir | \
-        optional_metadata_types | sync)
+        optional_metadata_types | sets_no_proxy | sync)
         eval "$key=\$value"
         ;;
       pkg_gpgcheck) gpgcheck=$value ;;
@@ -143,28 +143,6 @@ expire_unconfirmed_metadata() {
   rm -f "$cachedir/imirror-$id"
 } 2>/dev/null
 
-# Makes curl use the repository's proxy and CA certificates. dnf uses that proxy for the node too.
-# Reads the variables of `for_each_section`. Sets $proxy, $is_node_proxied, $curl_options and the environment.
-use_network_settings() {
-  [ -z "$sslcacert" ] || export CURL_CA_BUNDLE="$sslcacert"
-  [ "$sslverify" != 0 ] || curl_options=-k
-  is_node_proxied=$proxy${http_proxy:-}${all_proxy:-}${ALL_PROXY:-}
-  [ -n "$proxy" ] || return 0
-  if [ -n "$proxy_username" ]; then
-    # The password goes into the environment, because other users can read a command line.
-    proxy=${proxy%"${proxy#*://}"}$(percent_encode "$proxy_username"):$(percent_encode "$proxy_password")@${proxy#*://}
-    case $proxy_auth_method in basic | digest | ntlm | negotiate) ;; *) proxy_auth_method=anyauth ;; esac
-    curl_options="$curl_options --proxy-$proxy_auth_method"
-  fi
-  export http_proxy="$proxy" https_proxy="$proxy"
-}
-
-# Prints TEXT with every byte encoded for use in a URL.
-# Uses no variables.
-percent_encode() { # TEXT
-  printf %s "$1" | od -An -v -tx1 | tr -d '\n' | tr ' ' %
-}
-
 # Succeeds if dnf is likely to download the repository's metadata in this run. Other runs do not wait for a check of the
 # node's copy: it was current when the result of the last probe was saved, which is at most an hour ago.
 # Reads $is_refreshing, $metadata_expire, $cachedir, $directory.
@@ -191,6 +169,7 @@ print_changes() {
     case $list:$upstream_urls in :file:*' '*) add_change direct '' ;; :file:*) ;; *) add_change direct '' ;; esac
   else
     why="comes from $node"
+    if [ -n "$sets_no_proxy" ] && is_node_proxied; then add_change no_proxy "$proxy_exceptions"; fi
     if has_default_limits; then add_change agent "${user_agent:-libdnf}"; else add_change limited ''; fi
     if [ -n "$list_copy" ]; then
       add_change cached ''
@@ -289,11 +268,12 @@ may_use_node() {
   [ -n "$usable" ]
 }
 
-# Chooses the node when the first cacheable repository is found. Fails if there is none, or if one of the repository's
-# URLs means another server to the node.
+# Chooses the node when the first cacheable repository is found. Fails if there is none, if dnf cannot reach it, or if
+# one of the repository's URLs means another server to the node.
 # Reads $proxy, $usable, $list, $upstream_urls. Sets $node, and $why if it fails.
 choose_node() {
   if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi || return
+  dnf_reaches_node || return
   # shellcheck disable=SC2086
   node_resolves_alike $list $upstream_urls
 }
@@ -363,6 +343,8 @@ serves_repomd() { # SECONDS
 
 is_refreshing='' stage=${2:-} sections=$(cat)
 is_download_due "${1:-}" "$stage" || exit 3
+# The dnf5 wrapper may already have waited for the nodes in vain.
+[ -z "${_imirror_no_node:-}" ] || has_chosen_node=yes node=''
 bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")
 printf '%s\n' "$sections" | { for_each_section plan_repository; wait; } | apply_plan

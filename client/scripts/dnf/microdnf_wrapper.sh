@@ -5,8 +5,11 @@ case " $*" in
   *' --setopt=reposdir='* | *' --installroot'* | *' --config'* | *' --releasever'* | *gpgcheck=*) ;;
   *)
     # A release upgrade can replace microdnf with a link to dnf5, which has its own hook.
-    [ ! -h /usr/bin/microdnf ] && copies=$("$HERE/dnf-copies" $$ </dev/null 2>/dev/null) &&
-      exec_as_caller /usr/bin/microdnf --setopt=reposdir="$copies" "$@"
+    if [ ! -h /usr/bin/microdnf ] && copies=$("$HERE/dnf-copies" $$ </dev/null 2>/dev/null); then
+      variable=''
+      [ ! -f "$RUN/dnf.$$/variable" ] || read -r variable <"$RUN/dnf.$$/variable"
+      exec_as_caller ${variable:+"$variable"} /usr/bin/microdnf --setopt=reposdir="$copies" "$@"
+    fi
     ;;
 esac
 exec_as_caller /usr/bin/microdnf "$@"

@@ -52,14 +52,14 @@ map_list_within() { # CONNECT_SECONDS SECONDS
 
 # Prints the mirrors in the node's version of the list, and the HTTP status of that request. Appends `current` if the
 # node serves a current repomd.xml from those mirrors, which saves a probe after the list has arrived.
-# Reads $list_on_node, $is_node_proxied and the variables of `request`. Sets $at, $mirrors and those of `request`.
+# Reads $list_on_node and the variables of `request`. Sets $at, $mirrors and those of `request`.
 query_node_for_list() { # SECONDS
   at=$list_on_node mirrors=''
   url_of_file "$at" ''
   ! request "$1" "$file_url" || mirrors=$(print_mirrors "$answer")
   printf %s "${mirrors:+$mirrors$newline}$code"
   # dnf requests a list's only mirror by that mirror's own URL, so a probe of the list's URL would be wasted.
-  case $is_node_proxied:$mirrors in :*"$newline"*) ;; *) return ;; esac
+  case $mirrors in *"$newline"*) ;; *) return ;; esac
   serves_repomd 2 && probe_node "/-/freshness${file_url#"http://$node"}" && printf ' current'
 }
 

@@ -10,14 +10,15 @@
 
 # Prints the sed commands that point each cacheable repository to the node. libdnf tries the servers from `mirrorlist`
 # first, then `metalink`, then `baseurl`.
-# Reads $work.
+# Reads $work, $sets_no_proxy.
 print_edits() {
   print_repositories >"$work/read" && print_variable_edits >"$work/variables" && mkdir -p "$work/lists" || return
   sed -e 's/^\(enabled\|gpgcheck\|repo_gpgcheck\|countme\)=\([1yYtT]\|[oO][nN]\).*/\1=1/' \
-    -f "$work/variables" "$work/read" |
+    -e "1i sets_no_proxy=${sets_no_proxy:-}" -f "$work/variables" "$work/read" |
     "$HERE/dnf-repositories" | while read -r id key urls; do
     case $key:$urls in
       baseurl:*) ;;
+      no_proxy:*) printf 'no_proxy=%s\n' "$urls" >"$work/variable"; continue ;;
       # PackageKit runs for days, so a copy of the list would become stale. Take only its URLs.
       *:file://*) urls=$(print_mirrors "$(cat "${urls#file://}")" | uniq | tr '\n' ,) urls=${urls%,} ;;
       *) continue ;;
@@ -165,7 +166,8 @@ case ${1:-} in
   *)
     [ -n "${IMIRROR_CHECK:-}" ] || ! has_moved_repositories || exit
     case ${1:-} in '' | *[!0-9]*) set -- $$ ;; esac
-    work=$RUN/dnf.$1
+    # The microdnf wrapper exports the line in $work/variable.
+    work=$RUN/dnf.$1 sets_no_proxy=yes
     for old in "$RUN"/dnf.*; do [ -e "/proc/${old##*.}" ] || rm -rf "$old"; done
     rm -rf "$work"
     mkdir -p "$work" 2>/dev/null && chmod 700 "$work" || exit

@@ -7,8 +7,10 @@ dnf_place=/etc/dnf
 DNF5_ACTIONS=/etc/dnf/libdnf5-plugins/actions.d/imirror.actions
 
 # Stages the hooks for all variants of dnf that are installed.
-# Reads $root. Sets $microdnf and $packagekit if those programs need copies of the .repo files.
+# Reads $root. Sets $has_dnf_proxy, and $microdnf and $packagekit if those programs need copies of the .repo files.
 dnf_files() {
+  # An earlier run may have seen a proxy variable that this run does not have.
+  if [ -e "$root$HERE/dnf5-no-proxy" ] || find_proxy; then has_dnf_proxy=yes; else has_dnf_proxy=''; fi
   write "$HERE/dnf-repositories" 755 shell_program dnf-repositories
   write "$HERE/dnf-cache" 755 shell_program dnf-cache
   each "$root/usr/lib" 'python3*/*-packages/dnf/__init__.py' dnf4_plugin
@@ -20,8 +22,18 @@ dnf_files() {
   [ -z "$microdnf$packagekit" ] || write "$HERE/dnf-copies" 755 shell_program dnf-copies
   [ -z "$microdnf" ] || in_path microdnf
   [ -z "$packagekit" ] || dnf_for_packagekit
+  [ -z "$has_dnf_proxy" ] || ! has_library 'packagekit-backend/libpk_backend_dnf*.so' ||
+    leave "PackageKit, if dnf's settings name a proxy that does not forward requests to the nodes."
   [ ! -e "$root/usr/bin/rpm-ostree" ] ||
     leave 'rpm-ostree reads its repositories from the deployment that it is upgrading.'
+}
+
+# Prints the proxies in dnf's settings.
+# Reads $root.
+dnf_proxy() {
+  for settings in dnf/dnf.conf 'dnf/libdnf5.conf.d/*.conf' 'dnf/repos.override.d/*.repo' 'yum.repos.d/*.repo'; do
+    each "$root/etc" "$settings" grep '^proxy[[:space:]]*='
+  done 2>/dev/null | sed -e '/_none_/d' -e 's/^[^=]*=[[:space:]]*//'
 }
 
 # Gives PackageKit a dnf.conf that selects copies of the .repo files, which point to a node. While PackageKit runs,
@@ -42,11 +54,51 @@ dnf4_plugin() { # DNF_INIT_PY
 }
 
 # Stages the hook for dnf5.
-# Reads $HERE, $OURS, $SELF.
+# Reads $HERE, $OURS, $SELF, $has_dnf_proxy.
 dnf5_actions() {
   write "$HERE/dnf5" 755 shell_program dnf5
   write $DNF5_ACTIONS 644 print_dnf5_actions
+  [ -z "$has_dnf_proxy" ] || dnf5_behind_proxy
   has_library libdnf5/plugins/actions.so || dnf5_without_actions
+}
+
+# Makes the dnf5 wrapper and dnf5's services add the node to `no_proxy`. systemd reads an `EnvironmentFile` again for
+# each command of a service.
+# Reads $HERE, $RUN.
+dnf5_behind_proxy() {
+  write "$HERE/dnf5-no-proxy" 755 shell_program dnf5-no-proxy
+  dnf5_wrappers
+  for name in $(print_dnf5_services) dnf5daemon-server; do
+    ! has_service "$name" || unit "$name.service.d/imirror-no-proxy.conf" "[Service]
+ExecStartPre=-/bin/sh -c 'mkdir -p $RUN && $HERE/dnf5-no-proxy >$RUN/$name.env'
+EnvironmentFile=-$RUN/$name.env
+ExecStopPost=-/bin/rm -f $RUN/$name.env"
+  done
+  note 'Programs that call dnf5 by its full path or use libdnf5 reach the cache only if the proxy forwards their requests.'
+}
+
+# Stages the wrapper under each name of dnf5.
+# Reads $root.
+dnf5_wrappers() {
+  for name in dnf5 dnf yum; do
+    case $name:$(readlink "$root/usr/bin/$name") in
+      dnf5:* | *:dnf5)
+        if sudo_forbids "/usr/local/bin/$name"; then
+          report_sudo_rule "/usr/bin/$name" "/usr/local/bin/$name"
+        else
+          write "/usr/local/bin/$name" 755 shell_program dnf5-in-front
+        fi
+        ;;
+    esac
+  done
+  write "$HERE/dnf5-in-front" 755 shell_program dnf5-in-front
+}
+
+# Prints the names of the services that timers start for dnf5.
+# Reads $root.
+print_dnf5_services() {
+  say 'dnf5-automatic dnf5-makecache'
+  [ "$(readlink "$root/usr/bin/dnf")" != dnf5 ] || say 'dnf-automatic dnf-makecache'
 }
 
 # Prints the settings of the `actions` plugin. Before version 1.3 of the plugin, `goal_resolved` is a fatal error.
@@ -66,24 +118,16 @@ pre_transaction::::$HERE/dnf-cache --record-links \${conf.cachedir}"
 # timer services read them from a file in repos.override.d. That file is bind-mounted for those services only, and is
 # empty for all other programs. A permanent override could not adapt to `--no-gpgchecks`, to a node that goes down, or
 # to a software centre that upgrades to another $releasever.
-# Reads $root, $work, $dry_run, $may_install. Sets $without_actions to the files that only this fallback needs.
+# Reads $root, $work, $dry_run, $may_install, $has_dnf_proxy. Sets $without_actions to the files that only this
+# fallback needs.
 dnf5_without_actions() {
   [ -z "$dry_run" ] || [ -z "$may_install" ] || [ -n "$root" ] || record_addition 'package libdnf5-plugin-actions'
   written_before=$(grep -c . "$work/files")
-  for name in dnf5 dnf yum; do
-    case $name:$(readlink "$root/usr/bin/$name") in
-      dnf5:* | *:dnf5)
-        sudo_forbids "/usr/local/bin/$name" || write "/usr/local/bin/$name" 755 shell_program dnf5-in-front
-        ;;
-    esac
-  done
-  write "$HERE/dnf5-in-front" 755 shell_program dnf5-in-front
+  [ -n "$has_dnf_proxy" ] || dnf5_wrappers
   overrides=/etc/dnf/repos.override.d/zz-imirror.repo
   write $overrides 644 \
     say "# $OURS; $SELF --undo deletes it. For services, systemd mounts a generated file here."
-  services='dnf5-automatic dnf5-makecache'
-  [ "$(readlink "$root/usr/bin/dnf")" != dnf5 ] || services="$services dnf-automatic dnf-makecache"
-  for name in $services; do show_copy "$name" dnf5 $overrides "$HERE/dnf5-in-front --imirror="; done
+  for name in $(print_dnf5_services); do show_copy "$name" dnf5 $overrides "$HERE/dnf5-in-front --imirror="; done
   without_actions=$(sed -e "1,${written_before}d" -e 's/^dnf //' "$work/files")
 }
 
@@ -92,6 +136,9 @@ dnf5_without_actions() {
 dnf_check() {
   dnf5=/usr/bin/dnf5
   [ ! -e $dnf5 ] || has_library libdnf5/plugins/actions.so || dnf5_install_actions
+  [ ! -e "$HERE/dnf5-no-proxy" ] || dnf5=$HERE/dnf5-in-front
+  [ "$dnf5" = /usr/bin/dnf5 ] || is_ours "$(command -v dnf5)" || [ ! -e /usr/local/bin/dnf5 ] ||
+    leave 'dnf5 in this shell, because /usr/bin comes before /usr/local/bin in your PATH.'
   : >"$work/repositories"
   for program in /usr/bin/dnf-3 "$dnf5"; do [ ! -e "$program" ] || dnf_try "$program" || return; done
   [ -z "$microdnf$packagekit" ] || dnf_try "$HERE/dnf-copies" || return
@@ -114,8 +161,6 @@ dnf5_install_actions() {
     withdraw dnf $without_actions
   else
     dnf5=$HERE/dnf5-in-front
-    [ "$(command -v dnf5)" = /usr/local/bin/dnf5 ] ||
-      leave 'dnf5 in this shell, because /usr/bin comes before /usr/local/bin in your PATH.'
     dnf_error=$(grep -m 1 -e '^No match' -e '^>>>' "$work/dnf" || sed -n '$p' "$work/dnf")
     dnf_error="they need libdnf5-plugin-actions, which cannot be installed: $dnf_error"
     leave "PackageKit, dnf5daemon and other programs that use libdnf5: $dnf_error"

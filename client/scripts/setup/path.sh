@@ -32,8 +32,7 @@ in_path() { # NAME
     [ "$count" -le "$best_count" ] || place=$directory best_count=$count
   done
   if [ -z "$place" ] && [ -n "$forbidden" ]; then
-    leave "$1: a sudo rule names $real_directory/$1 and would block the imirror wrapper. \
-Add $forbidden to the rule and run the setup again"
+    report_sudo_rule "$real_directory/$1" "$forbidden"
     return 1
   fi
   [ -n "$place" ] || place=/usr/local/bin
@@ -44,6 +43,11 @@ Add $forbidden to the rule and run the setup again"
   done <"$work/paths"
   [ -z "$real_directory" ] ||
     note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
+}
+
+# Reports that a package manager gets no wrapper because of `sudo_forbids`.
+report_sudo_rule() { # PROGRAM_PATH WRAPPER_PATH
+  leave "${1##*/}: a sudo rule names $1 and would block the imirror wrapper. Add $2 to the rule and run the setup again"
 }
 
 # Succeeds if a sudo rule names the package manager's path or directory but not the wrapper's path. Such a rule would

@@ -11,6 +11,12 @@ unit() { # NAME TEXT
 $2"
 }
 
+# Succeeds if a systemd service is installed.
+has_service() { # NAME
+  [ -e "$root/usr/lib/systemd/system/$1.service" ] || [ -e "$root/lib/systemd/system/$1.service" ] ||
+    [ -e "$root$UNITS/$1.service" ]
+}
+
 # Makes one service see a modified copy of the configuration file FILE, in which a node is the first server. The copy is
 # bind-mounted over FILE. A separate unit writes the copy before the service starts, because a bind mount applies to
 # every command of a unit: a command in the service's own unit could not read the original.
@@ -22,8 +28,7 @@ $2"
 show_copy() { # SERVICE NAME FILE COMMAND [LINE [WATCHED…]]
   service=$1 copier=imirror-$2 shown=$3 command=$4 line=${5:-} copy=$RUN/$2/${3##*/}
   shift $(($# > 4 ? 5 : 4))
-  [ -e "$root/usr/lib/systemd/system/$service.service" ] || [ -e "$root/lib/systemd/system/$service.service" ] ||
-    [ -e "$root$UNITS/$service.service" ] || return
+  has_service "$service" || return
   unit "$service.service.d/imirror.conf" "[Unit]
 Wants=$copier.service${1:+ $copier.path}
 After=$copier.service${1:+ $copier.path}

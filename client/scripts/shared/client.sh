@@ -6,7 +6,7 @@ HERE=/usr/local/lib/imirror
 RUN=/run/imirror-client
 newline='
 '
-user_agent='' curl_options='' is_node_proxied=''
+user_agent='' curl_options=''
 
 # Downloads URL and prints the response body, bypassing any proxy. Fails on network and HTTP errors.
 # Uses no variables.
@@ -41,20 +41,28 @@ bypass_proxy() { # URL
   export http_proxy='' HTTP_PROXY='' all_proxy='' ALL_PROXY='' no_proxy="${direct_host%:*}"
 }
 
+# Adds a server's host to the value of a `no_proxy` variable, unless that value already lists it or is `*`.
+# Sets $proxy_exceptions to the new value.
+add_proxy_exception() { # HOST:PORT VALUE
+  direct_host=${1%:*} && direct_host=${direct_host#[} && direct_host=${direct_host%]}
+  case ,$2, in
+    ',*,' | *,"$direct_host",*) proxy_exceptions=$2 ;;
+    *) proxy_exceptions=$direct_host${2:+,$2} ;;
+  esac
+}
+
 # Sends a request to the node with the package manager's user agent, because some upstream servers accept only known
-# clients. Fails unless the status is 200. The request uses the environment's proxy only if $is_node_proxied is set.
+# clients. Fails unless the status is 200. The request bypasses any proxy.
 # Reads $node, $user_agent. Sets $answer (the start of the response), $code (its status), and $why if it fails.
 request() { # SECONDS URL
   answer=$(
-    [ -n "$is_node_proxied" ] || bypass_proxy "$2"
+    bypass_proxy "$2"
     if command -v curl >/dev/null; then
       run_curl -i -m "$1" "$2"
     else
       run_wget "$1" -qS -U "$user_agent" -O - "$2" 2>&1
     fi </dev/null 2>/dev/null | head -c 65536 | tr -cd ' -~\n'
   )
-  # Skip the response with which a proxy has requested the password.
-  case $answer in HTTP/???' 407'*"${newline}HTTP/"*) answer=HTTP/${answer##*"${newline}HTTP/"} ;; esac
   code=${answer#*HTTP/* }
   code=${code%%[!0-9]*}
   case $code:$answer in
@@ -66,16 +74,18 @@ request() { # SECONDS URL
       # Drop the text after the semicolon, which is advice for the node's administrator.
       why="$node: ${why%%; *}"
       ;;
-    *) why="$node responded with status $code" ;;
+    *' (imirror)'*) why="$node responded with status $code" ;;
+    # The node's entry in `Via` is missing. BusyBox's wget also omits all headers of an error.
+    *) why="the request failed with status $code, possibly from a proxy or firewall on the way to $node" ;;
   esac
   return 1
 }
 
 # Names the machine that is at fault after a request got no response. A node that responds to a probe was waiting for
 # upstream. That probe is skipped after a short request, so that a node that is down delays a hook only once.
-# Reads $node, $is_node_proxied. Sets $why.
+# Reads $node. Sets $why.
 explain_silence() { # SECONDS URL
-  why="$node does not respond${is_node_proxied:+ through the proxy}"
+  why="$node does not respond"
   set -- "$1" "${2#"http://$node/"}"
   set -- "$1" "${2#-/list/*/}"
   set -- "$1" "${2#HTTPS///}"

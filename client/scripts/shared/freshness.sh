@@ -33,7 +33,7 @@ has_stale_metadata() { # NAME NODE_URL
   case $freshness_probe in
     "current $2") return 1 ;;
     "unconfirmed $2") ;;
-    *) [ -n "$is_node_proxied" ] || ! probe_node "$freshness_path" || return ;;
+    *) ! probe_node "$freshness_path" || return ;;
   esac
   request 10 "http://$node$freshness_path"
   case $code in '' | 409 | 502) is_confirmed='' ;; esac

@@ -143,13 +143,9 @@ map_to_node() { # URL IS_SIGNED
 # spellings are set, since programs differ in which they prefer.
 # Reads $program, $no_proxy, $NO_PROXY.
 exec_with_server() { # HOST:PORT ARGUMENT…
-  host=${1%:*}
+  # libcurl ignores an empty `no_proxy`, but apk does not ignore an empty `NO_PROXY`.
+  add_proxy_exception "$1" "${no_proxy:-${NO_PROXY-}}" && lower=$proxy_exceptions
+  add_proxy_exception "$1" "${NO_PROXY-${no_proxy-}}"
   shift
-  host=${host#[}
-  host=${host%]}
-  lower=${no_proxy-${NO_PROXY-}} upper=${NO_PROXY-${no_proxy-}}
-  set -- "$program" "$@"
-  [ "$lower" = '*' ] || set -- "no_proxy=$host${lower:+,$lower}" "$@"
-  [ "$upper" = '*' ] || set -- "NO_PROXY=$host${upper:+,$upper}" "$@"
-  exec_as_caller "$@"
+  exec_as_caller "no_proxy=$lower" "NO_PROXY=$proxy_exceptions" "$program" "$@"
 }

@@ -46,7 +46,7 @@ fn setup_names_the_proxy_that_it_takes_a_package_manager_off() {
     machine.write("etc/environment", b"HTTP_PROXY=\"http://me:secret@proxy.example.org:3128\"\n");
     let (_, output) = machine.run_setup(&flags);
     assert!(output.contains("pacman now reaches the cache without its proxy proxy.example.org:3128"), "{output}");
-    assert!(!output.contains("secret") && !output.contains("dnf now"), "{output}");
+    assert!(!output.contains("secret") && output.contains("dnf now"), "{output}");
 }
 
 #[test]

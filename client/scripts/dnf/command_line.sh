@@ -1,0 +1,43 @@
+
+# --- Reads dnf's command line
+
+# Sets $command_kind to what only the command line of the dnf process can tell:
+#   urls      it prints URLs, which must be those of upstream
+#   local     it does not refresh expired metadata
+#   query     it downloads no packages
+#   download  it downloads outside a transaction, whatever is cached. So can any other program that uses dnf's library
+#   other     anything else
+# Sets $is_refreshing if the command may renew metadata that has not expired.
+classify_command() { # PROCESS
+  command_kind=download words=''
+  # shellcheck disable=SC2046
+  set -- $(tr '\0 ' '\n_' <"/proc/$1/cmdline")
+  # Skip an interpreter and its options.
+  while [ $# -gt 0 ]; do
+    case ${1##*/} in dnf | dnf[45] | dnf-3 | dnf5-in-front | yum | microdnf) break ;; *) shift ;; esac
+  done
+  [ $# -gt 0 ] && shift || return 0
+  for word; do
+    case $word in
+      --url | --urls | --location | --dump-* | *'%{location}'* | *'%{remote_location}'*) command_kind=urls && return ;;
+      --complete=* | --help | -h | --version | installed | --installed) command_kind=local && return ;;
+      --refresh) is_refreshing=yes ;;
+      -* | *[!a-z-]*) ;;
+      *) words=$words$word/ ;;
+    esac
+  done
+  case $words in
+    repo/* | repolist/* | repoinfo/* | config-manager/*) command_kind=urls ;;
+    remove/* | rm/* | erase/* | autoremove/* | clean/* | check/* | mark/* | leaves/* | copr/* | repomanage/* | \
+      history/list/* | history/info/* | history/store/* | versionlock/list/* | versionlock/clear/* | \
+      versionlock/delete/* | offline/* | status/* | *-*/status/ | *-*/clean/ | *-*/log/ | *-*/reboot/)
+      command_kind=local
+      ;;
+    search/* | info/* | list/* | repoquery/*) command_kind=query ;;
+    system-upgrade/* | offline-*) command_kind=other ;;
+    *download/* | *reposync/* | manifest/*) ;;
+    *) command_kind=other ;;
+  esac
+  case $is_refreshing$command_kind in yesquery | yesother) command_kind=download ;; esac
+  case $words in makecache/* | mc/*) is_refreshing=yes ;; esac
+} 2>/dev/null
