@@ -84,13 +84,17 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
         sources!(
             "shared/wrapper.sh",
             "zypper/run_directory.sh",
+            "zypper/proxy.sh",
             "zypper/repositories.sh",
             "zypper/copies.sh",
             "zypper/service.sh",
             "zypper/wrapper.sh"
         ),
     ),
-    ("zypper-url", sources!("shared/wrapper.sh", "zypper/run_directory.sh", "zypper/url_resolver.sh")),
+    (
+        "zypper-url",
+        sources!("shared/wrapper.sh", "zypper/run_directory.sh", "zypper/proxy.sh", "zypper/url_resolver.sh"),
+    ),
     ("pacman", sources!("shared/wrapper.sh", "shared/write_back.sh", "pacman/wrapper.sh")),
     ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),
     ("build-runtime", sources!("builds/runtime.sh")),

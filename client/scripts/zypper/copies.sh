@@ -81,9 +81,13 @@ copy_settings() {
 read_proxy() {
   proxy_setting=''
   [ -f /etc/sysconfig/proxy ] || return 0
-  proxy=$(sed -n 's/^HTTP_PROXY="\{0,1\}\([^"]*\).*/\1/p' /etc/sysconfig/proxy)
-  [ -n "$proxy" ] || return 0
-  if is_node_proxy "$proxy"; then proxy_setting=proxy=_none_$newline; else true >"$work/proxy"; fi
+  grep -q '^HTTPS\{0,1\}_PROXY=.*[[:alnum:]]' /etc/sysconfig/proxy || return 0
+  proxy=$(print_system_proxy_setting HTTP_PROXY)
+  if [ -n "$proxy" ] && is_node_proxy "$proxy"; then
+    proxy_setting=proxy=_none_$newline
+  elif [ "$(print_system_proxy_setting PROXY_ENABLED)" != no ]; then
+    true >"$work/proxy"
+  fi
 }
 
 # Reads a .repo file from standard input and prints the modified copy.
@@ -121,7 +125,8 @@ print_section() {
   query=${selected#*"$newline$alias$tab"}
   if [ -n "$alias" ] && [ "$query" != "$selected" ]; then
     query=${query%%"$newline"*}
-    url=${query#*=} repository_name=$alias
+    split_proxy_query "${query#*=}"
+    url=$plain_url repository_name=$alias
     # If package signatures are off and metadata signatures are not explicitly required, the user may have accepted
     # unsigned metadata, so treat the repository as unsigned.
     if ! is_on "${pkg_gpgcheck:-1}" && ! is_on "$repo_gpgcheck" && ! is_cacheable "$url" '' "${query%%=*}"; then
@@ -165,7 +170,7 @@ resolves_to_node() {
 }
 
 # Prints the `baseurl` and `gpgkey` lines that make libzypp get a repository's URL from imirror's URL resolver plugin.
-# Reads $query, $url, $connections, $has_keys, $path.
+# Reads $query, $url, $proxy_query, $connections, $has_keys, $path.
 print_base_urls() {
   encode_parameter "$query"
   printf 'baseurl=plugin:imirror?%s\n' "$text"
@@ -176,7 +181,9 @@ print_base_urls() {
     printf ' plugin:imirror?again=%s&%s\n' "$number" "$text"
   done
   # libzypp looks for the signing key under the first base URL, so set the upstream location explicitly.
-  case $has_keys$query in url=*) printf 'gpgkey=%s%s/repodata/repomd.xml.key\n' "$url" "${path:+/${path#/}}" ;; esac
+  case $has_keys$query in
+    url=*) printf 'gpgkey=%s%s/repodata/repomd.xml.key%s\n' "$url" "${path:+/${path#/}}" "$proxy_query" ;;
+  esac
 }
 
 # Succeeds if libzypp reads VALUE as true.

@@ -123,7 +123,9 @@ encode_parameter() { # TEXT
 check_url() { # url|list URL
   [ -n "$alias" ] || return 0
   repository_name=$alias
-  if ! is_cacheable "$2" "$is_signed" "$1"; then
+  plain_url=$2
+  [ "$1" = list ] || split_proxy_query "$2"
+  if ! is_cacheable "$plain_url" "$is_signed" "$1"; then
     exclude_repository "$why"
   elif has_password "$2"; then
     exclude_repository 'its server requires a password, which is never sent to a node'

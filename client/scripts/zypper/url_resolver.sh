@@ -15,25 +15,28 @@ while IFS= read -r line && [ -n "$line" ]; do
     proxy:*) proxy=${line#proxy:} ;;
   esac
 done
+requested_url=$url$list
+split_proxy_query "$url"
+url=$plain_url
 
 # Succeeds if the current zypper run has already resolved the same URL.
-# Reads $work, $url, $list. Sets $result, $why.
+# Reads $work, $requested_url. Sets $result, $why.
 load_result() {
-  while IFS=$tab read -r known result why; do [ "$known" != "$url$list" ] || return 0; done <"$work/results"
+  while IFS=$tab read -r known result why; do [ "$known" != "$requested_url" ] || return 0; done <"$work/results"
   return 1
 } 2>/dev/null
 
 # Chooses the node once per zypper run. After a probe has failed, the rest of the run uses no node. The chosen node is
 # probed again when libzypp retries after a failed URL, and when the last probe is over a minute old, for example
 # because zypper has waited at a prompt.
-# Reads $work, $again, $url, $list. Sets $node, $is_binary_working.
+# Reads $work, $again, $url, $list, $proxy_query. Sets $node, $is_binary_working.
 load_node() {
   [ ! -e "$work/gone" ] || return
   IFS=. read -r now _ </proc/uptime
   if read -r node probed_at is_binary_working <"$work/node"; then
     if [ "$again" != 2 ] && { [ -n "$again" ] || [ $((${now:-0} - ${probed_at:-0})) -lt 60 ]; }; then return; fi
     is_node "$node"
-  elif [ -e "$work/proxy" ]; then
+  elif [ -e "$work/proxy" ] || [ -n "$proxy_query" ]; then
     find_node
   else
     find_node "$url$list"
@@ -70,10 +73,10 @@ disable_proxy() {
 }
 
 # Makes the repository's upstream URL the resolver's result, so that zypper bypasses the node.
-# Reads $url, $list, $proxy. Sets $result.
+# Reads $url, $list, $proxy, $proxy_query. Sets $result.
 use_upstream() {
-  result=${url:-$(print_upstream_urls | sed q)}
-  [ "$proxy" != _none_ ] || disable_proxy
+  result=${url:-$(print_upstream_urls | sed q)}$proxy_query
+  [ "$proxy" != _none_ ] || [ -n "$proxy_query" ] || disable_proxy
 }
 
 # If libzypp has started this resolver, wait for the probes that the wrapper is still running in the background.
@@ -81,8 +84,10 @@ case $ZYPP_CONF in
   /proc/*) [ ! -e "$work/resolving" ] || load_result || flock -s -w 20 "$work/resolving" true 2>/dev/null ;;
 esac
 if ! load_node; then
+  use_zypper_proxy
   use_upstream
 elif ! load_result; then
+  use_zypper_proxy
   if node_has_repository; then
     [ -z "$stale_warnings" ] || printf %s "$stale_warnings" >>"$work/warnings"
     # The wrapper's `expire_unconfirmed_metadata` looks for this marker.
@@ -93,7 +98,7 @@ elif ! load_result; then
   else
     use_upstream
   fi
-  printf '%s\t%s\t%s\n' "$url$list" "$result" "$why" >>"$work/results"
+  printf '%s\t%s\t%s\n' "$requested_url" "$result" "$why" >>"$work/results"
 fi 2>/dev/null
 # libzypp only logs a plugin's standard error, so write warnings to that of zypper. They wait in a file if the caller is
 # the wrapper, which is a shell like this program and hides its errors.
