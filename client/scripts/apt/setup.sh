@@ -77,7 +77,7 @@ END
   chown "$(apt-config dump APT::Sandbox::User --format '%v')" "$work/apt/lists/partial" 2>/dev/null
   IMIRROR_CHECK=yes timeout 60 apt-get -q -c "$work/apt/conf" update >"$work/apt/output" 2>&1 </dev/null
   if grep -q -e 'did not start correctly' -e 'Failed to exec method' -e 'could not be found' "$work/apt/output"; then
-    why="apt cannot run the imirror transport: $(sed -n 's/^E: //p' "$work/apt/output" | sed q)"
+    why="apt cannot run the imirror transport: $(sed -n 's/^E: //p' "$work/apt/output" | sed -n 1p)"
     return 1
   fi
   if grep -Eq '^Get:[0-9]+ https?:' "$work/apt/output" && ! grep -q 'imirror: ' "$work/apt/output"; then

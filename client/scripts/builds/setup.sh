@@ -68,7 +68,7 @@ has_program() { # NAME…
 add_builder() { # NAME PATTERN PATH…
   builder=$1 pattern=$2
   shift 2
-  file=$(for path; do grep -RlsE "$pattern" "$root$path"; done | grep -v '/00-imirror.conf$' | sed q)
+  file=$(for path; do grep -RlsE "$pattern" "$root$path"; done | grep -v '/00-imirror.conf$' | sed -n 1p)
   if [ -z "$file" ]; then builders="$builders $builder"; else leave "$builder build: $file selects its runtime"; fi
 }
 
@@ -177,7 +177,7 @@ selinux_lets_containers_run() ( # FILE
   cd /sys/fs/selinux && [ "$(cat enforce)" = 1 ] || exit 0
   policy=$(sed -n 's/^SELINUXTYPE=//p' /etc/selinux/config)
   container=$(cat /usr/share/containers/selinux/contexts "/etc/selinux/$policy/contexts/lxc_contexts" |
-    sed -n 's/^process *= *"\(.*\)"/\1/p' | sed q)
+    sed -n 's/^process *= *"\(.*\)"/\1/p' | sed -n 1p)
   query="$container $(stat -c %C "$1") $(cat class/file/index)"
   allowed=$({ printf %s "$query" >&0 && cat; } <>access) || exit
   for permission in open read execute execute_no_trans; do

@@ -222,7 +222,7 @@ label_binary() {
 # Reads $binary, $no_binary and $may_download.
 describe_binary() {
   [ -z "$binary" ] && [ -n "$may_download" ] || return 0
-  warn "the imirror binary cannot be used on this machine: $no_binary."
-  say "Without the binary, package managers use a fixed list of nodes, and other tools cannot be set up.
-Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE." >&2
+  warn "the imirror binary cannot be used on this machine: $no_binary." \
+    "Without the binary, package managers use a fixed list of nodes, and other tools cannot be set up.
+Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE."
 }

@@ -122,7 +122,7 @@ earlier_apt_rules() {
 
 # Prints the sed rule that replaces a mirror list with the original URL.
 earlier_list() { # FILE
-  rule "mirror+file:${1#"$root"}/*" "$(sed -n 's/[[:space:]]priority:9$//p' "$1" | sed q)"
+  rule "mirror+file:${1#"$root"}/*" "$(sed -n 's/[[:space:]]priority:9$//p' "$1" | sed -n 1p)"
 }
 
 # Prints a sed command that replaces EXPRESSION with TEXT.
@@ -153,7 +153,7 @@ earlier_service() { # BACKUP
       ! grep -q '^enabled *= *1' "$1" || sed 's/^enabled *= *0.*/enabled=1/' "$work/edited" >"$work/service"
       ;;
     *)
-      service=$(grep '^service *= *.' "$1" | sed q)
+      service=$(grep '^service *= *.' "$1" | sed -n 1p)
       if [ -n "$service" ] && ! grep -q '^service *=' "$work/edited"; then
         { cat "$work/edited" && say "$service"; } >"$work/service"
       fi

@@ -133,7 +133,7 @@ withdraw() { # FAMILY [PATH…]
 # Reads $family.
 give_up() { # PATH "SUBJECT: REASON"
   leave "$2"
-  say "!$family $1 $(say "${skipped#*: }" | sed q)" >>"$work/failed"
+  say "!$family $1 $(say "${skipped#*: }" | sed -n 1p)" >>"$work/failed"
   if [ "$1" = - ]; then withdraw "$family"; else withdraw "$family" "$1"; fi
 }
 

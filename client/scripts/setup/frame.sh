@@ -99,6 +99,7 @@ clean_up() {
   exit_code=$?
   ignore_signals
   [ -z "$is_committed" ] || roll_back
+  print_warnings
   [ -z "$json" ] || print_json "$exit_code" >&8
   [ -z "$download" ] || remove "$download"
   [ -z "$work" ] || rm -rf "$work"
@@ -151,7 +152,7 @@ set_up() {
   describe_binary
   describe_exclusions
   describe_bypassed_proxies
-  describe_jobs note || suggest_builds
+  describe_jobs suggest || suggest_builds
   finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
   [ "$action" != check ] || [ -n "$alive" ] || fail "no node responds at $(names "$nodes")" $EXIT_NO_NODE
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE

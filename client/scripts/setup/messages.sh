@@ -7,14 +7,21 @@
 fail() { # MESSAGE [STATUS]
   [ -z "$is_accepted" ] || set -- "${1#nothing was changed: }" "$EXIT_NOT_REVERTED"
   failure=$1
+  print_warnings
   printf 'imirror: %s\n' "$1" >&2
   exit "${2:-$EXIT_FAILED}"
 }
 
-# Prints a warning immediately, and records it for the --json result.
-warn() { # MESSAGE
-  printf 'imirror: warning: %s\n' "$1" >&2
+# Queues a warning to be printed after the result or before an error, and records it for the --json result.
+warn() { # MESSAGE [ADVICE]
+  say "imirror: warning: $1${2:+$newline$2}" >>"$work/unprinted"
   say "$1" >>"$work/warnings"
+}
+
+# Prints the queued warnings once.
+print_warnings() {
+  collected unprinted >&2
+  [ -z "$work" ] || rm -f "$work/unprinted"
 }
 
 # Prints a line literally. `echo` is unsuitable, because in some shells it interprets backslashes. The shell would
@@ -23,7 +30,7 @@ say() { # TEXT
   printf '%s\n' "$1" 2>/dev/null
 }
 
-# Queues a message to be printed before the final summary.
+# Queues a result for one package manager or tool.
 tell() { # TEXT
   say "$1" >>"$work/messages"
 }
@@ -44,9 +51,14 @@ lose() { # "FILE: REASON"
   leave "$1" 'Not reverted'
 }
 
-# Queues a message to be printed after the final summary.
+# Queues a message to be printed at the end.
 note() { # TEXT
   say "$1" >>"$work/notes"
+}
+
+# Queues a command that the administrator may want to run next. It is printed before the details.
+suggest() { # TEXT
+  say "$1" >>"$work/suggestions"
 }
 
 # Records that a node served the repository NAME when the setup tested the package manager.
@@ -68,11 +80,21 @@ names() { # "WORD…"
   say "$1" | sed 's/ /, /g'
 }
 
-# Prints the collected messages, a summary that depends on whether anything changed, and the notes.
+# Prints the collected messages, a summary that depends on whether anything changed, and the notes. A setup begins with
+# its summary. A dry run or an undo lists its changes first.
 # Reads $is_changed.
 finish() { # UNCHANGED CHANGED
+  [ -n "$dry_run$undo" ] || print_summary "$@"
   cat "$work/messages"
+  [ "$action" = check ] || collected suggestions
   if [ -n "$dry_run" ]; then sed 's/^/Would add: /' "$work/added"; else sed 's/^/Added: /' "$work/added"; fi
+  [ -z "$dry_run$undo" ] || print_summary "$@"
+  [ "$action" = check ] || cat "$work/notes"
+}
+
+# Prints whether anything has changed.
+# Reads $is_changed.
+print_summary() { # UNCHANGED CHANGED
   if [ -z "$is_changed" ]; then
     say "$1"
   elif [ "$action" = check ]; then
@@ -82,7 +104,6 @@ finish() { # UNCHANGED CHANGED
   else
     say "$2"
   fi
-  [ "$action" = check ] || cat "$work/notes"
 }
 
 # --- The result for --json. docs/reference/setup-script.md describes the fields.
