@@ -14,8 +14,12 @@ fail() {
 
 get() ( # URL FILE
   # If the binaries come from a node, bypass any proxy, because the node is on the local network.
-  case $FROM in */-/program) unset http_proxy all_proxy ALL_PROXY ;; esac
-  if command -v curl >/dev/null; then curl -fsSLo "$2" "$1"; else wget -qO "$2" "$1"; fi
+  case $FROM in */-/program) is_node=yes ;; *) is_node='' ;; esac
+  if command -v curl >/dev/null; then
+    curl -fsSLo "$2" "$1" ${is_node:+--noproxy '*'}
+  else
+    wget -qO "$2" "$1" ${is_node:+--proxy=off}
+  fi
 )
 
 checksum() { # TARGET

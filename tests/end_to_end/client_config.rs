@@ -169,11 +169,11 @@ fn configured_apt_uses_the_node() {
 fn web_ui_shows_the_setup_command() {
     let node = Node::start(&[], "");
     let page = String::from_utf8(node.request("GET", "/-/clients", &node.address(), &[]).body).unwrap();
-    let line = format!("curl -fsS --connect-timeout 5 http://{}/-/setup | sudo sh", node.address());
-    assert!(page.contains(&line), "{page}");
+    let line = format!("curl -fsS --noproxy '*' --connect-timeout 5 http://{}/-/setup | sh", node.address());
+    assert!(page.replace("&#39;", "'").contains(&line), "{page}");
     let machine =
         Machine::with_files(&[("/etc/apt/sources.list", "deb http://example.org/debian stable main\n".into())]);
-    machine.sh(&line.replace("sudo ", ""));
+    machine.sh(&format!("rm -f /usr/bin/sudo; {line}"));
     assert_eq!(machine.sh("cat /usr/local/lib/imirror/nodes"), format!("{}\n", node.address()));
 }
 

@@ -72,7 +72,7 @@ fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run()
     let machine = machine_with_apt();
     let shown = run_command(&mut node.command(&["site", "show"]));
     let checked = shown.lines().find(|line| line.contains("--site-key")).expect("the checked command");
-    let checked = checked.replace("sudo ", "").replace("cache.example.org:3142", &node.address());
+    let checked = checked.replace("cache.example.org:3142", &node.address());
     let output =
         machine.sh(&format!("mount -t tmpfs -o noexec tmpfs /tmp; cd /tmp; {checked}; imirror-setup --status"));
     assert!(
@@ -120,4 +120,21 @@ fn recipes_for_ci_jobs_chroots_and_installers_use_the_node_and_fall_back() {
     for script in [APT_DOWNLOAD_SCRIPT, "rm /etc/apt/apt.conf", &chroot, &job] {
         lab.client.sh(script);
     }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn setup_command_of_an_ordinary_user_calls_sudo() {
+    let node = Node::start(&[], "");
+    let machine = machine_with_apt();
+    // The shell appears to be a user's until the fake sudo has run.
+    machine.sh(r#"mkdir /user; cd /user; echo 'echo 1000' >id
+        echo 'echo sudo >>/calls; PATH=${PATH#/user:} exec "$@"' >sudo; chmod 755 id sudo"#);
+    for start in ["| sh -s --", ">setup.sh; sh setup.sh"] {
+        let url = format!("http://{}/-/setup", node.address());
+        let output = machine.sh(&format!("PATH=/user:$PATH; curl -fsS {url} {start} --no-binary --json 2>/dev/null"));
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&output).unwrap()["changed"], true, "{output}");
+        machine.sh("imirror-setup --undo");
+    }
+    assert_eq!(machine.sh("cat /calls"), "sudo\nsudo\n");
 }

@@ -2,7 +2,7 @@
 # The stages of tests/machines. Each stage first brings the x86-64 machine into the state that it needs.
 
 NODE=${ADDRESSES[x86]}:3142
-SETUP="curl -fsS --connect-timeout 5 http://$NODE/-/setup | sh"
+SETUP="curl -fsS --noproxy '*' --connect-timeout 5 http://$NODE/-/setup | sh"
 
 # Runs the commands from the manual that add the release's apt repository.
 add_apt_repository() { # MACHINE

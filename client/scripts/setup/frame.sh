@@ -1,9 +1,9 @@
 #!/bin/sh
 # Configures this machine's package managers to try an IntelligentMirror node first, and to fall back to upstream if no
-# node responds. The script needs root. It adds hooks for the package managers and the imirror binary, and may install
-# the package libdnf5-plugin-actions. For Flatpak and OSTree, and for other tools on request, it edits their settings
-# and adds a local proxy service. Nothing runs until the last line has been read, so a truncated download changes
-# nothing.
+# node responds. The script calls sudo unless it runs as root. It adds hooks for the package managers and the imirror
+# binary, and may install the package libdnf5-plugin-actions. For Flatpak and OSTree, and for other tools on request, it
+# edits their settings and adds a local proxy service. Nothing runs until the last line has been read, so a truncated
+# download changes nothing.
 #
 # A POSIX shell has no local variables, so the comment of each function lists the variables that it shares with others.
 # The following variables are left out of those comments, because they never change once the options have been read:
@@ -45,6 +45,7 @@ main() {
   read_options "$@"
   # A closed pipe, as in `--status | head`, interrupts nothing that needs a message.
   [ -z "$dry_run" ] || trap 'exit 141' PIPE
+  ! needs_sudo || run_with_sudo "$@"
   check_preconditions
   [ -n "$dry_run" ] || lock
   make_work_directory
@@ -59,6 +60,29 @@ main() {
   else
     set_up
   fi
+}
+
+# Succeeds if a user has downloaded this script from a node to change the running system, and sudo is installed.
+needs_sudo() {
+  [ -z "$root$dry_run${_imirror_under_sudo:-}" ] && [ -n "${IMIRROR_BINARIES+set}" ] &&
+    [ "${0##*/}" != "${SELF##*/}" ] && [ "$(id -u)" != 0 ] && command -v sudo >/dev/null
+}
+
+# Runs this script again as root, and exits with its status. A script that was read from a pipe has to be downloaded
+# again, and this function returns if that fails.
+# Reads $json.
+run_with_sudo() { # ARGUMENT…
+  script=''
+  if is_run_from_file; then
+    set -- "$0" "$@"
+  else
+    [ -n "${IMIRROR_SOURCE:-}" ] && script=$(get 30 "http://$IMIRROR_SOURCE/-/setup") || return 0
+    set -- -s -- "$@"
+  fi
+  trap - EXIT HUP INT PIPE TERM
+  [ -z "$json" ] || exec >&8
+  say "$script" | sudo env _imirror_under_sudo=yes sh "$@"
+  exit
 }
 
 # Fails early if the requested action cannot work on this machine.
@@ -306,9 +330,7 @@ LAST='{ main "$@"; }'
 # Reads $package, $sources and $nodes.
 stage_script_copy() {
   [ -z "$package" ] || return 0
-  # In a pipe, $0 is the shell's name. Any user could have created a file with that name in the current directory.
-  case $0 in */* | *.*) own_file=$0 ;; *sh | busybox) own_file='' ;; *) own_file=$0 ;; esac
-  if is_script "$own_file"; then
+  if is_run_from_file; then
     cp "$0" "$work/script"
   else
     # The script was read from a pipe, so it has to be downloaded again.
@@ -325,8 +347,21 @@ stage_script_copy() {
     write "$SELF" 755 sed -n '/^#!/,$p' "$work/script"
   else
     note "This script could not be saved as $SELF. \
-To undo the setup, run as root: curl -fsS 'http://${nodes%% *}/-/setup' | sh -s -- --undo"
+To undo the setup, run as root: $(print_setup_command "${nodes%% *}") -s -- --undo"
   fi
+}
+
+# Succeeds if $0 is this script. In a pipe, $0 is the shell's name, and any user could have created a file with that
+# name in the current directory.
+is_run_from_file() {
+  case $0 in */* | *.*) ;; *sh | busybox) return 1 ;; esac
+  is_script "$0"
+}
+
+# Prints the setup command with a download program that this machine has.
+print_setup_command() { # NODE
+  if command -v curl >/dev/null; then downloader="curl -fsS --noproxy '*'"; else downloader='wget --proxy=off -qO-'; fi
+  say "$downloader 'http://$1/-/setup' | sh"
 }
 
 # Succeeds if FILE is a complete copy of this script.

@@ -35,7 +35,7 @@ describe_nested_systems() {
     leave "packages in image builds and CI jobs: the default setup leaves them out. Run \`imirror-setup --family builds\`"
   ! has_program podman dockerd containerd incus lxc systemd-nspawn debootstrap mmdebstrap mock schroot ||
     leave "packages in other containers and chroots: they have their own package managers. Run this inside them: \
-curl -fsS http://${alive:-${nodes%% *}}/-/setup | sh"
+$(print_setup_command "${alive:-${nodes%% *}}")"
 }
 
 # Prints which node is used, and why.

@@ -205,7 +205,7 @@ pub(super) fn node_install_command(token: &str, node: &str, binary_info: &Binary
         "set -f",
         r#"no() { echo "imirror: $*" >&2; exit 1; }"#,
         &format!("u={}", binary::install_script_url(node)),
-        r#"s=$(unset http_proxy all_proxy ALL_PROXY; if command -v curl >/dev/null; then curl -fsS $u; else wget -qO- $u; fi) || no "cannot fetch $u""#,
+        r#"s=$(if command -v curl >/dev/null; then curl -fsS --noproxy "*" $u; else wget --proxy=off -qO- $u; fi) || no "cannot fetch $u""#,
         &format!(
             r#"[ "$(printf "%s\n" "$s" | sha256sum)" = "{sha256:x}  -" ] || no "$u does not match the checksum in this command. Get a new command from imirror site show""#
         ),

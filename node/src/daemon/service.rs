@@ -136,11 +136,12 @@ mod tests {
         };
         insta::assert_snapshot!(instructions("192.0.2.1"), @r##"
 imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142
-To set up a client, run this on it: curl -fsS --connect-timeout 5 http://192.0.2.1:3142/-/setup | sudo sh
+To set up a client, run this on it: curl -fsS --noproxy '*' --connect-timeout 5 http://192.0.2.1:3142/-/setup | sh
 Web UI: http://192.0.2.1:3142/-/
 "##);
         assert!(
-            instructions("2001:db8::1").contains("curl -fsS --connect-timeout 5 'http://[2001:db8::1]:3142/-/setup'")
+            instructions("2001:db8::1")
+                .contains("curl -fsS --noproxy '*' --connect-timeout 5 'http://[2001:db8::1]:3142/-/setup'")
         );
         insta::assert_snapshot!(instructions("::"), @r##"
 imirror lab1 is listening on [::]:3142. This machine has no network yet

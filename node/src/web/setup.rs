@@ -20,9 +20,10 @@ pub fn manual_setup_instructions(client: &PackageManagerInfo, node: &str) -> Str
     )
 }
 
-/// Returns the setup command for the node at this `HOST:PORT`.
+/// Returns the setup command for the node at this `HOST:PORT`. The script calls sudo itself, so that the command also
+/// works in a root shell without sudo.
 pub fn setup_command(node: &str) -> String {
-    format!("curl -fsS --connect-timeout 5 {} | sudo sh", setup_url_for_shell(node))
+    format!("curl -fsS --noproxy '*' --connect-timeout 5 {} | sh", setup_url_for_shell(node))
 }
 
 /// Returns the URL of the setup script on the node at this `HOST:PORT`, as one word of a shell command.
@@ -34,8 +35,8 @@ pub(crate) fn setup_url_for_shell(node: &str) -> String {
 /// of the node's `binaries`, and makes the client accept only the site with this key.
 pub fn command_with_checksum_check(node: &str, binaries: Option<&BinaryInfo>, site_key: &str) -> String {
     format!(
-        "curl -fsS --connect-timeout 5 {} -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
-         sudo sh setup.sh --site {} --site-key {site_key}",
+        "curl -fsS --noproxy '*' --connect-timeout 5 {} -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
+         sh setup.sh --site {} --site-key {site_key}",
         quote_for_shell(&format!("http://{node}{}", Endpoint::BareSetupScript.path())),
         binary::sha256_hex(script_with_checksums(binaries).as_bytes()),
         quote_for_shell(node)

@@ -3,10 +3,11 @@ use crate::telemetry::status::PrefetcherStatus;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
-/// Formats the status for an 80-column terminal, and asserts that every line fits.
+/// Formats the status for an 80-column terminal, and asserts that every line fits. The setup command stays on one line,
+/// so that it can be copied.
 fn format_at_80_columns(status: &Status, health: &Health) -> String {
     let text = format_status(status, health, false, NOW, 80);
-    for line in text.lines() {
+    for line in text.lines().filter(|line| !line.contains("/-/setup")) {
         assert!(line.chars().count() <= 80, "{line}");
     }
     text

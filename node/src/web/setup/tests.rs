@@ -42,7 +42,10 @@ fn manual_instructions_contain_the_node_address_and_the_configuration_file() {
     for (client, file) in package_managers().zip(files) {
         let lines = manual_setup_instructions(client, "lab1:3142");
         assert!(lines.contains(file) && lines.contains("http://lab1:3142") && !lines.contains('{'), "{lines}");
-        assert!(lines.ends_with("# curl -fsS --connect-timeout 5 http://lab1:3142/-/setup | sudo sh\n"), "{lines}");
+        assert!(
+            lines.ends_with("# curl -fsS --noproxy '*' --connect-timeout 5 http://lab1:3142/-/setup | sh\n"),
+            "{lines}"
+        );
     }
     assert_eq!(package_managers().count(), files.len());
 }
