@@ -492,8 +492,9 @@ fn private_urls_are_never_sent_to_a_node() {
 
 // --- apk
 
-/// A fake apk that supports `update`, `add NAME…` and `del NAME`. It downloads from repositories whose index is cached
-/// under the digest of their URL, and skips installed packages.
+/// A fake apk that supports `update`, `add NAME…`, `fetch NAME` and `del NAME`. It downloads from repositories whose
+/// index is cached under the digest of their URL, and skips installed packages. Like the real apk, `fetch` works with a
+/// read-only cache, and fails if no index is cached.
 pub(super) const FAKE_APK_SCRIPT: &str = r#"#!/bin/sh
 case $1 in
   --version) echo 'apk-tools 2.14.9, compiled for x86_64.'; exit ;;
@@ -506,12 +507,14 @@ for url in $(grep -v '^#' "${file:-/etc/apk/repositories}"); do
   index=$cache/APKINDEX.$(printf %s "$url/x86_64/APKINDEX.tar.gz" | sha1sum | cut -c 1-8).tar.gz
   [ "$1" != update ] || curl -fsSL -A libfetch/2.0 -o "$index" "$url/x86_64/APKINDEX.tar.gz" || errors=$((errors + 1))
   [ -e "$index" ] || { echo "WARNING: opening from cache $url: No such file or directory"; continue; }
+  [ "$1" != fetch ] || exec curl -fsSLO -A libfetch/2.0 "$url/x86_64/$2-1.0-r0.apk"
   [ "$1" != add ] || for package; do
     case $package in add | -*) continue ;; esac
     [ ! -e /lib/apk/db/$package ] || continue
     if curl -fsSL -A libfetch/2.0 -o /lib/apk/db/$package "$url/x86_64/$package-1.0-r0.apk"; then echo "Installing $package"; else errors=$((errors + 1)); fi
   done
 done
+[ "$1" != fetch ] || { echo "$2: unable to select package"; exit 1; }
 exit $errors
 "#;
 
@@ -580,6 +583,26 @@ fn apk_falls_back_when_the_node_dies_and_installs_nothing_twice() {
         assert_eq!(output.matches(&format!("Installing {package}")).count(), 1, "{output}");
     }
     assert_eq!(lab.package_download_counts(), (1, 0));
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apk_finds_its_indexes_in_a_cache_that_it_cannot_change() {
+    let lab = WrapperFixture::new(apk_repository);
+    let (client, _) = apk_client(&lab);
+    client.sh("apk update; useradd -m user1; su - user1 -c 'apk fetch second'");
+    client.sh("mount --bind -o ro /var/cache/apk /var/cache/apk; apk fetch second");
+}
+
+/// A changed /tmp would become part of the layer of a build step, which always has a run directory.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apk_wrapper_leaves_tmp_unchanged_if_it_has_a_run_directory() {
+    let lab = WrapperFixture::new(apk_repository);
+    let (client, _) = apk_client(&lab);
+    client.sh("mkdir -p /run/imirror-client; touch -d @1 /tmp; apk update; apk add second");
+    assert_eq!(client.sh("stat -c %Y /tmp"), "1\n");
+    assert_eq!(lab.package_download_counts(), (0, 1));
 }
 
 #[test]

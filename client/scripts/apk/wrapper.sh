@@ -195,13 +195,21 @@ map_extra_repository() { # URL
 
 # --- apk names a cached index after a digest of its URL: SHA-256 in apk 3, SHA-1 in earlier versions
 
+# Succeeds if apk uses no cached indexes, or if this process can give them their names for the node. BusyBox's `test -w`
+# ignores a read-only mount, so a file is created instead.
+# Reads $root, $cache, $is_uncached. Sets $cache_directory.
+can_rename_indexes() {
+  case $cache in /*) cache_directory=$cache ;; *) cache_directory=$root/${cache:-etc/apk/cache} ;; esac
+  [ -d "$cache_directory" ] || cache_directory=$root/var/cache/apk
+  [ -z "$is_uncached" ] && [ -d "$cache_directory" ] || return 0
+  trial_file=$(mktemp "$cache_directory/imirror.XXXXXX") && rm "$trial_file"
+} 2>/dev/null
+
 # Links each index in apk's cache to the file name that apk derives from the index's URL on the node, so that apk does
-# not download the index again.
-# Reads $repositories, $root, $cache, $is_uncached. Sets $cache_directory, and $index_names to words of the form
-# UPSTREAM_NAME:NODE_NAME.
+# not download the index again. Fails if an index cannot be linked.
+# Reads $repositories, $cache_directory, $is_uncached. Sets $index_names to words of the form UPSTREAM_NAME:NODE_NAME.
 link_indexes() {
-  cache_directory=$root/${cache:-etc/apk/cache} index_names=''
-  [ -n "$cache" ] || [ -d "$cache_directory" ] || cache_directory=$root/var/cache/apk
+  index_names=''
   [ -n "$is_uncached" ] || for_each_line "$repositories" link_index
 } 2>/dev/null
 
@@ -215,7 +223,7 @@ link_index() {
     name_index $sum "${line##* }"
     index_names="$index_names $upstream_name:$name"
     set -- "$cache_directory/$upstream_name" "$cache_directory/$name"
-    [ ! -e "$1" ] || ln -f "$1" "$2" || cp -p "$1" "$2" || rm -f "$2"
+    [ ! -e "$1" ] || ln -f "$1" "$2" || cp -p "$1" "$2" || { rm -f "$2"; return 1; }
   done
 }
 
@@ -257,9 +265,13 @@ run_with_node() { # ARGUMENT…
     previous=$word
   done
   case $newline$repositories in *"$newline#+ "*) ;; *) return 1 ;; esac
-  list=$(mktemp 2>/dev/null) || return
-  { printf %s "$repositories" >"$list"; } 2>/dev/null || { rm -f "$list" && return 1; }
-  link_indexes
+  # In a build step, a file in /tmp would add that directory to the layer.
+  list=$({ mktemp "$RUN/apk.XXXXXX" || mktemp; } 2>/dev/null) || return
+  if ! { link_indexes && printf %s "$repositories" >"$list"; } 2>/dev/null; then
+    restore_indexes
+    rm -f "$list"
+    return 1
+  fi
   printf %s "$stale_warnings" >&2
   run_and_wait exec_with_server "$node" --repositories-file "$list" "$@"
   restore_indexes
@@ -282,7 +294,7 @@ if [ "$1" = --imirror ]; then
   exit 0
 fi
 find_program apk
-if parse_arguments "$@" && may_download; then
+if parse_arguments "$@" && may_download && can_rename_indexes; then
   unset_node_proxy
   generate_repositories
   if run_with_node "$@"; then
