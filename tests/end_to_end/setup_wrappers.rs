@@ -501,6 +501,7 @@ case $1 in
   --print-arch) echo x86_64; exit ;;
   --repositories-file) file=$2; shift 2 ;;
 esac
+export http_proxy="${HTTP_PROXY:-$http_proxy}" no_proxy="${NO_PROXY-$no_proxy}"
 cache=/var/cache/apk errors=0; mkdir -p $cache /lib/apk/db
 [ "$1" != del ] || exec rm /lib/apk/db/$2
 for url in $(grep -v '^#' "${file:-/etc/apk/repositories}"); do
@@ -603,6 +604,19 @@ fn apk_wrapper_leaves_tmp_unchanged_if_it_has_a_run_directory() {
     client.sh("mkdir -p /run/imirror-client; touch -d @1 /tmp; apk update; apk add second");
     assert_eq!(client.sh("stat -c %Y /tmp"), "1\n");
     assert_eq!(lab.package_download_counts(), (0, 1));
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apk_falls_back_when_only_apk_itself_reaches_the_server() {
+    let lab = WrapperFixture::new(apk_repository);
+    let (client, _) = apk_client(&lab);
+    let proxy = Origin::start();
+    // Nothing listens at this address, so only the proxy can deliver the index.
+    let url = format!("http://{}", reserve_loopback_port());
+    proxy.put(&format!("{url}/x86_64/APKINDEX.tar.gz"), lab.origin.page("/v3.20/main/x86_64/APKINDEX.tar.gz"));
+    let output = client.sh(&format!("echo {url} >/etc/apk/repositories; HTTP_PROXY={} apk update", proxy.url("")));
+    assert!(output.contains("Running apk again without the cache"), "{output}");
 }
 
 #[test]

@@ -278,11 +278,16 @@ run_with_node() { # ARGUMENT…
   rm -f "$list"
 }
 
-# Succeeds if apk failed because the node went down. A second run is safe, because apk does only the remaining work. The
-# exception is `apk fix`, which would repeat the finished work too.
-# Reads $status, $is_interrupted, $command, $node.
+# Succeeds if apk failed because the node went down or cannot reach a server. apk may reach that server although the
+# probe has failed, because BusyBox's wget reads other proxy variables and cannot tunnel HTTPS. A second run is safe,
+# because apk does only the remaining work. The exception is `apk fix`, which would repeat the finished work too.
+# Reads $status, $is_interrupted, $command, $node, $unreachable_server. Sets $why.
 needs_second_run() {
-  [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] && ! is_node "$node"
+  [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] || return
+  why="$node cannot reach $unreachable_server"
+  [ -z "$unreachable_server" ] || return 0
+  why="$node has stopped responding"
+  ! is_node "$node"
 }
 
 if [ "$1" = --imirror ]; then
@@ -299,7 +304,7 @@ if parse_arguments "$@" && may_download && can_rename_indexes; then
   generate_repositories
   if run_with_node "$@"; then
     needs_second_run || exit "$status"
-    printf 'imirror: %s has stopped responding. Running apk again without the cache.\n' "$node" >&2
+    printf 'imirror: %s. Running apk again without the cache.\n' "$why" >&2
   fi
 fi
 exec_as_caller "$program" "$@"

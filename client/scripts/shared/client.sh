@@ -104,14 +104,14 @@ is_node() { # HOST:PORT
   get 2 "http://$1$PROBE" | grep -q FindProxyForURL
 }
 
-# Succeeds if the server responds to this machine, with any status.
+# Succeeds if the server responds to this machine, even if it refuses the request.
 # Reads the proxy variables in the environment.
 is_reachable() { # URL
   if command -v curl >/dev/null; then
     curl -qgs -m 2 -o /dev/null "$1"
   else
-    # wget exits with status 8 if the server returned an HTTP error.
-    run_wget 2 -q -O /dev/null "$1" || [ $? = 8 ]
+    # BusyBox's wget has no exit status for an HTTP error. A 5xx status can be a proxy's report of an outage.
+    run_wget 2 -qS -O /dev/null "$1" 2>&1 | grep -q 'HTTP/[0-9.]* [2-4]'
   fi
 } </dev/null 2>/dev/null
 

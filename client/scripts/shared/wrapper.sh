@@ -91,18 +91,20 @@ run_and_wait() { # COMMAND…
   trap - HUP INT QUIT TERM
 }
 
-checked_servers=' '
+checked_servers=' ' unreachable_server=''
 # Succeeds if the node can reach the upstream server of URL. Also succeeds if neither the node nor this machine can
 # reach that server, because the node may have the files cached.
-# Reads $node. Sets $server, and $checked_servers, which caches the results.
+# Reads $node. Sets $server, $checked_servers, which caches the results, and $unreachable_server in the second case.
 node_can_serve() { # URL
   server_of "$1"
   case $checked_servers in
     *" +$server "*) return 0 ;;
     *" -$server "*) return 1 ;;
   esac
-  if node_reaches "$server" || ! is_reachable "$server/"; then
+  if node_reaches "$server"; then
     checked_servers="$checked_servers +$server "
+  elif ! is_reachable "$server/"; then
+    checked_servers="$checked_servers +$server " unreachable_server=$server
   else
     checked_servers="$checked_servers -$server "
     return 1
