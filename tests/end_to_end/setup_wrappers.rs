@@ -561,6 +561,7 @@ fn apk_uses_the_node_for_verified_packages_and_its_cache_works_without_the_wrapp
     let lab = WrapperFixture::new(apk_repository);
     let (client, output) = apk_client(&lab);
     assert!(output.contains("apk: cached by") && output.contains("/v3.20/main"), "{output}");
+    assert!(output.contains("until you run: hash -r"), "{output}");
     client.sh("apk update; apk add second; apk add --allow-untrusted first");
     assert_eq!(lab.package_download_counts(), (0, 1));
     let direct = |path: &str| lab.origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count();

@@ -172,6 +172,7 @@ set_up() {
   else
     accept
     learn_nodes
+    [ -n "$root" ] || suggest_rehash
   fi
   describe_binary
   describe_exclusions

@@ -45,6 +45,12 @@ in_path() { # NAME
     note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
 }
 
+# Tells the administrator how an open shell finds the wrappers that this run has written.
+suggest_rehash() {
+  ! grep -Eq 'bin/(apk|dnf5?|microdnf|pacman|yum|zypper)$' "$work/changed" ||
+    suggest 'A shell that has already run the package manager bypasses the cache until you run: hash -r'
+}
+
 # Reports that a package manager gets no wrapper because of `sudo_forbids`.
 report_sudo_rule() { # PROGRAM_PATH WRAPPER_PATH
   leave "${1##*/}: a sudo rule names $1 and would block the imirror wrapper. Add $2 to the rule and run the setup again"
