@@ -16,6 +16,9 @@ EXEC_LINK=/usr/local/bin/imirror-exec
 # The download of the binary is cut off at this size, so that a server that poses as a node cannot fill the disk.
 MAX_BINARY_BYTES=536870912
 
+# Releases have no such binary, so this is the normal state of Alpine and deserves no warning.
+NO_MUSL_BINARY='the node has no imirror binary for musl'
+
 # Finds an imirror binary that runs on this machine. The candidates are the binary of the imirror-client package, the
 # file given with --binary, a download from a node, and the binary that is already installed.
 # Reads $package, $given_binary and $may_download. Sets $binary to its path. If there is none, sets $no_binary to the
@@ -69,6 +72,8 @@ download_binary() { # "NODE…"
   done
   if [ -z "$may_download" ]; then
     no_binary='--no-binary was given'
+  elif [ -z "$expected" ] && has_only_musl "$root"; then
+    no_binary=$NO_MUSL_BINARY
   elif [ -z "$expected" ]; then
     no_binary="the node has no binary for ${targets%% *}. \
 Copy imirror-${targets%% *} from the release to /usr/lib/imirror/ on the node"
@@ -99,11 +104,18 @@ binary_targets() { # ROOT
     aarch64:32) user_space=arm ;;
     *) user_space=$kernel ;;
   esac
-  if grep -qs musl "$1/usr/bin/ldd"; then
+  if has_only_musl "$1"; then
+    echo "${user_space}_musl ${kernel}_musl"
+  elif grep -qs musl "$1/usr/bin/ldd"; then
     echo "${user_space}_musl ${kernel}_musl $user_space"
   else
     echo "$user_space ${user_space}_musl ${kernel}_musl"
   fi
+}
+
+# Succeeds if the system under ROOT uses musl and lacks glibc's loader, which a package such as gcompat can add.
+has_only_musl() { # ROOT
+  grep -qs musl "$1/usr/bin/ldd" && [ -z "$(each "$1" 'lib*/ld-linux*' say)" ]
 }
 
 # Tests whether the binary should be downloaded compressed from NODE. From this machine, that would only cost time.
@@ -222,6 +234,10 @@ label_binary() {
 # Reads $binary, $no_binary and $may_download.
 describe_binary() {
   [ -z "$binary" ] && [ -n "$may_download" ] || return 0
+  if [ "$no_binary" = "$NO_MUSL_BINARY" ]; then
+    note "This machine uses a fixed list of nodes, because $no_binary."
+    return
+  fi
   warn "the imirror binary cannot be used on this machine: $no_binary." \
     "Without the binary, package managers use a fixed list of nodes, and other tools cannot be set up.
 Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE."

@@ -29,9 +29,9 @@ show_status() {
 }
 
 # Reports the package managers that run in another root directory, if this machine has a program that creates one.
-# Reads $known_families, $alive and $nodes.
+# Reads $known_families, $binary, $alive and $nodes.
 describe_nested_systems() {
-  is_listed builds "$known_families" || ! has_program podman dockerd ||
+  is_listed builds "$known_families" || { [ -z "$binary" ] && has_only_musl "$root"; } || ! has_program podman dockerd ||
     leave "packages in image builds and CI jobs: the default setup leaves them out. Run \`imirror-setup --family builds\`"
   ! has_program podman dockerd containerd incus lxc systemd-nspawn debootstrap mmdebstrap mock schroot ||
     leave "packages in other containers and chroots: they have their own package managers. Run this inside them: \
@@ -39,7 +39,7 @@ $(print_setup_command "${alive:-${nodes%% *}}")"
 }
 
 # Prints which node is used, and why.
-# Reads $alive and $nodes. Sets $is_following.
+# Reads $alive, $nodes and $binary. Sets $is_following.
 show_node() {
   say "Node: ${alive:-none}"
   if can_ask_binary; then
@@ -49,7 +49,7 @@ show_node() {
   fi
   if [ ! -e "$root$HERE/site" ]; then
     say "  This machine has a fixed list and uses the first node that responds: $(names "$nodes")"
-    [ -e "$root/var/lib/imirror-workstation" ] ||
+    [ -z "$binary" ] || [ -e "$root/var/lib/imirror-workstation" ] ||
       say '  To update the node list automatically instead, run the setup command again without --node.'
   else
     say "  The imirror binary does not run, so this machine uses the first of these nodes that responds: \

@@ -183,6 +183,19 @@ fn binary_is_chosen_by_the_user_space_instead_of_the_kernel() {
 }
 
 #[test]
+fn system_with_musl_gets_the_binary_for_glibc_only_if_it_has_the_loader() {
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    let machine = apt_machine();
+    machine.write("usr/bin/ldd", b"musl");
+    let (code, output) = node.run_setup_script(&machine, "");
+    assert!(code == 0 && output.contains("fixed list of nodes, because") && !output.contains("warning"), "{output}");
+    let (_, status) = node.run_setup_script(&machine, "--status");
+    assert!(status.contains("fixed list") && !status.contains("without --node"), "{status}");
+    machine.write("lib64/ld-linux-x86-64.so.2", b"");
+    assert!(node.run_setup_script(&machine, "").1.contains("Added: binary"));
+}
+
+#[test]
 fn compressed_binary_is_preferred_and_the_plain_binary_is_the_fallback() {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     encoder.write_all(FAKE_BINARY.as_bytes()).unwrap();
