@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use imirror_common::hashing::digest_of;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, oneshot};
 
 use super::endpoint::Endpoint;
 use super::response::text_response;
@@ -131,11 +131,23 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
 /// read once to compute its SHA-256.
 pub(crate) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
     static RUNNING_BINARY_SHA256: OnceCell<String> = OnceCell::const_new();
-    let hash = || read_on_blocking_thread(|| read_running_binary().map(|content| sha256_hex(&content)));
-    let mut running_binary = BinaryInfo::new(&own_target(), RUNNING_BINARY_SHA256.get_or_try_init(hash).await?);
+    let sha256 = hash_once(&RUNNING_BINARY_SHA256, read_running_binary).await?;
+    let mut running_binary = BinaryInfo::new(&own_target(), sha256);
     let others = read_on_blocking_thread(|| Ok(OTHER_ARCHITECTURE_BINARIES.describe_binaries())).await?;
     running_binary.others = others.into_iter().filter(|other| other.machine != running_binary.machine).collect();
     Ok(running_binary)
+}
+
+/// Returns the SHA-256 in `cell`, after computing it if necessary. The computation outlives a cancelled caller, because
+/// on a busy node it can take longer than any one client waits.
+async fn hash_once(cell: &'static OnceCell<String>, read: fn() -> io::Result<Bytes>) -> Result<&'static String, Fault> {
+    let (sender, receiver) = oneshot::channel();
+    tasks::run_to_completion("hash the binary", async move {
+        let hash = || read_on_blocking_thread(move || read().map(|content| sha256_hex(&content)));
+        let _ = sender.send(cell.get_or_try_init(hash).await);
+    })
+    .await;
+    receiver.await.map_err(|_| Fault::internal("cannot compute the checksum of the imirror binary"))?
 }
 
 /// Returns the SHA-256 of `content` in hexadecimal.
@@ -167,7 +179,24 @@ fn unreadable_binary_fault(error: &io::Error) -> Fault {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Barrier;
+
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn checksum_is_kept_when_the_first_request_is_cancelled() {
+        static CELL: OnceCell<String> = OnceCell::const_new();
+        static CANCELLED: Barrier = Barrier::new(2);
+        let first = hash_once(&CELL, || {
+            CANCELLED.wait();
+            Ok(Bytes::from_static(b"first"))
+        });
+        assert!(first.now_or_never().is_none());
+        CANCELLED.wait();
+        assert_eq!(*hash_once(&CELL, || Ok(Bytes::new())).await.unwrap(), sha256_hex(b"first"));
+    }
 
     #[tokio::test]
     async fn served_binary_matches_running_executable() {
