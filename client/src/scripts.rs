@@ -62,6 +62,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     (
         "dnf-repositories",
         sources!(
+            "shared/files.sh",
             "dnf/command_line.sh",
             "dnf/network_use.sh",
             "dnf/proxy.sh",
@@ -76,12 +77,19 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("dnf5-in-front", sources!("dnf/dnf5_options.sh", "dnf/dnf5_wrapper.sh")),
     (
         "dnf-copies",
-        sources!("shared/write_back.sh", "dnf/parse_config.sh", "dnf/service_changes.sh", "dnf/repo_copies.sh"),
+        sources!(
+            "shared/files.sh",
+            "shared/write_back.sh",
+            "dnf/parse_config.sh",
+            "dnf/service_changes.sh",
+            "dnf/repo_copies.sh"
+        ),
     ),
     ("microdnf", sources!("dnf/microdnf_wrapper.sh")),
     (
         "zypper",
         sources!(
+            "shared/files.sh",
             "shared/wrapper.sh",
             "zypper/run_directory.sh",
             "zypper/proxy.sh",

@@ -138,7 +138,7 @@ expire_unconfirmed_metadata() {
   set -- "$cachedir/$marked_directory"/repodata/*primary*
   set -f
   # shellcheck disable=SC3013 # Every supported shell has -nt. It saves a process, but may compare only whole seconds.
-  if [ ! -e "$1" ] || [ "$marker" -nt "$1" ] || [ -z "$(find "$@" -newer "$marker")" ]; then return 0; fi
+  if [ ! -e "$1" ] || [ "$marker" -nt "$1" ] || ! is_any_newer_than "$marker" "$@"; then return 0; fi
   touch -c -d "$metadata_expire seconds ago 1 minute ago" "$@"
   rm -f "$cachedir/imirror-$id"
 } 2>/dev/null
@@ -281,13 +281,12 @@ choose_node() {
 # Succeeds if dnf's cache directory has a recent result of probing the node for this repository. A success is valid for
 # an hour, and a failure for ten minutes. Results are saved because most dnf runs download nothing and should not wait
 # for a probe. No result is reused with a copy of a mirror list, because the copy must be renewed.
-# Reads $id, $cachedir, $original, $list, $node, $IMIRROR_CHECK. Sets $at, $directory, $result_ages.
+# Reads $id, $cachedir, $original, $list, $node, $IMIRROR_CHECK. Sets $at, $directory.
 load_result() {
   [ -z "${IMIRROR_CHECK:-}" ] && [ -f "$cachedir/imirror-$id" ] || return
-  : "${result_ages=$(find "$cachedir/" -maxdepth 1 -mmin -60 -printf '/%f/60' -mmin -10 -printf '/%f/10' 2>/dev/null)}"
-  case $result_ages in */"imirror-$id"/60*) ;; *) return 1 ;; esac
+  read_age "$cachedir/imirror-$id" && [ "$age" -lt 3600 ] || return
   { IFS= read -r known && IFS= read -r directory && IFS= read -r saved_url; } <"$cachedir/imirror-$id" || return
-  case $result_ages in */"imirror-$id"/10*) ;; *) [ -n "$saved_url" ] && [ -z "$list" ] ;; esac &&
+  { [ "$age" -lt 600 ] || { [ -n "$saved_url" ] && [ -z "$list" ]; }; } &&
     case $known:$saved_url in
       "$countme$original:http://$node/"*) [ -e "$cachedir/$directory" ] && at=$saved_url ;;
       *) [ "$known:$saved_url" = "$countme$original:" ] ;;

@@ -46,7 +46,7 @@ is_cache_usable() { # DIRECTORY
   [ "$sync" != lazy ] || return 0
   [ "$sync" != expired ] && [ ! -e "$1/attrs/expired" ] || return
   case $metadata_expire in -1) return 0 ;; '' | *[!0-9]*) return 1 ;; esac
-  [ -n "$(find "$2" -mmin "-$((metadata_expire / 60))")" ] && ! is_configured_after "$2"
+  read_age "$2" && [ $((age / 60)) -lt $((metadata_expire / 60)) ] && ! is_configured_after "$2"
 } 2>/dev/null
 
 # Succeeds if REPODATA has each optional index that dnf is going to load and that the repository offers.

@@ -98,7 +98,7 @@ write_copies() {
 # Prints the paths of the original .repo files that have a copy.
 # Reads $work.
 print_copied() {
-  find "$work/written" -name '*.repo' 2>/dev/null | sed "s,^$work/written,,"
+  print_files_named '*.repo' "$work/written" | sed "s,^$work/written,,"
 }
 
 # Prints the directories that hold the copied .repo files, separated by commas.

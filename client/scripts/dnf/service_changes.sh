@@ -5,7 +5,7 @@
 # Applies the changes that PackageKit has made in the copied .repo files to the original files.
 # Reads $work.
 write_changes_back() {
-  find "$work/repos.d" -name '*.repo' 2>/dev/null | sed "s,^$work/repos.d,," | while IFS= read -r original; do
+  print_files_named '*.repo' "$work/repos.d" | sed "s,^$work/repos.d,," | while IFS= read -r original; do
     if [ ! -e "$work/written$original" ]; then
       # This file is new: a package script added it through dnf.
       [ -e "$original" ] || cp "$work/repos.d$original" "$original" || exit

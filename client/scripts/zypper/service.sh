@@ -36,9 +36,9 @@ end_service() {
   print_enabled | grep -vxF -f "$work/enabled" >"$work/changed"
   # Keep the .repo files that PackageKit has added, which are the new files without a `plugin:imirror` URL.
   read_settings
-  find "$work/repos.d" -name '*.repo' -newer "$work/enabled" | while IFS= read -r file; do
+  for file in "$work"/repos.d/*.repo; do
     [ -e "$repositories_directory/${file##*/}" ] || grep -q plugin:imirror "$file" ||
-      cp "$file" "$repositories_directory"
+      ! is_any_newer_than "$work/enabled" "$file" || cp "$file" "$repositories_directory"
   done
   while read -r is_enabled alias; do
     if [ "$is_enabled" = 1 ]; then change=--enable; else change=--disable; fi

@@ -94,8 +94,10 @@ resolve_repositories_in_parallel() (
 # Reads $RUN, $root.
 expire_unconfirmed_metadata() {
   [ -e "$RUN/zypper-unconfirmed" ] || return 0
-  find /var/cache/zypp/raw ${root:+"$root/var/cache/zypp/raw"} \( -name repomd.xml -o -name media \) \
-    -exec touch -c -d '1 week ago' {} +
+  for cache in /var/cache/zypp/raw ${root:+"$root/var/cache/zypp/raw"}; do
+    print_files_named repomd.xml "$cache"
+    print_files_named media "$cache"
+  done | while IFS= read -r file; do touch -c -d '1 week ago' "$file"; done
   rm -f "$RUN/zypper-unconfirmed"
 } 2>/dev/null
 

@@ -356,3 +356,28 @@ fn report_omits_passwords_with_slashes() {
     let output = run_with_interpreter(&["sh"], &script, Stdio::null());
     assert_eq!(output, "Not cached: http://host http://host http://host http://host:81/@group\n");
 }
+
+#[test]
+fn hooks_call_neither_find_nor_awk() {
+    for (name, text) in INSTALLABLE_SCRIPTS {
+        for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
+            assert!(!line.split([' ', '(']).any(|word| ["find", "awk"].contains(&word)), "{name}: {line}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs dash and busybox"]
+fn replacements_for_find_search_all_depths_and_compare_times() {
+    let code = r#"
+        mkdir -p 'a b/c' empty; touch 'a b/c/x.repo' 'a b/y'; ln -s .. 'a b/loop'; touch -d @100 old same
+        print_files_named '*.repo' .
+        for files in 'old same' 'old same empty' 'empty old'; do is_any_newer_than $files; printf $?; done
+        current_time=160; read_age old; echo " $age"; ! read_age missing || echo found"#;
+    let functions = [installable_script_text("client.sh"), &read_script_sources()["shared/files.sh"]].concat();
+    for shell in SHELLS {
+        let directory = tempfile::tempdir().unwrap();
+        let script = format!("{functions}cd {}{code}", directory.path().display());
+        assert_eq!(run_with_interpreter(shell, &script, Stdio::null()), "./a b/c/x.repo\n101 60\n", "{shell:?}");
+    }
+}
