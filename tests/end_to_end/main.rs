@@ -70,6 +70,7 @@ mod setup_fallback;
 mod setup_hooks;
 mod setup_interrupted;
 mod setup_parallel;
+mod setup_proxy;
 mod setup_recipes;
 mod setup_report;
 mod setup_services;

@@ -433,3 +433,13 @@ fn dnf4_reaches_a_node_on_its_own_machine_without_its_proxy() {
     lab.client.sh("echo proxy=http://127.0.0.2:9 >>/etc/dnf/dnf.conf");
     assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1"));
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn microdnf_gets_the_node_as_one_more_exception_from_its_proxy() {
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    lab.client.sh("printf '#!/bin/sh\\necho $no_proxy' >/usr/bin/microdnf; chmod 755 /usr/bin/microdnf; imirror-setup");
+    assert_eq!(lab.client.sh("microdnf upgrade"), "\n");
+    lab.client.sh("echo proxy=http://127.0.0.2:9 >>/etc/dnf/dnf.conf");
+    assert_eq!(lab.client.sh("no_proxy= NO_PROXY=example.org microdnf upgrade"), "127.0.0.1,example.org\n");
+}

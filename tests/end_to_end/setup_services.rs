@@ -336,6 +336,25 @@ fn dnf5_and_its_services_use_the_node_without_the_actions_plugin() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn dnf5_and_its_services_reach_the_node_without_their_proxy() {
+    let repository =
+        (LAB_REPO_PATH, "[lab]\nname=lab\nbaseurl=BASE/one\nproxy=http://127.0.0.1:9\nskip_if_unavailable=0\n");
+    let lab = PackageServicesFixture::new(
+        ClientDistribution::Today,
+        &[repository, DNF5_MAKECACHE_UNIT_FILE, ("/etc/dnf/vars/releasever", "1\n")],
+    );
+    for preparation in [":", REMOVE_DNF5_PLUGINS_SCRIPT] {
+        lab.client.shell(preparation);
+        lab.set_up("dnf");
+        for command in ["/usr/local/bin/dnf5 makecache", "systemctl start dnf5-makecache"] {
+            let line = format!("rm -rf /var/cache/libdnf5; {command}");
+            assert!(!lab.bypasses_node("/one/repodata/repomd.xml", || lab.client.shell(&line)), "{command}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn setup_installs_the_dnf5_actions_plugin_through_the_node_and_drops_its_workarounds() {
     const PLUGIN_RPM_SPEC: &str = "Name: libdnf5-plugin-actions\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nAutoReqProv: no\n\
         %define __os_install_post %{nil}\n%define _build_id_links none\n%description\ntest\n\

@@ -670,3 +670,22 @@ fn repositories_are_probed_in_advance_only_if_zypper_refreshes_all() {
         chmod 755 /usr/bin/zypper"#);
     assert_eq!(client.sh("zypper refresh; zypper refresh lab; zypper search hello"), "2\n0\n0\n");
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn zypper_resolver_downloads_a_mirror_list_through_the_system_proxy() {
+    let mut lab = WrapperFixture::new(signed_rpm_repository);
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
+    lab.node.stop();
+    let proxy = Origin::start();
+    let list = format!("http://{}/list", reserve_loopback_port());
+    client.sh(&format!(
+        "mkdir -p /etc/sysconfig; echo 'HTTP_PROXY=\"{}\"' >/etc/sysconfig/proxy
+         echo '--proxy-user \"a:b\"' >~/.curlrc; sed -i 's,^baseurl=.*,mirrorlist={list},' {}; zypper --imirror",
+        proxy.url(""),
+        ZYPPER_REPO_FILE.0
+    ));
+    let requests = proxy.requests(&list);
+    let request = requests.iter().find(|request| request.headers["user-agent"] == "ZYpp 17").unwrap();
+    assert_eq!(request.headers["proxy-authorization"], "Basic YTpi");
+}

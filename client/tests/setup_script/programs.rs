@@ -381,3 +381,20 @@ fn replacements_for_find_search_all_depths_and_compare_times() {
         assert_eq!(run_with_interpreter(shell, &script, Stdio::null()), "./a b/c/x.repo\n101 60\n", "{shell:?}");
     }
 }
+
+#[test]
+fn error_is_attributed_to_the_node_only_if_it_has_the_nodes_header() {
+    for (header, reason) in [
+        ("Via: 1.1 lab1 (imirror)", "node:1 responded with status 403"),
+        ("Proxy-Status: imirror; details=\"refused\"", "node:1: refused"),
+        ("Via: 1.1 proxy (squid)", "the request failed with status 403, possibly from a proxy"),
+    ] {
+        let code = format!(
+            "{}run_curl() {{ echo 'HTTP/1.1 403 Forbidden\n{header}'; }}
+             node=node:1; request 1 http://node:1/; echo \"$why\"",
+            installable_script_text("client.sh")
+        );
+        let output = run_with_interpreter(&["sh"], &code, Stdio::null());
+        assert!(output.starts_with(reason), "{output}");
+    }
+}
