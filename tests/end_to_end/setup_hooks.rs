@@ -240,3 +240,19 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
         assert!(count(metadata, true) == 0 && count(metadata, false) > 0, "{metadata}");
     }
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn pacman_and_zypper_find_their_metadata_in_a_cache_that_they_cannot_change() {
+    let lab = HooksFixture::new("dash");
+    lab.client.sh("useradd -m user1");
+    let queries = "pacman -Sp imirror-hello && zypper -n search imirror-hello";
+    let caches = "/var/cache/zypp /var/lib/pacman/sync";
+    for directory in ["/usr/bin", "/usr/local/bin"] {
+        lab.client.sh(&format!("PATH={directory}:$PATH; pacman -Sy; zypper -n refresh"));
+        lab.client.sh(&format!("su - user1 -c '{queries}'"));
+        lab.client.sh(&format!("su -s /bin/sh - nobody -c '{queries}'"));
+        lab.client.sh(&format!("for cache in {caches}; do mount --bind -o ro $cache $cache; done; {queries}"));
+        lab.client.sh(&format!("pacman -Sw --noconfirm imirror-hello; umount {caches}"));
+    }
+}

@@ -2,11 +2,23 @@
 # --- A user's zypper needs copies of the .repo files too, because it accepts root's metadata only if it sees the same
 # URLs. They go into a directory that this user owns.
 
-# shellcheck disable=SC3067 # Every supported shell has -O.
-[ -w /run ] || case $XDG_RUNTIME_DIR$HOME in
-  *[!A-Za-z0-9/._@+-]*) ;;
-  *)
-    [ ! -O "$HOME" ] || RUN=$HOME/.cache/imirror-client
-    [ ! -O "$XDG_RUNTIME_DIR" ] || RUN=$XDG_RUNTIME_DIR/imirror-client
-    ;;
-esac
+# Succeeds if this user owns DIRECTORY and can write to it, and its path needs no quoting.
+# Uses no variables.
+is_own_directory() { # DIRECTORY
+  case $1 in *[!A-Za-z0-9/._@+-]*) return 1 ;; esac
+  # shellcheck disable=SC3067 # Every supported shell has -O.
+  [ -d "$1" ] && [ -O "$1" ] && [ -w "$1" ]
+}
+
+if [ -w /run ]; then
+  :
+elif is_own_directory "$XDG_RUNTIME_DIR"; then
+  RUN=$XDG_RUNTIME_DIR/imirror-client
+elif is_own_directory "$HOME"; then
+  RUN=$HOME/.cache/imirror-client
+else
+  # Accounts for monitoring often have no home. Another user may have taken this name, so check what is there.
+  directory=/tmp/imirror-client-$(id -u)
+  mkdir -m 700 "$directory" 2>/dev/null
+  [ "$(stat -c '%u %F %a' "$directory" 2>/dev/null)" != "${directory##*-} directory 700" ] || RUN=$directory
+fi

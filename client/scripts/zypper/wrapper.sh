@@ -59,6 +59,14 @@ can_use_copies() {
   esac
 }
 
+# Succeeds if zypper cannot write to its cache, and that cache was built without the wrapper, for example before the
+# setup or by YaST. zypper skips a repository whose cache it would have to rebuild for other URLs.
+# Reads $root and the variables of `query_zypper`.
+is_cache_bound_to_originals() {
+  [ -d "$root/var/cache/zypp/solv" ] && [ ! -w "$root/var/cache/zypp/solv" ] &&
+    query_zypper '' --no-refresh --disable-system-resolvables products >/dev/null
+}
+
 # Prints the `--imirror` report, for the setup script and for troubleshooting. A `#+` line names a cached repository and
 # its top-level metadata on the node, and a `#-` line gives the reason why a repository is not cached.
 # Reads $selected, $excluded, $work.
@@ -124,7 +132,7 @@ case $1 in
 esac
 parse_arguments "$@"
 if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$HERE/site" ]; } && can_use_copies &&
-  make_run_directory zypper repos.d services.d; then
+  ! is_cache_bound_to_originals && make_run_directory zypper repos.d services.d; then
   unset_node_proxy
   expire_unconfirmed_metadata
   if ! copy_settings; then
