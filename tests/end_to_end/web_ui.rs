@@ -236,6 +236,8 @@ fn setup_page_shows_the_node_address_that_the_browser_used() {
     let mut browser = Browser::start();
     let address = node.address().replace("127.0.0.1", "localhost");
     browser.open(&format!("http://{address}/-/clients"));
+    assert_eq!(browser.eval("document.querySelector('section[aria-labelledby=apt]').checkVisibility()"), false);
+    browser.eval("document.querySelector('#manual summary').click()");
     for scheme in ["light", "dark"] {
         for (width, form) in [(1200, "wide"), (390, "phone")] {
             browser.set_colour_scheme(scheme);

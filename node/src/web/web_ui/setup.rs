@@ -19,12 +19,12 @@ pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: 
         html!("<section aria-labelledby={0}><h2 id={0}>{1}</h2>{2}</section>\n", id, title, body)
     };
     let mut out = section("automatic", "Setup command", setup_instructions(address));
-    out += html!(
+    let mut manual = html!(
         "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
          clients fail while the node is down.</p>"
     );
     for client in family::package_managers() {
-        out += section(
+        manual += section(
             client.name,
             client.title,
             render_copyable_command(setup::manual_setup_instructions(client, address).trim_end()),
@@ -45,7 +45,8 @@ pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: 
         "<p>Replace HOST/PATH with your current mirror. Each list contains the nodes that are up, least busy first, \
          followed by the mirror itself as a fallback.</p>"
     );
-    out += section("lists", "Mirror lists and proxy auto-configuration", explanation + lists);
+    manual += section("lists", "Mirror lists and proxy auto-configuration", explanation + lists);
+    out += html!("<details id=manual><summary>You can also set up a client manually.</summary>{}</details>", manual);
     render_page(status, now, "/-/clients", "Set up a client", out)
 }
 
