@@ -276,6 +276,7 @@ fn exception_bypasses_the_proxy_and_lifts_no_restriction() {
 fn refusal_by_the_proxy_is_reported_with_its_own_remedy() {
     for (status, error, headline, remedy) in [
         (403, "ERR_ACCESS_DENIED", "intranet.example.org", "`[upstream] no_proxy`"),
+        (503, "ERR_DNS_FAIL", "intranet.example.org", "`[upstream] no_proxy`"),
         (407, "ERR_CACHE_ACCESS_DENIED", "the proxy rejects lab1's password", "imirror install --proxy"),
     ] {
         let proxy = Origin::start();

@@ -140,6 +140,9 @@ impl UpstreamClient {
             let challenges = headers.get_all(PROXY_AUTHENTICATE).iter().map(HeaderValue::as_bytes);
             return Err(parent::parent_proxy_fault(parent, parent::explain_407(parent, challenges)));
         }
+        if let Some(fault) = forwarding_parent.and_then(|it| blocked::unresolved_host_fault(it, &host, &headers)) {
+            return Err(fault);
+        }
         let status = validator.check(&host, parts.status, &mut headers)?;
         let rate = if let NextHop::Peer(_) = hop { &self.0.detour_rate_limiter } else { &self.0.rate_limiter };
         let body = UpstreamBody::new(source, &headers, tickets, host, rate.clone(), timeouts.stall);

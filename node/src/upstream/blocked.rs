@@ -49,6 +49,12 @@ pub(super) fn is_squid_error(headers: &HeaderMap) -> bool {
     headers.contains_key(SQUID_ERROR_HEADER)
 }
 
+/// Returns a fault if the parent proxy cannot resolve `host`, as is common for an internal name. A tunnel fails likewise.
+pub(super) fn unresolved_host_fault(proxy: &ParentProxy, host: &str, headers: &HeaderMap) -> Option<Fault> {
+    let is_unresolved = headers.get(SQUID_ERROR_HEADER)?.as_bytes().starts_with(b"ERR_DNS_FAIL");
+    is_unresolved.then(|| parent::parent_proxy_fault(proxy, format!("it cannot resolve {host}. {EXCEPTION_ADVICE}")))
+}
+
 /// Returns whether Squid's access rules denied the request.
 pub(super) fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
     status == StatusCode::FORBIDDEN && is_squid_error(headers)
