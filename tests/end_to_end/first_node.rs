@@ -297,3 +297,17 @@ fn refusal_by_the_proxy_is_reported_with_its_own_remedy() {
         }
     }
 }
+
+#[test]
+fn internal_mirror_does_not_hide_a_refusing_proxy_from_doctor() {
+    let proxy = Origin::start();
+    proxy.set_handler(|_| Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"));
+    let internal = Origin::start();
+    let repos = format!("[repos]\na.upstreams = ['{}']\nb.upstreams = ['{MIRROR}']", internal.url("/a"));
+    let node = Node::start(
+        &[internal.address()],
+        &format!("proxy = '{}'\nno_proxy = '127.0.0.0/8'\n{repos}", proxy.address()),
+    );
+    let findings = String::from_utf8(node.doctor().stdout).unwrap();
+    assert!(findings.contains("FAIL  parent proxy"), "{findings}");
+}

@@ -24,6 +24,9 @@ const TESTED_SERVERS_MAX: usize = 4;
 impl UpstreamClient {
     /// Tests the parent proxy, and requests the headers of one of `urls` in the same way as a download.
     pub async fn check_uplink(&self, config: &config::Upstream, urls: &[Url]) -> UplinkCheck {
+        // An internal mirror that works must not hide a proxy that refuses all other repositories.
+        let proxied = self.urls_behind_parent(urls);
+        let urls = if proxied.is_empty() { urls } else { &proxied };
         let (proxy, urls) = (self.check_parent_proxy(config, urls).await, one_url_per_server(urls));
         if urls.is_empty() || matches!(proxy, ParentProxyCheck::Failed(_)) {
             return UplinkCheck { proxy, download: None };
@@ -40,6 +43,10 @@ impl UpstreamClient {
         UplinkCheck { proxy, download: Some(select_ok(attempts).await.map(|(server, _)| server)) }
     }
 
+    fn urls_behind_parent(&self, urls: &[Url]) -> Vec<Url> {
+        urls.iter().filter(|url| self.0.connector.parent_proxy_for(url.host()).is_some()).cloned().collect()
+    }
+
     /// Tests whether the parent proxy accepts requests for a server in `urls`, or else for its own address. The proxy
     /// contacts no server for this.
     pub async fn check_parent_proxy(&self, config: &config::Upstream, urls: &[Url]) -> ParentProxyCheck {
@@ -48,7 +55,8 @@ impl UpstreamClient {
             return ParentProxyCheck::NotUsed;
         }
         let address = format_host_and_port(&proxy.host, proxy.port);
-        let servers: Vec<String> = one_url_per_server(urls).into_iter().map(host_and_port).collect();
+        let servers: Vec<String> =
+            one_url_per_server(&self.urls_behind_parent(urls)).into_iter().map(host_and_port).collect();
         for server in servers.iter().chain([&address]) {
             match self.probe_parent_proxy(proxy, server, PARENT_PROXY_TIMEOUT).await {
                 Ok(true) if self.is_web_server(proxy, server, PARENT_PROXY_TIMEOUT).await => {
