@@ -59,6 +59,28 @@ fn signature_comes_from_the_site_if_the_mirror_lacks_or_has_deleted_it() {
 }
 
 #[test]
+fn unsigned_repository_with_the_same_package_gets_no_substitute_signature() {
+    let (site, unsigned, signed) = start();
+    let node = &site[0];
+    refresh(node, &signed);
+    download(node, &signed);
+    refresh(node, &unsigned);
+    node.wait_for(|| node.get(&unsigned.url(SIGNATURE)).status == 200);
+    unsigned.put(PACKAGE, signed.page(PACKAGE));
+    assert_eq!(node.get(&unsigned.url(SIGNATURE)).status, 404, "the mirror has the package without a signature");
+
+    // The name of a repository tells it apart even while its server fails. Bytes 4 to 7 of a gzip file are a date.
+    let mut database = signed.page(DATABASE).body.to_vec();
+    database[4] ^= 1;
+    unsigned.put("/office/office.db", Page::new(database));
+    assert_eq!(node.get(&unsigned.url("/office/office.db")).status, 200);
+    node.wait_for(|| node.get(&unsigned.url(&PACKAGE.replace("core", "office"))).status == 200);
+    let signature = SIGNATURE.replace("core", "office");
+    unsigned.put(&signature, Page::new(Vec::new()).with_status(500));
+    assert!(node.get(&unsigned.url(&signature)).status >= 500);
+}
+
+#[test]
 fn doctor_prints_a_named_repository_with_which_the_mirrors_share_their_database() {
     let (site, first, second) = start();
     [&first, &second].iter().for_each(|mirror| refresh(&site[0], mirror));

@@ -3,10 +3,12 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::header::{IF_RANGE, RANGE};
 use http::{Method, StatusCode};
 use imirror_protocol::download::timeouts;
+use tokio::time::timeout;
 
 use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
 use crate::family::{ContentClass, DigestOrigin, classify_url, signed_package};
@@ -17,6 +19,9 @@ use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after
 use crate::rules::packages::RequestDirectives;
 use crate::snapshots::SignatureOutcome;
 use crate::telemetry::Outcome;
+
+/// How long a request for a signature waits to learn whether its mirror has the package. pacman waits ten seconds in all.
+const PACKAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Proxy {
     /// Responds with the content that the request needs. If upstream had to decide and cannot, a copy of the most likely
@@ -62,10 +67,26 @@ impl Proxy {
         };
         match status_of(&result).as_u16() {
             200 => self.snapshots.keep_signature_as_substitute(&request.key, request.client),
-            403 | 404 | 410 | 429 | 500.. => return self.serve_substitute_signature(request).await.map_or(result, Ok),
+            403 | 404 | 410 => {
+                if let Some(substitute) = self.serve_substitute_signature(request).await
+                    && !self.mirror_has_signed_package(request, needed).await
+                {
+                    return Ok(substitute);
+                }
+            }
+            429 | 500.. => return self.serve_substitute_signature(request).await.map_or(result, Ok),
             _ => {}
         }
         result
+    }
+
+    /// Returns whether the mirror that lacks the requested signature has its package, which is therefore unsigned there.
+    async fn mirror_has_signed_package(&self, request: &ClientRequest, needed: &Requirement) -> bool {
+        let mut fetch = self.fetch_for(request, needed);
+        fetch.sources = request.sources.iter().filter_map(signed_package).collect();
+        let response =
+            timeout(PACKAGE_CHECK_TIMEOUT, self.fetcher.fetch_for_single_client(&fetch, &Method::HEAD)).await;
+        matches!(response, Ok(Ok(response)) if response.status == StatusCode::OK)
     }
 
     async fn serve_substitute_signature(&self, request: &ClientRequest) -> Option<ProxyResponse> {

@@ -2,8 +2,8 @@
 //!
 //! The node serves a package by its digest, even for a mirror that lacks it. pacman then requests the signature from the
 //! same mirror, and tries no other. Each signature is therefore also cached under a URL that is derived from its package's
-//! digest. Any client's server can have supplied that copy, so it is only a substitute for an error, and pacman verifies
-//! it.
+//! digest and the name of its repository. Any client's server can have supplied that copy, so it is only a substitute for
+//! a mirror that cannot deliver the package either, and pacman verifies it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::{ClientConnection, RepositorySnapshots};
 use crate::content::Url;
-use crate::family::{classify_url, signature_of_package, signed_package};
+use crate::family::{ExpectedChecksum, classify_url, signature_of_package, signed_package};
 use crate::os::tasks;
 use crate::rules::FetchPurpose;
 use crate::store::CacheEntry;
@@ -63,11 +63,32 @@ impl RepositorySnapshots {
 
     /// Returns `None` unless `signature` is the URL of the signature of a package whose digest is known.
     fn substitute_url(&self, signature: &Url, client: Option<ClientConnection>) -> Option<Url> {
-        let package = signed_package(signature)?;
-        let current = self.components().options.generations.current_checksum(&package);
-        let checksum = current.or_else(|| self.checksums_by_path(&package, client?).into_iter().next())?;
+        let (database, checksum) = self.find_database_of_package(&signed_package(signature)?, client)?;
+        // Another repository can have the same package without a signature, or with a key that the client lacks.
+        let repository = database.path().rsplit('/').next()?.rsplit_once('.')?.0;
         let name = signature.path().rsplit('/').next()?;
-        Url::parse(&format!("{SUBSTITUTES_BASE}{}/{name}", checksum.digest.hex())).ok()
+        Url::parse(&format!("{SUBSTITUTES_BASE}{repository}/{}/{name}", checksum.digest.hex())).ok()
+    }
+
+    /// Returns the database that lists `package`, and the listed checksum. pacman reads the database only from its first
+    /// mirror, so that of `client` applies to a mirror whose own database is unknown.
+    fn find_database_of_package(
+        &self,
+        package: &Url,
+        client: Option<ClientConnection>,
+    ) -> Option<(Url, ExpectedChecksum)> {
+        let generations = &self.components().options.generations;
+        let listed = generations.listed_versions(package, &classify_url(package), |_| None);
+        if let Some(found) = listed.top_level.zip(listed.current) {
+            return Some(found);
+        }
+        let client = client?;
+        generations.repository_views().into_iter().find_map(|view| {
+            let version = self.state.client_generations.get(client, &view.url)?;
+            let checksum =
+                generations.checksums_by_path_suffix(package, |url| (*url == view.url).then_some(version)).pop()?;
+            Some((view.url, checksum))
+        })
     }
 
     async fn cache_as_substitute(&self, entry: &Arc<CacheEntry>, substitute: Url) {
