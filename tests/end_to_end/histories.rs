@@ -261,7 +261,8 @@ fn client_that_resumes_its_complete_release_file_gets_the_index_of_that_file() {
     history.refresh();
     history.publish(2, 2);
     let range = format!("Range: bytes={}-", history.mirror.page(RELEASE_PATH).body.len());
-    assert_eq!(history.get(0, RELEASE_PATH, &[&range, &format!("If-Range: {} GMT", http_date(2))]).status, 416);
+    let response = history.get(0, RELEASE_PATH, &[&range, &format!("If-Range: {} GMT", http_date(2))]);
+    assert_eq!(response.body, *history.mirror.page(RELEASE_PATH).body, "the client's own file may be damaged");
     assert!(history.serves_current(PACKAGES_PATH));
 }
 

@@ -14,6 +14,7 @@ use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent
 use crate::family::{ContentClass, DigestOrigin, classify_url, signed_package};
 use crate::fault::Fault;
 use crate::fetch::{CachingPolicy, Download, FetchOutcome, UsableCopy, facts_of_entry};
+use crate::repository::root;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
 use crate::rules::packages::RequestDirectives;
@@ -31,10 +32,10 @@ impl Proxy {
         request: &ClientRequest,
         needed: &Requirement,
     ) -> Result<ProxyResponse, Fault> {
+        let request = &*self.without_resuming_wrong_bytes(request, needed);
         if let Some(response) = self.serve_signature(request, needed).await {
             return response;
         }
-        let request = &*self.without_resuming_wrong_bytes(request, needed);
         let result = match signed_package(&request.key).filter(|_| !needed.directives.only_if_cached) {
             Some(_) => Box::pin(self.fetch_signature_or_substitute(request, needed)).await,
             None => self.find_copy_or_fetch(request, needed).await,
@@ -97,19 +98,23 @@ impl Proxy {
         self.find_copy_or_fetch(&request, &needed).await.ok().filter(|response| response.status.is_success())
     }
 
-    /// Returns `request` without its range if it may resume a download that the node has aborted for wrong bytes. Only
-    /// a client that sends `If-Range` accepts the whole file instead.
+    /// Returns `request` without its range if the client's part may be damaged. Only a client that sends `If-Range` accepts
+    /// the whole file instead.
     fn without_resuming_wrong_bytes<'a>(
         &self,
         request: &'a ClientRequest,
         needed: &Requirement,
     ) -> Cow<'a, ClientRequest> {
         let has_failed = |digest| self.components().checksum_mismatches.has_digest_failed(digest);
+        let was_aborted = needed.expected.digest_origin() == Some(DigestOrigin::Metadata)
+            && needed.expected.digest().is_some_and(has_failed);
+        // apt keeps such a file if its signature is invalid, and would take every 416 for a confirmation.
+        let is_verified_by_signature = || {
+            root::has_separate_package_indexes(&request.key)
+                || MetadataSignature::metadata_url_for_signature(&request.key).is_some()
+        };
         let mut request = Cow::Borrowed(request);
-        if request.headers.contains_key(IF_RANGE)
-            && needed.expected.digest_origin() == Some(DigestOrigin::Metadata)
-            && needed.expected.digest().is_some_and(has_failed)
-        {
+        if request.headers.contains_key(IF_RANGE) && (was_aborted || is_verified_by_signature()) {
             request.to_mut().headers.remove(RANGE);
         }
         request
