@@ -1,11 +1,14 @@
-//! Tests packages that a node has cached without verification. The mirror damages a download without changing its
+//! Tests files that a node has cached without verification. The mirror damages a download without changing its
 //! `ETag`, so a revalidation would confirm the damaged copy.
+
+use std::process::Command;
 
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::sha256_hex;
 
 use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
-use super::site::{start_site, wait_until_all_know_object_count};
+use super::site::{start_site, start_site_with_config, wait_until_all_know_object_count};
 
 const INTACT: &[u8] = b"a package";
 const DAMAGED: &[u8] = b"a packagX";
@@ -198,4 +201,88 @@ fn old_build_that_matches_the_outdated_index_is_revalidated_for_every_request() 
     let rebuilt = Page::new(b"a later build".into()).with_last_modified("Mon, 01 Jan 2024 00:00:00 GMT");
     scenario.origin.put(&scenario.path, rebuilt.clone());
     assert_eq!(scenario.get(HOLDER), *rebuilt.body);
+}
+
+const JAR: &str = "/org/lib/1.0/lib-1.0.jar";
+const JAR_CHECKSUM: &str = "/org/lib/1.0/lib-1.0.jar.sha256";
+const TARBALL: &str = "/lib/-/lib-1.0.0.tgz";
+
+fn start_build_repository() -> (Origin, Vec<Node>) {
+    let origin = Origin::start();
+    let config = format!("[repos.lab]\nupstreams = [\"{}\"]\nkeep_fresh = \"1d\"", origin.url(""));
+    let site = start_site_with_config(2, &origin, &config);
+    (origin, site)
+}
+
+fn flip_last_bit(body: &mut [u8]) {
+    *body.last_mut().unwrap() ^= 1;
+}
+
+/// Makes `node` cache the file at `path` with `damage`, and repairs the mirror.
+fn cache_damaged(origin: &Origin, node: &Node, path: &str, damage: impl FnOnce(&mut Vec<u8>)) {
+    let page = origin.page(path);
+    let mut body = page.body.to_vec();
+    damage(&mut body);
+    origin.put(path, Page { body: body.clone().into(), ..page.clone() });
+    assert_eq!(node.get(&origin.url(path)).body, body);
+    origin.put(path, page);
+}
+
+/// Returns the output of a shell command.
+fn output_of(command: &str) -> Vec<u8> {
+    let directory = tempfile::tempdir().unwrap();
+    let output = Command::new("sh").current_dir(&directory).args(["-ec", command]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    output.stdout
+}
+
+#[test]
+fn damaged_or_empty_artifact_is_replaced_once_despite_keep_fresh() {
+    let with_header = Page::new(INTACT.into()).with_header(&format!("X-Checksum-Sha256: {}", sha256_hex(INTACT)));
+    let tarball = Page::new(output_of("seq 1000 | gzip"));
+    for (path, page, is_emptied) in
+        [(JAR, with_header, false), (TARBALL, tarball.clone(), false), (TARBALL, tarball, true)]
+    {
+        let (origin, site) = start_build_repository();
+        origin.put(path, page.clone());
+        cache_damaged(&origin, &site[HOLDER], path, |body| if is_emptied { body.clear() } else { flip_last_bit(body) });
+        wait_until_all_know_object_count(&site, HOLDER, 1);
+        for node in [PEER, PEER, HOLDER, HOLDER, HOLDER] {
+            assert_eq!(site[node].get(&origin.url(path)).body, *page.body, "{path} {is_emptied} {node}");
+        }
+        assert_eq!(origin.requests(path).len(), 3, "{path} {is_emptied}");
+    }
+}
+
+#[test]
+fn artifact_and_checksum_file_that_disagree_are_replaced_past_a_parent_cache() {
+    for (damaged, intact) in [(JAR, JAR_CHECKSUM), (JAR_CHECKSUM, JAR)] {
+        let (origin, site) = start_build_repository();
+        origin.put(JAR, Page::new(INTACT.into()));
+        origin.put(JAR_CHECKSUM, Page::new(sha256_hex(INTACT).into()));
+        cache_damaged(&origin, &site[HOLDER], damaged, |body| flip_last_bit(body));
+        for path in [intact, damaged].repeat(3) {
+            assert_eq!(site[HOLDER].get(&origin.url(path)).body, *origin.page(path).body);
+        }
+        assert_eq!([damaged, intact].map(|path| origin.requests(path).len()), [2, 1]);
+        assert_eq!(origin.requests(damaged)[1].headers["cache-control"], "no-cache");
+    }
+}
+
+#[test]
+fn damaged_signature_is_replaced_at_the_second_attempt_at_each_node() {
+    let release = RELEASE_PATH.replace("InRelease", "Release");
+    for path in ["/core/a-1-1-any.pkg.tar.zst.sig", &format!("{release}.gpg")] {
+        let Scenario { origin, site, .. } = Scenario::start();
+        origin.put(&release, origin.page(RELEASE_PATH));
+        origin.put(path, Page::new(b"a signature".into()));
+        let attempt = |node: usize| {
+            assert_eq!(site[node].get(&origin.url(&release)).status, 200);
+            site[node].get_with_headers(&origin.url(path), &["User-Agent: pacman/6.0.2"]).body
+        };
+        assert_eq!(site[HOLDER].get(&origin.url(&release)).status, 200);
+        cache_damaged(&origin, &site[HOLDER], path, |body| flip_last_bit(body));
+        attempt(PEER);
+        assert_eq!([PEER, HOLDER].map(attempt), [b"a signature"; 2], "{path}");
+    }
 }

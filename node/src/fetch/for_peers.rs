@@ -87,6 +87,9 @@ impl Fetcher {
                 let Some(copy) = components.judge_stored(&needed, entry).await else {
                     return Ok(ContentForPeer::Nothing);
                 };
+                if needed.is_examined_for_damage(&copy.entry.url) && self.is_damaged_for_peer(&copy.entry).await {
+                    return Ok(ContentForPeer::Nothing);
+                }
                 copy.entry
             }
             false => entry,

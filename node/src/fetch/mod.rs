@@ -9,6 +9,7 @@ mod copies;
 mod delayed_updates;
 mod download;
 mod for_peers;
+mod integrity;
 mod joining;
 mod metadata_mirror;
 mod mirror_order;
@@ -74,6 +75,7 @@ pub(crate) use stored::{head_with_merged_etags, matches_digest};
 pub(crate) use version_search::{FoundVersion, VersionRank, VersionSearch};
 
 use download::{DownloadEngine, EngineOptions};
+use integrity::IntegrityRecords;
 use pending::PendingFetches;
 use rfc9111::UNSHAREABLE_URLS_MAX;
 use silence::SilenceLimits;
@@ -197,6 +199,7 @@ struct FetcherInner {
     pending: PendingFetches<FetchOutcome>,
     pending_rfc9111: PendingFetches<Rfc9111Outcome>,
     silence_limits: SilenceLimits,
+    integrity_records: IntegrityRecords,
 }
 
 impl Fetcher {
@@ -229,6 +232,7 @@ impl Fetcher {
             engine,
             pending: PendingFetches::default(),
             pending_rfc9111: PendingFetches::default(),
+            integrity_records: IntegrityRecords::default(),
             silence_limits: SilenceLimits::new(),
         }))
     }

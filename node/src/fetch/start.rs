@@ -10,6 +10,7 @@ use super::{
 };
 use crate::cluster::source::PeerDownload;
 use crate::content::Url;
+use crate::family::signed_package;
 use crate::fault::Fault;
 use crate::rules::{CachedResponseHead, Provenance, cross_server, packages};
 use crate::store::{NewObjectMetadata, WritePurpose};
@@ -92,7 +93,9 @@ impl Fetcher {
             is_requested_again: store.was_passed_on(&fetch.key),
             percent_of_cache: offer.total.unwrap_or(0).saturating_mul(100) / store.usage().limit_bytes.max(1),
             has_reliable_size: offer.provenance.has_reliable_length(fetch.needed.expected.size()),
+            // A node can replace a rejected signature only if it has stored it.
             needs_own_copy: offer.provenance.is_untrusted_peer()
+                || signed_package(&fetch.url).is_some()
                 || sources.has_lease() && self.components().site.is_in_other_zone(candidate.peer),
         });
         // Content that is arriving from upstream gets no revalidation time, so that the nodes that join this download

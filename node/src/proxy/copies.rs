@@ -5,20 +5,21 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{IF_RANGE, RANGE};
+use http::header::{IF_RANGE, RANGE, USER_AGENT};
 use http::{Method, StatusCode};
 use imirror_protocol::download::timeouts;
 use tokio::time::timeout;
 
 use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
-use crate::family::{ContentClass, DigestOrigin, classify_url, signed_package};
+use crate::family::{ContentClass, DigestOrigin, classify_url, package_manager_for_user_agent, signed_package};
 use crate::fault::Fault;
-use crate::fetch::{CachingPolicy, Download, FetchOutcome, UsableCopy, facts_of_entry};
+use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, UsableCopy, facts_of_entry};
 use crate::repository::root;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
 use crate::rules::packages::RequestDirectives;
 use crate::snapshots::SignatureOutcome;
+use crate::store::CacheEntry;
 use crate::telemetry::Outcome;
 
 /// How long a request for a signature waits to learn whether its mirror has the package. pacman waits ten seconds in all.
@@ -33,6 +34,7 @@ impl Proxy {
         needed: &Requirement,
     ) -> Result<ProxyResponse, Fault> {
         let request = &*self.without_resuming_wrong_bytes(request, needed);
+        let needed = &*self.considering_damage(request, needed).await;
         if let Some(response) = self.serve_signature(request, needed).await {
             return response;
         }
@@ -50,6 +52,35 @@ impl Proxy {
             return Ok(response);
         }
         result
+    }
+
+    /// Returns `needed`, or else a requirement for a new download if the cached copy may be damaged.
+    async fn considering_damage<'a>(&self, request: &ClientRequest, needed: &'a Requirement) -> Cow<'a, Requirement> {
+        let is_whole_download = request.method == Method::GET && !request.headers.contains_key(RANGE);
+        if !is_whole_download || needed.is_verifiable() || needed.directives.only_if_cached {
+            return Cow::Borrowed(needed);
+        }
+        let Some(client) = request.client else { return Cow::Borrowed(needed) };
+        let agent = request.headers.get(USER_AGENT);
+        let is_package_manager = agent.is_some_and(|agent| package_manager_for_user_agent(agent.as_bytes()).is_some());
+        let needs_body_of = |entry: &CacheEntry| request.needs_body_of(entry);
+        if self.snapshots.is_recheck_due(&request.key, needed, client, is_package_manager, needs_body_of).await {
+            Cow::Owned(needed.clone().requiring_new_download())
+        } else {
+            Cow::Borrowed(needed)
+        }
+    }
+
+    /// Like [`Self::fetch_for`], but bypasses the validators, the peers and any parent cache if damage is suspected.
+    fn fetch_past_damaged_copies(&self, request: &ClientRequest, needed: &Requirement) -> FetchRequest {
+        let fetch = self.fetch_for(request, needed);
+        // During an outage, a peer's copy is better than none.
+        let is_up = |source| self.components().upstreams.known_outage_error(source).is_none();
+        if needed.suspects_damage && request.method == Method::GET && request.sources.iter().any(is_up) {
+            fetch.ignoring_validators()
+        } else {
+            fetch
+        }
     }
 
     /// Serves a package's signature from the requested mirror, or else the site's substitute for it.
@@ -175,7 +206,7 @@ impl Proxy {
         {
             return Ok(response);
         }
-        let mut fetch = self.fetch_for(request, needed);
+        let mut fetch = self.fetch_past_damaged_copies(request, needed);
         let (key, delayed_updates) = (fetch.key, &self.components().delayed_updates);
         let (address, started_at) = (request.client.map(ClientConnection::address), self.components().clock.now());
         fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
@@ -184,19 +215,11 @@ impl Proxy {
             fetch.is_retry =
                 address.is_some_and(|it| delayed_updates.has_affected_client(key, it, entry.revalidated_at()));
             self.components().telemetry.count_revalidation();
-            if let Some(client) = request.client.filter(|_| request.needs_body_of(entry)) {
-                fetch = self.snapshots.recheck_if_due(fetch, client);
-            }
         } else if needed.expected.class == ContentClass::Package
             && self.components().store.lookup(request.key.key_hash()).await.is_ok_and(|refused| refused.is_some())
         {
             // A parent cache probably has the same content as the copy that was refused.
             fetch = fetch.forcing_revalidation();
-        }
-        // During an outage, a peer's copy is better than none.
-        let is_up = |source| self.components().upstreams.known_outage_error(source).is_none();
-        if needed.suspects_damage && request.method == Method::GET && request.sources.iter().any(is_up) {
-            fetch = fetch.ignoring_validators();
         }
         let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
         if let (FetchOutcome::UpstreamOlder, Some(address)) = (&outcome, address) {
@@ -219,7 +242,8 @@ impl Proxy {
         needed: &Requirement,
     ) -> Option<Result<ProxyResponse, Fault>> {
         let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
-        match self.snapshots.find_signature(&top_level, self.fetch_for(request, needed), request.client).await? {
+        let fetch = self.fetch_past_damaged_copies(request, needed);
+        match self.snapshots.find_signature(&top_level, fetch, request.client).await? {
             SignatureOutcome::Paired(entry, upstream, outcome) => {
                 let stored = StoredContent { blob: self.components().store.open_blob(&entry).await.ok()?, entry };
                 self.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)
@@ -237,7 +261,9 @@ impl Proxy {
         let permit = permit.filter(|_| !self.snapshots.checks_signature_of(&request.key))?;
         let stored = StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() };
         let response = self.respond_from_cache(request, stored, permit, Outcome::Hit);
-        self.cache_fast_path_entry(request, needed, &hot, &response);
+        if !needed.is_examined_for_damage(&request.key) {
+            self.cache_fast_path_entry(request, needed, &hot, &response);
+        }
         Some(response)
     }
 

@@ -11,6 +11,8 @@
 //! as the metadata that the client's address last received, confirms nothing. It only chooses among the site's copies if
 //! upstream fails.
 
+pub mod damage;
+
 use std::time::Duration;
 
 use super::FileVersion;
@@ -19,7 +21,8 @@ use super::packages::{RequestDirectives, remaining_explicit_lifetime};
 use crate::config::FreshnessWindow;
 use crate::content::{Digest, Url};
 use crate::family::{
-    ContentClass, ExpectedChecksum, ExpectedContent, UrlClassification, VersionSelector, file_name_has_version,
+    ContentClass, ExpectedChecksum, ExpectedContent, UrlClassification, VersionSelector, classify_url,
+    file_name_has_version, signed_package,
 };
 use crate::os::clock::Timestamp;
 
@@ -190,7 +193,7 @@ pub struct Requirement {
     max_age: Option<Duration>,
     /// Whether the digest is only the most likely one. See [`Self::fallback`].
     is_guess: bool,
-    /// Whether validators must not confirm a stored copy. See [`Self::suspecting_damage`].
+    /// Whether validators must not confirm a stored copy. See [`Self::requiring_new_download`].
     pub suspects_damage: bool,
 }
 
@@ -225,16 +228,32 @@ impl Requirement {
         }
     }
 
+    /// Returns whether a digest exposes any damage of a copy.
+    pub fn is_verifiable(&self) -> bool {
+        self.expected.digest().is_some() || self.listed.current.is_some()
+    }
+
+    /// Returns whether [`damage`] judges the copy of `url` for every request. A distribution's package is left to its
+    /// index until a package manager repeats its request.
+    pub fn is_examined_for_damage(&self, url: &Url) -> bool {
+        if self.is_verifiable() {
+            return false;
+        }
+        let UrlClassification { class, family, is_installer, .. } = classify_url(url);
+        let has_indexes = family.is_some_and(|family| family.metadata_format().is_some());
+        !has_indexes || class != ContentClass::Package || is_installer || signed_package(url).is_some()
+    }
+
     /// Returns this requirement for a client that may have rejected the site's copy. Unless a digest can verify that copy or
     /// the client is resuming it, only a new download satisfies it, which takes no longer than it would without a node.
     pub fn suspecting_damage(self) -> Self {
-        let is_settled =
-            self.expected.digest().is_some() || self.listed.current.is_some() || self.directives.has_local_copy;
-        if is_settled {
-            self
-        } else {
-            Self { max_age: self.max_age.or(Some(Duration::ZERO)), suspects_damage: true, ..self }
-        }
+        let is_settled = self.is_verifiable() || self.directives.has_local_copy;
+        if is_settled { self } else { self.requiring_new_download() }
+    }
+
+    /// Returns this requirement for a copy that may be damaged, and is therefore served only if upstream fails.
+    pub fn requiring_new_download(self) -> Self {
+        Self { max_age: Some(Duration::ZERO), suspects_damage: true, ..self }
     }
 
     /// Returns what to look for within the site if upstream cannot decide, because it fails or has deleted the package.

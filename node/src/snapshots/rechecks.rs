@@ -1,18 +1,21 @@
-//! Decides when to download cached top-level metadata again instead of revalidating it.
+//! Finds the requests for which a cached file is downloaded again instead of being revalidated, because it may be damaged.
 //!
-//! No digest covers top-level metadata, so a copy that was damaged in transit has valid validators, and upstream would
-//! confirm it with 304 until the next publication. Only clients can verify its signature. A client that has rejected the
-//! file requests it again in full, and one that has accepted it goes on to the files that it lists.
+//! `rules/copies/damage.rs` decides for most files. Top-level metadata gives further signs: a client that has rejected
+//! it requests it again in full, and one that has accepted it goes on to the files that it lists.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
-use http::header::USER_AGENT;
 use quick_cache::sync::Cache;
 
 use super::{ClientConnection, RepositorySnapshots};
-use crate::fetch::FetchRequest;
+use crate::content::{KeyHash, Url};
+use crate::fetch::facts_of_entry;
 use crate::os::clock::Timestamp;
 use crate::repository::{ContentId, TRACKED_REPOSITORIES_MAX, root};
+use crate::rules::copies::damage::{Repetition, SMALL_FILE_BYTES_MAX};
+use crate::rules::copies::{Requirement, Verdict, judge};
+use crate::store::CacheEntry;
 
 /// The age at which a copy is downloaded once more without any sign of damage, because clients may never return.
 const UNSUSPECTED_RECHECK_AGE: Duration = Duration::from_secs(3600);
@@ -22,20 +25,32 @@ const UNSUSPECTED_RECHECK_AGE: Duration = Duration::from_secs(3600);
 const FIRST_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RECHECK_INTERVAL_GROWTH: u32 = 8;
 
-/// Downloading a file of up to this size takes no longer than revalidating it. Such a file is often unsigned, so that
-/// a client accepts it despite damage.
-const SMALL_FILE_BYTES_MAX: u64 = 12 * 1024;
+const REMEMBERED_REQUESTS_MAX: usize = 32 * 1024;
 
 pub(super) struct RecheckSchedule {
     /// When each copy was last downloaded again, and how long the next recheck must wait.
     last: Cache<ContentId, (Timestamp, Duration)>,
     /// The copies that a client has accepted.
     accepted: Cache<ContentId, ()>,
+    /// The files without a digest that each address has requested.
+    requested: Cache<(IpAddr, KeyHash), ()>,
 }
 
 impl RecheckSchedule {
     pub(super) fn new() -> Self {
-        Self { last: Cache::new(TRACKED_REPOSITORIES_MAX), accepted: Cache::new(TRACKED_REPOSITORIES_MAX) }
+        Self {
+            last: Cache::new(TRACKED_REPOSITORIES_MAX),
+            accepted: Cache::new(TRACKED_REPOSITORIES_MAX),
+            requested: Cache::new(REMEMBERED_REQUESTS_MAX),
+        }
+    }
+
+    /// Records a request, and returns whether the same address has made it before.
+    fn record_request(&self, client: ClientConnection, url: &Url) -> bool {
+        let key = (client.address(), url.key_hash());
+        let is_repeated = self.requested.get(&key).is_some();
+        self.requested.insert(key, ());
+        is_repeated
     }
 
     /// Records that a client with the copy `object` has requested a file that it lists.
@@ -58,27 +73,63 @@ impl RecheckSchedule {
 }
 
 impl RepositorySnapshots {
-    /// Makes `fetch` download its file again if that is top-level metadata whose cached copy may be damaged. `client`
-    /// has requested the file, and does not have the cached version.
-    pub(crate) fn recheck_if_due(&self, fetch: FetchRequest, client: ClientConnection) -> FetchRequest {
-        let is_unverified = fetch.conditions.is_top_level && !fetch.plan.needs_signature_check;
-        let Some(cached) = fetch.cached.as_ref().filter(|_| is_unverified) else { return fetch };
-        let (object, now) = (cached.object.0, self.components().clock.now());
+    /// Returns whether the cached copy of `url`, which no digest verifies, must be downloaded again for `client`.
+    /// `needs_body_of` returns false for a copy that the client already has.
+    pub(crate) async fn is_recheck_due(
+        &self,
+        url: &Url,
+        needed: &Requirement,
+        client: ClientConnection,
+        is_package_manager: bool,
+        needs_body_of: impl Fn(&CacheEntry) -> bool,
+    ) -> bool {
+        let is_examined = needed.is_examined_for_damage(url);
+        let is_repeated = self.state.rechecks.record_request(client, url);
+        let may_be_rejected_package = is_repeated && is_package_manager && needed.listed.retained.is_empty();
+        if !is_examined && !may_be_rejected_package {
+            return false;
+        }
+        let Some(cached) = self.fetcher.lookup_after_commit(url).await.filter(|cached| needs_body_of(cached)) else {
+            return false;
+        };
+        if root::locate_top_level_metadata(url).is_some() {
+            return judge(needed, facts_of_entry(&cached)) == Verdict::Revalidate
+                && self.is_top_level_recheck_due(url, &cached, client, is_package_manager);
+        }
+        let repetition = if is_repeated && is_package_manager && is_examined && cached.size <= SMALL_FILE_BYTES_MAX {
+            Repetition::RepeatedSmallFile
+        } else if is_repeated && !client.is_proxied() {
+            Repetition::Repeated
+        } else {
+            Repetition::First
+        };
+        let examination = Box::pin(self.fetcher.examine_copy(&cached)).await;
+        examination.needs_new_download(repetition, self.components().clock.now())
+    }
+
+    fn is_top_level_recheck_due(
+        &self,
+        url: &Url,
+        cached: &CacheEntry,
+        client: ClientConnection,
+        is_package_manager: bool,
+    ) -> bool {
+        if self.checks_signature_of(url) {
+            return false;
+        }
+        let object = cached.object.0;
         let is_unparsable = self.components().options.generations.is_unparsable(&object);
         // A database such as pacman's is large, and parsing it has verified the checksum of its compression format.
-        if !is_unparsable && root::is_own_package_index(&fetch.url) {
-            return fetch;
+        if !is_unparsable && root::is_own_package_index(url) {
+            return false;
         }
-        let is_repeated = self.state.client_generations.get(client, &fetch.url) == Some(object);
-        // Only a package manager verifies the file, and only its `User-Agent` is forwarded.
-        let may_have_failed = is_repeated
-            && fetch.headers.contains_key(USER_AGENT)
-            && (cached.size <= SMALL_FILE_BYTES_MAX || self.state.rechecks.accepted.get(&object).is_none());
+        let is_repeated = self.state.client_generations.get(client, url) == Some(object);
+        // A small file is often unsigned, so that a client accepts it despite damage.
+        let is_proven = cached.size > SMALL_FILE_BYTES_MAX && self.state.rechecks.accepted.get(&object).is_some();
+        let may_have_failed = is_repeated && is_package_manager && !is_proven;
+        let now = self.components().clock.now();
         let age = now.since(cached.stored_at);
-        match self.state.rechecks.begin_if_due(object, age, is_unparsable || is_repeated, now) || may_have_failed {
-            true => fetch.ignoring_validators(),
-            false => fetch,
-        }
+        self.state.rechecks.begin_if_due(object, age, is_unparsable || is_repeated, now) || may_have_failed
     }
 }
 

@@ -228,7 +228,12 @@ impl RepositorySnapshots {
             _ => None,
         };
         if let Some(candidate) = candidate {
-            match self.signature_belongs_to_metadata(&candidate, &fetch, &object, metadata.as_ref()).await {
+            let belongs = if paired.as_ref().is_some_and(|paired| paired.object == candidate.object) {
+                Some(true)
+            } else {
+                self.signature_belongs_to_metadata(&candidate, &fetch, &object, metadata.as_ref()).await
+            };
+            match belongs {
                 Some(true) => {
                     store.add_key_for_object(&candidate, signature_cache_key(&object), url).await;
                     return Some(Fetched(outcome, has_joined));

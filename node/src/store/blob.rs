@@ -274,7 +274,12 @@ impl Blob {
 
     /// Returns a reader that verifies the object as it reads from the start. Each read can block.
     pub fn reader(self: Arc<Self>) -> impl std::io::Read {
-        BlobReader { blob: self, at: 0 }
+        self.reader_from(0)
+    }
+
+    /// Like [`Self::reader`], but begins at `offset`.
+    pub fn reader_from(self: Arc<Self>, offset: u64) -> impl std::io::Read {
+        BlobReader { at: offset.min(self.len), blob: self }
     }
 
     /// Verifies the whole file, including ranges that were verified earlier. Blocks the calling thread.
