@@ -286,3 +286,61 @@ fn damaged_signature_is_replaced_at_the_second_attempt_at_each_node() {
         assert_eq!([PEER, HOLDER].map(attempt), [b"a signature"; 2], "{path}");
     }
 }
+
+const APK: &str = "/v3/main/x86_64/a-1-r0.apk";
+const APK_INDEX: &str = "/v3/main/x86_64/APKINDEX.tar.gz";
+
+/// Publishes an Alpine package, and an index that lists its identity.
+fn publish_apk(origin: &Origin) {
+    const BUILD: &str = r#"
+        section() { tar -b 1 --mtime=@0 -c "$1" | head -c -1024 | gzip; }
+        seq 30000 >numbers; section numbers >data; echo signature >.SIGN.RSA.key
+        printf 'pkgname = a\ndatahash = %s\n' "$(sha256sum <data | cut -c 1-64)" >.PKGINFO
+        section .PKGINFO >control; section .SIGN.RSA.key | cat - control data >package
+        identity=$(sha1sum <control | perl -ne 'print pack "H40", $_' | base64)
+        printf 'C:Q1%s\nP:a\nV:1-r0\nS:%s\n\n' "$identity" "$(wc -c <package)" >APKINDEX
+    "#;
+    origin.put(APK, Page::new(output_of(&format!("{BUILD} cat package"))));
+    origin.put(APK_INDEX, Page::new(output_of(&format!("{BUILD} tar -cz APKINDEX"))));
+}
+
+fn read_apk_index(node: &Node, origin: &Origin) {
+    assert_eq!(node.get(&origin.url(APK_INDEX)).status, 200);
+    node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 1);
+}
+
+#[test]
+fn alpine_index_rules_out_a_damaged_copy_and_spares_the_revalidation_of_an_intact_one() {
+    let Scenario { origin, mut site, .. } = Scenario::start();
+    publish_apk(&origin);
+    cache_damaged(&origin, &site[HOLDER], APK, |body| flip_last_bit(body));
+    wait_until_all_know_object_count(&site, HOLDER, 1);
+    let install = |node: &Node| {
+        read_apk_index(node, &origin);
+        assert!(node.get(&origin.url(APK)).body == *origin.page(APK).body);
+        assert_eq!(origin.requests(APK).len(), 2);
+    };
+    install(&site[PEER]);
+    wait_until_all_know_object_count(&site, PEER, 2);
+    site.iter().for_each(install);
+    site.iter_mut().for_each(Node::stop);
+    site[PEER].run();
+    install(&site[PEER]);
+}
+
+#[test]
+fn alpine_package_is_verified_and_never_taken_from_another_server() {
+    let [own, other] = [(); 2].map(|()| Origin::start());
+    let node = Node::start(&[own.address(), other.address()], "");
+    publish_apk(&other);
+    own.put(APK_INDEX, other.page(APK_INDEX));
+    read_apk_index(&node, &other);
+    read_apk_index(&node, &own);
+    let mut package = node.get(&other.url(APK)).body;
+    assert_eq!(node.get(&own.url(APK)).status, 404);
+    flip_last_bit(&mut package);
+    own.put(APK, Page::new(package.clone()));
+    assert!(node.get(&own.url(APK)).body != package);
+    own.put(APK, other.page(APK));
+    assert!(node.get(&own.url(APK)).body == *other.page(APK).body);
+}

@@ -13,7 +13,7 @@ use crate::store::{CacheEntry, CachedResponseHead};
 const CONTENT_CLASSES_BY_WIRE_CODE: [ContentClass; 4] =
     [ContentClass::Package, ContentClass::ImmutableMetadata, ContentClass::MutableMetadata, ContentClass::Other];
 
-const DIGEST_ALGORITHMS_BY_WIRE_CODE: [Algorithm; 9] = [
+const DIGEST_ALGORITHMS_BY_WIRE_CODE: [Algorithm; 10] = [
     Algorithm::Md5,
     Algorithm::Sha1,
     Algorithm::Sha256,
@@ -23,6 +23,7 @@ const DIGEST_ALGORITHMS_BY_WIRE_CODE: [Algorithm; 9] = [
     Algorithm::OstreeFile,
     Algorithm::GoModule,
     Algorithm::Sha3_384,
+    Algorithm::ApkIdentity,
 ];
 
 /// The URL, response headers, content class and digest of a cached object, as received from a peer.

@@ -7,7 +7,7 @@ use super::FetchRequest;
 use super::download::{facts_of_offer, provenance_of};
 use crate::cluster::source::PeerObjectInfo;
 use crate::content::{Digest, KeyHash};
-use crate::family::{ContentClass, ExpectedContent};
+use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
 use crate::os::clock::Timestamp;
 use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
 use crate::rules::{CachedResponseHead, FileVersion, Provenance, cross_server};
@@ -92,7 +92,12 @@ pub(super) fn check_offer(
     }
     let mut copy = facts_of_offer(offer, now);
     // A response for the key of the expected digest claims that digest, which earlier releases cannot always state.
-    copy.version.digest = expected.digest().filter(|_| *peer_key == fetch.key).or(copy.version.digest);
+    // A listed digest that has no key of its own, such as Alpine's, is not claimed by the key of the URL.
+    let is_found_by_url = expected.digest_origin() == Some(DigestOrigin::Metadata) && fetch.key == fetch.url.key_hash();
+    let can_be_checked = copy.version.digest.is_some() || is_worth_verifying(expected, copy);
+    if *peer_key == fetch.key && !(is_found_by_url && can_be_checked) {
+        copy.version.digest = expected.digest().or(copy.version.digest);
+    }
     let unproved_digest = match judge(&fetch.needed, copy) {
         Verdict::Serve(_) | Verdict::Revalidate => None,
         Verdict::Verify(digest) if is_worth_verifying(expected, copy) => Some(digest),

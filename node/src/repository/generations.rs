@@ -181,7 +181,11 @@ impl MetadataGenerations {
     /// lists the same package index that lists this package.
     pub fn urls_on_other_mirrors(&self, url: &Url) -> Vec<Url> {
         let package_index = self.find_in_repositories(url, |_, top_level, relative_path| {
-            let (package_index, _) = top_level.generations.first()?.package_at_path(relative_path)?;
+            let (package_index, package) = top_level.generations.first()?.package_at_path(relative_path)?;
+            // Any server can publish the same index, and could choose the bytes that the digest does not cover.
+            if package.digest.is_some_and(|digest| !digest.identifies_exact_bytes()) {
+                return None;
+            }
             Some((package_index.to_owned(), relative_path.to_owned()))
         });
         let Some((package_index, relative_path)) = package_index else { return Vec::new() };

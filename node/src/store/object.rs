@@ -169,7 +169,7 @@ pub(super) struct EntryOnDisk {
     pub(super) size: u64,
     status: u16,
     fields: Vec<(String, Vec<u8>)>,
-    /// A digest that earlier releases cannot decode is left out, and is read from the URL instead.
+    /// A digest that earlier releases cannot decode is left out, and is read from the URL or computed again.
     digest: Option<Digest>,
     stored_at: Timestamp,
     confirmed_at: Timestamp,

@@ -22,6 +22,8 @@ pub enum Algorithm {
     GoModule,
     /// The digest of snaps. See [`Digest::is_known_to_all_releases`].
     Sha3_384,
+    /// The SHA-1 of the control section of an Alpine package whose data matches that section.
+    ApkIdentity,
 }
 
 /// The algorithms that can be identified by digest length, which is different for each of them.
@@ -33,7 +35,7 @@ impl Algorithm {
     pub const fn digest_len(self) -> usize {
         match self {
             Self::Md5 => 16,
-            Self::Sha1 => 20,
+            Self::Sha1 | Self::ApkIdentity => 20,
             Self::Sha256 | Self::Blake2b256 | Self::OstreeFile | Self::GoModule => 32,
             Self::Sha512 => 64,
             Self::Sha384 | Self::Sha3_384 => 48,
@@ -52,6 +54,7 @@ impl Algorithm {
             Self::OstreeFile => "ostree-file",
             Self::GoModule => "h1",
             Self::Sha3_384 => "sha3-384",
+            Self::ApkIdentity => "apk-sha1",
         }
     }
 }
@@ -98,14 +101,15 @@ impl Digest {
 
     /// Returns false for MD5 and SHA-1, for which collisions can be constructed.
     pub fn is_collision_resistant(&self) -> bool {
-        !matches!(self.algorithm, Algorithm::Md5 | Algorithm::Sha1)
+        !matches!(self.algorithm, Algorithm::Md5 | Algorithm::Sha1 | Algorithm::ApkIdentity)
     }
 
     /// Returns false for an algorithm that earlier releases cannot decode. They would ban a peer that offers content
     /// under the key of such a digest, and would take an index entry with it for corruption. The content is therefore
-    /// cached only under its [cache URL](crate::by_digest), which contains the digest.
+    /// cached only under its URL. A snap's [cache URL](crate::by_digest) contains the digest, and an Alpine package is
+    /// hashed again when it is opened.
     pub fn is_known_to_all_releases(&self) -> bool {
-        self.algorithm != Algorithm::Sha3_384
+        !matches!(self.algorithm, Algorithm::Sha3_384 | Algorithm::ApkIdentity)
     }
 
     /// Returns the cache key for content with this digest, independent of its URL. Returns `None` unless the digest is
@@ -118,9 +122,9 @@ impl Digest {
     }
 
     /// Returns whether the digest identifies the exact bytes of a file. An OSTree or Go digest is the same for any
-    /// compression of the content.
+    /// compression of the content, and Alpine's for any signature.
     pub fn identifies_exact_bytes(&self) -> bool {
-        !matches!(self.algorithm, Algorithm::OstreeFile | Algorithm::GoModule)
+        !matches!(self.algorithm, Algorithm::OstreeFile | Algorithm::GoModule | Algorithm::ApkIdentity)
     }
 
     pub fn algorithm(&self) -> Algorithm {

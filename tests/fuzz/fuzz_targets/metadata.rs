@@ -31,6 +31,7 @@ fuzz_target!(|input: &[u8]| {
         b'c' => drop(manifest_media_type(bytes)),
         b'o' => check_unpacking_hasher(Algorithm::OstreeFile, bytes),
         b'g' => check_unpacking_hasher(Algorithm::GoModule, bytes),
+        b'k' => check_unpacking_hasher(Algorithm::ApkIdentity, bytes),
         _ => {}
     }
 });

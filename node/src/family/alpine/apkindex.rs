@@ -1,10 +1,11 @@
 //! Parses Alpine's `APKINDEX.tar.gz`, which is a signature archive followed by an archive with the package index. Each
 //! package is a block of `K:value` lines that ends with an empty line (apk-v2(5)).
-//!
-//! The `C` field is the digest of only a part of the package, so this index provides no checksum for the whole file.
 
 use std::io::{self, BufRead, Read};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use crate::content::{Algorithm, Digest};
 use crate::family::package::{
     INDEX_VALUE_BYTES_MAX, Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_safe_path,
 };
@@ -36,6 +37,7 @@ struct PartialPackage {
     version: String,
     arch: String,
     size: Option<u64>,
+    digest: Option<Digest>,
     relations: UnparsedRelations,
 }
 
@@ -83,6 +85,7 @@ impl PartialPackage {
             "P" => set(&mut self.name)?,
             "V" => set(&mut self.version)?,
             "A" => set(&mut self.arch)?,
+            "C" => self.digest = parse_identity(value),
             "S" => self.size = value.parse().ok(),
             "D" => value.clone_into(&mut self.relations.needs),
             "p" => value.clone_into(&mut self.relations.provides),
@@ -99,9 +102,14 @@ impl PartialPackage {
         let path = normalise_safe_path(&format!("{}-{}.apk", self.name, self.version)).ok();
         let path = path.filter(|path| !path.contains('/') && path.len() <= INDEX_VALUE_BYTES_MAX);
         let (Some(path), Some(size)) = (path, self.size) else { return Ok(None) };
-        let Self { name, version, arch, relations, .. } = self;
-        Ok(Some(Package { path, name, version, arch, size, digest: None, relations }))
+        let Self { name, version, arch, digest, relations, .. } = self;
+        Ok(Some(Package { path, name, version, arch, size, digest, relations }))
     }
+}
+
+/// Parses the `C` field, in which `Q1` stands for a SHA-1 in Base64. A package with another kind stays unverified.
+fn parse_identity(value: &str) -> Option<Digest> {
+    Digest::new(Algorithm::ApkIdentity, &BASE64_STANDARD.decode(value.strip_prefix("Q1")?).ok()?)
 }
 
 #[cfg(test)]
@@ -130,7 +138,8 @@ mod tests {
         assert_eq!(packages.len(), 2);
         let first = &packages[0];
         assert_eq!((&*first.path, &*first.arch, first.size), ("busybox-1.36.1-r29.apk", "x86_64", 509_600));
-        assert_eq!((&first.digest, &*first.relations.needs), (&None, "so:libc.musl-x86_64.so.1"));
+        assert_eq!(first.digest, Digest::from_hex(Algorithm::ApkIdentity, "a466f425482a05fea99d46580554f4fb72429e1a"));
+        assert_eq!(first.relations.needs, "so:libc.musl-x86_64.so.1");
         assert_eq!(first.relations.provides, "/bin/sh cmd:busybox=1.36.1-r29");
         assert_eq!(packages[1].path, "a-1_rc1.apk");
         assert_eq!(parse_packages("P:a\nV:1\nS:1").unwrap().len(), 1, "the final newline is optional");

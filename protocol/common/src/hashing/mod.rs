@@ -1,5 +1,6 @@
 //! Computes digests incrementally, for every algorithm in [`Algorithm`].
 
+mod apk;
 mod filez;
 mod go_module;
 
@@ -7,6 +8,7 @@ use ring::digest::{Context, SHA256, SHA384, SHA512};
 use sha2::digest::DynDigest;
 use sha2::digest::consts::U32;
 
+use self::apk::ApkHasher;
 use self::filez::FilezHasher;
 use self::go_module::GoModuleHasher;
 use crate::digest::{Algorithm, Digest};
@@ -20,6 +22,7 @@ enum AlgorithmHasher {
     Other(Box<dyn DynDigest + Send>),
     Filez(Box<FilezHasher>),
     GoModule(Box<GoModuleHasher>),
+    Apk(Box<ApkHasher>),
 }
 
 impl DigestHasher {
@@ -34,6 +37,7 @@ impl DigestHasher {
             Algorithm::Blake2b256 => AlgorithmHasher::Other(Box::new(blake2::Blake2b::<U32>::default())),
             Algorithm::OstreeFile => AlgorithmHasher::Filez(Box::default()),
             Algorithm::GoModule => AlgorithmHasher::GoModule(Box::default()),
+            Algorithm::ApkIdentity => AlgorithmHasher::Apk(Box::default()),
         })
     }
 
@@ -43,11 +47,12 @@ impl DigestHasher {
             AlgorithmHasher::Other(hasher) => hasher.update(bytes),
             AlgorithmHasher::Filez(hasher) => hasher.update(bytes),
             AlgorithmHasher::GoModule(hasher) => hasher.update(bytes),
+            AlgorithmHasher::Apk(hasher) => hasher.update(bytes),
         }
     }
 
     /// Returns the memory, in bytes, that the list of a Go module's files takes so far. The state of the other
-    /// algorithms does not grow with their input, so they return zero.
+    /// algorithms has a fixed limit, so they return zero.
     pub fn file_list_bytes(&self) -> usize {
         match &self.0 {
             AlgorithmHasher::GoModule(hasher) => hasher.file_list_bytes(),
@@ -55,7 +60,7 @@ impl DigestHasher {
         }
     }
 
-    /// Returns the digest. The result is empty if the algorithm hashes unpacked content (OSTree objects and Go modules)
+    /// Returns the digest. The result is empty if the algorithm unpacks its input (OSTree, Go and Alpine)
     /// and the input could not be unpacked.
     pub fn finish(self) -> Box<[u8]> {
         match self.0 {
@@ -63,11 +68,12 @@ impl DigestHasher {
             AlgorithmHasher::Other(hasher) => hasher.finalize(),
             AlgorithmHasher::Filez(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
             AlgorithmHasher::GoModule(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
+            AlgorithmHasher::Apk(hasher) => hasher.finish().unwrap_or_default(),
         }
     }
 }
 
-/// Returns the digest of `bytes`, or `None` if the algorithm hashes unpacked content (OSTree objects and Go modules)
+/// Returns the digest of `bytes`, or `None` if the algorithm unpacks its input (OSTree, Go and Alpine)
 /// and `bytes` cannot be unpacked.
 pub fn digest_of(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
     let mut hasher = DigestHasher::new(algorithm);
