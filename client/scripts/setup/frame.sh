@@ -348,7 +348,7 @@ stage_script_copy() {
     write "$SELF" 755 sed -n '/^#!/,$p' "$work/script"
   else
     note "This script could not be saved as $SELF. \
-To undo the setup, run as root: $(print_setup_command "${nodes%% *}") -s -- --undo"
+To undo the setup, run the setup command again as root, and end it with: sh -s -- --undo"
   fi
 }
 
@@ -357,12 +357,6 @@ To undo the setup, run as root: $(print_setup_command "${nodes%% *}") -s -- --un
 is_run_from_file() {
   case $0 in */* | *.*) ;; *sh | busybox) return 1 ;; esac
   is_script "$0"
-}
-
-# Prints the setup command with a download program that this machine has.
-print_setup_command() { # NODE
-  if command -v curl >/dev/null; then downloader="curl -fsS --noproxy '*'"; else downloader='wget --proxy=off -qO-'; fi
-  say "$downloader 'http://$1/-/setup' | sh"
 }
 
 # Succeeds if FILE is a complete copy of this script.

@@ -3,13 +3,14 @@
 # longer sees its cached repositories.
 
 # Queues a note for each proxy that the setup takes a package manager or tool off.
-# Reads $chosen. Sets $family.
+# Reads $chosen, $alive. Sets $family.
 describe_bypassed_proxies() {
   subject=''
+  if [ -n "$alive" ]; then verb='now reaches'; else verb='will look for'; fi
   for family in $chosen; do
     if grep -q "^!$family - " "$work/failed" || ! find_proxy; then continue; fi
     if [ "$family" = builds ]; then subject='A build'; else subject=$family; fi
-    note "$subject now reaches the cache without its proxy ${proxy##*@}."
+    note "$subject $verb the cache without its proxy ${proxy##*@}."
   done
   [ -z "$subject" ] ||
     note "The proxy's rules and logs no longer apply to cached repositories. To keep one on the proxy, use --exclude."

@@ -38,6 +38,12 @@ describe_nested_systems() {
 $(print_setup_command "${alive:-${nodes%% *}}")"
 }
 
+# Prints the setup command with a download program that this machine has.
+print_setup_command() { # NODE
+  if command -v curl >/dev/null; then downloader="curl -fsS --noproxy '*'"; else downloader='wget --proxy=off -qO-'; fi
+  say "$downloader 'http://$1/-/setup' | sh"
+}
+
 # Prints which node is used, and why.
 # Reads $alive, $nodes and $binary. Sets $is_following.
 show_node() {

@@ -47,6 +47,8 @@ fn setup_names_the_proxy_that_it_takes_a_package_manager_off() {
     let (_, output) = machine.run_setup(&flags);
     assert!(output.contains("pacman now reaches the cache without its proxy proxy.example.org:3128"), "{output}");
     assert!(!output.contains("secret") && output.contains("dnf now"), "{output}");
+    let (_, output) = machine.run_setup("--force --node 127.0.0.1:9 --family pacman");
+    assert!(output.contains("pacman will look for the cache without its proxy"), "{output}");
 }
 
 #[test]
