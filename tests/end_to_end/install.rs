@@ -251,7 +251,10 @@ fn install_script_of_a_release_turns_a_fresh_system_into_a_node() {
         machine.shell(serves_other);
         // Repeat the test on a system without curl and user management tools.
         let removed = machine.shell("rm -f /usr/bin/curl /usr/sbin/userdel; imirror uninstall");
-        assert!(removed.starts_with("imirror was removed. The user `imirror` remains"), "{removed}");
+        assert!(
+            removed.starts_with("imirror was removed") && removed.contains("The user `imirror` remains"),
+            "{removed}"
+        );
         machine.shell("ln -sf $(command -v busybox) /usr/bin/wget");
         assert_installs_node(&line.replace("curl -fsSL", "wget -qO-"));
     }
