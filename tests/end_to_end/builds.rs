@@ -24,6 +24,8 @@ pub(super) const SETUP: &str = "/usr/local/sbin/imirror-setup";
 const APT_STEP: &str = "RUN apt-get update && apt-get install -y imirror-hello && rm -r /var/log/* /var/cache/apt";
 const JOB_OPTIONS: &str = "--volume /usr/local/lib/imirror/builds/job:/dev/.imirror:ro \
                            --env APT_CONFIG=/dev/.imirror/apt.conf --env BASH_ENV=/dev/.imirror/bash-env";
+const JOB_VOLUME: &str = "/usr/local/lib/imirror/builds/job:/dev/.imirror:ro";
+const JOB_FIRST_LINE: &str = "test ! -r /dev/.imirror/bash-env || . /dev/.imirror/bash-env";
 const JOB_SCRIPT: &str = "{ dnf5 -y install imirror-hello; apk update; apk add second; } </dev/null
 test ! -w /dev/.imirror/nodes; rm -r /usr/bin/curl /usr/share/hello; apt-get update; apt-get install -y imirror-hello";
 
@@ -192,11 +194,14 @@ impl BuildFixture {
         let output = self.host.shell(&format!("{SETUP} --family builds"));
         assert!(output.contains(JOB_OPTIONS), "{output}");
         let manual = read_source("docs/build-farms.md");
-        for value in JOB_OPTIONS.split(' ').filter(|word| !word.starts_with("--")) {
-            assert!(manual.contains(&format!("\"{value}\"")), "the manual lacks {value}");
+        for value in [JOB_VOLUME, JOB_FIRST_LINE] {
+            assert!(manual.contains(value) && output.contains(value), "the manual or the setup lacks {value}");
         }
+        let own_variables = format!("--volume {JOB_VOLUME} --env APT_CONFIG=/a --env BASH_ENV=/b");
+        assert_eq!(self.run_job(&own_variables, &format!("{JOB_FIRST_LINE}; printenv APT_CONFIG BASH_ENV")), "/a\n/b\n");
         let before = self.downloads();
         self.run_job(JOB_OPTIONS, JOB_SCRIPT);
+        self.run_job(&format!("--volume {JOB_VOLUME}"), &format!("{JOB_FIRST_LINE}\n{JOB_SCRIPT}"));
         assert_eq!(self.downloads(), before);
         assert_eq!(self.run_job("", "{ env; ls -A /dev; } | grep imirror || echo unchanged"), "unchanged\n");
     }

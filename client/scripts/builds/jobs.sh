@@ -1,5 +1,5 @@
 
-# --- CI jobs, which are part of the family `builds`. A container gets the hooks only if it is started with $JOB_OPTIONS.
+# --- CI jobs, which are part of the family `builds`. A container gets the hooks only if it mounts $JOB_HOOKS.
 # Nothing runs on the host for that, so the job's copy of the hooks includes a fixed list of nodes and the exclusions.
 
 JOB_HOOKS=$BUILDS/job
@@ -35,7 +35,11 @@ print_job_nodes() (
 # Reads $chosen.
 describe_jobs() { # PRINTER
   is_listed builds "$chosen" && [ -e "$root$JOB_HOOKS/nodes" ] || return
-  "$1" "To cache the packages of a CI job, start its container with these options of \`docker run\` or \`podman run\`:
+  "$1" "To cache the packages of a CI job, give its container the volume $JOB_HOOKS:/dev/.imirror:ro,
+and begin its script with this line:
+  test ! -r /dev/.imirror/bash-env || . /dev/.imirror/bash-env
+If the image sets neither variable itself, these options of \`docker run\` or \`podman run\` replace both steps. A script
+that bash does not run, as on Alpine, still needs the line for apk and dnf.
   $JOB_OPTIONS"
 }
 
