@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http::header::{CONTENT_LENGTH, DATE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, DATE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::quirks;
@@ -102,8 +102,13 @@ pub fn locate_response_body_in_file(
         other => return Err(Fault::from_http_status(host, other, headers)),
     };
     let has_different_size = version.total.zip(total).is_some_and(|(ours, theirs)| ours != theirs);
-    let is_different_version =
-        || version.definitely_differs_from(FileVersion { headers, total, digest: None }, same_source);
+    // A server that compresses on the fly states no size, and can send a range of the uncompressed file.
+    let has_different_coding =
+        version.total.is_none() && version.headers.get(CONTENT_ENCODING) != headers.get(CONTENT_ENCODING);
+    let is_different_version = || {
+        has_different_coding
+            || version.definitely_differs_from(FileVersion { headers, total, digest: None }, same_source)
+    };
     if has_different_size || version.digest.is_none() && is_different_version() {
         Err(changed())
     } else {
@@ -214,6 +219,14 @@ mod tests {
     fn sample_file_version(headers: &HeaderMap, digest_known: bool) -> FileVersion<'_> {
         static SAMPLE_DIGEST: LazyLock<Digest> = LazyLock::new(|| Digest::from_hex_by_length(&"0".repeat(64)).unwrap());
         FileVersion { headers, total: Some(1_000_000), digest: digest_known.then(|| &*SAMPLE_DIGEST) }
+    }
+
+    #[test]
+    fn uncompressed_range_does_not_continue_a_compressed_response() {
+        let first = crate::rules::header_map(&[("etag", "\"a\""), ("content-encoding", "gzip")]);
+        let range = crate::rules::header_map(&[("etag", "\"a\""), ("content-range", "bytes 5-9/10")]);
+        let version = FileVersion { headers: &first, total: None, digest: None };
+        assert!(!continues_same_version(version, 5, StatusCode::PARTIAL_CONTENT, &range));
     }
 
     #[test]
