@@ -42,8 +42,8 @@ pub enum ContentClass {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UrlClassification {
     pub class: ContentClass,
-    /// The package family. `None` for content that is not part of a repository, and for ISO and disk images that are
-    /// not specific to a package family.
+    /// The package family. `None` for content that is not part of a repository, and for files that are not specific
+    /// to a package family, such as ISO and disk images.
     pub family: Option<Family>,
     /// The expected digest, if the URL contains one.
     pub digest: Option<Digest>,
@@ -91,6 +91,8 @@ impl UrlClassification {
                 VersionSelector::Exact(ExpectedChecksum { digest: digest.clone(), size: None }, DigestOrigin::Request)
             }
             None if self.is_installer || self.class == ContentClass::MutableMetadata => VersionSelector::Current,
+            // The name of a file that no family recognises says nothing about its content.
+            None if self.class == ContentClass::Package && self.family.is_none() => VersionSelector::Current,
             None => VersionSelector::Immutable,
         };
         ExpectedContent { class: self.class, selector }

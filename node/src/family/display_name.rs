@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use imirror_common::by_digest::DigestRequest;
 use percent_encoding::percent_decode_str;
 
-use super::{RegistryPath, ResourceKind, package_name_from_path, python};
+use super::{NpmTarball, RegistryPath, ResourceKind, maven, package_name_from_path, python};
 
 /// The number of hexadecimal digits to which a digest is shortened for display, as in the output of `docker images`.
 const SHORT_DIGEST_LEN: usize = 12;
@@ -52,7 +52,8 @@ pub fn package_or_image_name(url: &str) -> Option<String> {
     }
     let path = percent_decode(path);
     let package = || Some(package_name_from_path(&path)?.rsplit_once(':')?.0.to_owned());
-    python::project_name(&path).map(str::to_owned).or_else(package)
+    let artifact = || NpmTarball::parse(&path).map(|it| it.package).or(maven::artifact_name(&path)).map(str::to_owned);
+    python::project_name(&path).map(str::to_owned).or_else(package).or_else(artifact)
 }
 
 /// Splits a URL into its authority and its path, dropping the scheme and the query string.
@@ -87,6 +88,8 @@ mod tests {
             ("/whl/a_b-1.0-py3-none-any.whl", "a_b-1.0-py3-none-any.whl", Some("a_b")),
             ("/packages/45/c6/***/python-dateutil-2.9.tar.gz", "python-dateutil-2.9.tar.gz", Some("python-dateutil")),
             ("/source-1.0.tar.gz", "source-1.0.tar.gz", None),
+            ("/@lab/lib/-/lib-1.0.0.tgz", "lib-1.0.0.tgz", Some("@lab/lib")),
+            ("/org/lib/1.0/lib-1.0.jar", "lib-1.0.jar", Some("lib")),
             (&model, "lab/tiny/resolve/a.bin", Some("lab/tiny")),
             ("/", "example.org", None),
         ] {

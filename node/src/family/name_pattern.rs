@@ -87,9 +87,11 @@ impl SearchPattern {
         if let Some(image) = RegistryPath::parse(path) {
             return self.refers_to_image(authority, &image);
         }
+        // npm requests the metadata of a scoped package as `@SCOPE%2fNAME`.
+        let segment = path.rsplit('/').next().map(|segment| percent_decode(segment).into_owned());
         let path = percent_decode(path);
         let file = path.rsplit('/').next().map(str::to_owned);
-        [file, package_name_from_path(&path), package_or_image_name(url)]
+        [segment, file, package_name_from_path(&path), package_or_image_name(url)]
             .iter()
             .flatten()
             .any(|name| fold_case_and_separators(name) == self.folded)

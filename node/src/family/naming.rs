@@ -22,8 +22,12 @@ pub fn package_name_from_path(path: &str) -> Option<String> {
 /// version of a release asset is in its tag instead.
 pub fn file_name_has_version(url: &Url) -> bool {
     let url_path = UrlPath::from_url(url);
+    let tag_result = release_assets::tag_has_version(&url_path);
+    if tag_result == Some(false) {
+        return false;
+    }
     let family_result = Family::ALL.iter().find_map(|family| family.rules().file_name_has_version(&url_path.name));
-    family_result.or_else(|| release_assets::tag_has_version(&url_path)).unwrap_or_else(|| has_digit(&url_path.name))
+    family_result.or(tag_result).unwrap_or_else(|| has_digit(&url_path.name))
 }
 
 fn package_name_from_file_name(dir: &str, file: &str) -> Option<String> {
@@ -67,6 +71,7 @@ mod tests {
             ("busybox-1.36.1-r29.apk", true),
             ("hello_2.10.orig.tar.gz", true),
             ("releases/download/v1.2/tool-linux", true),
+            ("releases/download/nightly/tool_1.2_amd64.deb", false),
             ("releases/download/nightly/tool-linux-amd64", false),
         ] {
             let url = Url::parse(&format!("http://example.org/pool/{file}")).unwrap();

@@ -22,7 +22,7 @@ use crate::config::FreshnessWindow;
 use crate::content::{Digest, Url};
 use crate::family::{
     ContentClass, ExpectedChecksum, ExpectedContent, UrlClassification, VersionSelector, classify_url,
-    file_name_has_version, signed_package,
+    file_name_has_version, is_released, signed_package,
 };
 use crate::os::clock::Timestamp;
 
@@ -48,7 +48,8 @@ pub fn requirement(
         expected = expected.with_checksum(checksum);
     } else if is_versioned_package(&expected) {
         let has_been_rebuilt = listed.has_several_builds() || listed.differs_on_other_mirror;
-        if has_been_rebuilt || !file_name_has_version(url) {
+        let has_fixed_version = if policy.keep_fresh.is_some() { is_released(url) } else { file_name_has_version(url) };
+        if has_been_rebuilt || !has_fixed_version {
             expected.selector = VersionSelector::Current;
         }
     }

@@ -1,10 +1,11 @@
 //! Maven repositories, which Gradle also uses. The files of a snapshot version are not recognised, because they can be
-//! replaced at any time, and so they are never cached.
+//! replaced at any time, and so they are cached only in a named repository with `keep_fresh`.
 
 use super::classify::{PathClassification, is_installer_or_checksum_file, stem_before_suffix};
 use super::naming::has_digit;
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
+use crate::content::Url;
 
 #[derive(Debug)]
 pub(super) struct MavenRules;
@@ -43,6 +44,21 @@ impl FamilyRules for MavenRules {
     fn distribution_rules(&self) -> Option<&'static dyn DistributionRules> {
         None
     }
+}
+
+/// Returns whether `url` is any file of an artifact, whatever its version and type.
+pub fn has_maven_layout(url: &Url) -> bool {
+    artifact_name(url.path()).is_some()
+}
+
+/// Returns `ARTIFACT` if `path` ends with `ARTIFACT/VERSION/ARTIFACT-VERSION…`. A time can replace the second `SNAPSHOT`.
+pub(super) fn artifact_name(path: &str) -> Option<&str> {
+    let mut segments = path.rsplit('/');
+    let file = segments.next()?;
+    let version = segments.next()?.trim_end_matches("-SNAPSHOT");
+    let artifact = segments.next()?;
+    let repeats_version = file.strip_prefix(artifact)?.strip_prefix('-')?.starts_with(version);
+    (repeats_version && !artifact.is_empty() && !version.is_empty()).then_some(artifact)
 }
 
 /// Recognises `GROUP/ARTIFACT/VERSION/ARTIFACT-VERSION.EXTENSION`, with an optional `-CLASSIFIER` after the version.

@@ -41,7 +41,7 @@ pub(super) fn tag_has_version(url_path: &UrlPath<'_>) -> Option<bool> {
 }
 
 /// Returns the tag in `releases/download/TAG/FILE`.
-fn release_tag<'p>(url_path: &'p UrlPath<'_>) -> Option<&'p str> {
+pub(super) fn release_tag<'p>(url_path: &'p UrlPath<'_>) -> Option<&'p str> {
     let is_download = url_path.grandparent == "download" && url_path.great_grandparent() == "releases";
     (is_download && !url_path.parent.is_empty() && !url_path.name.is_empty()).then_some(&url_path.parent)
 }
