@@ -157,7 +157,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             );
             let is_service = socket.parent() == Path::new(control::SERVICE_CONTROL_SOCKET).parent();
             print_text_or_json(&status, output, |status| {
-                status::format_status(status, &health, is_service, Clock::system().now(), terminal_width())
+                let counts = readers::count_cached_files(&socket, status);
+                status::format_status(status, &health, &counts, is_service, Clock::system().now(), terminal_width())
             })?;
         }
         Command::Nodes { command: None, output } => readers::show_nodes(&socket_for_read_only_command()?, output)?,

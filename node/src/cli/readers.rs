@@ -1,13 +1,16 @@
 //! The read-only subcommands that report on the whole cluster: `nodes`, `clients`, `list` and `why`. They work without
 //! root, as do `status` and `top`, because the web UI shows the same information to every permitted client.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+use super::status::SHOWN_REPOSITORIES_MAX;
 use super::{
     OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_node_api, screen, tables, terminal_width,
 };
@@ -19,6 +22,9 @@ use crate::telemetry::status::{
 use crate::telemetry::text::replace_control_characters;
 use crate::web::endpoint::Endpoint;
 use crate::web::queries::{file_list_query_string, percent_encode};
+
+/// How long `imirror status` waits for a number of cached files, which a large cache or a failing peer can delay.
+const FILE_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NodesCommand {
@@ -129,6 +135,21 @@ pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<(
     })
 }
 
+/// Lists the site's files of each named repository that `imirror status` shows without a package index, by its name.
+pub(super) fn count_cached_files(socket: &Path, status: &Status) -> BTreeMap<String, FileListing> {
+    let mut listings = BTreeMap::new();
+    for repo in status.site_repos().into_iter().take(SHOWN_REPOSITORIES_MAX) {
+        let ([base_url, ..], [], None) = (&repo.upstreams[..], &repo.roots[..], &repo.metalink) else { continue };
+        let pattern = format!("{}/*", base_url.trim_end_matches('/'));
+        let query = FileListQuery { pattern, limit: FileListQuery::FILE_LIMIT_MAX, ..FileListQuery::default() };
+        let path = Endpoint::FileList.with_query(&file_list_query_string(&query));
+        let Ok(response) = control::request_with_timeout(socket, "GET", &path, Some(FILE_COUNT_TIMEOUT)) else { break };
+        let Ok(listing) = super::parse_node_response(response) else { break };
+        listings.insert(repo.name.clone(), listing);
+    }
+    listings
+}
+
 pub(super) fn show_why_output(socket: &Path, name: &str, output: OutputFormat) -> anyhow::Result<ExitCode> {
     let explanation: WhyCommandResult =
         request_node_api(socket, "GET", &Endpoint::Why.with_query(&percent_encode(name)))?;
@@ -157,10 +178,5 @@ pub(super) fn remove_node(socket: &Path, node: Option<&str>) -> anyhow::Result<R
     let query = node.map_or_else(|| "self".into(), |node| format!("node={}", percent_encode(node)));
     let path = Endpoint::RemoveNode.with_query(&query);
     // `imirror uninstall` sends this request too, so use a timeout. Otherwise, a hung node could never be uninstalled.
-    super::parse_node_response(control::request_with_timeout(
-        socket,
-        "POST",
-        &path,
-        Some(std::time::Duration::from_secs(10)),
-    )?)
+    super::parse_node_response(control::request_with_timeout(socket, "POST", &path, Some(Duration::from_secs(10)))?)
 }

@@ -1,6 +1,7 @@
 //! Formats the output of `imirror status`. The most important information comes first, and the output fits in 80
 //! columns and 40 lines. This module does no I/O.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use super::screen::{format_bytes, format_duration, format_percent, truncate};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
-    ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage, Problem, RecentFailure,
-    RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
+    ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, FileListing, Health, PopularPackage, Problem,
+    RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
 };
 use crate::telemetry::text::{replace_control_characters, shorten_for_display};
 use crate::web::setup;
@@ -25,10 +26,13 @@ struct StatusScreen {
     width: usize,
 }
 
+pub(super) const SHOWN_REPOSITORIES_MAX: usize = 3;
+
 /// Formats the status, truncating rows to `width` columns. `is_service` is whether the node is the systemd service.
 pub(super) fn format_status(
     status: &Status,
     health: &Health,
+    cached_files: &BTreeMap<String, FileListing>,
     is_service: bool,
     now: Timestamp,
     width: usize,
@@ -62,7 +66,9 @@ pub(super) fn format_status(
     if !(status.popular.is_empty() && repos.is_empty()) {
         screen.add_blank_line();
         screen.add_list("popular", 3, &status.popular, format_popular_package);
-        screen.add_list("repos", 3, &repos, |repo| format_repository(repo, now));
+        screen.add_list("repos", SHOWN_REPOSITORIES_MAX, &repos, |repo| {
+            format_repository(repo, cached_files.get(&repo.name), now)
+        });
     }
     if !(status.site.servers.is_empty() && clients.is_empty()) {
         screen.add_blank_line();
@@ -245,14 +251,18 @@ fn format_client(client: &ClientStatistics, now: Timestamp) -> String {
     )
 }
 
-fn format_repository(repo: &RepositoryStatus, now: Timestamp) -> String {
+fn format_repository(repo: &RepositoryStatus, cached_files: Option<&FileListing>, now: Timestamp) -> String {
     let age = repo
         .newest_publication_time()
         .map_or_else(String::new, |published| format!(", published {} ago", format_duration(now.since(published))));
-    let packages = match repo.roots.is_empty() {
-        true => "no metadata yet".to_owned(),
-        false if !repo.has_parsed_package_index() => format!("package index not read yet{age}"),
-        false => format!("{}{age}", pluralise(repo.package_count(), "package")),
+    let packages = if let Some(files) = cached_files {
+        format!("{}{}", if files.is_total_exact { "" } else { "at least " }, pluralise(files.total, "cached file"))
+    } else if repo.roots.is_empty() {
+        "no package index".to_owned()
+    } else if repo.has_parsed_package_index() {
+        format!("{}{age}", pluralise(repo.package_count(), "package"))
+    } else {
+        format!("package index not read yet{age}")
     };
     let from = match (&repo.metalink, repo.upstreams.as_slice()) {
         (Some(metalink), mirrors) => {

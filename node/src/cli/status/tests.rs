@@ -6,7 +6,7 @@ const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 /// Formats the status for an 80-column terminal, and asserts that every line fits. The setup command stays on one line,
 /// so that it can be copied.
 fn format_at_80_columns(status: &Status, health: &Health) -> String {
-    let text = format_status(status, health, false, NOW, 80);
+    let text = format_status(status, health, &BTreeMap::new(), false, NOW, 80);
     for line in text.lines().filter(|line| !line.contains("/-/setup")) {
         assert!(line.chars().count() <= 80, "{line}");
     }
@@ -99,12 +99,15 @@ fn busy_site_with_problems_fits_in_40_lines() {
 #[test]
 fn lines_are_not_truncated_without_a_terminal() {
     let (status, health) = busy_node_status();
-    let text = format_status(&status, &health, false, NOW, usize::MAX);
+    let text = format_status(&status, &health, &BTreeMap::new(), false, NOW, usize::MAX);
     assert!(text.contains("and a long story about it\n") && !text.contains("..\n"), "{text}");
 }
 
 #[test]
 fn status_of_the_service_advises_running_doctor_with_sudo() {
     let health = Health { degraded: vec!["disk full".into()], ..Health::default() };
-    assert!(format_status(&Status::example(), &health, true, NOW, 80).contains("Run `sudo imirror doctor`"));
+    assert!(
+        format_status(&Status::example(), &health, &BTreeMap::new(), true, NOW, 80)
+            .contains("Run `sudo imirror doctor`")
+    );
 }
