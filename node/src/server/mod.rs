@@ -15,6 +15,7 @@ pub mod fuzzing;
 mod head_timer;
 pub mod lists;
 mod meter;
+mod npm_paths;
 mod own_url;
 mod peeking_stream;
 pub mod peer;

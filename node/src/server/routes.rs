@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
-use http::header::{HOST, LOCATION, TRANSFER_ENCODING, USER_AGENT};
+use http::header::{HOST, LOCATION, TRANSFER_ENCODING, USER_AGENT, VIA};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -15,6 +15,7 @@ use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::meter::{RequestTarget, ResponseRecorder};
+use super::npm_paths::parse_npm_target;
 use super::redirected::IntendedServer;
 use super::upload::MinimumRateRequestBody;
 use crate::content::Url;
@@ -79,7 +80,15 @@ impl ClientService {
             Some(uri) => parse(&uri.map_err(|_| Fault::bad_request("the request target is malformed"))?),
             None => by_path,
         };
-        match target? {
+        // Squid can send a bare path that is meant for the server in `Host`.
+        let is_from_proxy = headers.contains_key(VIA) && matches!(target, Ok(ParsedTarget::Resource(_)));
+        let npm_target = match request.uri().path_and_query() {
+            Some(path) if is_addressed_to_node && !is_from_proxy => {
+                parse_npm_target(path.as_str(), headers, &self.repos)
+            }
+            _ => None,
+        };
+        match npm_target.map_or(target, Ok)? {
             ParsedTarget::Resource(url) => {
                 let resolved = self.repos.resolve(&url);
                 let route = if is_addressed_to_node { Route::MirrorUrl } else { Route::Proxy };
