@@ -53,7 +53,7 @@ fn keep_fresh_spares_upstream_only_the_requests_for_released_files() {
     wait_until_all_know_object_count(&site, 0, 3);
     site.iter().for_each(check_released);
     changing.iter().for_each(|path| assert_eq!(get_like_maven(&site[0], path).body, path.as_bytes()));
-    site[0].wait_for_objects(5);
+    site[0].wait_for_objects(7);
     for path in changing {
         origin.put(path, Page::new(b"new".into()));
         assert_eq!(get_like_maven(&site[0], path).body, b"new", "{path}");
@@ -72,6 +72,7 @@ fn rate_limit_pauses_the_revalidations_of_the_whole_site() {
     wait_until_all_know_object_count(&site, 0, 5);
     let refusal = Page::new(b"blocked".into()).without_validators().with_status(429).with_header("Retry-After: 3600");
     cached.iter().for_each(|path| origin.put(path, refusal.clone()));
+    let began = std::time::Instant::now();
     assert_eq!(request(&site[1], "HEAD", JAR, "Cache-Control: no-cache").status, 200);
     let count_requests = || cached.iter().map(|path| origin.requests(path).len()).sum::<usize>();
     // The second node announces this file after the pause, so the first node then knows of both.
@@ -82,9 +83,89 @@ fn rate_limit_pauses_the_revalidations_of_the_whole_site() {
         assert_eq!(request(node, "HEAD", path, "Cache-Control: no-cache").status, 200, "{path}");
         assert_eq!(get_like_maven(node, path).body, path.as_bytes());
     }
-    assert_eq!(count_requests(), before);
+    // On a slow machine, a pause can end meanwhile. Each node can then try one file, with HEAD and with GET.
+    let ended_pauses = began.elapsed().as_secs() / 10;
+    assert!((count_requests() - before) as u64 <= 4 * ended_pauses);
     origin.put(release, Page::new(b"new".into()));
     assert_eq!(get_like_maven(&site[0], release).body, b"new", "a distribution's files are still revalidated");
+    origin.put(METADATA, Page::new(b"new".into()));
+    site.iter().for_each(|node| node.wait_for(|| get_like_maven(node, METADATA).body == b"new"));
+}
+
+#[test]
+fn every_response_of_a_build_is_repeated_by_another_node_while_upstream_fails() {
+    let files = ["/tool-bin.zip", "/org/lib/2-SNAPSHOT/lib-2-SNAPSHOT.jar", "/org/lib/"];
+    let (origin, site) =
+        start_site(&[&files[..], &[POM]].concat(), "keep_fresh = \"1d\"\n[clients]\nrepositories_only = true");
+    origin.put("/org/lib/", Page::new(b"<html>/org/lib/".into()));
+    let build = |node| {
+        files.iter().for_each(|path| assert!(get_like_maven(node, path).body.ends_with(path.as_bytes()), "{path}"));
+        assert_eq!(request(node, "HEAD", POM, "Accept: */*").status, 200);
+        assert_eq!(request(node, "HEAD", JAR, "Accept: */*").status, 404);
+        assert_eq!(get_like_maven(node, METADATA).status, 404);
+    };
+    build(&site[0]);
+    wait_until_all_know_object_count(&site, 0, 6);
+    origin.set_down(true);
+    site.iter().for_each(build);
+    assert_eq!(get_like_maven(&site[1], POM).status, 502, "a HEAD request leaves no content");
+    assert_eq!(get_like_maven(&site[1], TARBALL).status, 502, "an unknown file is not reported as missing");
+    origin.set_down(false);
+    origin.put(JAR, Page::new(b"new".into()));
+    assert_eq!(get_like_maven(&site[1], JAR).body, b"new");
+    site[0].wait_for(|| site[0].cached_object_paths().len() == 5);
+}
+
+#[test]
+fn each_form_of_npm_metadata_is_cached_shared_and_purged() {
+    let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
+    origin.set_handler(|request| {
+        let coding = &request.headers["accept-encoding"];
+        Page::new(format!("{coding} {}", request.headers["accept"]).into())
+            .with_header(&format!("Content-Encoding: {coding}"))
+    });
+    let install = |node: &Node| {
+        for accept in ["application/json", "application/vnd.npm.install-v1+json"] {
+            for coding in ["gzip", "identity"] {
+                let headers = [&*format!("Accept: {accept}"), &*format!("Accept-Encoding: {coding}")];
+                let response = node.request("GET", "/lab/@lab%2flib", &node.address(), &headers);
+                assert!(response.body.starts_with(format!("{coding} {accept}").as_bytes()), "{headers:?}");
+                assert_eq!(response.header("content-encoding"), Some(coding));
+            }
+        }
+        // npm can omit the name of the repository.
+        assert_eq!(node.request("GET", TARBALL, &node.address(), &[]).status, 200);
+    };
+    install(&site[0]);
+    wait_until_all_know_object_count(&site, 0, 5);
+    origin.set_down(true);
+    site.iter().for_each(install);
+    let run = |arguments: &[&str]| String::from_utf8(site[0].command(arguments).output().unwrap().stdout).unwrap();
+    let why = run(&["why", "@lab/lib"]);
+    assert!(why.contains("lib-1.0.0.tgz") && !why.contains("not cached"), "{why}");
+    site[0].wait_for(|| run(&["status"]).contains("lab  5 cached files"));
+    assert_eq!(get_like_maven(&site[0], "/@lab%2flib?imirror-entry=json").status, 502);
+    run(&["purge", &origin.url("/@lab%2flib")]);
+    assert_eq!(request(&site[0], "GET", "/@lab%2flib", "Accept: application/json").status, 502);
+}
+
+#[test]
+fn login_in_an_unknown_header_reaches_the_gateway_and_is_not_cached() {
+    let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
+    origin.set_handler(|request| {
+        Page::new(b"PK".into()).with_status(if request.headers.contains_key("badge") { 200 } else { 401 })
+    });
+    for path in [JAR, "/tool.zip"] {
+        assert_eq!(request(&site[0], "GET", path, "Badge: 1").status, 200);
+        assert_eq!(get_like_maven(&site[0], path).status, 401);
+    }
+}
+
+#[test]
+fn repository_without_keep_fresh_admits_only_artifacts() {
+    let paths = ["/org/lib/Maple/lib-Maple.properties", "/page"];
+    let (_origin, site) = start_site(&paths, "[clients]\nrepositories_only = true");
+    assert_eq!(paths.map(|path| get_like_maven(&site[0], path).status), [200, 403]);
 }
 
 #[test]

@@ -198,7 +198,10 @@ impl BuildFixture {
             assert!(manual.contains(value) && output.contains(value), "the manual or the setup lacks {value}");
         }
         let own_variables = format!("--volume {JOB_VOLUME} --env APT_CONFIG=/a --env BASH_ENV=/b");
-        assert_eq!(self.run_job(&own_variables, &format!("{JOB_FIRST_LINE}; printenv APT_CONFIG BASH_ENV")), "/a\n/b\n");
+        assert_eq!(
+            self.run_job(&own_variables, &format!("{JOB_FIRST_LINE}; printenv APT_CONFIG BASH_ENV")),
+            "/a\n/b\n"
+        );
         let before = self.downloads();
         self.run_job(JOB_OPTIONS, JOB_SCRIPT);
         self.run_job(&format!("--volume {JOB_VOLUME}"), &format!("{JOB_FIRST_LINE}\n{JOB_SCRIPT}"));

@@ -323,7 +323,7 @@ section! {
         /// A file of OpenPGP keys. Metadata is served only if one of these keys signed it. Requires gpgv or sqv.
         Site keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", ConfigKeyReader::parse_file_path;
         /// Serve a cached package for this period without revalidation, even if the client demands one, as Maven does.
-        /// Metadata, snapshots and requests with credentials are never covered.
+        /// Only releases are covered. Every other download without credentials is then cached too, but revalidated.
         Site keep_fresh: Option<Duration> = unset like "1d",
             |key| key.parse_optional(units::parse_nonzero_duration, "a duration above 0 in s, m, h or d, such as \"7d\"");
     }

@@ -20,11 +20,12 @@ use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
+use crate::rules::build_files::Form;
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::version::{FileVersion, VersionOrder, conditional_headers, not_modified_confirms_cached_response};
 use crate::rules::{RequestResponseTimes, cross_server, packages, resume};
 use crate::store::{CacheEntry, PartialObject, Store};
-use crate::upstream::{Request, UpstreamResponse};
+use crate::upstream::{Request, Timeouts, UpstreamResponse};
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 64 * 1024;
@@ -272,7 +273,9 @@ impl FetchRequest {
     /// Builds this fetch's request to `url`.
     pub(crate) fn upstream_request(&self, method: Method, url: &Url, hops: &NodeHeaderIdentity) -> Request {
         let (requester, checksum) = (self.requester.clone(), self.needed.expected.checksum().cloned());
-        Request { requester, checksum, ..Request::new(method, url.clone(), self.request_headers(hops)) }
+        let timeouts =
+            if self.waits_as_long_as_clients() { Timeouts::BUILD_TOOLS } else { Timeouts::PACKAGE_MANAGER_DEFAULTS };
+        Request { requester, checksum, timeouts, ..Request::new(method, url.clone(), self.request_headers(hops)) }
     }
 
     /// Returns the headers for the upstream request. For repository content, only two client headers are forwarded: a
@@ -289,6 +292,9 @@ impl FetchRequest {
             CachingPolicy::Rfc9111(_) => (HeaderMap::new(), None),
         };
         headers.extend(self.headers.clone());
+        if let Some(form) = Form::of_cache_url(&self.url) {
+            form.set_request_headers(&mut headers);
+        }
         hops.add_via_and_cdn_loop(&mut headers);
         if let Some(cache_control) = cache_control {
             headers.insert(CACHE_CONTROL, cache_control);

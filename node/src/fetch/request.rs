@@ -41,6 +41,8 @@ pub(crate) struct FetchRequest {
     pub(crate) trusts_dates: bool,
     /// Whether the client has already got `cached` instead of an older version, and may have failed with it.
     pub(crate) is_retry: bool,
+    /// Whether a build tool has requested the file.
+    pub(crate) is_for_build_tool: bool,
     /// The prefetch options, or `None` if this fetch is not a prefetch.
     pub(crate) prefetch: Option<PrefetchOptions>,
     /// The party whose demand the fetch's upstream requests are.
@@ -109,6 +111,7 @@ impl SharedComponents {
         };
         FetchRequest {
             key: expected.cache_lookup_key(&url),
+            is_for_build_tool: matches!(purpose, FetchPurpose::Client) && self.options.repos.is_build_file(&url),
             url,
             sources,
             preferred_mirror: None,
@@ -208,6 +211,11 @@ impl FetchRequest {
         self.has_credentials()
             || other.has_credentials()
             || self.conditions.force_revalidate && !other.conditions.force_revalidate
+    }
+
+    /// Returns whether the fetch waits for upstream's response for as long as a client does, instead of timing out.
+    pub(super) fn waits_as_long_as_clients(&self) -> bool {
+        self.is_for_build_tool && self.cached.is_none()
     }
 
     pub(super) fn is_zchunk(&self) -> bool {

@@ -41,3 +41,22 @@ pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedCompo
     let store = Store::open(store).unwrap();
     SharedComponents::new(options, store, upstreams, Site::standalone(), Telemetry::new(None), clock.clone()).unwrap()
 }
+
+#[tokio::test(start_paused = true)]
+async fn fetch_for_a_build_tool_waits_until_its_client_leaves() {
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::system()));
+    let components = fetcher.components();
+    let ten_minutes = std::time::Duration::from_secs(600);
+    for file in ["1.0/lib-1.0.pom", "maven-metadata.xml"] {
+        let url = Url::parse(&format!("http://example.org/org/lib/{file}")).unwrap();
+        let expected = classify_url(&url).expected_content();
+        let fetch =
+            components.new_fetch(components.options.repos.resolve(&url), expected, crate::rules::FetchPurpose::Client);
+        assert!(fetch.upstream_request(http::Method::GET, &url, &components.hops).timeouts.head > ten_minutes);
+        let waiting = fetcher.share_fetch(&fetch, Box::pin(std::future::pending()));
+        assert!(tokio::time::timeout(ten_minutes, waiting).await.is_err());
+        tokio::time::sleep(ten_minutes).await;
+        assert!(fetcher.0.pending.requests_where(|_| true).is_empty(), "{file}");
+    }
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::{HeaderMap, Method, StatusCode};
 
 use super::Proxy;
-use crate::family::{VersionSelector, classify_url};
+use crate::family::VersionSelector;
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
     CachingPolicy, Download, DownloadReader, FetchOutcome, FetchRequest, Rfc9111FetchState, Rfc9111Outcome,
@@ -41,7 +41,7 @@ impl Proxy {
     }
 
     fn replacement_fetch_for(&self, entry: &CacheEntry) -> FetchRequest {
-        let mut classification = classify_url(&entry.url);
+        let mut classification = self.components().options.repos.classify(&entry.url);
         classification.digest = classification.digest.or_else(|| entry.digest.clone());
         let sources = self.components().options.repos.resolve(&entry.url).sources;
         let resolved = ResolvedUrl { key: entry.url.clone(), sources };

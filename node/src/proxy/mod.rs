@@ -8,6 +8,7 @@
 //! Connections and sockets are handled by the server, which passes in a request and sends the response.
 
 mod buffering;
+mod build_files;
 mod by_digest;
 mod by_path;
 mod copies;
@@ -52,6 +53,7 @@ use crate::family::{
 use crate::fault::{Cause, Fault};
 use crate::fetch::{Download, FetchRequest, Fetcher, SharedComponents};
 use crate::repository::ResolvedUrl;
+use crate::rules::build_files::own_label;
 use crate::rules::copies::{Permit, Requirement};
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{FetchPurpose, carries_credentials, hops};
@@ -161,6 +163,9 @@ impl Proxy {
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
         self.check_for_forwarding_loop(&request.headers)?;
+        if own_label(request.key.as_str()).is_some() {
+            return self.pass_through(request, body).await;
+        }
         let mut classification = classify_url(&request.key);
         if !classification.class.is_repository_content()
             && self.components().options.generations.checksum_from_python_index_page(&request.key).is_some()
@@ -171,6 +176,13 @@ impl Proxy {
         // A request with credentials bypasses the cache and the peers.
         let has_credentials = request.headers.keys().any(carries_credentials);
         let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
+        if classification.family != Some(Family::Python) && self.components().options.repos.is_build_file(&request.key)
+        {
+            if is_get_or_head && !has_credentials {
+                return Box::pin(self.serve_build_file(request)).await;
+            }
+            return self.pass_through_and_invalidate(request, body).await;
+        }
         match classification.class.is_repository_content() {
             true if is_get_or_head && !has_credentials => {
                 self.serve_repository_content(&request, &classification).await?.verify_if_empty().await

@@ -19,6 +19,7 @@ use crate::fetch::UsableCopy;
 use crate::repository::KnownRepositories;
 use crate::rules::CacheDecision;
 use crate::rules::FetchPurpose;
+use crate::rules::build_files::all_cache_urls;
 use crate::rules::packages::RequestDirectives;
 use crate::store::CacheEntry;
 use crate::telemetry::status::PurgeSummary;
@@ -27,7 +28,7 @@ impl Proxy {
     /// Explains how a request for the URL `key` would be served. Returns the expected type and digest of the file, its
     /// cache entry if there is one, and a description for the operator.
     pub async fn explain_cache_decision(&self, key: &Url) -> (ExpectedContent, Option<Arc<CacheEntry>>, &'static str) {
-        let classification = classify_url(key);
+        let classification = self.components().options.repos.classify(key);
         let mut expected = classification.expected_content();
         let uses_rfc9111 = !expected.class.is_repository_content()
             && self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111;
@@ -61,7 +62,7 @@ impl Proxy {
     /// not contacted. The summaries of their caches that this node holds are searched instead, which gives a wrong
     /// result about once in a few thousand lookups.
     pub async fn can_serve_without_upstream(&self, key: &Url) -> bool {
-        let classification = classify_url(key);
+        let classification = self.components().options.repos.classify(key);
         if !classification.class.is_repository_content() {
             return matches!(
                 self.rfc9111_cache_decision(key).await.1,
@@ -112,6 +113,10 @@ impl Proxy {
         }
         let mut keys = BTreeSet::new();
         for url in &spellings {
+            let repos = &self.components().options.repos;
+            if repos.is_build_file(url) {
+                keys.extend(all_cache_urls(&repos.resolve(url).key).iter().map(|entry| Key(entry.key_hash().0)));
+            }
             if let PurgeTarget::Keys(keys_of_spelling) = self.purge_target_for_url(url).await? {
                 keys.extend(keys_of_spelling.iter().copied());
             }

@@ -60,8 +60,9 @@ impl Proxy {
             headers.insert(MAX_FORWARDS, remaining.saturating_sub(1).into());
         }
         self.components().hops.add_via_and_cdn_loop(&mut headers);
-        let timeouts =
-            Timeouts { head: PASS_THROUGH_TIMEOUT, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
+        let is_build_file = self.components().options.repos.is_build_file(&client_request.key);
+        let head = if is_build_file { Timeouts::BUILD_TOOLS.head } else { PASS_THROUGH_TIMEOUT };
+        let timeouts = Timeouts { head, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
         let request =
             Request { body, timeouts, requester, ..Request::new(client_request.method, client_request.url, headers) };
         Ok(self.pass_through_response(self.components().upstreams.send(request).await?))

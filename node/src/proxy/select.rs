@@ -6,6 +6,7 @@ use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_protocol::NodeId;
 
+use super::build_files::SILENCE_LIMIT;
 use super::response::{response_headers_from_cached, set_content_length};
 use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent, range};
 use crate::family::{ContentClass, ExpectedContent};
@@ -146,7 +147,10 @@ impl Proxy {
             return self.fetch_for_client_uncached(request, needed).await;
         };
         if request.sources.iter().any(|source| self.components().upstreams.known_outage_error(source).is_none())
-            && let Ok(response) = self.fetch_for_client_uncached(request, needed).await
+            && let Some(Ok(response)) = request
+                .requester
+                .unless_silent_for(SILENCE_LIMIT, self.fetch_for_client_uncached(request, needed))
+                .await
             && response.status != StatusCode::TOO_MANY_REQUESTS
         {
             return Ok(response);

@@ -14,9 +14,10 @@ use super::ResolvedUrl;
 use super::metalink::{self, MirrorList};
 use crate::config::Repo;
 use crate::content::Url;
-use crate::family::cache_key_url;
+use crate::family::{UrlClassification, cache_key_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
+use crate::rules::build_files;
 
 /// Maximum number of repositories that are not configured, but whose mirrors the node knows because a client has named
 /// their mirror list. When the limit is reached, the least recently used repository is dropped.
@@ -278,6 +279,16 @@ impl KnownRepositories {
     /// Returns the keyring of the configured repository that contains `url`, if it has one.
     pub fn keyring_for_url(&self, url: &Url) -> Option<&Path> {
         self.find_configured_for_url(url)?.1.keyring.as_deref()
+    }
+
+    /// Classifies `url` by its path and by the settings of the repository that contains it.
+    pub fn classify(&self, url: &Url) -> UrlClassification {
+        build_files::classify(url, self.keep_fresh_for_url(url).is_some())
+    }
+
+    /// Returns whether `url` is a file for a build tool, such as Maven or npm.
+    pub fn is_build_file(&self, url: &Url) -> bool {
+        build_files::is_build_file(url, self.keep_fresh_for_url(url).is_some())
     }
 
     /// Returns the `keep_fresh` period of the configured repository that contains `url`, if it has one.

@@ -24,6 +24,7 @@
 
 pub mod access;
 mod age;
+pub mod build_files;
 pub mod cache_control;
 pub mod conditional;
 pub mod copies;

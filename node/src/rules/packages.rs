@@ -9,6 +9,7 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::age::age_header;
+use super::build_files::{Form, names_web_page};
 use super::cache_control::Directives;
 use super::storing::{
     CachedResponseHead, NotCachedReason, ensure_date_header, filter_headers, is_end_to_end_header,
@@ -60,12 +61,13 @@ pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Res
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
     let mut varies_by = headers.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
     refuse_caching_if(varies_by.any(|name| name.trim_ascii() == b"*"), NotCachedReason::Varies)?;
-    // The node requested `identity`, so an encoded response must not be shared. The exception is servers that label an
+    // If the node requested `identity`, an encoded response must not be shared. The exception is servers that label an
     // already compressed file, such as `Packages.gz`, with its own compression format.
     let matches_file_type = |coding: &HeaderValue| {
         let coding = String::from_utf8_lossy(coding.as_bytes()).to_ascii_lowercase();
         match coding.strip_prefix("x-").unwrap_or(&coding) {
             "identity" => true,
+            "gzip" if Form::of_cache_url(url).is_some_and(|form| form.allows_gzip) => true,
             "gzip" => [".gz", ".tgz"].iter().any(|suffix| url.path().ends_with(suffix)),
             "bzip2" => url.path().ends_with(".bz2"),
             "xz" => url.path().ends_with(".xz"),
@@ -86,6 +88,9 @@ pub fn is_plain_file(url: &Url, cached_as: ContentClass, head: &CachedResponseHe
 /// requested file. The decision is based on the first bytes of the body, because mirrors and captive portals both send
 /// wrong content types. A package labelled as HTML must also have the magic number of its file type.
 pub fn is_unexpected_web_page(expected: &ExpectedContent, url: &Url, headers: &HeaderMap, first_bytes: &[u8]) -> bool {
+    if expected.class == ContentClass::MutableMetadata && names_web_page(url) {
+        return false;
+    }
     let is_package = expected.class == ContentClass::Package;
     family::is_html(first_bytes)
         || is_package && has_html_content_type(headers) && !family::first_bytes_match_file_type(url, first_bytes)

@@ -30,7 +30,7 @@ pub fn shareable_request_headers(headers: &HeaderMap) -> Option<HeaderMap> {
 /// Returns whether the header carries credentials. This includes the custom headers of package registries, such as
 /// `Private-Token`, `Job-Token` and `X-JFrog-Art-Api`.
 pub fn carries_credentials(name: &HeaderName) -> bool {
-    let suffixes = ["-token", "-api-key", "-apikey", "-art-api"];
+    let suffixes = ["-token", "-secret", "-api-key", "-apikey", "-art-api"];
     is_standard_credential_header(name) || suffixes.iter().any(|suffix| name.as_str().ends_with(suffix))
 }
 

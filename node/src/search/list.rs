@@ -18,6 +18,7 @@ use crate::cluster::queries::PeerQuery;
 use crate::content::KeyHash;
 use crate::family::SearchPattern;
 use crate::fault::Fault;
+use crate::rules::build_files::RecordedStatus;
 use crate::statistics::member_name;
 use crate::store::{EntrySummary, run_blocking};
 use crate::telemetry::status::{Audience, FileListQuery, FileListing, FileSortOrder};
@@ -93,7 +94,7 @@ impl FileSearch {
             let add_entry = |entry: EntrySummary<'_>| {
                 // List only packages and repository metadata, because other cached URLs would reveal what people
                 // browse.
-                if entry.class.is_repository_content() {
+                if entry.class.is_repository_content() && !RecordedStatus::is_cache_url(entry.url) {
                     collector.add(&entry, if query.order == FileSortOrder::Copies { copies_of(&entry.key) } else { 1 });
                 }
             };

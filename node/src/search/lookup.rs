@@ -6,6 +6,7 @@ use crate::content::{KeyHash, Url};
 use crate::family::package_name_with_arch;
 use crate::fault::Fault;
 use crate::proxy::spelling::common_spellings;
+use crate::rules::build_files::{Form, without_own_labels};
 use crate::store::CacheEntry;
 use crate::telemetry::redaction::RedactSecrets;
 use crate::telemetry::status::{self, Audience, StoredObject, UrlLookupResult};
@@ -20,7 +21,11 @@ impl FileSearch {
         let url = self.upstream_url_from_user_input(url).await?;
         let rank = |state: &UrlLookupResult| (state.stored.is_some(), state.copies_elsewhere > 0);
         let mut best = self.look_up_spelling(&url, audience).await;
-        for spelling in common_spellings(&url).iter().skip(1) {
+        let mut spellings = common_spellings(&url);
+        if self.components().options.repos.is_build_file(&url) {
+            spellings.extend(Form::cache_urls(&url));
+        }
+        for spelling in spellings.iter().skip(1) {
             let state = self.look_up_spelling(spelling, audience).await;
             if rank(&state) > rank(&best) {
                 best = state;
@@ -66,7 +71,7 @@ impl FileSearch {
             .into_iter()
             .find(|download| download.url == resolved.key.as_str());
         UrlLookupResult {
-            url: url.to_string(),
+            url: without_own_labels(url.as_str()).to_owned(),
             key: resolved.key.to_string(),
             class: crate::telemetry::RequestedContentKind::from(classified.class).label().into(),
             stored,
@@ -75,7 +80,7 @@ impl FileSearch {
             flight: download.clone(),
             download,
             would: next_action,
-            sources: resolved.sources.iter().map(ToString::to_string).collect(),
+            sources: resolved.sources.iter().map(|source| without_own_labels(source.as_str()).to_owned()).collect(),
             said: listed,
             popularity,
         }

@@ -5,16 +5,16 @@ use std::net::IpAddr;
 use http::{HeaderMap, Method};
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::DelegatedDownload;
-use percent_encoding::percent_decode_str;
 
 use super::client::ClientService;
 use crate::cluster::description::decode_object_metadata;
 use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, classify_url};
+use crate::family::{ContentClass, classify_url, has_maven_layout};
 use crate::fault::Fault;
 use crate::fetch::SharedComponents;
 use crate::repository::ResolvedUrl;
 use crate::rules::access::{AccessRequest, Content, Route, Step};
+use crate::rules::build_files::may_leave_its_directory;
 use crate::upstream::Requester;
 
 /// How a client has asked for a file.
@@ -50,17 +50,14 @@ impl NamedFile {
             route => (route, &self.named),
         };
         let access = AccessRequest::new(client, route, method, named, file);
+        if access.content == Content::Repository || !matches!(*method, Method::GET | Method::HEAD) {
+            return access;
+        }
+        let is_declared = is_configured && (options.repos.keep_fresh_for_url(file).is_some() || has_maven_layout(file));
         // A Python source archive cannot be recognised by its name, only by its link on an index page.
-        let is_linked = access.content != Content::Repository
-            && matches!(*method, Method::GET | Method::HEAD)
-            && options.generations.checksum_from_python_index_page(file).is_some();
-        if is_linked { AccessRequest { content: Content::Repository, ..access } } else { access }
+        let is_linked = options.generations.checksum_from_python_index_page(file).is_some();
+        if is_declared || is_linked { AccessRequest { content: Content::Repository, ..access } } else { access }
     }
-}
-
-/// Returns whether a server could read part of the path as `..`. The node forwards paths unchanged.
-fn may_leave_its_directory(url: &Url) -> bool {
-    percent_decode_str(url.path()).decode_utf8_lossy().split(['/', '\\']).any(|segment| segment.starts_with(".."))
 }
 
 impl ClientService {

@@ -23,7 +23,7 @@ use crate::family::RegistryPath;
 use crate::fault::Fault;
 use crate::fetch::SharedComponents;
 use crate::rules::access::{AccessRequest, Content, Route, Secret, Step, is_private_address};
-use crate::upstream::{Request, RequestBody, UpstreamBody, UpstreamClient, UpstreamResponse};
+use crate::upstream::{Request, RequestBody, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse};
 use crate::web::response::text_response;
 
 /// Serves one detour. Returns `None` if this node declines it, or if it is interrupted.
@@ -99,7 +99,9 @@ impl ForwardedDetour<'_> {
         let access = self.describe_exchange(&head.method, &url, &head.headers, body.is_some());
         self.upstreams.check_access(Step::ForwardForPeer(&access))?;
         head.headers.remove(HOST);
-        let request = Request { body, access: Some(access), ..Request::new(head.method, url, head.headers) };
+        // The other server applies its client's timeout, and then closes the detour.
+        let timeouts = Timeouts::BUILD_TOOLS;
+        let request = Request { body, timeouts, access: Some(access), ..Request::new(head.method, url, head.headers) };
         self.upstreams.send_for_peer(request).await
     }
 

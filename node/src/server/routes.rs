@@ -19,7 +19,7 @@ use super::npm_paths::parse_npm_target;
 use super::redirected::IntendedServer;
 use super::upload::MinimumRateRequestBody;
 use crate::content::Url;
-use crate::family::{classify_url, package_manager_for_user_agent};
+use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
 use crate::indexes;
 use crate::os::tasks;
@@ -402,7 +402,8 @@ impl ClientService {
         file: NamedFile,
         recorder: &mut ResponseRecorder,
     ) -> Result<(ClientRequest, Option<Incoming>), Fault> {
-        recorder.set_request_target(RequestTarget::Url(url.clone()), classify_url(&file.resolved.key).class.into());
+        recorder
+            .set_request_target(RequestTarget::Url(url.clone()), self.repos.classify(&file.resolved.key).class.into());
         let requester = recorder.client().requester_for(&request);
         self.admit(recorder.client().address, request.method(), &file, &requester)?;
         recorder.presence = Some(requester.presence());

@@ -265,9 +265,21 @@ fn may_refuse_http2<B>(response: &Response<B>) -> bool {
     response.version() == Version::HTTP_2 && !is_about_the_file && !response.headers().contains_key(RETRY_AFTER)
 }
 
+/// After this long without a response, further requests avoid the HTTP/2 connection, which may be dead. The request itself
+/// can wait much longer.
+const SILENT_STREAM_TIME: Duration = Duration::from_secs(25);
+
 async fn send_on_stream(request: &OutgoingRequest<'_>, ticket: &Ticket, connection: &Http2Connection) -> TurnResult {
     let Ok(uri) = request.url.as_str().parse() else { return NeedsOwnConnection(None) };
-    match timeout(request.timeouts.head, connection.send(request.head.clone(), uri)).await {
+    let mut sending = std::pin::pin!(timeout(request.timeouts.head, connection.send(request.head.clone(), uri)));
+    let result = match timeout(SILENT_STREAM_TIME, &mut sending).await {
+        Ok(result) => result,
+        Err(_) => {
+            ticket.queue().avoid_http2(&"a stream is silent");
+            sending.await
+        }
+    };
+    match result {
         Ok(Ok(exchange)) => Finished(Ok(Box::new(exchange))),
         Ok(Err(error)) if is_routine_failure(&error) => Http2Closed,
         Ok(Err(error)) => {

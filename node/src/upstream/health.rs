@@ -25,7 +25,7 @@ use crate::rules::quirks;
 const REACHABILITY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum time for which a URL is avoided after a 429 or 503 response, however long its `Retry-After` is.
-const HONOURED_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+pub(super) const HONOURED_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
 /// The interval between probes of an unreachable host starts at `DOWN_HOST_PROBE_INTERVAL_MIN` and doubles up to
 /// `DOWN_HOST_PROBE_INTERVAL_MAX`.
@@ -108,6 +108,14 @@ impl UpstreamClient {
             return is_reachable;
         }
         !self.health_record_keys_for(url).any(|host| records.was_last_seen_down(&host))
+    }
+
+    /// Probes this URL's host now if it counts as down, and waits briefly until the result is recorded.
+    pub async fn probe_host_if_down(&self, url: &Url) {
+        let is_down = self.health_record_keys_for(url).any(|host| self.0.records.fault_if_host_down(&host).is_some());
+        if is_down && let Some(probe) = self.join_or_start_reachability_probe(url) {
+            let _ = tokio::time::timeout(REACHABILITY_TIMEOUT, probe).await;
+        }
     }
 
     /// Returns the probe of this URL's host, or `None` if too many hosts are being probed. The probe outlives its
@@ -215,7 +223,7 @@ impl UpstreamClient {
         {
             Some(wait) => {
                 let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
-                records.insert(key, ServerHealth::Fault(fault), wait);
+                records.insert(key, ServerHealth::Fault(fault), self.limit_pause_of_file(url, wait));
             }
             None => records.remove(&key),
         }

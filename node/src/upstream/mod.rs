@@ -118,6 +118,10 @@ impl Timeouts {
     /// The 30-second timeouts that dnf and apt use, both for the first byte of a response and between later bytes.
     pub const PACKAGE_MANAGER_DEFAULTS: Self =
         Self { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
+
+    /// Maven waits 30 minutes for a response, and some repositories build or scan an artifact at its first request. A
+    /// request with these timeouts must end when its clients have left.
+    pub const BUILD_TOOLS: Self = Self { head: Duration::from_secs(1800), ..Self::PACKAGE_MANAGER_DEFAULTS };
 }
 
 /// A request to upstream.

@@ -11,6 +11,7 @@ use crate::family::{SearchPattern, classify_url, package_name_from_path};
 use crate::fetch::SharedComponents;
 use crate::proxy::spelling::{canonical_spelling, common_spellings};
 use crate::repository::package_request_url;
+use crate::rules::build_files::{Form, RecordedStatus, without_own_labels};
 use crate::search::scan::Requester;
 use crate::store::EntrySummary;
 use crate::telemetry::redaction::redact_secrets_in_urls;
@@ -65,7 +66,8 @@ impl LocalSearch<'_> {
     fn is_public(&self, url: &Url) -> bool {
         let SharedComponents { store, options, .. } = self.components;
         let key = options.repos.resolve(url).key;
-        let keys: Vec<_> = common_spellings(&key).iter().map(Url::key_hash).collect();
+        let keys: Vec<_> =
+            common_spellings(&key).into_iter().chain(Form::cache_urls(&key)).map(|url| url.key_hash()).collect();
         let mut is_cached = false;
         store.summarise_entries_for_keys(&keys, |entry| is_cached |= entry.class.is_repository_content());
         is_cached || options.generations.metadata_about_file(&key).is_some()
@@ -127,8 +129,8 @@ impl LocalSearch<'_> {
         let mut found = Vec::new();
         let add = |entry: EntrySummary<'_>| {
             let is_visible = self.audience == Audience::Operator || entry.class.is_repository_content();
-            if is_visible && found.len() < MATCHING_URLS_MAX {
-                found.extend(Url::parse(entry.url));
+            if is_visible && !RecordedStatus::is_cache_url(entry.url) && found.len() < MATCHING_URLS_MAX {
+                found.extend(Url::parse(without_own_labels(entry.url)));
             }
         };
         // Ignore errors. If the cache index cannot be read, `imirror why` still reports matches from the package

@@ -1,0 +1,153 @@
+//! Serves the files of build tools, which have no other source than their node. A build also depends on the files that
+//! do not exist, so the site records those responses of a named repository, and repeats them while upstream fails.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, Method, StatusCode};
+use imirror_protocol::Key;
+use imirror_protocol::message::PurgeTarget;
+use imirror_protocol::wire::BoundedVec;
+
+use super::response::CACHE_STATUS;
+use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
+use crate::content::Url;
+use crate::family::{ContentClass, ExpectedContent, VersionSelector, is_released};
+use crate::fault::Fault;
+use crate::fetch::copy_into_cache;
+use crate::repository::ResolvedUrl;
+use crate::rules::FetchPurpose;
+use crate::rules::build_files::{RecordedStatus, cache_url_for_request, has_custom_header};
+use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
+use crate::store::NewObjectMetadata;
+use crate::telemetry::Outcome;
+
+/// How long upstream may be silent before a client gets a recorded status or a peer's headers. Gradle gives up after 30
+/// seconds.
+pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+
+impl Proxy {
+    /// Serves a GET or HEAD request without recognisable credentials.
+    pub(super) async fn serve_build_file(&self, request: ClientRequest) -> Result<ProxyResponse, Fault> {
+        let Some(key) = cache_url_for_request(&request.key, &request.headers) else {
+            return self.pass_through(request, None).await;
+        };
+        let is_named = self.components().options.repos.configured_name_for_url(&request.key).is_some();
+        let request = &ClientRequest { key, ..request };
+        let mut serving = Box::pin(self.serve_shared_or_with_login(request));
+        if !is_named || RequestDirectives::from_headers(&request.headers).only_if_cached {
+            return serving.await;
+        }
+        if self.is_upstream_still_down(request).await
+            && let Some(response) = self.repeat_recorded_status(request).await
+        {
+            return Ok(response);
+        }
+        let result = match request.requester.unless_silent_for(SILENCE_LIMIT, &mut serving).await {
+            Some(result) => result,
+            None => match self.repeat_recorded_status(request).await {
+                Some(response) => return Ok(response),
+                None => serving.await,
+            },
+        };
+        let status = result.as_ref().map_or_else(Fault::http_status, |response| response.status);
+        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+            return self.repeat_recorded_status(request).await.map_or(result, Ok);
+        }
+        let response = result?;
+        self.update_recorded_status(request, status, response.outcome).await;
+        Ok(response)
+    }
+
+    /// Serves the file from the site's shared download, which lacks the client's headers. If upstream refuses that
+    /// download and one of those headers can be a login, forwards the client's own request instead.
+    async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+        let classification = self.components().options.repos.classify(&request.key);
+        let response = self.serve_repository_content(request, &classification).await?;
+        let is_refused = matches!(response.status.as_u16(), 302 | 303 | 307 | 400..=404);
+        let is_login_page = response.outcome == Outcome::Pass && has_html_content_type(&response.headers);
+        if (is_refused || is_login_page) && has_custom_header(&request.headers) {
+            drop(response);
+            return self.pass_through(request.clone(), None).await;
+        }
+        response.verify_if_empty().await
+    }
+
+    /// Returns whether all upstreams count as down. They are probed first, so that the first job after an outage sees new
+    /// versions. A cached release does not wait for that.
+    async fn is_upstream_still_down(&self, request: &ClientRequest) -> bool {
+        let upstreams = &self.components().upstreams;
+        let is_down = || request.sources.iter().all(|source| upstreams.known_outage_error(source).is_some());
+        if !is_down() {
+            return false;
+        }
+        if !(is_released(&request.key) && self.is_cached_in_site(&request.key).await) {
+            upstreams.probe_host_if_down(&request.url).await;
+        }
+        is_down()
+    }
+
+    /// Records upstream's response if it has left no file in the cache, and purges any record that it contradicts.
+    async fn update_recorded_status(&self, request: &ClientRequest, status: StatusCode, outcome: Outcome) {
+        let is_public_head = request.method == Method::HEAD && !has_custom_header(&request.headers);
+        let current = match (status.as_u16(), outcome) {
+            (_, Outcome::Hit | Outcome::MemoryHit | Outcome::Stale) => return,
+            (404 | 410, _) => Some(RecordedStatus::Missing),
+            (200, Outcome::Pass) if is_public_head => Some(RecordedStatus::Exists),
+            _ => None,
+        };
+        for recorded in RecordedStatus::ALL {
+            let Some(url) = recorded.cache_url(&request.key) else { continue };
+            if current == Some(recorded) {
+                self.store_record(url).await;
+            } else if self.is_cached_in_site(&url).await {
+                let keys = BoundedVec::truncated([Key(url.key_hash().0)]);
+                self.fetcher.purge_on_all_nodes(PurgeTarget::Keys(keys)).await;
+            }
+        }
+    }
+
+    async fn store_record(&self, url: Url) {
+        let store = &self.components().store;
+        let now = self.components().clock.now();
+        let key = url.key_hash();
+        if let Ok(Some(entry)) = store.lookup(key).await {
+            store.record_hit(&entry, now);
+            return;
+        }
+        // Records with the same content would be one object, and a purge of one would remove all of them.
+        let content = Bytes::from(url.to_string());
+        let head = status_and_headers_to_cache(&HeaderMap::new(), now);
+        let metadata = NewObjectMetadata::new(url, key, ContentClass::Package, head, Some(content.len() as u64));
+        // A node that cannot store the record still serves the response.
+        let _ = copy_into_cache(store, metadata, content).await;
+    }
+
+    /// Responds with the status that a node has recorded, unless the site has the file itself.
+    async fn repeat_recorded_status(&self, request: &ClientRequest) -> Option<ProxyResponse> {
+        if self.is_cached_in_site(&request.key).await {
+            return None;
+        }
+        for recorded in RecordedStatus::ALL {
+            let is_sufficient = recorded == RecordedStatus::Missing || request.method == Method::HEAD;
+            if is_sufficient && self.is_cached_in_site(&recorded.cache_url(&request.key)?).await {
+                let outcome = Outcome::Stale;
+                let headers = HeaderMap::from_iter([(CACHE_STATUS, self.components().hops.cache_status(outcome))]);
+                let status = recorded.http_status();
+                return Some(ProxyResponse { status, headers, content: ResponseContent::Empty, outcome, from: None });
+            }
+        }
+        None
+    }
+
+    /// Returns whether this node has an entry for `url`, or a peer confirms that it has one.
+    async fn is_cached_in_site(&self, url: &Url) -> bool {
+        if self.components().store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some()) {
+            return true;
+        }
+        let expected = ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Current };
+        let resolved = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
+        let fetch = self.components().new_fetch(resolved, expected, FetchPurpose::Node);
+        self.fetcher.fetch_headers_from_peers(&fetch).await.is_some()
+    }
+}

@@ -1,0 +1,226 @@
+//! The rules for the files of build tools. With `keep_fresh`, the administrator declares that every download from a named
+//! repository is repository content, whatever its path.
+//!
+//! One URL can have several cache entries: one for each [`Form`], and a [`RecordedStatus`]. Their URLs end with a query
+//! parameter of the node's own, so they are stored and shared like any other file.
+
+use http::header::{ACCEPT, ACCEPT_ENCODING};
+use http::{HeaderMap, HeaderValue, StatusCode};
+use percent_encoding::percent_decode_str;
+
+use super::access::Secret;
+use crate::content::Url;
+use crate::family::{ContentClass, Family, UrlClassification, classify_url};
+
+const OWN_PARAMETER: &str = "imirror-entry=";
+
+/// Classifies `url`. `is_declared` is whether it belongs to a named repository with `keep_fresh`.
+pub fn classify(url: &Url, is_declared: bool) -> UrlClassification {
+    let by_path = classify_url(url);
+    if !is_declared || by_path.class.is_repository_content() || may_leave_its_directory(url) {
+        return by_path;
+    }
+    // `npm login` receives its token from a URL under `/-/v1/`.
+    if url.path().contains("/-/v1/") || Secret::of(url, &HeaderMap::new()) != Secret::Nothing {
+        return by_path;
+    }
+    let is_metadata = names_web_page(url) || Form::of_cache_url(url).is_some_and(|form| form.accept != BINARY);
+    let class = if is_metadata { ContentClass::MutableMetadata } else { ContentClass::Package };
+    UrlClassification { class, ..by_path }
+}
+
+/// Returns whether `url` is a file for a build tool. The packages and metadata of distributions never are.
+pub fn is_build_file(url: &Url, is_declared: bool) -> bool {
+    let classification = classify(url, is_declared);
+    match classification.family {
+        Some(family) => matches!(family, Family::Maven | Family::Npm | Family::ReleaseAssets),
+        None => is_declared && classification.class.is_repository_content(),
+    }
+}
+
+/// Returns whether a server could read part of the path as `..`. The node forwards paths unchanged.
+pub fn may_leave_its_directory(url: &Url) -> bool {
+    percent_decode_str(url.path()).decode_utf8_lossy().split(['/', '\\']).any(|segment| segment.starts_with(".."))
+}
+
+/// Returns whether HTML is the expected content of `url`. Gradle can find versions in a directory listing.
+pub fn names_web_page(url: &Url) -> bool {
+    (url.path().ends_with('/') || url.path().ends_with(".html")) && !classify_url(url).class.is_repository_content()
+}
+
+/// A representation of a URL that clients select with their request headers.
+#[derive(Debug, Clone, Copy)]
+pub struct Form {
+    label: &'static str,
+    accept: &'static str,
+    pub allows_gzip: bool,
+}
+
+/// npm's request for abbreviated metadata. Some registries refuse it without the alternatives.
+const ABBREVIATED: &str = "application/vnd.npm.install-v1+json; q=1.0, application/json; q=0.8, */*";
+const JSON: &str = "application/json";
+const BINARY: &str = "application/octet-stream";
+
+/// The forms, in order of preference. Their labels are stored, and must never change.
+const FORMS: [Form; 5] = [
+    Form { label: "npm-gzip", accept: ABBREVIATED, allows_gzip: true },
+    Form { label: "npm", accept: ABBREVIATED, allows_gzip: false },
+    Form { label: "json-gzip", accept: JSON, allows_gzip: true },
+    Form { label: "json", accept: JSON, allows_gzip: false },
+    Form { label: "binary", accept: BINARY, allows_gzip: false },
+];
+
+impl Form {
+    pub fn of_cache_url(url: &Url) -> Option<Self> {
+        let label = own_label(url.as_str())?;
+        FORMS.into_iter().find(|form| form.label == label)
+    }
+
+    /// Returns the URLs under which the forms of `url` are cached.
+    pub fn cache_urls(url: &Url) -> impl Iterator<Item = Url> {
+        FORMS.iter().filter_map(|form| with_own_label(url, form.label))
+    }
+
+    /// Makes an upstream request select this form.
+    pub fn set_request_headers(self, headers: &mut HeaderMap) {
+        headers.insert(ACCEPT, HeaderValue::from_static(self.accept));
+        if self.allows_gzip {
+            headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+    }
+}
+
+/// Returns the URL under which the response to a request is cached, or `None` if its `Accept` header rules out all forms.
+pub fn cache_url_for_request(url: &Url, headers: &HeaderMap) -> Option<Url> {
+    if classify_url(url).class.is_repository_content() {
+        return Some(url.clone());
+    }
+    let text_of = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let accept = text_of(ACCEPT).unwrap_or("*/*");
+    let accepts_gzip = text_of(ACCEPT_ENCODING).is_some_and(|list| list.split(',').any(|it| it.trim() == "gzip"));
+    let mut forms = FORMS.iter().filter(|form| first_media_type(form.accept) == first_media_type(accept));
+    match forms.find(|form| accepts_gzip || !form.allows_gzip) {
+        Some(form) => with_own_label(url, form.label),
+        None => accept.contains("*/*").then(|| url.clone()),
+    }
+}
+
+fn first_media_type(accept: &str) -> &str {
+    accept.split([',', ';']).next().unwrap_or_default().trim()
+}
+
+/// Upstream's last response for a file that the site does not have. A build needs it again while upstream fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordedStatus {
+    Missing,
+    /// A HEAD request has succeeded.
+    Exists,
+}
+
+impl RecordedStatus {
+    pub const ALL: [Self; 2] = [Self::Missing, Self::Exists];
+
+    pub fn cache_url(self, url: &Url) -> Option<Url> {
+        with_own_label(url, self.label())
+    }
+
+    pub fn is_cache_url(url: &str) -> bool {
+        own_label(url).is_some_and(|label| Self::ALL.iter().any(|status| status.label() == label))
+    }
+
+    pub fn http_status(self) -> StatusCode {
+        match self {
+            Self::Missing => StatusCode::NOT_FOUND,
+            Self::Exists => StatusCode::OK,
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Missing => "missing",
+            Self::Exists => "exists",
+        }
+    }
+}
+
+/// Returns the URLs of all cache entries that `url` can have.
+pub fn all_cache_urls(url: &Url) -> Vec<Url> {
+    let files: Vec<Url> = Form::cache_urls(url).chain([url.clone()]).collect();
+    let records = files.iter().flat_map(|file| RecordedStatus::ALL.map(|status| status.cache_url(file)));
+    records.flatten().chain(files.iter().cloned()).collect()
+}
+
+/// Returns the last value of the node's own query parameter. A client must not read or write an entry by such a URL.
+pub fn own_label(url: &str) -> Option<&str> {
+    url.split_once('?')?.1.rsplit('&').next()?.strip_prefix(OWN_PARAMETER)
+}
+
+/// Returns the URL by which clients request the entry that is cached under `url`.
+pub fn without_own_labels(mut url: &str) -> &str {
+    while let Some(label) = own_label(url) {
+        url = &url[..url.len() - label.len() - OWN_PARAMETER.len() - 1];
+    }
+    url
+}
+
+fn with_own_label(url: &Url, label: &str) -> Option<Url> {
+    let separator = if url.query().is_some() { '&' } else { '?' };
+    Url::parse(&format!("{url}{separator}{OWN_PARAMETER}{label}")).ok()
+}
+
+/// Returns whether a request has a header that build tools and proxies do not send by default, and that can therefore be
+/// a gateway's login.
+pub fn has_custom_header(headers: &HeaderMap) -> bool {
+    const USUAL_PREFIXES: [&str; 7] = ["accept", "cache-", "if-", "npm-", "pacote-", "proxy-", "x-forwarded-"];
+    const USUAL_NAMES: &str = "cdn-loop connection content-length expires host http2-settings keep-alive pragma range referer te upgrade user-agent via";
+    let is_usual = |name: &str| {
+        USUAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || USUAL_NAMES.split(' ').any(|it| it == name)
+    };
+    !headers.keys().all(|name| is_usual(name.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::header_map;
+    use super::*;
+
+    fn url(path: &str) -> Url {
+        Url::parse(&format!("http://example.org/{path}")).unwrap()
+    }
+
+    #[test]
+    fn declaration_covers_every_path_without_a_secret() {
+        use ContentClass::{MutableMetadata, Other, Package};
+        for (path, class) in [
+            ("tool.zip", Package),
+            ("tool.zip?raw=true", Package),
+            ("org/lib/", MutableMetadata),
+            ("lib?imirror-entry=npm-gzip", MutableMetadata),
+            ("tool.zip?token=1", Other),
+            ("-/v1/done/1", Other),
+            ("a/%2e%2e/tool.zip", Other),
+        ] {
+            let declared = classify(&url(path), true);
+            assert_eq!(declared.class, class, "{path}");
+            assert_eq!(declared.expected_content().may_change(), class != Other, "{path}");
+            assert_eq!(classify(&url(path), false).class, Other, "{path}");
+        }
+    }
+
+    #[test]
+    fn request_headers_select_the_cache_entry() {
+        for (path, accept, coding, expected) in [
+            ("lib", ABBREVIATED, "gzip,deflate", Some("lib?imirror-entry=npm-gzip")),
+            ("lib", JSON, "gzip;q=0", Some("lib?imirror-entry=json")),
+            ("lib?a=1", BINARY, "gzip", Some("lib?a=1&imirror-entry=binary")),
+            ("lib", "text/html, */*; q=.2", "gzip", Some("lib")),
+            ("lib", "text/csv", "gzip", None),
+            ("lib/-/lib-1.0.0.tgz", JSON, "gzip", Some("lib/-/lib-1.0.0.tgz")),
+        ] {
+            let headers = header_map(&[("accept", accept), ("accept-encoding", coding)]);
+            let requested = url(path);
+            assert_eq!(cache_url_for_request(&requested, &headers), expected.map(url), "{path} {accept}");
+            assert!(all_cache_urls(&requested).iter().all(|it| without_own_labels(it.as_str()) == requested.as_str()));
+        }
+    }
+}
