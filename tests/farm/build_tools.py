@@ -1,8 +1,10 @@
 """Runs real build tools with the recipes of docs/build-farms.md. tests/farm/build-tools provides the namespaces."""
 
+import io
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,7 +14,7 @@ import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
-from registries import Registries, pom
+from registries import Registries, dependencies, pom
 
 MANUAL = (Path(__file__).parents[2] / 'docs/build-farms.md').read_text()
 BINARY = sys.argv[1]
@@ -20,11 +22,7 @@ WORK = Path('/mnt')
 UPSTREAM, NODES = '10.0.0.1', ['10.0.0.11', '10.0.0.12']
 LIBRARIES = [f'lib{number}' for number in range(20)]
 CACHE_URL = 'http://cache.example.org:3142'
-DIRECT_URLS = {
-    f'{CACHE_URL}/maven/': 'http://maven.example.org/maven2/',
-    f'{CACHE_URL}/npm/': 'http://npm.example.org/',
-    f'{CACHE_URL}/releases/': 'http://forge.example.org/',
-}
+DIRECT_URLS = {f'{CACHE_URL}/npm/': 'http://npm.example.org/'}
 
 
 def recipe(text: str, url: str | None = CACHE_URL) -> str:
@@ -44,7 +42,7 @@ def run_job(script: str, files: dict[str, str] | None = None) -> Path:
     java = f'-XX:TieredStopAtLevel=1 -Duser.home={home} -Djavax.net.ssl.trustStore={WORK}/trusted -Djavax.net.ssl.trustStorePassword=secret'
     environment = {**os.environ, 'HOME': str(home), 'JAVA_TOOL_OPTIONS': java, 'NODE_EXTRA_CA_CERTS': f'{WORK}/cache.pem'}
     command = ['sh', '-ec', script]
-    result = subprocess.run(command, cwd=home, env=environment, capture_output=True, text=True, check=False, timeout=180)
+    result = subprocess.run(command, cwd=home, env=environment, capture_output=True, text=True, check=False, timeout=600)
     assert result.returncode == 0, f'{script}\n{result.stdout}{result.stderr}'
     return home
 
@@ -71,7 +69,7 @@ def wait_until_nodes_agree() -> None:
 
 def start_network() -> None:
     subprocess.run(['mount', '-t', 'tmpfs', 'tmpfs', WORK], check=True)
-    names = 'maven.example.org npm.example.org forge.example.org'
+    names = 'maven.example.org npm.example.org gradle.example.org forge.example.org'
     (WORK / 'hosts').write_text(f'127.0.0.1 localhost {os.uname().nodename}\n{UPSTREAM} {names}\n{NODES[1]} cache.example.org\n')
     addresses = ''.join(f'ip address add {address}/32 dev lo\n' for address in [UPSTREAM, *NODES])
     run_job(f"""ip link set lo up; {addresses} mount --bind {WORK}/hosts /etc/hosts; cd {WORK}
@@ -99,11 +97,6 @@ def start_site() -> None:
     run_job('nginx -c ~/nginx.conf 2>nginx.log', {'nginx.conf': f'pid {WORK}/nginx.pid; events {{}} http {{ {server} }}'})
 
 
-def dependencies(versions: dict[str, str]) -> str:
-    dependency = '<dependency><groupId>org.example</groupId><artifactId>{}</artifactId><version>{}</version></dependency>'
-    return f'<dependencies>{"".join(dependency.format(*it) for it in versions.items())}</dependencies>'
-
-
 def run_maven(url: str | None, artifact: str = 'all', version: str = '1.0') -> Path:
     """Resolves an artifact and its dependencies as a build extension, which needs none of Maven's plugins."""
     extension = f'<groupId>org.example</groupId><artifactId>{artifact}</artifactId><version>{version}</version>'
@@ -114,11 +107,33 @@ def run_maven(url: str | None, artifact: str = 'all', version: str = '1.0') -> P
     return run_job('mvn --batch-mode --strict-checksums validate', files) / '.m2/repository/org/example'
 
 
-def run_gradle(url: str | None) -> None:
+def publish_gradle(upstream: Registries) -> None:
+    """Publishes the installed Gradle as a distribution, and generates its wrapper."""
+    tools = Path(os.environ['JAVA_HOME']).parents[1]
+    home = next(tools.rglob('gradle-launcher-*.jar')).parents[1]
+    distribution = io.BytesIO()
+    with zipfile.ZipFile(distribution, 'w', strict_timestamps=False) as archive:
+        for file in [home / 'bin', home / 'bin/gradle', home / 'lib', *sorted((home / 'lib').rglob('*'))]:
+            archive.write(file, 'gradle' / file.relative_to(home))
+    upstream.files['/distributions/gradle-9.3.1-bin.zip'] = distribution.getvalue()
+    shutil.move(run_job('gradle --no-daemon wrapper --no-validate-url', {'settings.gradle': ''}), WORK / 'wrapper')
+
+
+def run_gradle(url: str | None) -> str:
+    """Runs the wrapper with a plugin and some libraries, and returns the names of their files."""
+    repositories = recipe('allowInsecureProtocol', url)
     build = """configurations { libraries }
         dependencies { libraries 'org.example:all:1.0' }
-        assert configurations.libraries.files.size() == 22"""
-    run_job('gradle --no-daemon help', {'build.gradle': recipe('allowInsecureProtocol', url) + build, 'settings.gradle': ''})
+        assert configurations.libraries.files.size() == 22
+        file('resolved').text = configurations.libraries.asPath"""
+    files = {
+        'build.gradle': "plugins { id 'greeting' version '1.0' }\n" + repositories + build,
+        'settings.gradle': f'pluginManagement {{ {repositories} }}',
+        'properties': recipe('distributionUrl', url),
+    }
+    script = f"""cp -r {WORK}/wrapper/gradle* .; mv properties gradle/wrapper/gradle-wrapper.properties
+        ./gradlew --no-daemon help; rm -rf .gradle/wrapper"""
+    return (run_job(script, files) / 'resolved').read_text()
 
 
 def run_npm(url: str | None, command: str, files: dict[str, str]) -> Path:
@@ -130,12 +145,14 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     start_network()
     upstream = Registries(UPSTREAM)
-    packages = [*LIBRARIES, *(f'@lab/{name}' for name in LIBRARIES)]
+    packages = ['npm', 'npm-lib', 'lib.js', *LIBRARIES, *(f'@lab/{name}' for name in LIBRARIES)]
     for name in [*LIBRARIES, 'moving']:
         upstream.publish_artifact(name, '1.0')
     upstream.publish_artifact('all', '1.0', content=dependencies({**dict.fromkeys(LIBRARIES, '1.0'), 'moving': '[1.0,)'}))
     for name in packages:
         upstream.publish_npm_package(name, '1.0.0')
+    upstream.publish_gradle_plugin('greeting')
+    publish_gradle(upstream)
     start_site()
     first, second = (f'http://{node}:3142' for node in NODES)
     manifest = {'package.json': json.dumps({'name': 'job', 'dependencies': dict.fromkeys(packages, '*')})}
@@ -158,23 +175,40 @@ def main() -> None:
         job(url)
         return upstream.log.copy()
 
+    for job in jobs.values():
+        job(first)
+
+    def run_npm_install(url: str | None) -> str:
+        return (run_npm(url, 'install', manifest) / 'package-lock.json').read_text()
+
+    jobs['npm install'] = run_npm_install
+    assert run_npm_install(first) == lock
+    run_npm(first, 'pack npm lib.js @lab/lib0', {})
+    print('npm install writes the same lock file as without a node, and npm pack works')
+
+    wait_until_nodes_agree()
+    rule = f'ip daddr {UPSTREAM} tcp dport 80 reject with tcp reset'
+    run_job(f"nft 'add table outage; add chain outage in {{ type filter hook input priority 0; }}; add rule outage in {rule}'")
     for name, job in jobs.items():
-        direct, _, repeated = (requests_of(job, url) for url in [None, first, second])
-        print(f'{name}: {len(direct)} upstream requests directly, {len(repeated)} through another node')
-        assert all(status != 200 for status, _ in repeated) and len(repeated) * 10 <= len(direct), repeated
-
-    assert (run_npm(second, 'install', manifest) / 'package-lock.json').read_text() == lock
-    print('npm install: the lock file is the same as without a node')
-
+        assert not requests_of(job, second)
+        print(f'{name} succeeds through the other node while upstream is off')
     upstream.publish_artifact('moving', '2.0')
-    assert (run_maven(second) / 'moving/2.0/moving-2.0.jar').exists()
     upstream.publish_npm_package('lib0', '2.0.0')
-    assert 'lib0-2.0.0.tgz' in (run_npm(second, 'install', manifest) / 'package-lock.json').read_text()
+    run_job('nft delete table outage')
+    assert 'lib0-2.0.0.tgz' in run_npm_install(second)
+    assert (run_maven(second) / 'moving/2.0/moving-2.0.jar').exists()
+    assert 'moving-2.0.jar' in run_gradle(second)
     for text in ['old', 'new']:
         upstream.publish_artifact('next', '1-SNAPSHOT', text)
         jar = run_maven(second, 'next', '1-SNAPSHOT') / 'next/1-SNAPSHOT/next-1-SNAPSHOT.jar'
         assert zipfile.Path(jar, 'text').read_text() == text
-    print('New versions and snapshots are seen at once')
+    print('New versions and snapshots are seen as soon as upstream is back')
+
+    # Only the version list, the wrapper's distribution, the plugin's missing JAR and npm's audit reach upstream again.
+    for name, limit in {'Maven': 1, 'Gradle': 3, 'npm ci': 2, 'release asset': 0}.items():
+        repeated = requests_of(jobs[name], second)
+        print(f'{name}: {len(repeated)} upstream requests in a later job')
+        assert all(status != 200 for status, _ in repeated) and len(repeated) <= limit, repeated
 
     run_maven('https://cache.example.org')
     run_npm_ci('https://cache.example.org')

@@ -1,6 +1,7 @@
 """One upstream server with a Maven repository, an npm registry and a release asset."""
 
 import base64
+import gzip
 import hashlib
 import io
 import json
@@ -17,6 +18,11 @@ def pom(artifact: str, version: str, content: str = '', group: str = 'org.exampl
         f'<project><modelVersion>4.0.0</modelVersion><groupId>{group}</groupId><artifactId>{artifact}</artifactId>'
         f'<version>{version}</version>{content}</project>'
     )
+
+
+def dependencies(versions: dict[str, str]) -> str:
+    dependency = '<dependency><groupId>org.example</groupId><artifactId>{}</artifactId><version>{}</version></dependency>'
+    return f'<dependencies>{"".join(dependency.format(*it) for it in versions.items())}</dependencies>'
 
 
 class Registries(ThreadingHTTPServer):
@@ -49,6 +55,17 @@ class Registries(ThreadingHTTPServer):
         metadata = f'<metadata><versioning><versions>{versions}</versions></versioning></metadata>'
         self.put_maven_file(f'{directory}/maven-metadata.xml', metadata.encode())
 
+    def publish_gradle_plugin(self, name: str) -> None:
+        """Gradle finds a plugin through a POM, and requests that POM's JAR, which does not exist."""
+        jar = io.BytesIO()
+        with zipfile.ZipFile(jar, 'w') as archive:
+            archive.writestr(f'META-INF/gradle-plugins/{name}.properties', 'implementation-class=org.gradle.api.plugins.BasePlugin')
+        self.publish_artifact(name, '1.0')
+        self.put_maven_file(f'/maven2/org/example/{name}/1.0/{name}-1.0.jar', jar.getvalue())
+        marker = f'{name}.gradle.plugin'
+        content = pom(marker, '1.0', '<packaging>pom</packaging>' + dependencies({name: '1.0'}), name)
+        self.put_maven_file(f'/maven2/{name}/{marker}/1.0/{marker}-1.0.pom', content.encode())
+
     def publish_npm_package(self, name: str, version: str) -> None:
         manifest, tarball = json.dumps({'name': name, 'version': version}).encode(), io.BytesIO()
         with tarfile.open(fileobj=tarball, mode='w:gz') as archive:
@@ -72,8 +89,13 @@ class Handler(BaseHTTPRequestHandler):
     def respond(self) -> None:
         self.rfile.read(int(self.headers.get('Content-Length', '0')))
         body = self.server.files.get(self.path, b'')
+        is_compressed = body.startswith(b'{') and 'gzip' in self.headers.get('Accept-Encoding', '')
+        if is_compressed:
+            body = gzip.compress(body, mtime=0)
         checksum = hashlib.sha1(body).hexdigest()
         headers = {'ETag': f'"{checksum}"', 'X-Checksum-Sha1': checksum}
+        if is_compressed:
+            headers['Content-Encoding'] = 'gzip'
         if self.server.is_blocking:
             status, headers, body = 429, {'Retry-After': '3600'}, b''
         elif self.path == ASSET:
