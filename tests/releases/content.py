@@ -127,6 +127,14 @@ def python_index() -> Iterator[File]:
     yield File(path, wheel, f"/HTTPS///{HOST}")
 
 
+def build_artifacts() -> Iterator[File]:
+    jar = package(ZIP_MAGIC, "jar")
+    yield File("/maven2/org/example/demo/1.0/demo-1.0.jar", jar)
+    yield File("/maven2/org/example/demo/1.0/demo-1.0.jar.sha1", hashlib.sha1(jar).hexdigest().encode())
+    yield File("/demo/-/demo-1.0.0.tgz", tar_gz("package/package.json", "{}"))
+    yield File("/team/app/releases/download/v1.0.0/app-linux.tar.gz", tar_gz("app", "binary"))
+
+
 def single_files() -> Iterator[File]:
     tree, model, deb = package(b"", "tree"), package(b"", "model"), package(DEB_MAGIC, "unsigned")
     snap = package(b"hsqs", "snap")
@@ -149,5 +157,6 @@ FILES = [
     *apk_repository(),
     *container_image(),
     *python_index(),
+    *build_artifacts(),
     *single_files(),
 ]
