@@ -48,6 +48,6 @@ that bash does not run, as on Alpine, still needs the line for apk and dnf.
 suggest_builds() {
   [ -n "$binary" ] && ! is_listed builds "$known_families" && is_listed default "${requested:-default}" || return 0
   has_program podman dockerd && ! has_loopback_address "$alive" || return 0
-  note "Also found: a container engine. To cache the packages of image builds and CI jobs, run:
+  suggest "Also found: a container engine. To cache the packages of image builds and CI jobs, run:
   imirror-setup --family builds"
 }
