@@ -328,3 +328,12 @@ fn web_ui_list_closes_the_monitoring_pages_and_nothing_that_clients_need() {
     assert_eq!(members["site"]["nodes"][0]["state"], "alive");
     assert_eq!(Vec::from_iter(members.as_object().unwrap().keys()), ["node", "site"]);
 }
+
+#[test]
+fn address_of_a_host_that_is_not_allowed_is_neither_confirmed_nor_denied() {
+    let node = Node::start(&[], "hosts = ['127.0.0.1']\n[repos.lab]\nupstreams = ['http://127.0.0.2/lab']");
+    for (host, expected) in [("127.0.0.1", 200), ("127.0.0.2", 409), ("127.0.0.3", 403), ("localhost", 403)] {
+        let response = node.request("GET", &format!("/-/resolves/{host}?127.0.0.1"), &node.address(), &[]);
+        assert_eq!(response.status, expected, "{host}");
+    }
+}

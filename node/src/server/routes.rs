@@ -233,7 +233,18 @@ impl ClientService {
                 }
             }
             Endpoint::Resolves => {
-                let lookup = self.proxy.components().upstreams.resolved_addresses(target.subpath());
+                let upstreams = &self.proxy.components().upstreams;
+                let access = AccessRequest::for_server(
+                    Some(client.address),
+                    Route::Probe,
+                    target.subpath(),
+                    0,
+                    Content::Repository,
+                );
+                if let Err(refusal) = upstreams.check_access(Step::Serve(&access)) {
+                    return Ok(ProxyResponse::text(StatusCode::FORBIDDEN, format!("{refusal}\n"), Outcome::Own));
+                }
+                let lookup = upstreams.resolved_addresses(target.subpath());
                 let ends = ConnectionEnds { client: client.address, node: client.local.map(|local| local.ip()) };
                 compare_addresses(target.query, lookup, ends).await
             }
