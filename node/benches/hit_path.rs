@@ -17,6 +17,7 @@ use imirror::fetch::{FetchOptions, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::proxy::{ClientConnection, ClientRequest, Proxy, ProxyResponse, RequestLineRef, ResponseContent, range};
 use imirror::repository::KnownRepositories;
+use imirror::rules::access::AccessRules;
 use imirror::store::{self, CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use imirror::telemetry::{AccessLog, AccessRecord, Outcome, RequestedContentKind, Telemetry};
 use imirror::upstream::{ListenAddress, UpstreamClient};
@@ -62,7 +63,12 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
         http2: true,
         rate_limit: None,
     };
-    let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 3142, addresses: Vec::new() }, clock.clone());
+    let upstreams = UpstreamClient::new(
+        &upstream,
+        ListenAddress { port: 3142, addresses: Vec::new() },
+        clock.clone(),
+        AccessRules::for_tests(),
+    );
     let telemetry = Telemetry::new(None);
     let freshness = Freshness {
         metadata: FreshnessWindow::Revalidate,

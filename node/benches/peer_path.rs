@@ -28,6 +28,7 @@ use imirror::family::ContentClass;
 use imirror::fetch::{self, Fetcher, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::repository::KnownRepositories;
+use imirror::rules::access::AccessRules;
 use imirror::server::peer::{PeerTransferService, TransferLimits, TransferOutcome};
 use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
 use imirror::telemetry::Telemetry;
@@ -226,7 +227,12 @@ fn create_peer_service(dir: &Path, size: u64) -> PeerTransferService {
         http2: true,
         rate_limit: None,
     };
-    let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    let upstreams = UpstreamClient::new(
+        &upstream,
+        ListenAddress { port: 1, addresses: Vec::new() },
+        clock.clone(),
+        AccessRules::for_tests(),
+    );
     let telemetry = Telemetry::new(None);
     let freshness = Freshness {
         metadata: FreshnessWindow::Revalidate,

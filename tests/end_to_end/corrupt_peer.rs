@@ -21,6 +21,7 @@ use imirror::family::ContentClass;
 use imirror::fetch::{self, Fetcher, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::repository::KnownRepositories;
+use imirror::rules::access::AccessRules;
 use imirror::server::peer::{PeerTransferService, TransferLimits};
 use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
 use imirror::telemetry::Telemetry;
@@ -111,8 +112,12 @@ impl CorruptPeer {
                 http2: true,
                 rate_limit: None,
             };
-            let upstreams =
-                UpstreamClient::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+            let upstreams = UpstreamClient::new(
+                &upstream,
+                ListenAddress { port: 1, addresses: Vec::new() },
+                clock.clone(),
+                AccessRules::for_tests(),
+            );
             let telemetry = Telemetry::new(None);
             let freshness = Freshness {
                 metadata: FreshnessWindow::Revalidate,

@@ -114,8 +114,7 @@ impl Components {
         let telemetry = Telemetry::new(log);
         let listen_address =
             ListenAddress { port: config.listen.port(), addresses: net::primary_own_address().into_iter().collect() };
-        let upstreams = UpstreamClient::new(&config.upstream, listen_address, clock.clone());
-        upstreams.set_access_rules(AccessRules::new(&config));
+        let upstreams = UpstreamClient::new(&config.upstream, listen_address, clock.clone(), AccessRules::new(&config));
         upstreams.enable_repository_pauses(&config.repos, site.clone());
         if role.trusts_peers {
             upstreams.enable_detours(site.clone());

@@ -4,6 +4,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::config::{AllowedDestination, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
+use crate::rules::access::AccessRules;
 use crate::store;
 use crate::upstream::ListenAddress;
 
@@ -23,7 +24,12 @@ pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedCompo
         http2: true,
         rate_limit: None,
     };
-    let upstreams = UpstreamClient::new(&config, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    let upstreams = UpstreamClient::new(
+        &config,
+        ListenAddress { port: 1, addresses: Vec::new() },
+        clock.clone(),
+        AccessRules::for_tests(),
+    );
     let freshness = Freshness {
         metadata: FreshnessWindow::Revalidate,
         package: FreshnessWindow::Revalidate,

@@ -6,14 +6,9 @@ use http::{HeaderMap, Method};
 use super::{Request, Requester, UpstreamClient};
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::rules::access::{AccessRequest, AccessRules, Content, Route, Step};
+use crate::rules::access::{AccessRequest, Content, Route, Step};
 
 impl UpstreamClient {
-    /// Sets the access rules. Call this once, before the node serves anybody.
-    pub fn set_access_rules(&self, rules: AccessRules) {
-        self.0.connector.access_rules.get_or_init(|| rules);
-    }
-
     /// # Errors
     /// Fails with `DestinationForbidden` if the access rules do not permit `step`.
     pub fn check_access(&self, step: Step<'_>) -> Result<(), Fault> {

@@ -47,8 +47,7 @@ impl std::fmt::Display for NextHop {
 /// Opens connections to upstream servers and to the parent proxy.
 pub(super) struct Connector {
     pub(super) config: config::Upstream,
-    /// Unset only where no client is served, as in `imirror doctor`.
-    pub(super) access_rules: OnceLock<AccessRules>,
+    pub(super) access_rules: AccessRules,
     listen_address: ListenAddress,
     pub(super) resolver: HostResolver,
     pub(super) tls: TlsClient,
@@ -65,13 +64,14 @@ impl Connector {
         resolver: HostResolver,
         tls: TlsClient,
         records: Arc<HealthRecords>,
+        access_rules: AccessRules,
     ) -> Self {
         Self {
             config,
             listen_address,
             resolver,
             tls,
-            access_rules: OnceLock::new(),
+            access_rules,
             detours: OnceLock::new(),
             records,
             last_accepted_host: Mutex::default(),
@@ -79,7 +79,7 @@ impl Connector {
     }
 
     pub(super) fn decide(&self, step: Step<'_>) -> Result<(), String> {
-        self.access_rules.get().map_or(Ok(()), |rules| rules.decide(step))
+        self.access_rules.decide(step)
     }
 
     pub(super) fn has_uplink(&self) -> bool {

@@ -77,7 +77,7 @@ use crate::family::ExpectedChecksum;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
-use crate::rules::access::AccessRequest;
+use crate::rules::access::{AccessRequest, AccessRules};
 use crate::telemetry::status::UpstreamLimit;
 use attempt::Sender;
 use connect::{ConnectDeadline, Connector};
@@ -212,8 +212,8 @@ struct UpstreamClientInner {
 }
 
 impl UpstreamClient {
-    pub fn new(config: &config::Upstream, listen_address: ListenAddress, clock: Clock) -> Self {
-        Self::from_parts(config, listen_address, HostResolver::new(clock.clone()), TlsClient::default(), clock)
+    pub fn new(config: &config::Upstream, listen_address: ListenAddress, clock: Clock, rules: AccessRules) -> Self {
+        Self::from_parts(config, listen_address, HostResolver::new(clock.clone()), TlsClient::default(), clock, rules)
     }
 
     fn from_parts(
@@ -222,11 +222,12 @@ impl UpstreamClient {
         resolver: HostResolver,
         tls: TlsClient,
         clock: Clock,
+        rules: AccessRules,
     ) -> Self {
         let records = Arc::new(HealthRecords::new(clock.clone()));
         let parent_name = config.proxy.as_ref().map(parent::describe_parent_proxy).unwrap_or_default();
         Self(Arc::new(UpstreamClientInner {
-            connector: Arc::new(Connector::new(config.clone(), listen_address, resolver, tls, records.clone())),
+            connector: Arc::new(Connector::new(config.clone(), listen_address, resolver, tls, records.clone(), rules)),
             pool: Arc::new(ConnectionPool::new(clock.clone())),
             queues: HostQueues::new(config.connections_per_host.into()),
             parent_queue: HostQueue::new(&parent_name, usize::MAX),

@@ -22,6 +22,7 @@ use crate::config::{Config, LoadedConfig};
 use crate::os::clock::Clock;
 use crate::os::disk::{self, DiskSpace};
 use crate::repository::signature;
+use crate::rules::access::AccessRules;
 use crate::server::front::CentralProxyClient;
 use crate::telemetry::text::replace_control_characters;
 use crate::upstream::{ListenAddress, UpstreamClient};
@@ -405,7 +406,7 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
 
 fn upstream_http_client(config: &Config) -> UpstreamClient {
     let listen_address = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
-    UpstreamClient::new(&config.upstream, listen_address, Clock::system())
+    UpstreamClient::new(&config.upstream, listen_address, Clock::system(), AccessRules::new(config))
 }
 
 pub(super) fn block_on_probe<T>(probe: impl Future<Output = T>) -> Result<T, String> {

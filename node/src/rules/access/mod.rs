@@ -128,6 +128,18 @@ impl AccessRules {
         }
     }
 
+    /// Returns rules that permit everything to local clients, for tests and benchmarks without a configuration.
+    pub fn for_tests() -> Self {
+        let clients = Clients {
+            allow: units::parse_client_networks("private").unwrap_or_default(),
+            web_ui: Vec::new(),
+            connect_ports: (1..=u16::MAX).collect(),
+            connect_hosts: Vec::new(),
+            repositories_only: false,
+        };
+        Self { clients, hosts: Vec::new(), through_peers: ThroughPeers::Everything, repository_hosts: Vec::new() }
+    }
+
     /// Decides whether the node may take `step`.
     ///
     /// # Errors

@@ -180,6 +180,7 @@ pub(super) fn client_addresses_for_central_proxy(
 mod tests {
     use super::*;
     use crate::os::clock::Clock;
+    use crate::rules::access::AccessRules;
     use crate::upstream::ListenAddress;
 
     fn central_proxy_client(client_address: ClientAddressForwarding) -> CentralProxyClient {
@@ -199,7 +200,7 @@ mod tests {
         CentralProxyClient {
             address,
             client_address,
-            upstreams: UpstreamClient::new(&config, listen_address, Clock::system()),
+            upstreams: UpstreamClient::new(&config, listen_address, Clock::system(), AccessRules::for_tests()),
         }
     }
 

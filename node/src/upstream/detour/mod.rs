@@ -169,7 +169,7 @@ impl Connector {
             purpose,
             repositories_only: access.content == Content::Repository,
             access: Some(access.clone()),
-            needs_public_address: self.access_rules.get().is_some_and(|rules| rules.needs_public_address(host)),
+            needs_public_address: self.access_rules.needs_public_address(host),
         };
         loop {
             let preferred = self.detour_server(host, port);

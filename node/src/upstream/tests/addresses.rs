@@ -28,6 +28,7 @@ fn client_with_resolver_and_tls(
             resolver,
             tls,
             clock.clone(),
+            AccessRules::for_tests(),
         ),
         count,
     )
@@ -90,7 +91,12 @@ async fn forbidden_destinations_are_never_dialled() {
     let port = origin.address.port();
     let client_allowing = |allow| {
         let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
-        UpstreamClient::new(&config::Upstream { allow, ..upstream_config(None) }, listen_address, Clock::system())
+        UpstreamClient::new(
+            &config::Upstream { allow, ..upstream_config(None) },
+            listen_address,
+            Clock::system(),
+            AccessRules::for_tests(),
+        )
     };
     let other_port = AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: Some(port ^ 1) };
     let client = client_allowing(vec![other_port]);
@@ -107,7 +113,8 @@ async fn forbidden_destinations_are_never_dialled() {
     }
     // The node's own listening port stays forbidden even if `[upstream] allow` permits its IP address.
     let listen_address = ListenAddress { port, addresses: Vec::new() };
-    let looping_client = UpstreamClient::new(&upstream_config(None), listen_address, Clock::system());
+    let looping_client =
+        UpstreamClient::new(&upstream_config(None), listen_address, Clock::system(), AccessRules::for_tests());
     assert_eq!(
         looping_client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(),
         "destination-forbidden"

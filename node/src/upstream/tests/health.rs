@@ -8,7 +8,7 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
     let origin = ScriptedServer::start(vec![vec![Hang], vec![Hang], vec![Hang], vec![Hang], vec![not_found]]).await;
     let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
-    let client = UpstreamClient::new(&upstream_config(None), listen_address, clock.clone());
+    let client = UpstreamClient::new(&upstream_config(None), listen_address, clock.clone(), AccessRules::for_tests());
     // Timeouts on a single path do not mark the host as down.
     for (path, is_down) in [("/slow", false), ("/slow", false), ("/dir/file", true)] {
         let mut request = get_request(origin.url(path));
@@ -54,8 +54,12 @@ async fn retry_after_marks_url_busy_until_next_success() {
     let plain = "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n";
     let origin = ScriptedServer::start(vec![vec![Respond(plain), Respond(busy), Respond(OK_RESPONSE)]]).await;
     let clock = Clock::manual(Timestamp(0));
-    let client =
-        UpstreamClient::new(&upstream_config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    let client = UpstreamClient::new(
+        &upstream_config(None),
+        ListenAddress { port: 1, addresses: Vec::new() },
+        clock.clone(),
+        AccessRules::for_tests(),
+    );
     client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
     assert!(client.known_outage_error(&origin.url("/a_1_all.deb")).is_none());
     client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
@@ -90,8 +94,12 @@ async fn reachability_is_rechecked_after_record_expires() {
     let not_found = Respond("HTTP/1.1 404 Not Found\r\n\r\n");
     let origin = ScriptedServer::start(vec![vec![not_found.clone()], vec![not_found]]).await;
     let clock = Clock::manual(Timestamp(0));
-    let client =
-        UpstreamClient::new(&upstream_config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
+    let client = UpstreamClient::new(
+        &upstream_config(None),
+        ListenAddress { port: 1, addresses: Vec::new() },
+        clock.clone(),
+        AccessRules::for_tests(),
+    );
     let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
     for (elapsed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
         clock.advance(minutes(elapsed));

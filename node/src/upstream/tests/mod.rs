@@ -187,7 +187,7 @@ fn upstream_config(parent: Option<ParentProxy>) -> config::Upstream {
 
 fn client_with_config(config: &config::Upstream) -> UpstreamClient {
     let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
-    UpstreamClient::new(config, listen_address, Clock::manual(Timestamp(1_000_000)))
+    UpstreamClient::new(config, listen_address, Clock::manual(Timestamp(1_000_000)), AccessRules::for_tests())
 }
 
 fn client() -> UpstreamClient {
@@ -265,5 +265,6 @@ fn client_trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'
         HostResolver::new(clock.clone()),
         TlsClient::trusting_only(certificates),
         clock,
+        AccessRules::for_tests(),
     )
 }

@@ -10,7 +10,12 @@ async fn redirects_are_followed_only_to_permitted_destinations() {
     let origin =
         ScriptedServer::start(vec![vec![Respond(relative), Respond(OK_RESPONSE), Respond(to_blocked.leak())]]).await;
     let listen_address = ListenAddress { port: blocked.address.port(), addresses: Vec::new() };
-    let client = UpstreamClient::new(&upstream_config(None), listen_address, Clock::manual(Timestamp(0)));
+    let client = UpstreamClient::new(
+        &upstream_config(None),
+        listen_address,
+        Clock::manual(Timestamp(0)),
+        AccessRules::for_tests(),
+    );
     let response = client.fetch(get_request(origin.url("/x/y/a"))).await.unwrap();
     assert_eq!(response.url, origin.url("/x/b?c"));
     assert_eq!(read_body(response).await.unwrap(), "ok");
