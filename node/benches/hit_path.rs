@@ -128,6 +128,7 @@ impl BenchNode {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         let client_request = ClientRequest {
+            requester: self.proxy.components().upstreams.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
             sources: vec![url.clone()],
@@ -135,7 +136,6 @@ impl BenchNode {
             headers,
             line,
             client: None,
-            requester: Default::default(),
         };
         self.runtime.block_on(self.proxy.handle(client_request, None))
     }
@@ -222,6 +222,7 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
         headers.insert(RANGE, HeaderValue::from_static("bytes=1000-1999"));
         let url = url(size);
         let client_request = ClientRequest {
+            requester: node.proxy.components().upstreams.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
             sources: vec![url.clone()],
@@ -229,7 +230,6 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
             headers,
             line: None,
             client: None,
-            requester: Default::default(),
         };
         let response = node.runtime.block_on(node.proxy.handle(client_request, None));
         assert_eq!(response.status, StatusCode::PARTIAL_CONTENT);

@@ -82,7 +82,7 @@ fn wishes_on(route: Route) -> &'static [Wish] {
         Route::Registry => &[Package, RedirectedPackage],
         Route::Tunnel => &[WebPage],
         Route::Probe => &[Package],
-        // No client can cause a request on this route.
+        // No client can name a host on this route. The module `own_work` tests it.
         Route::Node => &[],
     }
 }

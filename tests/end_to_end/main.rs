@@ -48,6 +48,7 @@ mod new_node;
 mod node_lists;
 mod operations;
 mod ostree;
+mod own_work;
 mod packages;
 mod patches;
 mod power_cut;

@@ -8,7 +8,7 @@ use crate::family::{ContentClass, classify_url};
 use crate::fault::Fault;
 use crate::rules::packages::RequestDirectives;
 use crate::store::{Blob, CacheEntry, ObjectId};
-use crate::upstream::Requester;
+use crate::upstream::UnadmittedRequester;
 
 /// The content that this node can send to a peer for a cache key: nothing, a cached file or a running download.
 pub enum ContentForPeer {
@@ -28,7 +28,7 @@ impl Fetcher {
         &self,
         key: &KeyHash,
         known_object: Option<ObjectId>,
-        requester: &Requester,
+        requester: &UnadmittedRequester,
     ) -> Result<ContentForPeer, Fault> {
         let content = self.local_content_for_exact_key(key, known_object, requester).await?;
         if !matches!(content, ContentForPeer::Nothing) {
@@ -65,7 +65,7 @@ impl Fetcher {
         &self,
         key: &KeyHash,
         known_object: Option<ObjectId>,
-        requester: &Requester,
+        requester: &UnadmittedRequester,
     ) -> Result<ContentForPeer, Fault> {
         self.0.pending.add_waiter(SharedFetchKey::Content(*key), requester);
         self.components().downloads.wait_for_announced_download(key).await;

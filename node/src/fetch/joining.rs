@@ -134,9 +134,8 @@ impl Fetcher {
     /// Returns whether the request `joiner`, which shares the fetch `joined`, prefers a mirror that `joined` will not
     /// try.
     fn has_different_mirror(&self, joiner: &FetchRequest, joined: &FetchRequest) -> bool {
-        let is_tried = |source| {
-            self.components().options.append_known_mirrors(&joined.url, joined.sources.clone()).contains(source)
-        };
+        let is_tried =
+            |source| self.components().append_known_mirrors(&joined.url, joined.sources.clone()).contains(source);
         joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
     }
 

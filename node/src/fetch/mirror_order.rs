@@ -19,7 +19,7 @@ impl SharedComponents {
     /// other mirrors of the same repository.
     pub(super) fn mirrors_to_try(&self, fetch: &FetchRequest) -> Vec<Url> {
         let mut mirrors = match fetch.needed.expected.digest() {
-            Some(_) => self.options.append_known_mirrors(&fetch.url, fetch.sources.clone()),
+            Some(_) => self.append_known_mirrors(&fetch.url, fetch.sources.clone()),
             None => fetch.sources.clone(),
         };
         // Any client can make its server known as a mirror, so such a server gets no second chance.
@@ -41,13 +41,24 @@ impl SharedComponents {
         !self.drawbacks_of(mirror, fetch).contains(&true)
     }
 
+    /// Returns `sources` followed by the other known mirrors of the same repository. No client has named those for this
+    /// file, so they are admitted like the node's own work.
+    pub(crate) fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
+        for other in self.options.generations.urls_on_other_mirrors(url) {
+            if !sources.contains(&other) && self.upstreams.permits_own_work_on(&other) {
+                sources.push(other);
+            }
+        }
+        sources
+    }
+
     /// Lists the reasons to try `mirror` later, with the most serious first.
     fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 6] {
         let (upstreams, digest) = (&self.upstreams, fetch.needed.expected.digest());
         [
             upstreams.known_outage_error(mirror).is_some(),
             self.has_sent_wrong_content(mirror, digest),
-            upstreams.should_avoid_silent_mirror(mirror),
+            upstreams.should_avoid_silent_mirror(mirror, &fetch.requester),
             // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
             !fetch.sources.contains(mirror),
             fetch.is_zchunk() && upstreams.has_weakness(mirror, SingleRange),
@@ -59,8 +70,9 @@ impl SharedComponents {
     /// has only been silent, because a stale copy would hide updates.
     pub(super) fn reason_not_to_wait_for(&self, mirror: &Url, fetch: &FetchRequest) -> Option<Fault> {
         self.upstreams.known_outage_error(mirror).or_else(|| {
-            (fetch.needed.expected.class == ContentClass::Package && self.upstreams.should_avoid_silent_mirror(mirror))
-                .then(|| no_response_fault(mirror, SILENCE_LIMIT_MIN))
+            (fetch.needed.expected.class == ContentClass::Package
+                && self.upstreams.should_avoid_silent_mirror(mirror, &fetch.requester))
+            .then(|| no_response_fault(mirror, SILENCE_LIMIT_MIN))
         })
     }
 

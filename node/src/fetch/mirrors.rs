@@ -275,7 +275,7 @@ impl FetchRequest {
         let (requester, checksum) = (self.requester.clone(), self.needed.expected.checksum().cloned());
         let timeouts =
             if self.waits_as_long_as_clients() { Timeouts::BUILD_TOOLS } else { Timeouts::PACKAGE_MANAGER_DEFAULTS };
-        Request { requester, checksum, timeouts, ..Request::new(method, url.clone(), self.request_headers(hops)) }
+        Request { checksum, timeouts, ..Request::new(method, url.clone(), self.request_headers(hops), requester) }
     }
 
     /// Returns the headers for the upstream request. For repository content, only two client headers are forwarded: a

@@ -116,16 +116,6 @@ impl FetchOptions {
         FreshnessPolicy { metadata, package, keep_fresh: self.repos.keep_fresh_for_url(url) }
     }
 
-    /// Returns `sources` followed by the other known mirrors of the same repository.
-    pub(crate) fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
-        for other in self.generations.urls_on_other_mirrors(url) {
-            if !sources.contains(&other) {
-                sources.push(other);
-            }
-        }
-        sources
-    }
-
     /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
     pub(crate) fn keyring_for(&self, top_level: &Url) -> Option<&Path> {
         let keyring = self.repos.keyring_for_url(top_level)?;

@@ -16,7 +16,7 @@ use super::FetchRequest;
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::tasks;
-use crate::upstream::{Requester, Timeouts};
+use crate::upstream::{Timeouts, UnadmittedRequester};
 
 /// Identifies the requests that share a fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +64,7 @@ impl<T> PendingFetches<T> {
     }
 
     /// Makes the pending fetch for `key`, if there is one, count as demand of the client of `requester`.
-    pub(super) fn add_waiter(&self, key: SharedFetchKey, requester: &Requester) {
+    pub(super) fn add_waiter(&self, key: SharedFetchKey, requester: &UnadmittedRequester) {
         if let Some(pending) = self.0.lock().get(&key) {
             requester.join(&pending.request.requester);
         }
@@ -141,7 +141,7 @@ impl<T: Send + Sync> Registration<T> {
             // As extra work, a slow revalidation might never finish on a busy node, so the node takes it over.
             self.sender.closed().await;
             if self.request.prefetch.is_none() {
-                Requester::default().join(&self.request.requester);
+                UnadmittedRequester::for_node().join(&self.request.requester);
             }
             return std::future::pending().await;
         }

@@ -89,7 +89,8 @@ impl SharedComponents {
         self.new_fetch_for(resolved, needed, purpose)
     }
 
-    /// Creates a fetch without a cached version that satisfies `needed`, and decides what it is allowed to do.
+    /// Creates a fetch without a cached version that satisfies `needed`, and decides what it is allowed to do. The fetch is
+    /// admitted as the node's own work, unless the caller replaces its requester with a client's.
     pub(crate) fn new_fetch_for(
         &self,
         resolved: ResolvedUrl,
@@ -107,8 +108,9 @@ impl SharedComponents {
             is_top_level: root::locate_top_level_metadata(&url).is_some(),
             has_keyring: self.options.keyring_for(&url).is_some(),
             distrusts_peers: !self.options.trusts_peers,
-            needs_own_uplink: sources.first().is_some_and(|source| !self.upstreams.may_send_to_peer(source)),
+            needs_own_uplink: sources.first().is_some_and(|source| !self.upstreams.may_send_to_peer(&url, source)),
         };
+        let requester = self.upstreams.requester_for_node(&url, sources.first().unwrap_or(&url));
         FetchRequest {
             key: expected.cache_lookup_key(&url),
             is_for_build_tool: matches!(purpose, FetchPurpose::Client) && self.options.repos.is_build_file(&url),
@@ -122,7 +124,7 @@ impl SharedComponents {
             trusts_dates: true,
             is_retry: false,
             prefetch: None,
-            requester: Requester::default(),
+            requester,
             headers: HeaderMap::new(),
             caching: CachingPolicy::Repository { checked_at: None, damaged: None },
         }
@@ -137,8 +139,8 @@ impl SharedComponents {
         throttle: &Arc<PrefetchThrottle>,
     ) -> FetchRequest {
         let prefetch = Some(PrefetchOptions { age, throttle: throttle.clone() });
-        let requester = Requester::extra_work();
-        FetchRequest { prefetch, requester, ..self.new_fetch(resolved, expected, FetchPurpose::Prefetch) }
+        let fetch = self.new_fetch(resolved, expected, FetchPurpose::Prefetch);
+        FetchRequest { prefetch, requester: fetch.requester.to_extra_work(), ..fetch }
     }
 }
 

@@ -256,8 +256,9 @@ impl Fetcher {
         *state.client_headers.lock() = rules::client_specific_headers(&response.headers);
         let (source, headers) =
             (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.components().hops));
-        let mut download = DownloadParameters::new(metadata, source, fetch.sources.clone(), headers);
-        (download.resumed, download.options.requester) = (resumed, fetch.requester.clone());
+        let mut download =
+            DownloadParameters::new(metadata, source, fetch.sources.clone(), headers, fetch.requester.clone());
+        download.resumed = resumed;
         match self.start_download(download) {
             Ok(download) => Rfc9111Outcome::Downloading(download),
             Err((fault, None)) => Rfc9111Outcome::Failed(fault),

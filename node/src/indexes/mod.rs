@@ -270,7 +270,7 @@ async fn request_page_from_upstream(
         .first()
         .cloned()
         .ok_or_else(|| Fault::internal("no upstream URL is known for this Python index page"))?;
-    let request = Request { requester: fetch.requester.clone(), ..Request::new(Method::GET, url, headers) };
+    let request = Request::new(Method::GET, url, headers, fetch.requester.clone());
     proxy.components().upstreams.fetch(request).await
 }
 

@@ -19,8 +19,8 @@ use crate::content::{KeyHash, Url};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
-use crate::rules::access::{AccessRequest, Route};
-use crate::upstream::{Request, Timeouts, UpstreamClient};
+use crate::rules::access::Admitted;
+use crate::upstream::{Request, Requester, Timeouts, UpstreamClient};
 
 /// The length of a week in seconds.
 const WEEK_SECONDS: u64 = 7 * 24 * 3600;
@@ -75,7 +75,7 @@ impl CountmeReporter {
     /// Sends a `countme` request to the mirror list URL `list` for a dnf client that has requested the repository's
     /// mirrors or `repomd.xml`. Each client is counted at most once per week. The request runs in the background, so
     /// the client is not delayed.
-    pub fn send_weekly_countme(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
+    pub fn send_weekly_countme(&self, list: &Url, admitted: &Admitted, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf_user_agent(agent)) else { return };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };
         if self.upstreams.known_outage_error(list).is_some() {
@@ -87,7 +87,7 @@ impl CountmeReporter {
             return;
         }
         let first = previous_weeks.map_or(week, |weeks| weeks.first);
-        let Some(request) = countme_request(list, age_bucket(week - first), agent) else { return };
+        let Some(request) = countme_request(list, admitted, age_bucket(week - first), agent) else { return };
         record_counted_client(&mut self.clients.lock(), key, FirstAndLastCountedWeek { first, last: week });
         let (clients, upstreams, file) = (self.clients.clone(), self.upstreams.clone(), self.file.clone());
         tasks::spawn("countme", async move {
@@ -124,14 +124,14 @@ fn age_bucket(weeks: u64) -> usize {
     1 + AGE_BUCKET_START_WEEKS.iter().filter(|start_week| weeks >= **start_week).count()
 }
 
-fn countme_request(list: &Url, bucket: usize, agent: &HeaderValue) -> Option<Request> {
+fn countme_request(list: &Url, admitted: &Admitted, bucket: usize, agent: &HeaderValue) -> Option<Request> {
     let separator = if list.query().is_some() { '&' } else { '?' };
     let url = list.with_path_and_query(&format!("{}{separator}countme={bucket}", list.path_and_query())).ok()?;
     let headers = HeaderMap::from_iter([(USER_AGENT, agent.clone())]);
     let timeouts =
         Timeouts { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
-    let access = Some(AccessRequest::for_lookup(None, Route::MirrorList, list));
-    Some(Request { timeouts, access, ..Request::new(Method::GET, url, headers) })
+    let requester = Requester::for_all_clients(&admitted.sent_as(list, &headers, false));
+    Some(Request { timeouts, ..Request::new(Method::GET, url, headers, requester) })
 }
 
 fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: FirstAndLastCountedWeek) {
@@ -180,7 +180,9 @@ mod tests {
             ("https://example.org/metalink?repo=lab", "https://example.org/metalink?repo=lab&countme=3"),
             ("https://example.org/list", "https://example.org/list?countme=3"),
         ] {
-            let request = countme_request(&Url::parse(list).unwrap(), 3, &agent).unwrap();
+            let requester = Requester::for_tests();
+            let request =
+                countme_request(&Url::parse(list).unwrap(), requester.admission().unwrap(), 3, &agent).unwrap();
             assert_eq!((request.url.as_str(), request.headers.get(USER_AGENT)), (expected, Some(&agent)));
         }
     }

@@ -25,7 +25,7 @@ use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
 use crate::repository::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
 use crate::rules::access::{AccessRequest, Route};
-use crate::upstream::{Request, Requester, UpstreamClient};
+use crate::upstream::{Request, UnadmittedRequester, UpstreamClient};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
 const MIRROR_LIST_BYTES_MAX: usize = 1024 * 1024;
@@ -64,7 +64,7 @@ pub struct MirrorListRefresher {
     /// Signals the background task to refresh all mirror lists immediately.
     refresh_trigger: watch::Sender<()>,
     /// The requester of all mirror lists, which shows whether their servers are silent.
-    requester: Requester,
+    requester: UnadmittedRequester,
     clock: Clock,
 }
 
@@ -75,7 +75,7 @@ impl MirrorListRefresher {
             upstreams,
             dir,
             refresh_trigger: watch::Sender::default(),
-            requester: Requester::default(),
+            requester: UnadmittedRequester::for_node(),
             clock,
         })
     }
@@ -214,9 +214,8 @@ impl MirrorListRefresher {
             .insert(ACCEPT, HeaderValue::from_static("application/metalink4+xml, application/metalink+xml, */*;q=0.5"));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
-        let access = Some(AccessRequest::for_lookup(None, Route::MirrorList, url));
-        let request =
-            Request { requester: self.requester.clone(), access, ..Request::new(Method::GET, url.clone(), headers) };
+        let admitted = self.upstreams.admit(AccessRequest::for_lookup(None, Route::MirrorList, url))?;
+        let request = Request::new(Method::GET, url.clone(), headers, self.requester.admitted_as(admitted));
         let mut response = self.upstreams.fetch(request).await?;
         let host: Arc<str> = response.url.authority().into();
         if response.status != StatusCode::OK {

@@ -349,7 +349,7 @@ impl Prefetcher {
         }
         let planned_metadata = loop {
             schedule.parsed_metadata.mark_unchanged();
-            let mut views = self.0.fetcher.components().options.generations.repository_views();
+            let mut views = self.permitted_repositories();
             self.lock_state().planned_metadata.extend_history(&mut views);
             let planned_metadata = PlannedMetadata::of_views(&views);
             self.update_plan(views, is_urgent).await;
@@ -375,6 +375,14 @@ impl Prefetcher {
         state.rounds += 1;
     }
 
+    /// Returns the known repositories, except those whose hosts the administrator has excluded since they were used.
+    fn permitted_repositories(&self) -> Vec<RepositoryView> {
+        let components = self.0.fetcher.components();
+        let mut views = components.options.generations.repository_views();
+        views.retain(|view| components.upstreams.permits_own_work_on(&view.url));
+        views
+    }
+
     /// Revalidates the metadata of the repositories in use and downloads any missing package indexes.
     async fn refresh_repository_metadata(&self) {
         self.lock_state().activity = PrefetcherActivity::Checking;
@@ -382,7 +390,7 @@ impl Prefetcher {
         let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(METADATA_REVALIDATION_AGE_MAX));
         let snapshots = &self.0.snapshots;
         let repositories_in_use = || {
-            let views = self.0.fetcher.components().options.generations.repository_views();
+            let views = self.permitted_repositories();
             views.into_iter().filter(|view| plan::is_repository_in_use(view, now))
         };
         for view in repositories_in_use() {

@@ -82,7 +82,7 @@ impl Proxy {
             return false;
         }
         if !(is_released(&request.key) && self.is_cached_in_site(&request.key).await) {
-            upstreams.probe_host_if_down(&request.url).await;
+            upstreams.probe_host_if_down(&request.url, &request.requester).await;
         }
         is_down()
     }

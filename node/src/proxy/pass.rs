@@ -64,7 +64,7 @@ impl Proxy {
         let head = if is_build_file { Timeouts::BUILD_TOOLS.head } else { PASS_THROUGH_TIMEOUT };
         let timeouts = Timeouts { head, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
         let request =
-            Request { body, timeouts, requester, ..Request::new(client_request.method, client_request.url, headers) };
+            Request { body, timeouts, ..Request::new(client_request.method, client_request.url, headers, requester) };
         Ok(self.pass_through_response(self.components().upstreams.send(request).await?))
     }
 

@@ -55,6 +55,7 @@ pub(super) async fn redirect_while_queued(
 mod tests {
     use super::*;
     use crate::content::Url;
+    use crate::upstream::Requester;
     use tokio::sync::oneshot;
     use tokio::time::sleep;
 
@@ -76,7 +77,7 @@ mod tests {
                 headers,
                 line: None,
                 client: None,
-                requester: Default::default(),
+                requester: Requester::for_tests(),
             };
             assert_eq!(location_for_dnf(&request).as_ref().map(|it| it.to_str().unwrap()), expected, "{agent} {path}");
         }

@@ -257,6 +257,7 @@ fn apply_conditions_and_ranges(
 mod tests {
     use super::*;
     use crate::content::Url;
+    use crate::upstream::Requester;
 
     #[test]
     fn multi_range_response_has_one_content_type_header() {
@@ -269,7 +270,7 @@ mod tests {
             headers: HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0,5-6"))]),
             line: None,
             client: None,
-            requester: Default::default(),
+            requester: Requester::for_tests(),
         };
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/x-deb"))]);
         let head = CachedResponseHead { status: StatusCode::OK, headers: headers.clone() };

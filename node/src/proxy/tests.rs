@@ -92,7 +92,7 @@ impl ProxyWithUpstream {
             headers,
             line: None,
             client: None,
-            requester: Default::default(),
+            requester: Requester::for_tests(),
         }
     }
 

@@ -86,10 +86,7 @@ async fn resolve_tag(
         client_request.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
     headers
         .extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
-    let request = Request {
-        requester: client_request.requester.clone(),
-        ..Request::new(Method::HEAD, client_request.url.clone(), headers)
-    };
+    let request = Request::new(Method::HEAD, client_request.url.clone(), headers, client_request.requester.clone());
     let upstreams = &proxy.components().upstreams;
     if !has_cached_manifest {
         return upstreams.fetch(request).await;

@@ -13,9 +13,8 @@ use crate::family::{ContentClass, classify_url, has_maven_layout};
 use crate::fault::Fault;
 use crate::fetch::SharedComponents;
 use crate::repository::ResolvedUrl;
-use crate::rules::access::{AccessRequest, Content, Route, Step};
+use crate::rules::access::{AccessRequest, Admitted, Content, Route};
 use crate::rules::build_files::may_leave_its_directory;
-use crate::upstream::Requester;
 
 /// How a client has asked for a file.
 pub(super) struct NamedFile {
@@ -61,53 +60,43 @@ impl NamedFile {
 }
 
 impl ClientService {
-    /// Admits a client's request for a file, on whose behalf `requester` then works.
+    /// Admits a client's request for a file.
     ///
     /// # Errors
     /// Fails if the access rules refuse the request.
-    pub(super) fn admit(
-        &self,
-        client: IpAddr,
-        method: &Method,
-        file: &NamedFile,
-        requester: &Requester,
-    ) -> Result<(), Fault> {
+    pub(super) fn admit(&self, client: IpAddr, method: &Method, file: &NamedFile) -> Result<Admitted, Fault> {
         let access = file.describe(self.proxy.components(), Some(client), method);
-        self.proxy.components().upstreams.check_access(Step::Serve(&access))?;
-        requester.set_admitted_request(access);
-        Ok(())
+        self.proxy.components().upstreams.admit(access)
+    }
+
+    /// Returns whether `client` may use the server of `url`, and this node can reach it.
+    pub(super) async fn can_reach_for(&self, client: IpAddr, url: &Url) -> bool {
+        let Ok(admitted) = self.admit_lookup(client, Route::Probe, url) else { return false };
+        self.proxy.components().upstreams.is_reachable(url, &admitted).await
     }
 
     /// Admits a request that makes the node fetch a mirror list or probe a server.
     ///
     /// # Errors
     /// Fails if the access rules refuse the request.
-    pub(super) fn admit_lookup(&self, client: IpAddr, route: Route, url: &Url) -> Result<(), Fault> {
-        self.proxy.components().upstreams.check_access(Step::Serve(&AccessRequest::for_lookup(
-            Some(client),
-            route,
-            url,
-        )))
+    pub(super) fn admit_lookup(&self, client: IpAddr, route: Route, url: &Url) -> Result<Admitted, Fault> {
+        self.proxy.components().upstreams.admit(AccessRequest::for_lookup(Some(client), route, url))
     }
 }
 
-/// Returns whether this node may download a file for `peer`. If so, `requester` then works for that peer's client.
+/// Admits a download for a client of `peer`. Returns `None` if the request is malformed or refused.
 pub(super) fn admit_delegation(
     components: &SharedComponents,
     peer: NodeId,
     key: &KeyHash,
     delegation: &DelegatedDownload,
-    requester: &Requester,
-) -> bool {
+) -> Option<Admitted> {
     let source = std::str::from_utf8(&delegation.source).ok().and_then(|source| Url::parse(source).ok());
-    let Some((metadata, source)) = decode_object_metadata(key, &delegation.description).zip(source) else {
-        return false;
-    };
+    let (metadata, source) = decode_object_metadata(key, &delegation.description).zip(source)?;
     // A file's cache key has the host that the client has named, even if the source comes from a mirror list.
     let resolved = ResolvedUrl { key: metadata.url.clone(), sources: vec![source.clone()] };
     let file = NamedFile { route: Route::Proxy, named: metadata.url, resolved };
     let client = components.site.address_of_forwarded_client(peer, delegation.client.0);
     let access = file.describe(components, client, &Method::GET).sent_as(&source, &HeaderMap::new());
-    let verdict = components.upstreams.check_access(Step::ForwardForPeer(&access));
-    verdict.map(|()| requester.set_admitted_request(access)).is_ok()
+    components.upstreams.admit_for_peer(access).ok()
 }

@@ -45,7 +45,7 @@ use crate::proxy::read_ahead::ReadAheadLimiter;
 use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::repository::KnownRepositories;
 use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
-use crate::upstream::{RequestOrder, Requester, identify_client, original_parallelism};
+use crate::upstream::{RequestOrder, UnadmittedRequester, identify_client, original_parallelism};
 use crate::web::backend::NodeQueries;
 use crate::web::queries::percent_decode;
 
@@ -313,9 +313,9 @@ impl ClientConnectionState {
     }
 
     /// Returns the requester that is stored in the request's extensions, or else creates one.
-    pub(super) fn requester_for<B>(&self, request: &Request<B>) -> Requester {
+    pub(super) fn requester_for<B>(&self, request: &Request<B>) -> UnadmittedRequester {
         let client = identify_client(self.address, self.connection.number(), request.headers());
-        let new = || Requester::next_in_order(client, original_parallelism(request.headers()), &self.order);
+        let new = || UnadmittedRequester::next_in_order(client, original_parallelism(request.headers()), &self.order);
         request.extensions().get().cloned().unwrap_or_else(new)
     }
 

@@ -22,8 +22,10 @@ use crate::content::Url;
 use crate::family::RegistryPath;
 use crate::fault::Fault;
 use crate::fetch::SharedComponents;
-use crate::rules::access::{AccessRequest, Content, Route, Secret, Step, is_private_address};
-use crate::upstream::{Request, RequestBody, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse};
+use crate::rules::access::{AccessRequest, Admitted, Content, Route, Secret, is_private_address};
+use crate::upstream::{
+    Request, RequestBody, Timeouts, UnadmittedRequester, UpstreamBody, UpstreamClient, UpstreamResponse,
+};
 use crate::web::response::text_response;
 
 /// Serves one detour. Returns `None` if this node declines it, or if it is interrupted.
@@ -38,13 +40,15 @@ pub(crate) async fn serve_detour(components: &SharedComponents, peer: NodeId, st
     let access = describe_detour(components, peer, &request, &root);
     let detour = &ForwardedDetour { upstreams, request: &request, access, root };
     let stream = if request.purpose == DetourPurpose::Tunnel {
-        let open = upstreams.open_tunnel_for_peer(detour.root.host(), request.port, &hops);
-        let (mut stream, (mut tunnel, _)) = stream.accept_detour_after(&request, detour.if_permitted(open)).await?;
+        let open = async {
+            upstreams.open_tunnel_for_peer(&detour.admit().await?, detour.root.host(), request.port, &hops).await
+        };
+        let (mut stream, (mut tunnel, _)) = stream.accept_detour_after(&request, open).await?;
         tokio::io::copy_bidirectional(&mut stream, &mut tunnel).await.ok()?;
         stream
     } else {
-        let connect = upstreams.connect_for_peer(&detour.root, &hops);
-        let (mut stream, ()) = stream.accept_detour_after(&request, detour.if_permitted(connect)).await?;
+        let connect = async { upstreams.connect_for_peer(&detour.admit().await?, &detour.root, &hops).await };
+        let (mut stream, ()) = stream.accept_detour_after(&request, connect).await?;
         let service =
             service_fn(|request| async move { Ok::<_, Infallible>(into_response(detour.send(request).await)) });
         let mut server = http1::Builder::new();
@@ -81,15 +85,15 @@ struct ForwardedDetour<'a> {
 }
 
 impl ForwardedDetour<'_> {
-    async fn if_permitted<T>(&self, connect: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-        self.upstreams.check_access(Step::ForwardForPeer(&self.access))?;
+    async fn admit(&self) -> Result<Admitted, Fault> {
+        let admitted = self.upstreams.admit_for_peer(self.access.clone())?;
         let host = self.root.host();
         if self.request.needs_public_address
             && self.upstreams.resolved_addresses(host).await.into_iter().any(is_private_address)
         {
             return Err(Fault::forbidden(format!("{host} has a private address, and is not in `[upstream] hosts`")));
         }
-        connect.await
+        Ok(admitted)
     }
 
     async fn send(&self, request: http::Request<Incoming>) -> Result<UpstreamResponse, Fault> {
@@ -97,11 +101,11 @@ impl ForwardedDetour<'_> {
         let url = self.root.with_path_and_query(head.uri.path_and_query().map_or("/", |path| path.as_str()))?;
         let body = (!body.is_end_stream()).then(|| into_request_body(body));
         let access = self.describe_exchange(&head.method, &url, &head.headers, body.is_some());
-        self.upstreams.check_access(Step::ForwardForPeer(&access))?;
+        let requester = UnadmittedRequester::for_node().admitted_as(self.upstreams.admit_for_peer(access)?);
         head.headers.remove(HOST);
         // The other server applies its client's timeout, and then closes the detour.
         let timeouts = Timeouts::BUILD_TOOLS;
-        let request = Request { body, timeouts, access: Some(access), ..Request::new(head.method, url, head.headers) };
+        let request = Request { body, timeouts, ..Request::new(head.method, url, head.headers, requester) };
         self.upstreams.send_for_peer(request).await
     }
 

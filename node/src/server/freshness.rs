@@ -19,7 +19,7 @@ use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::ResolvedUrl;
 use crate::rules::access::Route;
 use crate::telemetry::Outcome;
-use crate::upstream::Requester;
+use crate::upstream::UnadmittedRequester;
 
 /// Metadata that upstream has confirmed within this time is not revalidated again. A hook's query usually follows its
 /// download immediately, and should not cost a second round trip to upstream.
@@ -102,8 +102,7 @@ impl ClientService {
             }
             _ => return Err(Fault::bad_request("the path does not end with the path of a repository's metadata")),
         };
-        let requester = Requester::default();
-        self.admit(client, &Method::HEAD, &file, &requester)?;
+        let requester = UnadmittedRequester::for_node().admitted_as(self.admit(client, &Method::HEAD, &file)?);
         let url = file.upstream_url();
         let ResolvedUrl { key, sources } = file.resolved;
         let classification = classify_url(&key);

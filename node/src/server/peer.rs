@@ -31,7 +31,7 @@ use crate::fetch::{ContentForPeer, Fetcher, PeerReader, RELAY_PIECE_BYTES, Relay
 use crate::os::clock::Clock;
 use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::telemetry::Telemetry;
-use crate::upstream::{ClientId, Parallelism, Requester};
+use crate::upstream::{ClientId, Parallelism, UnadmittedRequester};
 
 /// Maximum number of bytes that are written to a peer in one call.
 const PEER_WRITE_BYTES_MAX: u64 = 256 * 1024;
@@ -189,16 +189,15 @@ impl PeerTransferService {
             Some(delegation) if is_workstation => ClientId::WorkstationRun(peer, delegation.run.0),
             _ => ClientId::Peer(peer),
         };
-        let requester = Requester::for_client(client, Parallelism::Unchanged);
+        let requester = UnadmittedRequester::for_client(client, Parallelism::Unchanged);
         let _presence = requester.presence();
         let mut content = pin!(async {
             match &request.delegation.0 {
-                Some(delegation)
-                    if !admit_delegation(self.0.fetcher.components(), peer, &key, delegation, &requester) =>
-                {
-                    Ok(ContentForPeer::Nothing)
-                }
                 Some(delegation) => {
+                    let Some(admitted) = admit_delegation(self.0.fetcher.components(), peer, &key, delegation) else {
+                        return Ok(ContentForPeer::Nothing);
+                    };
+                    let requester = requester.admitted_as(admitted);
                     self.0.fetcher.fetch_for_other_zone(&key, delegation, &requester, is_workstation).await
                 }
                 None => {

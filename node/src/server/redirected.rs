@@ -18,7 +18,7 @@ use crate::fetch::read_small_response;
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
 use crate::rules::access::Route;
-use crate::upstream::{NextHop, Request, Timeouts, UpstreamResponse};
+use crate::upstream::{NextHop, Request, UpstreamResponse};
 use crate::web::endpoint::Endpoint;
 
 /// Limits the probes that run at the same time. A probe outlives its request, and a client can invent host names.
@@ -113,8 +113,8 @@ impl ClientService {
         let probe = tasks::spawn("probe whether a host is a node", async move {
             let _permit = permit;
             let (host, headers) = (probe_url.host().to_owned(), HeaderMap::new());
-            let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
-            let request = Request { timeouts, ..Request::new(Method::GET, probe_url, headers) };
+            let requester = upstreams.requester_for_node(&probe_url, &probe_url);
+            let request = Request::new(Method::GET, probe_url, headers, requester);
             let is_node = is_node_health_response(upstreams.send(request).await.ok()?).await?;
             hosts.0.insert(host, (clock.now(), is_node));
             Some(is_node)

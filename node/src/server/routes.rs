@@ -271,11 +271,16 @@ impl ClientService {
                 "Repositories support only GET and HEAD.\n",
             )));
         }
-        self.admit_lookup(recorder.client().address, Route::MirrorList, list)?;
+        let admitted = self.admit_lookup(recorder.client().address, Route::MirrorList, list)?;
         let repo = self.mirror_lists.repository_for_mirror_list(list).await?;
         let has_opted_out = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "countme=0"));
         if matches!(rest, "/" | metalink::REPOMD_PATH) && !has_opted_out {
-            self.countme.send_weekly_countme(list, recorder.client().address, request.headers().get(USER_AGENT));
+            self.countme.send_weekly_countme(
+                list,
+                &admitted,
+                recorder.client().address,
+                request.headers().get(USER_AGENT),
+            );
         }
         let resolved = repo.resolve_path(rest)?;
         if rest == "/" {
@@ -341,7 +346,7 @@ impl ClientService {
         port: u16,
     ) -> Result<ProxyResponse, Fault> {
         let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, port, Content::Other);
-        self.proxy.components().upstreams.check_access(Step::Serve(&access))?;
+        let admitted = self.proxy.components().upstreams.admit(access)?;
         self.proxy.check_for_forwarding_loop(request.headers())?;
         let Some(slot) = self.client_quota.try_acquire(client).zip(self.tunnel_slots.clone().try_acquire_owned().ok())
         else {
@@ -352,7 +357,7 @@ impl ClientService {
             .proxy
             .components()
             .upstreams
-            .open_tunnel(&access, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect)
+            .open_tunnel(&admitted, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect)
             .await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
@@ -415,8 +420,8 @@ impl ClientService {
     ) -> Result<(ClientRequest, Option<Incoming>), Fault> {
         recorder
             .set_request_target(RequestTarget::Url(url.clone()), self.repos.classify(&file.resolved.key).class.into());
-        let requester = recorder.client().requester_for(&request);
-        self.admit(recorder.client().address, request.method(), &file, &requester)?;
+        let admitted = self.admit(recorder.client().address, request.method(), &file)?;
+        let requester = recorder.client().requester_for(&request).admitted_as(admitted);
         recorder.presence = Some(requester.presence());
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
             .map(RequestLineRef::to_owned_request_line);

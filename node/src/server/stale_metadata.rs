@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
 use super::client::ClientService;
-use crate::content::Url;
 use crate::family::package_manager_for_user_agent;
 use crate::proxy::{ClientRequest, ProxyResponse};
+use crate::repository::ResolvedUrl;
 use crate::repository::root;
 use crate::rules::access::Route;
 use crate::rules::packages::RequestDirectives;
@@ -118,15 +118,15 @@ impl ClientService {
                 components.upstreams.has_any_mirror_file(&mirrors, headers, requester).await != Some(true)
             }
             StaleVerdict::ServeIfUplinkIsDown => {
-                components.upstreams.is_uplink_down(&request.url, &self.mirrors_in_use()).await
+                components.upstreams.is_uplink_down(&request.url, &self.mirrors_in_use(), requester).await
             }
         }
     }
 
     /// Returns the upstream URLs of the known top-level metadata, beginning with the most recently requested.
-    fn mirrors_in_use(&self) -> Vec<Url> {
+    fn mirrors_in_use(&self) -> Vec<ResolvedUrl> {
         let mut repositories = self.proxy.components().options.generations.top_level_requests();
         repositories.sort_unstable_by_key(|(_, requested_at)| Reverse(*requested_at));
-        repositories.iter().flat_map(|(url, _)| self.repos.resolve(url).sources).collect()
+        repositories.iter().map(|(url, _)| self.repos.resolve(url)).collect()
     }
 }

@@ -164,7 +164,7 @@ impl RepositorySnapshots {
             }
             let newest = self.requirement(url, classification, None, original.directives).await;
             if let Some(digest) = current.expected.digest().filter(|digest| newest.expected.digest() == Some(digest)) {
-                let sources = self.components().options.append_known_mirrors(url, sources.to_vec());
+                let sources = self.components().append_known_mirrors(url, sources.to_vec());
                 let are_distrusted =
                     || sources.iter().all(|source| self.components().has_sent_wrong_content(source, Some(digest)));
                 if self.recorded_mismatch(url, &current.expected) == Some(FileMismatch::AllMirrorsTried)

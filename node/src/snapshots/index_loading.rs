@@ -23,7 +23,6 @@ use crate::os::tasks;
 use crate::repository::ListedFile;
 use crate::rules::FetchPurpose;
 use crate::store::CacheEntry;
-use crate::upstream::Requester;
 
 /// How long a request for a package waits for the package index. apt and dnf wait 30 seconds for a response.
 /// After the timeout, the package is downloaded, and the index continues to load for later requests.
@@ -215,8 +214,10 @@ impl RepositorySnapshots {
 
     /// Downloads and parses a package index. Unless a client is waiting, the download uses only spare bandwidth.
     async fn load_index(&self, index: &ListedFile, is_awaited: bool) {
-        let requester = if is_awaited { Requester::default() } else { Requester::extra_work() };
-        let fetch = FetchRequest { requester, ..self.fetch_for_listed_file(index, false) };
+        let mut fetch = self.fetch_for_listed_file(index, false);
+        if !is_awaited {
+            fetch.requester = fetch.requester.to_extra_work();
+        }
         if let Some(entry) = self.find_or_download(&fetch).await {
             self.fetcher.parse_metadata_if_new(&fetch.url, &entry).await;
         }

@@ -113,7 +113,7 @@ impl IcpResponder {
 
     async fn response_for(&self, url: &Url) -> IcpResponse {
         let key = self.repos.resolve(url).key;
-        if !super::is_permitted(&self.proxy, &self.repos, url) {
+        if super::admit(&self.proxy, &self.repos, url).is_none() {
             // Squid would pass this node's 403 on to its client.
             return IcpResponse::MissNoFetch;
         }

@@ -13,6 +13,7 @@ use crate::family::{ContentClass, classify_url};
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, Proxy};
 use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
+use crate::upstream::Requester;
 
 /// The prefix of digest-based store IDs. The host cannot exist (RFC 2606 section 2), so these IDs never collide with
 /// real URLs.
@@ -28,9 +29,7 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, ur
     if !matches!(classify_url(url).class, ContentClass::MutableMetadata | ContentClass::ImmutableMetadata) {
         return;
     }
-    if !super::is_permitted(proxy, repos, url) {
-        return;
-    }
+    let Some(admitted) = super::admit(proxy, repos, url) else { return };
     let Ok(permit) = BACKGROUND_FETCHES.try_acquire() else { return };
     let ResolvedUrl { key, sources } = repos.resolve(url);
     let (method, headers) = (Method::GET, HeaderMap::new());
@@ -42,7 +41,7 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, ur
         headers,
         line: None,
         client: None,
-        requester: Default::default(),
+        requester: Requester::for_all_clients(&admitted),
     };
     let proxy = proxy.clone();
     // Discard the response, because the metadata only needs to be cached. The download runs in its own task, so it

@@ -1,12 +1,12 @@
-//! Applies the access rules. A client's request is admitted once, and its facts then accompany all upstream requests
+//! Applies the access rules. A request is admitted once, and its facts then accompany all upstream requests
 //! that it causes.
 
-use http::{HeaderMap, Method};
+use http::HeaderMap;
 
-use super::{Request, Requester, UpstreamClient};
+use super::{Request, Requester, UnadmittedRequester, UpstreamClient};
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::rules::access::{AccessRequest, Content, Route, Step};
+use crate::rules::access::{AccessRequest, Admitted, Content, Route, Step};
 
 impl UpstreamClient {
     /// # Errors
@@ -25,31 +25,46 @@ impl UpstreamClient {
         if self.0.connector.has_uplink() { Ok(()) } else { self.check_access(Step::SendToPeer(&access)) }
     }
 
-    /// Returns whether another node may download `url` for this one.
-    pub fn may_send_to_peer(&self, url: &Url) -> bool {
-        self.check_access(Step::SendToPeer(&own_work(&Method::GET, url).sent_as(url, &HeaderMap::new()))).is_ok()
+    /// Admits a request of this node or of its own client.
+    ///
+    /// # Errors
+    /// Fails with `DestinationForbidden` if the access rules refuse the request.
+    pub fn admit(&self, request: AccessRequest) -> Result<Admitted, Fault> {
+        self.0.connector.access_rules.admit(request).map_err(Fault::forbidden)
     }
-}
 
-impl Requester {
-    /// Records the request for which this requester works, after the access rules have permitted it.
-    pub fn set_admitted_request(&self, access: AccessRequest) {
-        self.work.access.get_or_init(|| access);
+    /// Admits a request for which a peer needs this node's uplink.
+    ///
+    /// # Errors
+    /// The same as for [`Self::admit`].
+    pub fn admit_for_peer(&self, request: AccessRequest) -> Result<Admitted, Fault> {
+        self.0.connector.access_rules.admit_for_peer(request).map_err(Fault::forbidden)
+    }
+
+    /// Returns the requester for the node's own work on the file with the cache key `key`. If the access rules refuse that
+    /// work, all its upstream requests fail. The file can still be copied from a peer, as a drain requires.
+    pub fn requester_for_node(&self, key: &Url, source: &Url) -> Requester {
+        let admission = self.0.connector.access_rules.admit(AccessRequest::for_node(key, source));
+        UnadmittedRequester::for_node().with_admission(admission)
+    }
+
+    /// Returns whether the node may download the file with the cache key `key` although no client has requested it.
+    pub fn permits_own_work_on(&self, key: &Url) -> bool {
+        self.check_access(Step::Serve(&AccessRequest::for_lookup(None, Route::Node, key))).is_ok()
+    }
+
+    /// Returns whether another node may download the file with the cache key `key` from `source` for this one.
+    pub fn may_send_to_peer(&self, key: &Url, source: &Url) -> bool {
+        let access = AccessRequest::for_node(key, source).sent_as(source, &HeaderMap::new());
+        self.check_access(Step::Serve(&access)).is_ok() && self.check_access(Step::SendToPeer(&access)).is_ok()
     }
 }
 
 impl Request {
-    /// Returns the facts about this request, and fixes them, so that a redirect or a registry's token changes nothing.
-    pub(super) fn settle_access(&mut self) -> &AccessRequest {
-        self.access.get_or_insert_with(|| {
-            let admitted = self.requester.work.access.get().cloned();
-            let access = admitted.unwrap_or_else(|| own_work(&self.method, &self.url));
-            let content = if self.body.is_some() { Content::Other } else { access.content };
-            AccessRequest { content, ..access }.sent_as(&self.url, &self.headers)
-        })
+    /// Returns this request's admission, and fixes its facts, so that a redirect or a registry's token changes nothing.
+    pub(super) fn settle_access(&mut self) -> Result<Admitted, Fault> {
+        let admitted = self.requester.admission()?.sent_as(&self.url, &self.headers, self.body.is_some());
+        self.requester = self.requester.admitted_as(admitted.clone());
+        Ok(admitted)
     }
-}
-
-fn own_work(method: &Method, url: &Url) -> AccessRequest {
-    AccessRequest::new(None, Route::Node, method, url, url)
 }

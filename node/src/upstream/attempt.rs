@@ -26,7 +26,7 @@ use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::family::{ContentClass, ExpectedChecksum, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
-use crate::rules::access::AccessRequest;
+use crate::rules::access::Admitted;
 
 /// Whose request the node sends. Only its own requests wait for the limiter of their host. Any other stands for one
 /// connection that its sender would have opened itself.
@@ -51,7 +51,7 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) timeouts: Timeouts,
     pub(super) requester: &'a Requester,
     pub(super) checksum: Option<&'a ExpectedChecksum>,
-    access: &'a AccessRequest,
+    access: &'a Admitted,
     sender: Sender,
 }
 
@@ -92,8 +92,8 @@ impl UpstreamClient {
         mut request: Request,
         sender: Sender,
     ) -> Result<UpstreamResponse, Fault> {
-        let access = request.settle_access().clone();
-        let Request { method, url, mut headers, body, timeouts, requester, checksum, access: _ } = request;
+        let access = request.settle_access()?;
+        let Request { method, url, mut headers, body, timeouts, requester, checksum } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
@@ -235,7 +235,7 @@ impl UpstreamClient {
         let own = self.connect(request, ticket, offers_http2, dialled, dial).boxed();
         let use_detour = |connection| self.send_on_detour(request, connection).boxed();
         let result = self.0.connector.own_route_or_detour(detour, dial, own, use_detour, |it| usability(it)).await;
-        if !request.access.is_private() {
+        if !request.access.facts().is_private() {
             self.update_detour_alarm(request.url, &result);
         }
         match result? {
@@ -315,7 +315,7 @@ impl UpstreamClient {
             host,
             port,
             purpose,
-            access,
+            access: access.facts(),
             requester,
             timeout: timeouts.connect,
         })
@@ -381,7 +381,7 @@ impl UpstreamClient {
             return Err(Fault { retry: RetryPolicy::SameSource, ..fault });
         }
         // Keep trying, but mark the host as down, so that other clients get a cached version without waiting.
-        if !request.access.is_private() || !self.0.connector.has_other_servers() {
+        if !request.access.facts().is_private() || !self.0.connector.has_other_servers() {
             self.record_host_failure(url, request.access, head.headers().clone(), &fault);
         }
         connecting.await

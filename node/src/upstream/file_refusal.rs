@@ -96,8 +96,7 @@ impl UpstreamClient {
             let mut headers = refused.head.headers().clone();
             headers::keep_only_health_probe_headers(&mut headers);
             headers.extend(range.map(|range| (RANGE, range)));
-            let request =
-                Request { requester: refused.requester.clone(), ..Request::new(method, url.clone(), headers) };
+            let request = Request::new(method, url.clone(), headers, refused.requester.clone());
             match timeout(CHECK_TIMEOUT, self.send_and_validate_response(request, Sender::Client)).await {
                 Ok(Ok(response)) if response.status.as_u16() < 400 => return true,
                 Ok(Ok(response)) if !is_overload_status(response.status) => {}

@@ -12,12 +12,12 @@ use tokio::sync::Semaphore;
 
 use super::attempt::detach_headers_from_read_buffer;
 use super::records::{HEALTH_RECORD_TTL, HealthRecordKey, HealthRecordScope, ServerHealth};
-use super::{NextHop, Request, UpstreamClient, UpstreamResponse, headers, parent};
+use super::{NextHop, Request, Requester, UpstreamClient, UpstreamResponse, headers, parent};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
-use crate::rules::access::{AccessRequest, Route};
+use crate::rules::access::{AccessRequest, Admitted};
 use crate::rules::quirks;
 
 /// How long `is_reachable` waits for an upstream host to respond. The time is short because the script with which apt
@@ -91,7 +91,7 @@ impl UpstreamClient {
     /// Returns whether this URL's host is reachable. Sends a HEAD request unless the host has recently responded or
     /// failed. If the response takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was
     /// down the last time.
-    pub async fn is_reachable(&self, url: &Url) -> bool {
+    pub async fn is_reachable(&self, url: &Url, admitted: &Admitted) -> bool {
         if self.known_outage_error(url).is_some() {
             return false;
         }
@@ -102,7 +102,7 @@ impl UpstreamClient {
         {
             return true;
         }
-        if let Some(probe) = self.join_or_start_reachability_probe(url)
+        if let Some(probe) = self.join_or_start_reachability_probe(url, admitted)
             && let Ok(is_reachable) = tokio::time::timeout(REACHABILITY_TIMEOUT, probe).await
         {
             return is_reachable;
@@ -111,21 +111,28 @@ impl UpstreamClient {
     }
 
     /// Probes this URL's host now if it counts as down, and waits briefly until the result is recorded.
-    pub async fn probe_host_if_down(&self, url: &Url) {
+    pub async fn probe_host_if_down(&self, url: &Url, requester: &Requester) {
         let is_down = self.health_record_keys_for(url).any(|host| self.0.records.fault_if_host_down(&host).is_some());
-        if is_down && let Some(probe) = self.join_or_start_reachability_probe(url) {
+        if is_down
+            && let Ok(admitted) = requester.admission()
+            && let Some(probe) = self.join_or_start_reachability_probe(url, admitted)
+        {
             let _ = tokio::time::timeout(REACHABILITY_TIMEOUT, probe).await;
         }
     }
 
     /// Returns the probe of this URL's host, or `None` if too many hosts are being probed. The probe outlives its
     /// callers, so that its result is recorded.
-    pub(super) fn join_or_start_reachability_probe(&self, url: &Url) -> Option<Shared<BoxFuture<'static, bool>>> {
+    pub(super) fn join_or_start_reachability_probe(
+        &self,
+        url: &Url,
+        admitted: &Admitted,
+    ) -> Option<Shared<BoxFuture<'static, bool>>> {
         let (mut probes, host) = (self.0.reachability_probes.lock(), host_and_port(url));
         if !probes.contains_key(&host) && probes.len() < REACHABILITY_PROBES_MAX {
             let (upstreams, key) = (self.clone(), host.clone());
-            let access = Some(AccessRequest::for_lookup(None, Route::Probe, url));
-            let request = Request { access, ..Request::new(Method::HEAD, url.clone(), HeaderMap::new()) };
+            let request =
+                Request::new(Method::HEAD, url.clone(), HeaderMap::new(), Requester::for_all_clients(admitted));
             let probe = tasks::spawn("check whether a host is reachable", async move {
                 let is_reachable = upstreams.send(request).await.is_ok();
                 upstreams.0.reachability_probes.lock().remove(&key);
@@ -174,7 +181,7 @@ impl UpstreamClient {
         host: HealthRecordKey,
         since: Timestamp,
         url: Url,
-        access: AccessRequest,
+        admitted: Admitted,
         headers: HeaderMap,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
@@ -189,11 +196,11 @@ impl UpstreamClient {
                 let mut headers = headers.clone();
                 headers.extend(range.map(|range| (RANGE, range)));
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
-                let request = Request { access: Some(access.clone()), ..Request::new(method, url.clone(), headers) };
+                let request = Request::new(method, url.clone(), headers, Requester::for_all_clients(&admitted));
                 let _permit = CONCURRENT_PROBE_PERMITS.acquire().await;
                 if let Err(fault) = self.send_and_record_health(request, true).await {
                     tracing::debug!(host = host.1, %fault, "the upstream host is still unreachable");
-                    if self.may_be_reachable_through_peer(&url, &access, &fault) {
+                    if self.may_be_reachable_through_peer(&url, admitted.facts(), &fault) {
                         return self.0.records.remove(&host);
                     }
                 }
@@ -234,8 +241,9 @@ impl UpstreamClient {
         fault.no_peer_reason.is_some() && (access.is_private() || !self.has_own_route(url.host(), url.port()))
     }
 
-    pub(super) fn record_host_failure(&self, url: &Url, access: &AccessRequest, mut headers: HeaderMap, fault: &Fault) {
+    pub(super) fn record_host_failure(&self, url: &Url, admitted: &Admitted, mut headers: HeaderMap, fault: &Fault) {
         use Cause::*;
+        let access = admitted.facts();
         let is_no_connection = super::detour::is_no_connection(fault);
         if !is_no_connection && !matches!(fault.cause, Tls { .. } | Parent { .. } | NoResponse { .. }) {
             return;
@@ -250,10 +258,9 @@ impl UpstreamClient {
         if let Some(since) = self.0.records.record_failure(&host, fault, url) {
             headers::keep_only_health_probe_headers(&mut headers);
             detach_headers_from_read_buffer(&mut headers);
-            let access = AccessRequest { client: None, ..access.clone() };
             tasks::spawn(
                 "probe an unreachable host",
-                self.clone().probe_until_up(host, since, url.clone(), access, headers),
+                self.clone().probe_until_up(host, since, url.clone(), admitted.clone(), headers),
             );
         }
     }

@@ -67,7 +67,7 @@ pub use limiter::{ClientId, Parallelism, SMALL_FILE_BYTES_MAX};
 pub use order::RequestOrder;
 pub use redirect::resolve_reference;
 pub use registries::registry_key;
-pub use requester::{ClientPresence, Requester};
+pub use requester::{ClientPresence, Requester, UnadmittedRequester};
 pub use stream::UpstreamStream;
 
 use crate::cluster::site::DetourPurpose;
@@ -77,7 +77,7 @@ use crate::family::ExpectedChecksum;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
-use crate::rules::access::{AccessRequest, AccessRules};
+use crate::rules::access::{AccessRules, Admitted};
 use crate::telemetry::status::UpstreamLimit;
 use attempt::Sender;
 use connect::{ConnectDeadline, Connector};
@@ -135,40 +135,20 @@ pub struct Request {
     pub requester: Requester,
     /// The digest and size of the requested file, if they are known. They allow the file to be pipelined.
     pub checksum: Option<ExpectedChecksum>,
-    /// The facts for the access rules. By default they come from the requester, the URL and the headers.
-    pub access: Option<AccessRequest>,
 }
 
 impl Request {
-    /// Creates a request of the node itself, with no body and the same timeouts as a package manager.
-    pub fn new(method: Method, url: Url, headers: HeaderMap) -> Self {
+    /// Creates a request with no body and the same timeouts as a package manager.
+    pub fn new(method: Method, url: Url, headers: HeaderMap, requester: Requester) -> Self {
         let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
-        Self {
-            method,
-            url,
-            headers,
-            body: None,
-            timeouts,
-            requester: Requester::default(),
-            checksum: None,
-            access: None,
-        }
+        Self { method, url, headers, body: None, timeouts, requester, checksum: None }
     }
 
     /// Copies the request for another attempt. The body cannot be replayed and is omitted.
     fn clone_without_body(&self) -> Self {
         let (method, url, headers) = (self.method.clone(), self.url.clone(), self.headers.clone());
         let (requester, checksum) = (self.requester.clone(), self.checksum.clone());
-        Self {
-            method,
-            url,
-            headers,
-            body: None,
-            timeouts: self.timeouts,
-            requester,
-            checksum,
-            access: self.access.clone(),
-        }
+        Self { method, url, headers, body: None, timeouts: self.timeouts, requester, checksum }
     }
 }
 
@@ -330,12 +310,12 @@ impl UpstreamClient {
         mut request: Request,
         is_own_request: bool,
     ) -> Result<UpstreamResponse, Fault> {
-        let (url, headers, access) = (request.url.clone(), request.headers.clone(), request.settle_access().clone());
+        let (url, headers, access) = (request.url.clone(), request.headers.clone(), request.settle_access()?);
         let sender = if is_own_request { Sender::Node } else { Sender::Client };
         let result = self.send_and_validate_response(request, sender).await;
         match &result {
             Ok(response) if is_own_request || !is_overload_status(response.status) => {
-                self.record_host_response(&url, &access, response)
+                self.record_host_response(&url, access.facts(), response)
             }
             Err(fault) if is_own_request || !matches!(fault.cause, Cause::NoResponse { .. }) => {
                 self.record_host_failure(&url, &access, headers, fault);
@@ -368,7 +348,7 @@ impl UpstreamClient {
         if self.0.records.fault_if_host_down(&(HealthRecordScope::Host, host_and_port(&request.url))).is_some() {
             request.timeouts.connect = request.timeouts.connect.min(DOWN_HOST_CONNECT_TIMEOUT);
         }
-        request.settle_access();
+        request.settle_access()?;
         let mut visited = vec![request.url.clone()];
         let mut redirect = None;
         loop {
@@ -410,12 +390,15 @@ impl UpstreamClient {
     /// Fails if no connection is established within `timeout`.
     pub async fn open_tunnel(
         &self,
-        access: &AccessRequest,
+        admitted: &Admitted,
         loop_headers: &HeaderMap,
         timeout: Duration,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
-        let (host, port, requester, dial) =
-            (&*access.host, access.port, &Requester::default(), &DialProgress::default());
+        let access = admitted.facts();
+        let host = &*access.host;
+        let port = access.port;
+        let requester = &UnadmittedRequester::for_node().admitted_as(admitted.clone());
+        let dial = &DialProgress::default();
         let own = self.open_own_tunnel(requester, host, port, loop_headers, dial, timeout).boxed();
         let detour = Some(Detour { host, port, purpose: DetourPurpose::Tunnel, access, requester, timeout });
         let opened =

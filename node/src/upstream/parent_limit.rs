@@ -38,7 +38,7 @@ impl UpstreamClient {
     ) -> Result<(T, Ticket), Fault> {
         let queue = &self.0.parent_queue;
         // The proxy's limit applies to every connection alike, as a host's limit does to extra work.
-        let ticket = queue.enqueue(RequestProfile::default(), &Requester::extra_work());
+        let ticket = queue.enqueue(RequestProfile::default(), &requester.to_extra_work());
         let (mut progress, mut deadline) = (queue.progress(), Instant::now() + timeout);
         let (mut denials, mut has_closed_idle_connections, mut was_at_limit) = (0, false, false);
         loop {

@@ -12,7 +12,8 @@ use super::{NextHop, Request, Requester, UpstreamClient, host_and_port, package_
 use crate::content::Url;
 use crate::fault::Cause;
 use crate::os::tasks;
-use crate::rules::access::{AccessRequest, Route, is_private_address};
+use crate::repository::ResolvedUrl;
+use crate::rules::access::{AccessRequest, Admitted, Route, is_private_address};
 
 /// The client has usually waited five seconds for its own mirror already, and pacman gives up after ten.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,18 +22,24 @@ const PROBED_SERVERS_MAX: usize = 8;
 
 impl UpstreamClient {
     /// Returns whether neither the server of `failed` nor the other servers in `known` can be reached. Without another
-    /// server, the uplink is not known to be down.
-    pub async fn is_uplink_down(&self, failed: &Url, known: &[Url]) -> bool {
+    /// server, the uplink is not known to be down. `requester` has requested `failed`.
+    pub async fn is_uplink_down(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> bool {
+        let Ok(failed_admission) = requester.admission() else { return false };
         let mut servers = BTreeSet::from([host_and_port(failed)]);
-        let mut others: Vec<&Url> = known.iter().filter(|url| servers.insert(host_and_port(url))).collect();
+        let mut others = Vec::new();
+        for ResolvedUrl { key, sources } in known {
+            let Ok(admitted) = self.admit(AccessRequest::for_lookup(None, Route::Probe, key)) else { continue };
+            let new = sources.iter().filter(|url| servers.insert(host_and_port(url)));
+            others.extend(new.map(|url| (url, admitted.clone())));
+        }
         if others.is_empty() {
             return false;
         }
-        others.sort_by_cached_key(|url| self.is_server_down(url));
+        others.sort_by_cached_key(|(url, _)| self.is_server_down(url));
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let probed = others.into_iter().take(PROBED_SERVERS_MAX).chain([failed]);
+        let probed = others.into_iter().take(PROBED_SERVERS_MAX).chain([(failed, failed_admission.clone())]);
         let mut probes: FuturesUnordered<_> =
-            probed.map(|url| self.shows_working_uplink(url, failed, deadline)).collect();
+            probed.map(|(url, admitted)| self.shows_working_uplink(url, admitted, failed, deadline)).collect();
         let mut unreachable_servers = 0;
         while let Some(result) = probes.next().await {
             match result {
@@ -46,12 +53,18 @@ impl UpstreamClient {
 
     /// Returns whether the server of `url` is reached before `deadline`. Returns `None` for a server on the site's own
     /// network, which shows nothing about the route to `failed`.
-    async fn shows_working_uplink(&self, url: &Url, failed: &Url, deadline: Instant) -> Option<bool> {
+    async fn shows_working_uplink(
+        &self,
+        url: &Url,
+        admitted: Admitted,
+        failed: &Url,
+        deadline: Instant,
+    ) -> Option<bool> {
         if self.is_server_down(url) {
             return Some(false);
         }
         // The probe outlives the deadline, so that its failure is recorded and the next client need not wait.
-        let probe = tasks::spawn("probe the uplink", self.clone().reaches_server(url.clone()));
+        let probe = tasks::spawn("probe the uplink", self.clone().reaches_server(url.clone(), admitted));
         let Ok(Ok(true)) = timeout_at(deadline, probe).await else { return Some(false) };
         if self.is_internal(url, deadline).await && !self.is_internal(failed, deadline).await {
             return None;
@@ -64,10 +77,10 @@ impl UpstreamClient {
         addresses.into_iter().any(is_private_address)
     }
 
-    async fn reaches_server(self, url: Url) -> bool {
+    async fn reaches_server(self, url: Url, admitted: Admitted) -> bool {
         let has_proxy = self.0.connector.parent_proxy_for(url.host()).is_some();
-        let access = Some(AccessRequest::for_lookup(None, Route::Probe, &url));
-        match self.send(Request { access, ..Request::new(Method::HEAD, url, HeaderMap::new()) }).await {
+        let request = Request::new(Method::HEAD, url, HeaderMap::new(), Requester::for_all_clients(&admitted));
+        match self.send(request).await {
             // A proxy reports its own failure to connect as a server error.
             Ok(response) => matches!(response.via, NextHop::Direct(_)) || !response.status.is_server_error(),
             // The server has accepted the connection before closing it.
@@ -85,8 +98,8 @@ impl UpstreamClient {
     ) -> Option<bool> {
         let mut probes = FuturesUnordered::new();
         for url in urls.iter().filter(|url| !self.is_server_down(url)).take(PROBED_SERVERS_MAX) {
-            let request = Request::new(Method::HEAD, url.clone(), package_manager_user_agent(client_headers));
-            let request = Request { requester: requester.clone(), ..request };
+            let headers = package_manager_user_agent(client_headers);
+            let request = Request::new(Method::HEAD, url.clone(), headers, requester.clone());
             probes.push(timeout(PROBE_TIMEOUT, self.fetch(request)));
         }
         let mut has_file = None;

@@ -21,12 +21,12 @@ use quick_cache::sync::Cache;
 
 use super::health::{host_and_port, parse_retry_after};
 use super::records::{HealthRecordKey, HealthRecordScope, ServerHealth};
-use super::{Request, Timeouts, UpstreamClient, UpstreamResponse, redirect};
+use super::{Request, Requester, Timeouts, UpstreamClient, UpstreamResponse, redirect};
 use crate::content::{KeyHash, Url};
 use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
-use crate::rules::access::AccessRequest;
+use crate::rules::access::Admitted;
 
 const TRACKED_REGISTRIES_MAX: usize = 256;
 
@@ -119,7 +119,9 @@ impl UpstreamClient {
         let tokens = &self.0.tokens;
         let cached = tokens.servers.get(&scope.registry);
         let token = match &cached {
-            Some(server) => self.anonymous_token_for(&scope, server, request.timeouts, request.access.clone()).await?,
+            Some(server) => {
+                self.anonymous_token_for(&scope, server, request.timeouts, request.requester.admission()?).await?
+            }
             None => None,
         };
         let mut response = self.send_to_registry(request.clone_without_body(), token.as_deref()).await?;
@@ -139,7 +141,7 @@ impl UpstreamClient {
             let _ = response.body.buffer_whole_body().await;
         }
         response.body.leave_queue();
-        match self.anonymous_token_for(&scope, &server, request.timeouts, request.access.clone()).await? {
+        match self.anonymous_token_for(&scope, &server, request.timeouts, request.requester.admission()?).await? {
             Some(token) => {
                 drop(response);
                 self.send_to_registry(request, Some(&token)).await
@@ -213,14 +215,15 @@ impl UpstreamClient {
         scope: &TokenScope,
         server: &TokenServer,
         timeouts: Timeouts,
-        access: Option<AccessRequest>,
+        admitted: &Admitted,
     ) -> Result<Option<Arc<RegistryToken>>, Fault> {
         let (tokens, now) = (&self.0.tokens.tokens, self.0.clock.now());
         tokens.remove_if(scope, |token| token.expires <= now);
         let fetch_token = async {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
             let url = server.token_url_for_repository(&scope.repository);
-            let request = Request { timeouts, access, ..Request::new(Method::GET, url, headers) };
+            let request =
+                Request { timeouts, ..Request::new(Method::GET, url, headers, Requester::for_all_clients(admitted)) };
             let response = self.fetch_boxed(request).await.map_err(Some)?;
             match response.status.as_u16() {
                 200 => read_token_response(response, now).await.map(Arc::new).map_err(Some),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,18 +16,23 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::limiter::{ClientId, Parallelism, RequestId, TICK, Waiter, count};
 use super::order::{PlaceInOrder, RequestOrder};
 use super::queue::HostQueue;
-use crate::rules::access::AccessRequest;
+use crate::fault::Fault;
+use crate::rules::access::Admitted;
 
 /// The longest wait for upstream if there is a fallback. apt and dnf give up after 30 seconds without a response.
 const WAIT_WITH_FALLBACK_MAX: Duration = Duration::from_secs(25);
 
-/// The party for which upstream requests are sent, by default the node itself. Clones share their state, so one value
-/// follows all requests for one file.
+/// The party for which upstream requests are sent, with the verdict of the access rules. Clones share their state, so
+/// one value follows all requests for one file.
 #[derive(Clone)]
-pub struct Requester {
+pub struct Requester<A = Result<Admitted, String>> {
     interest: Arc<Mutex<Interest>>,
     pub(super) work: Arc<UpstreamWork>,
+    admission: A,
 }
+
+/// A party that has its place in an order and can wait for the work of others, but cannot send a request.
+pub type UnadmittedRequester = Requester<()>;
 
 /// A requester's client, and the work for which that client waits: the requester's own, and any that it has joined.
 struct Interest {
@@ -40,8 +45,6 @@ struct Interest {
 pub(super) struct UpstreamWork {
     pub(super) links: Mutex<WorkLinks>,
     pub(super) place: PlaceInOrder,
-    /// The client's request that the access rules have admitted. It is unset for the node's own work.
-    pub(super) access: OnceLock<AccessRequest>,
     progress: watch::Sender<WorkProgress>,
     /// The time of the last sign that upstream is working on the requests.
     active_at: Mutex<Option<Instant>>,
@@ -123,13 +126,12 @@ impl UpstreamWork {
     }
 }
 
-impl Default for Requester {
-    fn default() -> Self {
+impl UnadmittedRequester {
+    /// Creates a requester whose requests are the node's own demand.
+    pub fn for_node() -> Self {
         Self::for_client(ClientId::Node, Parallelism::Unchanged)
     }
-}
 
-impl Requester {
     /// Creates a requester whose requests are demand, as far as the client's parallelism allows.
     pub fn for_client(client: ClientId, parallelism: Parallelism) -> Self {
         Self::new(Some(Waiter { client, parallelism, is_early: false }), PlaceInOrder::default())
@@ -140,19 +142,45 @@ impl Requester {
         Self::new(Some(Waiter { client, parallelism, is_early: false }), order.next_place())
     }
 
-    /// Creates a requester whose requests use only the connections that demand leaves, until a client joins them.
-    pub fn extra_work() -> Self {
-        Self::new(None, PlaceInOrder::default())
-    }
-
     fn new(waiter: Option<Waiter>, place: PlaceInOrder) -> Self {
         let work = Arc::new(UpstreamWork { place, ..UpstreamWork::default() });
         work.replace_waiter(None, waiter);
-        Self { interest: Arc::new(Mutex::new(Interest { waiter, works: vec![work.clone()] })), work }
+        Self { interest: Arc::new(Mutex::new(Interest { waiter, works: vec![work.clone()] })), work, admission: () }
+    }
+}
+
+impl Requester {
+    /// Creates a requester for work that the node does for all its clients because of the `admitted` request.
+    pub fn for_all_clients(admitted: &Admitted) -> Self {
+        UnadmittedRequester::for_node().admitted_as(admitted.for_all_clients())
+    }
+
+    /// Creates a requester with the same admission, whose requests use only the connections that demand leaves, until a
+    /// client joins them.
+    #[must_use]
+    pub fn to_extra_work(&self) -> Self {
+        UnadmittedRequester::new(None, PlaceInOrder::default()).with_admission(self.admission.clone())
+    }
+
+    /// # Errors
+    /// Fails with `DestinationForbidden` if the access rules have refused the node's own work.
+    pub fn admission(&self) -> Result<&Admitted, Fault> {
+        self.admission.as_ref().map_err(|reason| Fault::forbidden(reason.as_str()))
     }
 
     pub fn client_address(&self) -> Option<IpAddr> {
-        self.work.access.get()?.client
+        self.admission.as_ref().ok()?.facts().client
+    }
+}
+
+impl<A> Requester<A> {
+    /// Returns a requester that shares this one's state, and works for the `admitted` request.
+    pub fn admitted_as(&self, admitted: Admitted) -> Requester {
+        self.with_admission(Ok(admitted))
+    }
+
+    pub(super) fn with_admission<B>(&self, admission: B) -> Requester<B> {
+        Requester { interest: self.interest.clone(), work: self.work.clone(), admission }
     }
 
     /// Returns a number by which a peer can tell this requester's client from the node's other clients.
@@ -185,11 +213,11 @@ impl Requester {
 
     /// Returns a guard whose drop means that the client has gone.
     pub fn presence(&self) -> ClientPresence {
-        ClientPresence(self.clone())
+        ClientPresence(self.with_admission(()))
     }
 
     /// Makes this requester's client wait for the requests of `other` too.
-    pub fn join(&self, other: &Self) {
+    pub fn join(&self, other: &Requester) {
         let mut interest = self.interest.lock();
         if !interest.works.iter().any(|work| Arc::ptr_eq(work, &other.work)) {
             other.work.replace_waiter(None, interest.waiter);
@@ -310,7 +338,7 @@ impl Requester {
 }
 
 /// Turns a client's demand into extra work when it is dropped.
-pub struct ClientPresence(Requester);
+pub struct ClientPresence(UnadmittedRequester);
 
 impl Drop for ClientPresence {
     fn drop(&mut self) {

@@ -8,10 +8,11 @@ use tokio::time::{sleep, timeout};
 
 use super::blocked::is_squid_error;
 use super::parent::format_host_and_port;
-use super::{Request, UpstreamClient, host_and_port};
+use super::{Request, Requester, UpstreamClient, host_and_port};
 use crate::config;
 use crate::content::Url;
-use crate::rules::access::{AccessRequest, Route};
+use crate::fault::Fault;
+use crate::rules::access::{AccessRequest, Admitted, Route};
 use crate::telemetry::status::{ParentProxyCheck, UplinkCheck};
 
 const PARENT_PROXY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,9 +25,10 @@ const TESTED_SERVERS_MAX: usize = 4;
 impl UpstreamClient {
     /// Tests the parent proxy, and requests the headers of one of `urls` in the same way as a download.
     pub async fn check_uplink(&self, config: &config::Upstream, urls: &[Url]) -> UplinkCheck {
+        let allowed: Vec<Url> = urls.iter().filter(|url| self.admit_check_of(url).is_ok()).cloned().collect();
         // An internal mirror that works must not hide a proxy that refuses all other repositories.
-        let proxied = self.urls_behind_parent(urls);
-        let urls = if proxied.is_empty() { urls } else { &proxied };
+        let proxied = self.urls_behind_parent(&allowed);
+        let urls = if proxied.is_empty() { &allowed } else { &proxied };
         let (proxy, urls) = (self.check_parent_proxy(config, urls).await, one_url_per_server(urls));
         if urls.is_empty() || matches!(proxy, ParentProxyCheck::Failed(_)) {
             return UplinkCheck { proxy, download: None };
@@ -70,12 +72,16 @@ impl UpstreamClient {
         ParentProxyCheck::Denied(address)
     }
 
+    fn admit_check_of(&self, url: &Url) -> Result<Admitted, Fault> {
+        // The base URL of a repository does not look like repository content, which alone passes through a peer.
+        self.admit(AccessRequest::for_lookup(None, Route::Node, url))
+    }
+
     /// Returns the name of the URL's server if that server responds. Its own 403 or 404 shows that the route works.
     async fn request_headers(&self, url: &Url) -> Result<String, String> {
         let server = host_and_port(url);
-        // The base URL of a repository does not look like repository content, which alone passes through a peer.
-        let access = Some(AccessRequest::for_lookup(None, Route::Node, url));
-        let response = self.send(Request { access, ..Request::new(Method::HEAD, url.clone(), HeaderMap::new()) }).await;
+        let requester = Requester::for_all_clients(&self.admit_check_of(url).map_err(|fault| fault.to_string())?);
+        let response = self.send(Request::new(Method::HEAD, url.clone(), HeaderMap::new(), requester)).await;
         let response = response.map_err(|fault| fault.to_string())?;
         match response.status.as_u16() {
             status if is_squid_error(&response.headers) => {

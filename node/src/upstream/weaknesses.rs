@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use super::UpstreamClient;
 use super::health::host_and_port;
 use super::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
+use super::{Requester, UpstreamClient};
 use crate::content::Url;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{MirrorWeakness, WeakMirror};
@@ -68,10 +68,13 @@ impl UpstreamClient {
 
     /// Returns whether the server of `url` is silent. If so, probes `url` in the background, because the caller will
     /// avoid the server, whose recovery would then go unnoticed.
-    pub fn should_avoid_silent_mirror(&self, url: &Url) -> bool {
+    pub fn should_avoid_silent_mirror(&self, url: &Url, requester: &Requester) -> bool {
         let is_silent = self.has_weakness(url, MirrorWeakness::Silent);
-        if is_silent && self.known_outage_error(url).is_none() {
-            drop(self.join_or_start_reachability_probe(url));
+        if is_silent
+            && self.known_outage_error(url).is_none()
+            && let Ok(admitted) = requester.admission()
+        {
+            drop(self.join_or_start_reachability_probe(url, admitted));
         }
         is_silent
     }

@@ -22,7 +22,7 @@ use crate::rules::resume::{self, BodyPositionInFile};
 use crate::rules::{FileVersion, Provenance};
 use crate::store::{BlockHashes, ObjectId};
 use crate::telemetry::SquidHierarchy;
-use crate::upstream::{Request, Requester, UpstreamResponse};
+use crate::upstream::{Request, UpstreamResponse};
 
 /// Maximum number of bytes that a rate-limited replication requests from a peer at once.
 const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -228,11 +228,14 @@ impl Download {
         let range_request = resume::build_resume_request(version, range.start, end, is_same_server);
         let version =
             FileVersion { total: check.total, digest: version.digest.filter(|_| check.relies_on_digest), ..version };
-        let requester =
-            if purpose == Purpose::Trial { Requester::extra_work() } else { self.options.requester.clone() };
+        let requester = if purpose == Purpose::Trial {
+            self.options.requester.to_extra_work()
+        } else {
+            self.options.requester.clone()
+        };
         let mut headers = self.options.headers.clone();
         headers.extend(range_request.headers.clone());
-        let request = Request { requester, ..Request::new(Method::GET, url.clone(), headers) };
+        let request = Request::new(Method::GET, url.clone(), headers, requester);
         let response = self.engine.upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
         let (status, headers) = (response.status, &response.headers);
         let position =

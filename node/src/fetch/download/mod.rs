@@ -202,7 +202,7 @@ impl Download {
     }
 
     /// Makes the download count as demand of the client of `requester`.
-    pub(crate) fn add_waiter(&self, requester: &Requester) {
+    pub(crate) fn add_waiter<A>(&self, requester: &Requester<A>) {
         requester.join(&self.options.requester);
         self.updates.notify_waiters();
     }

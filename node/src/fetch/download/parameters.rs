@@ -31,7 +31,6 @@ pub struct DownloadParameters {
 }
 
 /// Options that stay fixed for the lifetime of a download.
-#[derive(Default)]
 pub struct DownloadOptions {
     /// The headers of the original request, without ranges and conditions. Requests for missing ranges reuse these
     /// headers.
@@ -66,9 +65,26 @@ pub(crate) type WrongContentCallback = Box<dyn Fn(&Url, &Fault) + Send + Sync>;
 impl DownloadParameters {
     /// Creates the parameters for an unthrottled download into the cache that starts from the beginning and uses no
     /// peers. `headers` are those of the original request.
-    pub fn new(metadata: NewObjectMetadata, source: DownloadSource, mirrors: Vec<Url>, headers: HeaderMap) -> Self {
+    pub fn new(
+        metadata: NewObjectMetadata,
+        source: DownloadSource,
+        mirrors: Vec<Url>,
+        headers: HeaderMap,
+        requester: Requester,
+    ) -> Self {
         let (sources, destination) = (Sources::new(mirrors, false), Destination::Cache(WritePurpose::Needed));
-        let options = DownloadOptions { headers, ..DownloadOptions::default() };
+        let options = DownloadOptions {
+            headers,
+            requester,
+            listed_size: None,
+            needed: None,
+            detects_truncation: false,
+            withhold_tail: false,
+            must_verify_first: false,
+            on_complete: None,
+            on_wrong_content: None,
+            throttle: None,
+        };
         Self {
             metadata,
             source,

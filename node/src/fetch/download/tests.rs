@@ -32,7 +32,7 @@ async fn upstream_response(upstreams: &UpstreamClient, content: &[u8]) -> Upstre
 /// Returns the response of a server that sends `message`.
 async fn raw_upstream_response(upstreams: &UpstreamClient, message: Vec<u8>) -> UpstreamResponse {
     let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
-    let request = Request { timeouts, ..Request::new(Method::GET, serve_once(message).await, HeaderMap::new()) };
+    let request = Request { timeouts, ..Request::for_tests(Method::GET, serve_once(message).await, HeaderMap::new()) };
     upstreams.fetch(request).await.unwrap()
 }
 
@@ -77,6 +77,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
             DownloadSource::Upstream(Box::new(response)),
             vec![url],
             HeaderMap::new(),
+            Requester::for_tests(),
         );
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
         let first =
@@ -117,7 +118,7 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
-    let request = Request { timeouts, ..Request::new(Method::GET, url.clone(), HeaderMap::new()) };
+    let request = Request { timeouts, ..Request::for_tests(Method::GET, url.clone(), HeaderMap::new()) };
     let upstreams = fetcher.components().upstreams.clone();
     let request_task = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
@@ -137,8 +138,13 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
         digest: None,
         confirmed_at: None,
     };
-    let new_download =
-        DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+    let new_download = DownloadParameters::new(
+        metadata,
+        DownloadSource::Upstream(Box::new(response)),
+        vec![url],
+        HeaderMap::new(),
+        Requester::for_tests(),
+    );
     let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
     // Reading far beyond the received bytes triggers a parallel range request, to which the server responds late.
     let mut reader = download.unprotected_reader();
@@ -204,7 +210,7 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
             let _ = stream.write_all(&[head.into_bytes(), vec![rest; length as usize]].concat()).await;
         }
     });
-    let request = Request::new(Method::GET, url.clone(), HeaderMap::new());
+    let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
     let response = fetcher.components().upstreams.fetch(request).await.unwrap();
     let mut hasher = DigestHasher::new(Algorithm::Sha256);
     hasher.update(&vec![1; TOTAL_BYTES as usize]);
@@ -218,7 +224,8 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
         confirmed_at: None,
     };
     let source = DownloadSource::Upstream(Box::new(response));
-    let parameters = DownloadParameters::new(metadata, source, vec![url.clone()], HeaderMap::new());
+    let parameters =
+        DownloadParameters::new(metadata, source, vec![url.clone()], HeaderMap::new(), Requester::for_tests());
     let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
     let protections = ReaderProtections { reads_only_part: true, may_skip_end: true, ..ReaderProtections::default() };
     let mut reader = DownloadReader::new(download.clone(), protections, &[url]);
@@ -301,6 +308,7 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
             DownloadSource::Upstream(Box::new(response)),
             vec![url],
             HeaderMap::new(),
+            Requester::for_tests(),
         );
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
         wait_until(&download, || download.has_all_bytes()).await;
@@ -324,7 +332,13 @@ fn package_download_parameters(response: UpstreamResponse) -> DownloadParameters
     let (url, total) = (response.url.clone(), response.body.length());
     let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, total);
-    DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new())
+    DownloadParameters::new(
+        metadata,
+        DownloadSource::Upstream(Box::new(response)),
+        vec![url],
+        HeaderMap::new(),
+        Requester::for_tests(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -387,12 +401,12 @@ async fn request_waits_for_a_download_that_must_be_verified_first_instead_of_joi
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\na").await.unwrap();
         stream
     };
-    let request = Request::new(Method::GET, url.clone(), HeaderMap::new());
+    let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
     let (response, mut stream) = tokio::join!(fetcher.components().upstreams.fetch(request), send_first_byte);
     let (key, head) = (url.key_hash(), CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() });
     let metadata = NewObjectMetadata::new(url.clone(), key, ContentClass::Package, head, Some(2));
     let source = DownloadSource::Upstream(Box::new(response.unwrap()));
-    let mut parameters = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new());
+    let mut parameters = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new(), Requester::for_tests());
     parameters.options.must_verify_first = true;
     let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
 

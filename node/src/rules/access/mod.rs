@@ -1,6 +1,7 @@
 //! Decides what a client may reach. [`AccessRules::decide`] is the only place that applies the administrator's
 //! restrictions, for every [`Route`], on the client's own node and on a node that forwards the request.
 
+mod admitted;
 mod content;
 
 use std::net::IpAddr;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{ClientNetwork, Clients, Config, ThroughPeers, units};
 use crate::content::Url;
 
+pub use admitted::Admitted;
 pub use content::{Content, Secret};
 
 macro_rules! routes {
@@ -43,7 +45,7 @@ routes! {
     Tunnel,
     /// A check whether a server responds. The client gets nothing of the response.
     Probe,
-    /// The node's own work, such as prefetching, which names no host that it has not met before.
+    /// The node's own work, such as prefetching. Its host is that of the file's cache key.
     Node,
     /// `GET http://HOST/PATH`. A route of a later version is treated like this one.
     #[serde(other)]
@@ -72,6 +74,19 @@ impl AccessRequest {
         Self::for_server(client, route, named.host(), named.port(), content)
     }
 
+    /// Describes the node's own download of the file with the cache key `key` from `source`.
+    pub fn for_node(key: &Url, source: &Url) -> Self {
+        Self::new(None, Route::Node, &Method::GET, key, source)
+    }
+
+    /// Returns the facts to send to a peer. Version 0.12 sends [`Route::Node`] with a mirror's host instead of the cache
+    /// key's, so no peer can check the host on that route.
+    #[must_use]
+    pub fn for_peer(&self) -> Self {
+        let route = if self.route == Route::Node { Route::NamedRepository } else { self.route };
+        Self { route, ..self.clone() }
+    }
+
     /// Describes a request whose content does not depend on a path.
     pub fn for_server(client: Option<IpAddr>, route: Route, host: &str, port: u16, content: Content) -> Self {
         Self { client, route, host: host.into(), port, content, secret: Secret::Nothing }
@@ -97,7 +112,7 @@ impl AccessRequest {
 /// Something that a node is about to do.
 #[derive(Debug, Clone, Copy)]
 pub enum Step<'a> {
-    /// Serve its own client, from the cache or from upstream.
+    /// Serve its own client, from the cache or from upstream, or do its own work.
     Serve(&'a AccessRequest),
     /// Send a request through another node's uplink.
     SendToPeer(&'a AccessRequest),
@@ -146,6 +161,8 @@ impl AccessRules {
     /// Returns the reason for a refusal, which names the configuration key.
     pub fn decide(&self, step: Step<'_>) -> Result<(), String> {
         match step {
+            // The `[clients]` section does not restrict the node, which also reads directory listings.
+            Step::Serve(request) if request.route == Route::Node => self.check_host(request),
             Step::Serve(request) => self.check_client(request),
             Step::SendToPeer(request) => self.check_passage_through_peer(request),
             Step::ForwardForPeer(request) => self.check_passage_through_peer(request).and(self.check_client(request)),
@@ -165,20 +182,23 @@ impl AccessRules {
         self.hosts.is_empty() || matches_any(&self.hosts, host)
     }
 
+    fn check_host(&self, AccessRequest { route, host, .. }: &AccessRequest) -> Result<(), String> {
+        let is_allowed = match route {
+            Route::Proxy | Route::MirrorUrl | Route::Digest | Route::Registry | Route::Tunnel => self.is_listed(host),
+            Route::NamedRepository | Route::MirrorList | Route::Probe | Route::Node => !self.needs_public_address(host),
+        };
+        if is_allowed { Ok(()) } else { refuse(format!("a request for {host}"), "[upstream] hosts") }
+    }
+
     fn check_client(&self, request: &AccessRequest) -> Result<(), String> {
         let (AccessRequest { host, port, .. }, clients) = (request, &self.clients);
-        let refuse =
-            |subject: String, key: &str| Err(format!("{subject} (the administrator can allow it with `{key}`)"));
+
         if let Some(client) = request.client.filter(|client| !clients.permits(*client)) {
             return refuse(format!("a request from {client}"), "[clients] allow");
         }
-        let is_host_allowed = match request.route {
-            Route::Proxy | Route::MirrorUrl | Route::Digest | Route::Registry | Route::Tunnel => self.is_listed(host),
-            Route::NamedRepository | Route::MirrorList | Route::Probe => !self.needs_public_address(host),
-            Route::Node => true,
-        };
-        if !is_host_allowed {
-            return refuse(format!("a request for {host}"), "[upstream] hosts");
+        // Only version 0.12 sends this route to a peer, as `AccessRequest::for_peer` explains.
+        if request.route != Route::Node {
+            self.check_host(request)?;
         }
         if request.route != Route::Tunnel {
             let reason =
@@ -213,6 +233,10 @@ impl AccessRules {
             _ => return Ok(()),
         })
     }
+}
+
+fn refuse(subject: String, key: &str) -> Result<(), String> {
+    Err(format!("{subject} (the administrator can allow it with `{key}`)"))
 }
 
 fn normalise(host: &str) -> String {

@@ -82,3 +82,17 @@ fn unknown_facts_from_a_later_version_get_the_strictest_meaning() {
     let AccessRequest { route, content, secret, .. } = serde_json::from_str(json).unwrap();
     assert_eq!((route, content, secret), (Route::Proxy, Content::Other, Secret::Credentials));
 }
+
+#[test]
+fn own_work_is_judged_by_the_host_of_its_cache_key() {
+    let rules = rules("upstream.hosts = ['example.org']\nclients.repositories_only = true").unwrap();
+    let [listed, mirror, listing] =
+        ["org/a.rpm", "net/a.rpm", "org/releases/"].map(|end| Url::parse(&format!("http://example.{end}")).unwrap());
+    for (key, source, is_admitted) in [(&listed, &mirror, true), (&mirror, &listed, false)] {
+        let request = AccessRequest::for_node(key, source);
+        assert_eq!(rules.admit_for_peer(request.for_peer()).is_ok(), is_admitted);
+        assert_eq!(rules.admit(request).is_ok(), is_admitted);
+    }
+    assert!(rules.admit(AccessRequest::for_node(&listing, &listing)).is_ok());
+    assert!(rules.admit_for_peer(AccessRequest::for_node(&mirror, &mirror)).is_ok(), "version 0.12 names the mirror");
+}

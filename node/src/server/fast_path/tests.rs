@@ -24,6 +24,7 @@ use crate::server::redirected::HostIsNodeCache;
 use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use crate::telemetry::metrics::{self, PeerTrafficCounters};
 use crate::telemetry::status::{self, Health};
+use crate::upstream::Requester;
 use crate::web::api::tests::FakeNode;
 
 /// The sizes of the test objects, one for each way of serving: from memory, memory-mapped without a page cache check,
@@ -141,7 +142,7 @@ impl TestNode {
             headers,
             line,
             client: None,
-            requester: Default::default(),
+            requester: Requester::for_tests(),
         };
         assert_eq!(self.service.proxy.handle(request, None).await.status, 200);
     }

@@ -23,7 +23,6 @@ use crate::fault::Fault;
 use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
 use crate::repository::KnownRepositories;
 use crate::repository::metalink::{REPOMD_PATH, RepomdVersions};
-use crate::rules::access::Route;
 use crate::telemetry::NodeDiscoveryMethod;
 use crate::web::endpoint::{Endpoint, EndpointTarget};
 use crate::web::response::text_response;
@@ -99,8 +98,7 @@ pub(super) async fn serve_node_list(
     let (site, repos) = (&service.proxy.components().site, &*service.repos);
     if let NodeListKind::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
-        && (service.admit_lookup(requester.address, Route::Probe, &url).is_err()
-            || !service.proxy.components().upstreams.is_reachable(&url).await)
+        && !service.can_reach_for(requester.address, &url).await
     {
         let message = format!("this node cannot currently reach {}\n", url.host());
         // Respond with 502 rather than 504, because wget retries a 504 for several minutes.

@@ -25,6 +25,7 @@ use crate::fetch::tests::components_caching_in;
 use crate::fetch::{Destination, Download, DownloadParameters, DownloadSource};
 use crate::os::clock::Timestamp;
 use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
+use crate::upstream::Requester;
 use crate::upstream::{self, UpstreamClient};
 
 const REQUESTING_PEER_ID: NodeId = NodeId([1; 16]);
@@ -113,12 +114,12 @@ impl TestNode {
         let timeout = upstream::Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
         let request = upstream::Request {
             timeouts: timeout,
-            ..upstream::Request::new(Method::GET, url.clone(), HeaderMap::new())
+            ..upstream::Request::for_tests(Method::GET, url.clone(), HeaderMap::new())
         };
         let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.accept_and_send_headers(total));
         let metadata = NewObjectMetadata { digest, ..example_object_metadata(url.as_str(), total) };
         let source = DownloadSource::Upstream(Box::new(response.unwrap()));
-        (DownloadParameters::new(metadata, source, vec![url], HeaderMap::new()), server)
+        (DownloadParameters::new(metadata, source, vec![url], HeaderMap::new(), Requester::for_tests()), server)
     }
 
     /// Sends a peer's request to this node. Returns the result of `handle_response`, and the outcome of the transfer as

@@ -33,7 +33,7 @@ use crate::config::ThroughPeers;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
-use crate::rules::access::{AccessRequest, Content, Step};
+use crate::rules::access::{AccessRequest, Admitted, Content, Step};
 pub(super) use failover::ERROR_FROM_HOST;
 pub(super) use race::{DetourFailure, DialProgress, DialState, Usability};
 use race::{OwnRoute, RaceFailure};
@@ -168,7 +168,7 @@ impl Connector {
             port,
             purpose,
             repositories_only: access.content == Content::Repository,
-            access: Some(access.clone()),
+            access: Some(access.for_peer()),
             needs_public_address: self.access_rules.needs_public_address(host),
         };
         loop {
@@ -272,14 +272,19 @@ impl UpstreamClient {
     ///
     /// # Errors
     /// Fails if this node cannot or must not connect.
-    pub async fn connect_for_peer(&self, url: &Url, loop_headers: &HeaderMap) -> Result<(), Fault> {
+    pub async fn connect_for_peer(
+        &self,
+        admitted: &Admitted,
+        url: &Url,
+        loop_headers: &HeaderMap,
+    ) -> Result<(), Fault> {
         let (connector, host, route) = (&self.0.connector, url.host(), self.pool_route(url));
         connector.check_host_allowed(host, url.port())?;
         let deadline = ConnectDeadline::after(Timeouts::PACKAGE_MANAGER_DEFAULTS.connect);
         let connection = match route.take() {
             Some(idle) => idle,
             None if url.is_https() => {
-                let (stream, hop) = self.open_tunnel_for_peer(host, url.port(), loop_headers).await?;
+                let (stream, hop) = self.open_tunnel_for_peer(admitted, host, url.port(), loop_headers).await?;
                 Connection { stream: connector.start_tls(host, stream, host, false, deadline).await?, hop }
             }
             None => connector.open_stream(host, url.port(), None, &DialProgress::default(), deadline).await?,
@@ -307,12 +312,15 @@ impl UpstreamClient {
     /// Fails if this node cannot or must not connect.
     pub async fn open_tunnel_for_peer(
         &self,
+        admitted: &Admitted,
         host: &str,
         port: u16,
         loop_headers: &HeaderMap,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
         let (timeout, dial) = (Timeouts::PACKAGE_MANAGER_DEFAULTS.connect, DialProgress::default());
-        let opened = self.open_own_tunnel(&Requester::default(), host, port, loop_headers, &dial, timeout).await?;
+        let opened = self
+            .open_own_tunnel(&Requester::for_all_clients(admitted), host, port, loop_headers, &dial, timeout)
+            .await?;
         Ok((opened.stream, opened.hop))
     }
 }

@@ -36,8 +36,7 @@ async fn probes_of_down_host_back_off_exponentially() {
     let origin = ScriptedServer::start(vec![vec![Reset]; 8]).await;
     let unreachable_fault = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
     let (client, start) = (client(), tokio::time::Instant::now());
-    let access = AccessRequest::for_lookup(None, Route::Probe, &origin.url("/"));
-    client.record_host_failure(&origin.url("/"), &access, HeaderMap::new(), &unreachable_fault);
+    client.record_host_failure(&origin.url("/"), &admitted(), HeaderMap::new(), &unreachable_fault);
     // The interval doubles up to 30 seconds, plus up to 25% jitter.
     for (probes, earliest) in [1, 3, 7, 15, 31, 61, 91].into_iter().enumerate() {
         while origin.accepted_connection_count() <= probes {
@@ -103,7 +102,7 @@ async fn reachability_is_rechecked_after_record_expires() {
     let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
     for (elapsed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
         clock.advance(minutes(elapsed));
-        assert!(client.is_reachable(&origin.url("/")).await);
+        assert!(client.is_reachable(&origin.url("/"), &admitted()).await);
         // `is_reachable` can return before the response arrives, so wait until the host's health record has been
         // updated.
         let host = (HealthRecordScope::Host, origin.address.to_string());
@@ -113,9 +112,9 @@ async fn reachability_is_rechecked_after_record_expires() {
     }
     assert_eq!(origin.received_requests().len(), 2);
     let slow = ScriptedServer::start(vec![vec![Hang]]).await;
-    assert!(client.is_reachable(&slow.url("/")).await, "a slow server counts as reachable");
+    assert!(client.is_reachable(&slow.url("/"), &admitted()).await, "a slow server counts as reachable");
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    while client.is_reachable(&Url::parse(&format!("http://{unused}/")).unwrap()).await {}
+    while client.is_reachable(&Url::parse(&format!("http://{unused}/")).unwrap(), &admitted()).await {}
 }
 
 #[tokio::test]
@@ -123,7 +122,11 @@ async fn concurrent_reachability_checks_share_one_probe() {
     let origin = ScriptedServer::start(vec![vec![Hang]]).await;
     let (client, url) = (client(), origin.url("/"));
     for _ in 0..2 {
-        assert_eq!(futures_util::future::join_all([(); 20].map(|()| client.is_reachable(&url))).await, [true; 20]);
+        let admitted = admitted();
+        assert_eq!(
+            futures_util::future::join_all([(); 20].map(|()| client.is_reachable(&url, &admitted))).await,
+            [true; 20]
+        );
     }
     assert!(origin.accepted_connection_count() <= 1);
 }

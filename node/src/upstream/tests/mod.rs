@@ -28,7 +28,7 @@ use super::*;
 use crate::config::{AllowedDestination, ParentProxy, Secret};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::rules::access::{Content, Route};
+use crate::rules::access::{AccessRequest, Content, Route};
 
 /// One step of a server's script for a connection. The connection closes after the last step.
 #[derive(Clone)]
@@ -197,12 +197,30 @@ fn client() -> UpstreamClient {
 const TEST_TIMEOUTS: Timeouts =
     Timeouts { connect: Duration::from_secs(20), head: Duration::from_secs(20), stall: Duration::from_secs(20) };
 
-fn tunnel_to(host: &str, port: u16) -> AccessRequest {
-    AccessRequest::for_server(None, Route::Tunnel, host, port, Content::Other)
+fn tunnel_to(host: &str, port: u16) -> Admitted {
+    AccessRules::for_tests().admit(AccessRequest::for_server(None, Route::Node, host, port, Content::Other)).unwrap()
+}
+
+fn admitted() -> Admitted {
+    let facts = AccessRequest::for_server(None, Route::Node, "example.org", 80, Content::Repository);
+    AccessRules::for_tests().admit(facts).unwrap()
+}
+
+impl Requester {
+    pub(crate) fn for_tests() -> Self {
+        Self::for_all_clients(&admitted())
+    }
+}
+
+impl Request {
+    pub(crate) fn for_tests(method: Method, url: Url, headers: HeaderMap) -> Self {
+        let admitted = AccessRules::for_tests().admit(AccessRequest::for_node(&url, &url)).unwrap();
+        Self::new(method, url, headers, Requester::for_all_clients(&admitted))
+    }
 }
 
 fn get_request(url: Url) -> Request {
-    Request { timeouts: TEST_TIMEOUTS, ..Request::new(Method::GET, url, HeaderMap::new()) }
+    Request { timeouts: TEST_TIMEOUTS, ..Request::for_tests(Method::GET, url, HeaderMap::new()) }
 }
 
 async fn read_body(mut response: UpstreamResponse) -> Result<String, Fault> {

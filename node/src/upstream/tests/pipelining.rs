@@ -45,9 +45,9 @@ async fn fetch_files(client: &UpstreamClient, base: &Url) -> Vec<String> {
 /// Returns whether the client would put a request in a pipeline.
 async fn is_pipelining(client: &UpstreamClient, url: &Url) -> bool {
     let profile = limiter::RequestProfile { can_pipeline: true, ..Default::default() };
-    let ticket = client.0.queues.enqueue(&origin_of(url), profile, &Requester::default());
+    let ticket = client.0.queues.enqueue(&origin_of(url), profile, &Requester::for_tests());
     matches!(
-        ticket.wait_for_turn(&Requester::default(), TEST_TIMEOUTS.connect).await,
+        ticket.wait_for_turn(&Requester::for_tests(), TEST_TIMEOUTS.connect).await,
         Ok(crate::upstream::queue::Turn::Pipeline(_))
     )
 }
@@ -180,7 +180,7 @@ async fn large_file_streams_in_a_pipeline_only_if_its_length_matches() {
         let origin = ScriptedServer::start(connections).await;
         let client = prepared_client(None, origin.url("/")).await;
         let fetch = async |body: &str| {
-            let (digest, requester) = (digest_of(Algorithm::Sha256, body.as_bytes()).unwrap(), Requester::default());
+            let (digest, requester) = (digest_of(Algorithm::Sha256, body.as_bytes()).unwrap(), Requester::for_tests());
             requester.set_early(true);
             let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
             read_body(client.fetch(Request { checksum, requester, ..get_request(origin.url("/")) }).await.unwrap())

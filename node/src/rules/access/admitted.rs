@@ -1,0 +1,61 @@
+//! The proof that the access rules have admitted a request. Every upstream request needs one.
+
+use std::sync::Arc;
+
+use http::HeaderMap;
+
+use super::{AccessRequest, AccessRules, Content, Step};
+use crate::content::Url;
+
+/// The facts about a request that the access rules have permitted.
+#[derive(Debug, Clone)]
+pub struct Admitted {
+    facts: Arc<AccessRequest>,
+    is_sent: bool,
+}
+
+impl AccessRules {
+    /// Admits a request of this node or of its own client.
+    ///
+    /// # Errors
+    /// The same as for [`Self::decide`].
+    pub fn admit(&self, request: AccessRequest) -> Result<Admitted, String> {
+        self.decide(Step::Serve(&request))?;
+        Ok(Admitted { facts: Arc::new(request), is_sent: false })
+    }
+
+    /// Admits a request for which a peer needs this node's uplink.
+    ///
+    /// # Errors
+    /// The same as for [`Self::decide`].
+    pub fn admit_for_peer(&self, request: AccessRequest) -> Result<Admitted, String> {
+        self.decide(Step::ForwardForPeer(&request))?;
+        Ok(Admitted { facts: Arc::new(request), is_sent: false })
+    }
+}
+
+impl Admitted {
+    pub fn facts(&self) -> &AccessRequest {
+        &self.facts
+    }
+
+    /// Adds what the first upstream request shows. Later calls change nothing, because the signed URL in a redirect and a
+    /// registry's anonymous token are not the client's secrets.
+    #[must_use]
+    pub fn sent_as(&self, url: &Url, headers: &HeaderMap, has_body: bool) -> Self {
+        if self.is_sent {
+            return self.clone();
+        }
+        let mut facts = self.facts().clone().sent_as(url, headers);
+        if has_body {
+            facts.content = Content::Other;
+        }
+        Self { facts: Arc::new(facts), is_sent: true }
+    }
+
+    /// Returns the admission for work that all clients share, which a peer must not refuse because of one client's address.
+    #[must_use]
+    pub fn for_all_clients(&self) -> Self {
+        Self { facts: Arc::new(AccessRequest { client: None, ..self.facts().clone() }), is_sent: self.is_sent }
+    }
+}
