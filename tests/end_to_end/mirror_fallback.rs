@@ -170,3 +170,18 @@ fn stale_database_is_served_at_the_first_attempt_after_a_restart_without_an_upli
     assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
     assert_eq!(mirrors[0].requests(DATABASE_PATH).len(), 1);
 }
+
+#[test]
+fn lagging_first_mirror_of_a_named_repository_does_not_speak_for_the_requested_one() {
+    for refreshes_through_node in [true, false] {
+        let mirrors = [(); 2].map(|()| Origin::start());
+        let node = start_node_for_mirrors(&mirrors, b"old build");
+        let install = || node.get(&mirrors[1].url(&pool_path("tool"))).body;
+        (0..3).for_each(|_| assert_eq!(install(), b"old build"));
+        publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
+        if refreshes_through_node {
+            assert_eq!(node.get(&mirrors[1].url(RELEASE_PATH)).body, *mirrors[1].page(RELEASE_PATH).body);
+        }
+        assert_eq!(install(), b"new build", "{refreshes_through_node}");
+    }
+}

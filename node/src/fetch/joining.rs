@@ -4,6 +4,7 @@
 //! or hang because of a server from another client's URL, so it tries its own URLs when the shared fetch fails, stays
 //! silent, or delivers something that the request must not receive.
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,10 @@ impl Fetcher {
         fetch: &FetchRequest,
         work: BoxFuture<'static, FetchOutcome>,
     ) -> (FetchOutcome, bool) {
-        let shared = self.join_pending(SharedFetchKey::Content(fetch.key), fetch);
+        let shared = match self.join_pending_for_same_mirror(fetch).await {
+            ControlFlow::Continue(shared) => shared,
+            ControlFlow::Break(outcome) => return (outcome, true),
+        };
         let joined = shared.joined().cloned();
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
         let running = joined.is_none().then(|| self.components().downloads.find_joinable(&fetch.key)).flatten();
@@ -81,6 +85,27 @@ impl Fetcher {
             }
             _ => (outcome, has_joined),
         }
+    }
+
+    /// Joins the pending fetch of the content, or else registers `fetch`. A pending revalidation with another mirror of the
+    /// repository is awaited first. Its outcome is returned unless it has only confirmed the cached version.
+    async fn join_pending_for_same_mirror(
+        &self,
+        fetch: &FetchRequest,
+    ) -> ControlFlow<FetchOutcome, SharedFetch<FetchOutcome>> {
+        let join = || self.join_pending(SharedFetchKey::Content(fetch.key), fetch);
+        for _ in &fetch.sources {
+            let shared = join();
+            if fetch.cached.is_none() || shared.joined().is_none_or(|other| other.own_mirror == fetch.own_mirror) {
+                return ControlFlow::Continue(shared);
+            }
+            let outcome = self.unless_upstream_is_silent(fetch, shared.run(std::future::pending().boxed())).await;
+            match outcome.flatten().unwrap_or_else(FetchOutcome::Stale) {
+                FetchOutcome::Revalidated | FetchOutcome::UpstreamOlder => {}
+                outcome => return ControlFlow::Break(outcome),
+            }
+        }
+        ControlFlow::Continue(join())
     }
 
     /// Joins the pending fetch for `key`, or else registers `fetch` under that key.

@@ -55,9 +55,11 @@ impl SharedComponents {
     /// Lists the reasons to try `mirror` later, with the most serious first.
     fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 6] {
         let (upstreams, digest) = (&self.upstreams, fetch.needed.expected.digest());
+        // If nothing verifies the metadata, passing over the client's mirror could hide an update.
+        let decides_version = fetch.conditions.is_top_level && digest.is_none() && !fetch.plan.needs_signature_check;
         [
             upstreams.known_outage_error(mirror).is_some(),
-            self.has_sent_wrong_content(mirror, digest),
+            !decides_version && self.has_sent_wrong_content(mirror, digest),
             upstreams.should_avoid_silent_mirror(mirror, &fetch.requester),
             // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
             !fetch.sources.contains(mirror),

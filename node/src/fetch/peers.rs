@@ -197,7 +197,12 @@ impl Fetcher {
         };
         let age = fetch.prefetch.as_ref().map_or(fetch.needed.accepted_confirmation_age(), |prefetch| prefetch.age);
         let deadline = Instant::now() + REVALIDATION_VIA_PEERS_TIMEOUT;
-        match self.components().site.query_peer_revalidation(&fetch.key, age, deadline).await {
+        match self
+            .components()
+            .site
+            .query_peer_revalidation(&fetch.own_mirror.unwrap_or(fetch.key), age, deadline)
+            .await
+        {
             RevalidationQueryOutcome::Revalidate(revalidation) => PeerStageResult::UseUpstream(UpstreamAccessLeases {
                 revalidation_lease: Some(revalidation),
                 ..UpstreamAccessLeases::default()

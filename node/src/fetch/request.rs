@@ -29,6 +29,9 @@ pub(crate) struct FetchRequest {
     pub(crate) sources: Vec<Url>,
     /// The one of `sources` that has the version that this fetch needs, if the others may have another.
     pub(crate) preferred_mirror: Option<Url>,
+    /// The hash of the first source, if the client has named another mirror than the repository's first. Only requests that
+    /// agree in this share a revalidation, because a lagging mirror also confirms an outdated copy.
+    pub(crate) own_mirror: Option<KeyHash>,
     pub(crate) needed: Requirement,
     /// The stored copy to revalidate.
     pub(crate) cached: Option<Arc<CacheEntry>>,
@@ -117,6 +120,7 @@ impl SharedComponents {
             url,
             sources,
             preferred_mirror: None,
+            own_mirror: None,
             plan: FetchPlan::new(expected, conditions),
             conditions,
             needed,
@@ -153,6 +157,18 @@ impl FetchRequest {
             expected: &self.needed.expected,
             range_request: None,
         }
+    }
+
+    /// Returns this fetch for a client that has requested the upstream URL `requested`. Unless a digest settles the
+    /// content, that URL's mirror is asked first.
+    pub(crate) fn for_client_of(mut self, requested: &Url) -> Self {
+        if self.needed.expected.digest().is_none()
+            && let Some(index @ 1..) = self.source_on_mirror_of(requested)
+        {
+            self.own_mirror = Some(self.sources[index].key_hash());
+            self.sources[..=index].rotate_right(1);
+        }
+        self
     }
 
     /// Returns the index of the source that is on the same mirror as `file`, another file of the same repository.

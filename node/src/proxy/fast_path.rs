@@ -219,7 +219,9 @@ impl Proxy {
             return None;
         }
         let (snapshots, top_level) = (self.snapshots.clone(), entry.needed.listed.top_level.clone()?);
-        Some(Box::pin(async move { snapshots.confirm_top_level_metadata(&top_level, entry.class, Some(client)).await }))
+        Some(Box::pin(async move {
+            snapshots.confirm_top_level_metadata(&top_level, &entry.url, entry.class, Some(client)).await
+        }))
     }
 
     /// Records that a fast path hit is being served, for eviction and popularity statistics.

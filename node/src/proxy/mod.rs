@@ -127,7 +127,10 @@ impl Proxy {
             headers,
             trusts_dates,
             requester,
-            ..self.components().new_fetch_for(resolved, needed.clone(), FetchPurpose::Client)
+            ..self
+                .components()
+                .new_fetch_for(resolved, needed.clone(), FetchPurpose::Client)
+                .for_client_of(&request.url)
         }
     }
 
@@ -203,7 +206,7 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         let (snapshots, url) = (&self.snapshots, &request.key);
         let directives = RequestDirectives::from_headers(&request.headers);
-        let needed = snapshots.prepare_requirement(url, classification, request.client, directives).await;
+        let needed = snapshots.prepare_requirement(url, &request.url, classification, request.client, directives).await;
         let mut failed_attempt = None;
         if !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {
             let response = self.serve_from_cache_or_fetch(request, &needed).await;

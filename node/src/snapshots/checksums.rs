@@ -48,10 +48,12 @@ const METADATA_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 const AWAITED_TOP_LEVEL_BYTES_MAX: u64 = 256 * 1024;
 
 impl RepositorySnapshots {
-    /// Returns what a client's request needs, after bringing the metadata that decides it up to date.
+    /// Returns what a client's request needs, after bringing the metadata that decides it up to date. `url` is the
+    /// file's cache URL, and `requested` is its URL on the client's mirror.
     pub(crate) async fn prepare_requirement(
         &self,
         url: &Url,
+        requested: &Url,
         classification: &UrlClassification,
         client: Option<ClientConnection>,
         directives: RequestDirectives,
@@ -64,14 +66,14 @@ impl RepositorySnapshots {
                 && let Some(top_level) =
                     self.components().options.generations.listed_versions(url, classification, |_| None).top_level
             {
-                self.confirm_top_level_metadata(&top_level, classification.class, client).await;
+                self.confirm_top_level_metadata(&top_level, requested, classification.class, client).await;
             }
             self.follow_patch_request(url);
             if classification.class == ContentClass::Package {
                 self.prepare_imported_package(url, client).await;
             }
             if classification.class == ContentClass::Package && classification.digest.is_none() {
-                may_have_been_rejected = self.load_index_if_useful(url, client).await;
+                may_have_been_rejected = self.load_index_if_useful(url, requested, client).await;
             }
         }
         let needed = self.requirement(url, classification, client, directives).await;
@@ -189,27 +191,29 @@ impl RepositorySnapshots {
 
     /// Revalidates `top_level` before its checksums decide a request for a file of this `class`, unless the client has
     /// just received it. Such a client may have newer metadata from elsewhere. Each connection waits once a minute.
+    /// `requested` is the file's URL on the mirror to ask.
     pub(crate) async fn confirm_top_level_metadata(
         &self,
         top_level: &Url,
+        requested: &Url,
         class: ContentClass,
         client: Option<ClientConnection>,
     ) {
         let now = self.components().clock.now();
         if let Some(client) = client.filter(|it| !self.state.client_generations.is_same_run(*it, top_level, class, now))
         {
-            let revalidation = self.revalidate_for_client(top_level.clone(), now);
+            let revalidation = self.revalidate_for_client(top_level.clone(), requested.clone(), now);
             self.state.refreshes.revalidate_if_due(client, top_level.key_hash(), now, revalidation).await;
         }
     }
 
     /// Revalidates `top_level` in a separate task, and waits for a limited time unless upstream has just been silent.
-    async fn revalidate_for_client(&self, top_level: Url, now: Timestamp) {
+    async fn revalidate_for_client(&self, top_level: Url, requested: Url, now: Timestamp) {
         let is_unresponsive = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
         let snapshots = self.clone();
         let revalidation_task = tasks::spawn("revalidate metadata for a client", async move {
             let mut revalidation =
-                pin!(snapshots.revalidate_top_level_metadata(&top_level, RequestDirectives::default()));
+                pin!(snapshots.revalidate_top_level_on_mirror_of(&top_level, &requested, RequestDirectives::default()));
             let responded = timeout(METADATA_REVALIDATION_TIMEOUT, &mut revalidation).await;
             snapshots.state.refreshes.record_revalidation_result(
                 &top_level,

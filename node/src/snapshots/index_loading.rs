@@ -126,7 +126,12 @@ impl Default for IndexLoadAttempts {
 impl RepositorySnapshots {
     /// Loads the index of the package at `url` if no digest is known, and if one is needed or worth its cost. Returns
     /// whether `client` may have rejected the site's copy, which an index that is still missing could verify.
-    pub(super) async fn load_index_if_useful(&self, url: &Url, client: Option<ClientConnection>) -> bool {
+    pub(super) async fn load_index_if_useful(
+        &self,
+        url: &Url,
+        requested: &Url,
+        client: Option<ClientConnection>,
+    ) -> bool {
         let (components, key) = (self.components(), url.key_hash());
         let generations = &components.options.generations;
         if generations.current_checksum(url).is_some() {
@@ -148,7 +153,8 @@ impl RepositorySnapshots {
         // A package that no known index lists may be newer than the node's top-level metadata.
         if !generations.is_listed_in_retained_metadata(url) {
             let top_levels = generations.top_level_urls_for_package(url);
-            let confirm = |top_level| self.confirm_top_level_metadata(top_level, ContentClass::Package, client);
+            let confirm =
+                |top_level| self.confirm_top_level_metadata(top_level, requested, ContentClass::Package, client);
             join_all(top_levels.iter().take(SUITES_PER_REQUEST_MAX).map(confirm)).await;
         }
         let demand = if repeating.is_some() { IndexDemand::Repeated } else { IndexDemand::Earned };
@@ -199,7 +205,7 @@ impl RepositorySnapshots {
                 return;
             }
             if let Some(top_level) = generations.top_level_url_for_file(&index.url) {
-                self.confirm_top_level_metadata(&top_level, ContentClass::Package, client).await;
+                self.confirm_top_level_metadata(&top_level, &url, ContentClass::Package, client).await;
             }
             // The index may have been patched or replaced in the meantime.
             if unparsed().contains(&index) && attempt.begin_if_due(&index, self.components().clock.now()) {

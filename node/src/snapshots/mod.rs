@@ -141,6 +141,16 @@ impl RepositorySnapshots {
     /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
     /// give a usable response.
     pub(crate) async fn revalidate_top_level_metadata(&self, top_level: &Url, directives: RequestDirectives) -> bool {
+        self.revalidate_top_level_on_mirror_of(top_level, top_level, directives).await
+    }
+
+    /// Like [`Self::revalidate_top_level_metadata`], for a client that has requested the upstream URL `requested`.
+    async fn revalidate_top_level_on_mirror_of(
+        &self,
+        top_level: &Url,
+        requested: &Url,
+        directives: RequestDirectives,
+    ) -> bool {
         let needed =
             self.components().requirement_for(top_level, classify_url(top_level).expected_content(), directives);
         let cached = match self.components().find_usable_copy(top_level, &needed).await {
@@ -151,7 +161,7 @@ impl RepositorySnapshots {
             refresher.refresh_if_stale(&repo).await;
         }
         let resolved = self.components().options.repos.resolve(top_level);
-        let fetch = self.components().new_fetch_for(resolved, needed, FetchPurpose::Node);
+        let fetch = self.components().new_fetch_for(resolved, needed, FetchPurpose::Node).for_client_of(requested);
         // Do not revalidate by date alone, because some repositories send the same `Last-Modified` date for every
         // version.
         let fetch = FetchRequest { cached, trusts_dates: false, ..fetch };
