@@ -162,6 +162,17 @@ fn login_in_an_unknown_header_reaches_the_gateway_and_is_not_cached() {
 }
 
 #[test]
+fn cookie_from_an_anonymous_request_does_not_reach_the_build_tool() {
+    let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
+    for (method, path, status) in [("HEAD", JAR, 200), ("GET", POM, 404)] {
+        origin.put(path, Page::new(b"PK".into()).with_status(status).with_header("Set-Cookie: server=1"));
+        let response = request(&site[0], method, path, "Accept: */*");
+        assert_eq!((response.status, response.header("set-cookie")), (status, None));
+        assert_eq!(request(&site[0], method, path, "Authorization: Basic YTpi").header("set-cookie"), Some("server=1"));
+    }
+}
+
+#[test]
 fn repository_without_keep_fresh_admits_only_artifacts() {
     let paths = ["/org/lib/Maple/lib-Maple.properties", "/page"];
     let (_origin, site) = start_site(&paths, "[clients]\nrepositories_only = true");

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::header::SET_COOKIE;
 use http::{HeaderMap, Method, StatusCode};
 use imirror_protocol::Key;
 use imirror_protocol::message::PurgeTarget;
@@ -63,12 +64,17 @@ impl Proxy {
     /// download and one of those headers can be a login, forwards the client's own request instead.
     async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
         let classification = self.components().options.repos.classify(&request.key);
-        let response = self.serve_repository_content(request, &classification).await?;
+        let mut response = self.serve_repository_content(request, &classification).await?;
         let is_refused = matches!(response.status.as_u16(), 302 | 303 | 307 | 400..=404);
         let is_login_page = response.outcome == Outcome::Pass && has_html_content_type(&response.headers);
         if (is_refused || is_login_page) && has_custom_header(&request.headers) {
             drop(response);
             return self.pass_through(request.clone(), None).await;
+        }
+        // Maven would return a load balancer's cookie with its further requests, which would then bypass the cache. A
+        // redirect or a refusal can begin a login, and keeps its cookie.
+        if matches!(response.status.as_u16(), 200..=299 | 304 | 404 | 410 | 429) {
+            response.headers.remove(SET_COOKIE);
         }
         response.verify_if_empty().await
     }
