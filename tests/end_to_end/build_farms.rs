@@ -173,6 +173,19 @@ fn cookie_from_an_anonymous_request_does_not_reach_the_build_tool() {
 }
 
 #[test]
+fn node_with_older_metadata_serves_the_latest_version_in_the_site_while_upstream_fails() {
+    let (origin, site) = start_site(&[METADATA], "keep_fresh = \"1d\"");
+    assert_eq!(get_like_maven(&site[1], METADATA).body, METADATA.as_bytes());
+    wait_until_all_know_object_count(&site, 1, 1);
+    origin.put(METADATA, Page::new(b"new".into()));
+    assert_eq!(get_like_maven(&site[0], METADATA).body, b"new");
+    wait_until_all_know_object_count(&site, 0, 1);
+    origin.set_down(true);
+    assert_eq!(get_like_maven(&site[1], METADATA).body, b"new");
+    assert_eq!(get_like_maven(&site[0], METADATA).body, b"new");
+}
+
+#[test]
 fn repository_without_keep_fresh_admits_only_artifacts() {
     let paths = ["/org/lib/Maple/lib-Maple.properties", "/page"];
     let (_origin, site) = start_site(&paths, "[clients]\nrepositories_only = true");

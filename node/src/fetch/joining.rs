@@ -54,6 +54,12 @@ impl Fetcher {
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
         if fetch.cached.is_some() {
             let outcome = self.unless_upstream_is_silent(fetch, outcome).await.unwrap_or_else(FetchOutcome::Stale);
+            if matches!(outcome, FetchOutcome::Stale(_))
+                && fetch.is_for_build_tool
+                && let Some(download) = self.fetch_later_version_from_peers(fetch).await
+            {
+                return (FetchOutcome::Downloading(download), false);
+            }
             let has_joined = has_joined(&outcome);
             return (outcome, has_joined);
         }

@@ -242,6 +242,40 @@ impl Fetcher {
         self.start_download(download).ok().map(|download| FetchOutcome::Downloading(download).into())
     }
 
+    /// Starts to download the version of a mutable file that upstream has confirmed last, unless this node has that
+    /// version. While upstream fails, a build needs the metadata with which it has run through another node.
+    pub(super) fn fetch_later_version_from_peers<'a>(
+        &'a self,
+        fetch: &'a FetchRequest,
+    ) -> BoxFuture<'a, Option<Arc<Download>>> {
+        Box::pin(async move {
+            if !fetch.plan.trusts_peers || !fetch.needed.expected.may_change() {
+                return None;
+            }
+            let cached = fetch.cached.as_ref()?;
+            let site = &self.components().site;
+            let sources = self.sources_for(fetch);
+            let deadline = Instant::now() + REVALIDATION_VIA_PEERS_TIMEOUT;
+            let mut confirmed_at = cached.revalidated_at();
+            let mut holder = None;
+            let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
+            while Instant::now() < deadline {
+                let Some(candidate) = search.next_peer().await else { break };
+                let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
+                if let Some(offer) = offer.and_then(|offer| self.accept_offer(fetch, &candidate.key, &offer))
+                    && offer.confirmed_at > confirmed_at
+                {
+                    confirmed_at = offer.confirmed_at;
+                    holder = if offer.object == Some(cached.object) { None } else { Some(candidate) };
+                }
+            }
+            let holder = holder?;
+            let started = self.download_from_candidate_peer(fetch, &sources, &holder).await;
+            // Another request may have started the download in the meantime.
+            started.or_else(|| self.find_download_to_join(fetch))
+        })
+    }
+
     /// Starts a download from a peer whose copy needs no revalidation. Returns `None` instead of going upstream.
     pub(crate) fn fetch_only_from_peers<'a>(&'a self, fetch: &'a FetchRequest) -> BoxFuture<'a, Option<Arc<Download>>> {
         Box::pin(async move {
