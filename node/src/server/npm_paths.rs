@@ -4,7 +4,7 @@
 
 use http::HeaderMap;
 
-use crate::content::Url;
+use crate::content::{Url, is_same_origin};
 use crate::family::NpmTarball;
 use crate::proxy::privacy::has_credentials;
 use crate::proxy::target::ParsedTarget;
@@ -41,6 +41,9 @@ fn find_repository<'r>(prefix: &str, headers: &HeaderMap, repos: &'r KnownReposi
     if let Some(name) = repos.configured_repository_names().find(is_named_in_prefix) {
         return Some(name);
     }
+    if let Some(name) = find_repository_on_same_server(prefix, repos) {
+        return Some(name);
+    }
     // A token for one registry must never reach another.
     if has_credentials(headers) {
         return None;
@@ -49,6 +52,19 @@ fn find_repository<'r>(prefix: &str, headers: &HeaderMap, repos: &'r KnownReposi
         [only] => Some(only),
         ref several => several.iter().copied().find(|name| *name == DEFAULT_REPOSITORY),
     }
+}
+
+/// Resolves the prefix `/NAME/PATH`, where `PATH` belongs to another repository on the server of `NAME`. npm adds the name
+/// of its main registry to every tarball on that server, even if the package's scope has a registry of its own.
+fn find_repository_on_same_server<'r>(prefix: &str, repos: &'r KnownRepositories) -> Option<&'r str> {
+    let (main_name, path) = prefix.strip_prefix('/')?.split_once('/')?;
+    let main_bases = repos.mirrors(main_name);
+    let is_on_same_server = |base: &Url| main_bases.iter().any(|main| is_same_origin(main, base));
+    repos.configured_repository_names().find(|name| {
+        let bases = repos.mirrors(name);
+        // The request can carry a token for the main registry, which must not reach another server.
+        bases.iter().all(is_on_same_server) && bases.iter().any(|base| base.path().trim_matches('/') == path)
+    })
 }
 
 /// Returns upstream's URL of the tarball, which commands such as `npm pack` send as `registry:PACKAGE@URL`.
@@ -64,7 +80,12 @@ mod tests {
 
     #[test]
     fn tarball_is_found_however_npm_joins_its_path() {
-        let upstreams = [("npm", "a.example.org"), ("other", "b.example.org"), ("manager", "c.example.org/api/all")];
+        let upstreams = [
+            ("npm", "a.example.org"),
+            ("other", "b.example.org"),
+            ("manager", "c.example.org/api/all"),
+            ("scope", "c.example.org/api/own"),
+        ];
         let repos = upstreams.map(|(name, base)| {
             let upstreams = vec![format!("https://{base}")];
             (name.to_owned(), Repo { upstreams, aliases: Vec::new(), metalink: None, keyring: None, keep_fresh: None })
@@ -79,6 +100,8 @@ mod tests {
             ("/other", &[token], Some("other")),
             ("/api/all", &[], Some("manager")),
             ("/manager/api/all", &[token], Some("manager")),
+            ("/manager/api/own", &[token], Some("scope")),
+            ("/other/api/own", &[token], None),
             ("/manager/more", &[], None),
             ("/d.example.org", &[], None),
         ] {
