@@ -250,7 +250,8 @@ fn damaged_or_empty_artifact_is_replaced_once_despite_keep_fresh() {
         for node in [PEER, PEER, HOLDER, HOLDER, HOLDER] {
             assert_eq!(site[node].get(&origin.url(path)).body, *page.body, "{path} {is_emptied} {node}");
         }
-        assert_eq!(origin.requests(path).len(), 3, "{path} {is_emptied}");
+        let downloads = origin.requests(path).iter().filter(|request| request.method == "GET").count();
+        assert_eq!(downloads, 3, "{path} {is_emptied}");
     }
 }
 
@@ -343,4 +344,14 @@ fn alpine_package_is_verified_and_never_taken_from_another_server() {
     assert!(node.get(&own.url(APK)).body != package);
     own.put(APK, other.page(APK));
     assert!(node.get(&own.url(APK)).body == *other.page(APK).body);
+}
+
+#[test]
+fn artifact_with_a_wrong_checksum_is_shared_during_an_outage() {
+    let (origin, site) = start_build_repository();
+    origin.put(JAR, Page::new(INTACT.into()).with_header(&format!("X-Checksum-Sha256: {}", sha256_hex(b"other"))));
+    assert_eq!(site[HOLDER].get(&origin.url(JAR)).body, INTACT);
+    wait_until_all_know_object_count(&site, HOLDER, 1);
+    origin.set_down(true);
+    site[PEER].wait_for(|| site[PEER].get(&origin.url(JAR)).body == INTACT);
 }

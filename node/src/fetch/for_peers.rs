@@ -87,7 +87,7 @@ impl Fetcher {
                 let Some(copy) = components.judge_stored(&needed, entry).await else {
                     return Ok(ContentForPeer::Nothing);
                 };
-                if needed.is_examined_for_damage(&copy.entry.url) && self.is_damaged_for_peer(&copy.entry).await {
+                if needed.is_examined_for_damage(&copy.entry.url) && self.should_withhold_from_peer(&copy.entry).await {
                     return Ok(ContentForPeer::Nothing);
                 }
                 copy.entry

@@ -1,4 +1,4 @@
-//! Examines a stored copy for which no index lists a digest, without contacting upstream. `rules/copies/damage.rs`
+//! Examines a stored copy for which no index lists a digest. `rules/copies/damage.rs`
 //! decides from the result. These checksums can be wrong or outdated themselves, so they never make a request fail.
 
 mod archive;
@@ -6,11 +6,15 @@ mod archive;
 use std::sync::Arc;
 
 use http::header::CONTENT_ENCODING;
+use imirror_protocol::download::timeouts;
 use quick_cache::sync::Cache;
+use tokio::time::timeout;
 
 use super::Fetcher;
 use crate::content::{Algorithm, Digest, KeyHash, Url};
-use crate::family::ContentClass;
+use crate::family::{ContentClass, classify_url};
+use crate::os::tasks;
+use crate::rules::FetchPurpose;
 use crate::rules::copies::damage::{Examination, IdenticalDownloads, Integrity};
 use crate::store::{CacheEntry, ObjectId, run_blocking};
 
@@ -55,9 +59,22 @@ impl Fetcher {
         Examination { integrity: self.check_integrity(entry).await.unwrap_or(Integrity::Unknown), downloads }
     }
 
-    /// Returns whether a copy that a peer has requested turns out to be damaged.
-    pub(super) async fn is_damaged_for_peer(&self, entry: &Arc<CacheEntry>) -> bool {
-        entry.size <= EXAMINED_FOR_PEER_BYTES_MAX && Box::pin(self.examine_copy(entry)).await.shows_damage()
+    /// Returns whether a copy that a peer has requested appears to be damaged, and upstream may supply another. During an
+    /// outage, the peer needs this copy, whose checksum may merely be wrong.
+    pub(super) async fn should_withhold_from_peer(&self, entry: &Arc<CacheEntry>) -> bool {
+        if entry.size > EXAMINED_FOR_PEER_BYTES_MAX || !Box::pin(self.examine_copy(entry)).await.shows_damage() {
+            return false;
+        }
+        let components = self.components();
+        let expected = classify_url(&entry.url).expected_content();
+        let fetch = components.new_fetch(components.options.repos.resolve(&entry.url), expected, FetchPurpose::Node);
+        // The probe outlives the peer's short wait, so that an outage is known at its next request.
+        let upstreams = components.upstreams.clone();
+        let probe = tasks::spawn("look for an intact copy", async move {
+            upstreams.has_any_mirror_file(&fetch.sources, &fetch.headers, &fetch.requester).await
+        });
+        let has_failed = matches!(timeout(timeouts::PEER_RESPONSE / 2, probe).await, Ok(Ok(None | Some(false))));
+        !has_failed
     }
 
     /// Looks up `url` in the cache. A client can send its next request before the file that it has received is committed.
