@@ -225,3 +225,16 @@ fn kubernetes_manifest_has_only_valid_settings() {
     let user = "--uid 3142 ";
     assert!(read_source("deploy/container/Containerfile").contains(user) && manifest.contains("runAsUser: 3142\n"));
 }
+
+#[test]
+fn recorded_404_does_not_hide_a_file_that_upstream_is_still_building() {
+    let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
+    assert_eq!(get_like_maven(&site[0], JAR).status, 404);
+    origin.put(JAR, Page::new(b"built".into()).with_misbehaviour(Misbehaviour::NoResponse));
+    let address = site[0].address();
+    let job =
+        std::thread::spawn(move || imirror_tests::http::request(&address, "GET", &format!("/lab{JAR}"), &address, &[]));
+    site[0].wait_for(|| origin.requests("/").iter().any(|request| request.path == "/"));
+    origin.release_stalled_responses();
+    assert_eq!(job.join().unwrap().body, b"built");
+}

@@ -46,10 +46,14 @@ impl Proxy {
         }
         let result = match request.requester.unless_silent_for(SILENCE_LIMIT, &mut serving).await {
             Some(result) => result,
-            None => match self.repeat_recorded_status(request).await {
-                Some(response) => return Ok(response),
-                None => serving.await,
-            },
+            None => {
+                if let Some(response) = self.repeat_recorded_status(request).await
+                    && !self.is_server_responding(request).await
+                {
+                    return Ok(response);
+                }
+                serving.await
+            }
         };
         let status = result.as_ref().map_or_else(Fault::http_status, |response| response.status);
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
@@ -91,6 +95,12 @@ impl Proxy {
             upstreams.probe_host_if_down(&request.url, &request.requester).await;
         }
         is_down()
+    }
+
+    /// Returns whether upstream responds to another request, so that only the requested file is slow.
+    async fn is_server_responding(&self, request: &ClientRequest) -> bool {
+        let Ok(root) = request.url.with_path_and_query("/") else { return false };
+        self.components().upstreams.has_any_mirror_file(&[root], &request.headers, &request.requester).await.is_some()
     }
 
     /// Records upstream's response if it has left no file in the cache, and purges any record that it contradicts.
