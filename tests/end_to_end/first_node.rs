@@ -217,10 +217,10 @@ fn uninstalling_removes_only_the_files_of_the_node_from_its_configured_directori
     machine.shell(&format!("{install}; imirror uninstall --yes"));
     assert_eq!(machine.shell("find /srv/node -mindepth 1 -printf '%P %u'"), "cache root");
 
-    let foreign = "/srv/node/state/token.backup\n/var/cache/imirror/notes\n";
+    let foreign = "/srv/node/state/token.backup\n/var/cache/imirror/notes\n/etc/imirror/vendor.gpg\n";
     let output = machine.shell(&format!("{install}; touch {}; imirror uninstall --yes", foreign.replace('\n', " ")));
-    assert!(output.contains("/srv/node/state remains"), "{output}");
-    assert_eq!(machine.shell("find /srv/node /var/cache/imirror -type f"), foreign);
+    assert!(output.contains("/srv/node/state remains") && output.contains("/etc/imirror remains"), "{output}");
+    assert_eq!(machine.shell("find /srv/node /var/cache/imirror /etc/imirror -type f"), foreign);
 }
 
 #[test]

@@ -103,7 +103,8 @@ section! {
         // `load` parses the token separately, because an invalid one must stop the node but not the other subcommands.
         Machine token: Option<Token> = unset like "im1...", |_| Ok(None);
         /// A file that contains the token. Only the user imirror should be able to read it.
-        Machine token_file: Option<PathBuf> = unset like "/etc/imirror/token", |_| Ok(None);
+        Machine token_file: Option<PathBuf> = unset like "/etc/imirror/token",
+            |key| key.parse_optional(|text| Some(PathBuf::from(text)), "a file path");
         /// The name of this node's zone, such as a building (default: found by measuring). Nodes with the same name are
         /// treated as near each other, and nodes with different names as far apart.
         Machine zone: Option<String> = unset like "annex",

@@ -2,6 +2,7 @@
 //! the distribution packages, and can remove all of them again.
 
 pub(super) mod apt_cacher_ng;
+mod config_dir;
 mod data_dirs;
 mod files;
 mod interruption;
@@ -491,8 +492,13 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
             [vec![SERVICE_DIRS[0].to_owned()], data_dirs::list_existing(&dirs)].concat().join(", ")
         ));
     }
-    remove_dirs(&SERVICE_DIRS[..1])?;
+    let token_file = config.as_ref().and_then(|config| config.site.token_file.as_deref());
+    config_dir::remove(Path::new(SERVICE_DIRS[0]), token_file)
+        .with_context(|| format!("cannot remove the configuration in {}", SERVICE_DIRS[0]))?;
     let mut report = removal_summary(config.is_some(), &dirs);
+    if let Some(path) = token_file.filter(|path| path.exists()) {
+        report += &format!("The site's token remains in {}. Delete that file if it is not needed.\n", path.display());
+    }
     if !remove_service_user()? {
         report += "The user `imirror` remains because this system has no userdel command.\n";
     }
@@ -504,9 +510,10 @@ fn removal_summary(was_config_valid: bool, dirs: &[DataDir]) -> String {
         "imirror was removed, including its configuration, identity and cache.\n"
     } else {
         "imirror was removed. Its configuration was invalid, so its data was removed only from the default \
-         directories. If you had set `state_dir` or `cache_dir`, delete the token and the cache there.\n"
+         directories. If you had set `state_dir`, `cache_dir` or `token_file`, delete the token and the cache there.\n"
     };
-    let remaining = data_dirs::list_existing(dirs).into_iter();
+    let settings_dir = Path::new(SERVICE_DIRS[0]).exists().then(|| SERVICE_DIRS[0].to_owned());
+    let remaining = settings_dir.into_iter().chain(data_dirs::list_existing(dirs));
     let notes =
         remaining.map(|dir| format!("{dir} remains, because it has other files or is a mount point or a link.\n"));
     result.to_owned() + &notes.collect::<String>()
