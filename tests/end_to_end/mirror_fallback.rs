@@ -164,7 +164,7 @@ fn stale_database_is_served_at_the_first_attempt_after_a_restart_without_an_upli
     }
     node.wait_for(|| node.status()["repos"].as_array().unwrap().len() == 2);
     node.stop();
-    let mut node = node.with_env_var("IMIRROR_UPSTREAM_PROXY", &format!("http://{}", reserve_loopback_port()));
+    let mut node = node.with_env_var("IMIRROR_UPSTREAM_PROXY", format!("http://{}", reserve_loopback_port()));
     node.run();
     publish_arch_repository(&mirrors[1], 3, b"out of reach");
     assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
