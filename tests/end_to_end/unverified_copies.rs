@@ -355,3 +355,18 @@ fn artifact_with_a_wrong_checksum_is_shared_during_an_outage() {
     origin.set_down(true);
     site[PEER].wait_for(|| site[PEER].get(&origin.url(JAR)).body == INTACT);
 }
+
+#[test]
+fn alpine_package_that_was_signed_again_after_indexing_is_cached() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    publish_apk(&origin);
+    let mut package = output_of("echo another signature | gzip");
+    package.extend_from_slice(&origin.page(APK).body);
+    origin.put(APK, Page::new(package.clone()));
+    read_apk_index(&node, &origin);
+    for _ in 0..2 {
+        assert!(node.get(&origin.url(APK)).body == package);
+    }
+    assert_eq!(origin.requests(APK).len(), 1);
+}

@@ -44,7 +44,7 @@ pub struct Package {
     pub arch: String,
     /// The file size in bytes.
     pub size: u64,
-    /// The digest of the file. Alpine's indexes do not provide one.
+    /// The digest of the file, if the index provides one.
     pub digest: Option<Digest>,
     pub relations: UnparsedRelations,
 }
@@ -52,7 +52,10 @@ pub struct Package {
 impl Package {
     /// Returns the expected checksum and size, or `None` if the package index has no digest for the file.
     pub fn checksum(&self) -> Option<ExpectedChecksum> {
-        self.digest.clone().map(|digest| ExpectedChecksum { digest, size: Some(self.size) })
+        let digest = self.digest.clone()?;
+        // An Alpine package that is signed again after indexing has another size, and apk still installs it.
+        let size = digest.identifies_exact_bytes().then_some(self.size);
+        Some(ExpectedChecksum { digest, size })
     }
 }
 

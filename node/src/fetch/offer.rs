@@ -6,7 +6,7 @@ use http::{HeaderMap, StatusCode};
 use super::FetchRequest;
 use super::download::{facts_of_offer, provenance_of};
 use crate::cluster::source::PeerObjectInfo;
-use crate::content::{Digest, KeyHash};
+use crate::content::{Algorithm, Digest, KeyHash};
 use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
 use crate::os::clock::Timestamp;
 use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
@@ -138,8 +138,9 @@ pub(super) fn check_offer(
 /// Returns whether a peer's copy is worth downloading to learn its digest. A peer that has not parsed the package index
 /// has no digest for a package, or one of another algorithm.
 fn is_worth_verifying(expected: &ExpectedContent, copy: CopyFacts<'_>) -> bool {
+    let needs_listed_size = expected.digest().is_some_and(|digest| digest.algorithm() != Algorithm::ApkIdentity);
     expected.class == ContentClass::Package
-        && (expected.digest().is_none() || expected.size().is_some())
+        && (!needs_listed_size || expected.size().is_some())
         && copy.version.total.is_some_and(|total| total <= VERIFY_BEFORE_SERVING_BYTES_MAX || copy.is_arriving)
 }
 
@@ -149,7 +150,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::description::ObjectMetadata;
-    use crate::content::{Algorithm, Url};
+    use crate::content::Url;
     use crate::family::{ExpectedChecksum, classify_url};
     use crate::fetch::tests::components_caching_in;
     use crate::os::clock::Clock;

@@ -96,7 +96,7 @@ pub fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, now: Ti
         if !seen.insert(digest_key.unwrap_or_else(|| file.url.key_hash())) {
             continue;
         }
-        let is_size_known = file.checksum.as_ref().is_none_or(|checksum| checksum.size.is_some());
+        let is_size_known = file.size > 0 || file.checksum.as_ref().is_none_or(|checksum| checksum.size.is_some());
         let new_total = bytes.saturating_add(if is_size_known { file.size } else { ASSUMED_INSTALLER_IMAGE_BYTES });
         if new_total > options.bytes_max || plan.files.len() >= PLANNED_FILES_MAX {
             plan.is_truncated = true;
