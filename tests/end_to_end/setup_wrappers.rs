@@ -596,6 +596,15 @@ fn apk_finds_its_indexes_in_a_cache_that_it_cannot_change() {
     client.sh("mount --bind -o ro /var/cache/apk /var/cache/apk; apk fetch second");
 }
 
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apk_bypasses_the_node_when_it_writes_packages_to_standard_output() {
+    let lab = WrapperFixture::new(apk_repository);
+    let (client, _) = apk_client(&lab);
+    client.sh("apk update; apk fetch second --stdout >/dev/null");
+    assert_eq!(lab.package_download_counts(), (1, 0));
+}
+
 /// A changed /tmp would become part of the layer of a build step, which always has a run directory.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]

@@ -14,6 +14,8 @@ parse_options() { # ARGUMENT…
       # apk accepts abbreviated option names.
       --allow-u*) is_signed='' ;;
       --no-network | --network=no | --simulate | -s | --help | -h | --version | -V | --print-arch) is_offline=yes ;;
+      # Bypass the node, because a second run would append the packages to the output of a failed run.
+      --std*) is_offline=yes ;;
       --no-cache | --cache=no) is_uncached=yes ;;
       --root=*) root=${1#*=} ;;
       --arch=*) arch=${1#*=} ;;
