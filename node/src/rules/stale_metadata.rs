@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::content::Url;
+use crate::content::{Url, is_same_origin};
 use crate::os::clock::Timestamp;
 
 /// dnf makes four attempts in one run, so it returns to each of its mirrors if it has no more than this many.
@@ -148,10 +148,15 @@ impl ClientHistory {
         self.errors_on_other_mirrors(url).for_each(|error| error.has_found_other_mirror = true);
     }
 
-    /// Records that the client's request for `url` has failed.
+    /// Records that the client's request for `url` has failed. Each server counts as one mirror, because several of its
+    /// repositories can have the same name, such as `BaseOS/x86_64/os` and `AppStream/x86_64/os`.
     pub fn record_failure(&mut self, url: &Url) {
-        for error in self.errors_on_other_mirrors(url).filter(|error| !error.failed_mirrors.contains(url)) {
-            push_bounded(&mut error.failed_mirrors, url.clone());
+        for error in self.errors_on_other_mirrors(url) {
+            if !is_same_origin(&error.request.url, url)
+                && !error.failed_mirrors.iter().any(|it| is_same_origin(it, url))
+            {
+                push_bounded(&mut error.failed_mirrors, url.clone());
+            }
         }
     }
 
@@ -265,6 +270,16 @@ mod tests {
             assert_eq!(history.judge(&request(StartsAgain, connection), COPY, TODAY), Serve);
             history.record_served_copy(&request(StartsAgain, connection), TODAY);
         }
+    }
+
+    #[test]
+    fn other_repositories_on_a_failing_server_are_not_further_mirrors() {
+        let mut history = history_after_error(StartsAgain);
+        for mirror in [0, 1] {
+            history.record_failure(&url(mirror, "extras/base"));
+            history.record_failure(&url(mirror, "updates/base"));
+        }
+        assert_eq!(history.judge(&request(StartsAgain, 2), COPY, TODAY), ServeIfUplinkIsDown);
     }
 
     #[test]
