@@ -92,18 +92,21 @@ struct SentError {
 }
 
 impl ClientHistory {
-    /// Decides on which condition `request` gets `copy`.
-    pub fn judge(&self, request: &MetadataRequest, copy: StaleCopy, now: Timestamp) -> StaleVerdict {
-        let covers_request =
-            |(host, at): &(String, Timestamp)| host == request.url.authority() && now.since(*at) < RUN_DURATION_MAX;
+    /// Decides on which condition `request` gets `copy`. Only an error from before `received_at` can have made the
+    /// client return. A later one has gone to another machine with the same address.
+    pub fn judge(&self, request: &MetadataRequest, copy: StaleCopy, received_at: Timestamp) -> StaleVerdict {
+        let covers_request = |(host, at): &(String, Timestamp)| {
+            host == request.url.authority() && received_at.since(*at) < RUN_DURATION_MAX
+        };
         if request.is_addressed_to_node && self.hook_reports.iter().any(covers_request) {
             return StaleVerdict::Serve;
         }
         if copy.is_older_than_clients {
             return StaleVerdict::ServeIfUplinkIsDown;
         }
+        let outage = copy.confirmed_at..=received_at;
         // Several machines can share the address, so an error on the request's own connection comes first.
-        let errors = self.errors.iter().filter(|it| it.request.url == request.url && it.sent_at >= copy.confirmed_at);
+        let errors = self.errors.iter().filter(|it| it.request.url == request.url && outage.contains(&it.sent_at));
         let error = errors.max_by_key(|error| error.request.connection == request.connection);
         match (error, request.failover) {
             (Some(error), _) if error.has_found_other_mirror => StaleVerdict::ServeIfUplinkIsDown,
@@ -280,6 +283,12 @@ mod tests {
             history.record_failure(&url(mirror, "updates/base"));
         }
         assert_eq!(history.judge(&request(StartsAgain, 2), COPY, TODAY), ServeIfUplinkIsDown);
+    }
+
+    #[test]
+    fn request_that_was_already_waiting_is_not_a_return() {
+        let history = history_after_error(EachMirrorOnce);
+        assert_eq!(history.judge(&request(EachMirrorOnce, 2), COPY, Timestamp(TODAY.0 - 1)), ServeIfUplinkIsDown);
     }
 
     #[test]

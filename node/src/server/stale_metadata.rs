@@ -12,6 +12,7 @@ use quick_cache::sync::Cache;
 
 use super::client::ClientService;
 use crate::family::package_manager_for_user_agent;
+use crate::os::clock::Timestamp;
 use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::ResolvedUrl;
 use crate::repository::root;
@@ -76,6 +77,7 @@ impl ClientService {
         client: IpAddr,
     ) -> ProxyResponse {
         let metadata = describe(&request, route).map(|it| (it, Box::new(request.clone())));
+        let received_at = self.clock.now();
         let response = self.handle_with_one_wait(request, client).await;
         let Some((request, original)) = metadata else { return response };
         if response.outcome != Outcome::Stale {
@@ -88,7 +90,7 @@ impl ClientService {
             return response;
         }
         let history = self.client_histories.of(client);
-        if Box::pin(self.may_serve_stale(&history, &request, &original)).await {
+        if Box::pin(self.may_serve_stale(&history, &request, &original, received_at)).await {
             history.lock().record_served_copy(&request, self.clock.now());
             return response;
         }
@@ -103,6 +105,7 @@ impl ClientService {
         history: &Mutex<ClientHistory>,
         request: &MetadataRequest,
         ClientRequest { key, headers, requester, .. }: &ClientRequest,
+        received_at: Timestamp,
     ) -> bool {
         let components = self.proxy.components();
         let entry = components.store.lookup(key.key_hash()).await.unwrap_or_default();
@@ -111,7 +114,7 @@ impl ClientService {
             confirmed_at: entry.map(|entry| entry.revalidated_at()).unwrap_or_default(),
             is_older_than_clients: date_of_copy.is_some() && date_of_copy < date_header(headers, IF_MODIFIED_SINCE),
         };
-        let verdict = history.lock().judge(request, copy, self.clock.now());
+        let verdict = history.lock().judge(request, copy, received_at);
         match verdict {
             StaleVerdict::Serve => true,
             StaleVerdict::ServeIfStillFailing(mirrors) => {
