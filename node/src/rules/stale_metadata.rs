@@ -3,7 +3,7 @@
 //! Such a client cannot recognise a stale copy. It would accept the copy, and miss the updates on its next mirror.
 //! **It therefore gets the error that a direct client gets, unless there is evidence that it has no working mirror:**
 //!
-//! * The uplink is down.
+//! * The uplink is down, and the client has not moved on to another mirror before.
 //! * The client has had the error, and has returned without getting the file from another mirror.
 
 use std::time::Duration;
@@ -70,6 +70,8 @@ pub enum StaleVerdict {
     /// The client has tried these other mirrors in vain, but they may have recovered since.
     ServeIfStillFailing(Vec<Url>),
     ServeIfUplinkIsDown,
+    /// The client has moved on to another mirror, whose copy is more recent even if the uplink is down.
+    Withhold,
 }
 
 /// What the requests from one address have shown about its mirrors.
@@ -89,6 +91,8 @@ struct SentError {
     sent_at: Timestamp,
     failed_mirrors: Vec<Url>,
     has_found_other_mirror: bool,
+    /// Where the client has last got the current version, after this error or after an earlier one for the same file.
+    last_working_mirror: Option<Url>,
 }
 
 impl ClientHistory {
@@ -109,7 +113,7 @@ impl ClientHistory {
         let errors = self.errors.iter().filter(|it| it.request.url == request.url && outage.contains(&it.sent_at));
         let error = errors.max_by_key(|error| error.request.connection == request.connection);
         match (error, request.failover) {
-            (Some(error), _) if error.has_found_other_mirror => StaleVerdict::ServeIfUplinkIsDown,
+            (Some(error), _) if error.has_found_other_mirror => StaleVerdict::Withhold,
             (Some(error), Failover::StartsAgain) if error.request.connection == request.connection => {
                 StaleVerdict::Serve
             }
@@ -126,12 +130,15 @@ impl ClientHistory {
     /// Records that `request` has got an error in place of a stale copy.
     pub fn record_withheld_copy(&mut self, request: &MetadataRequest, now: Timestamp) {
         self.record_failure(&request.url);
+        let previous = self.errors.iter().rfind(|error| error.request.url == request.url);
+        let last_working_mirror = previous.and_then(|error| error.last_working_mirror.clone());
         self.forget_errors_for(request);
         let error = SentError {
             request: request.clone(),
             sent_at: now,
             failed_mirrors: Vec::new(),
             has_found_other_mirror: false,
+            last_working_mirror,
         };
         push_bounded(&mut self.errors, error);
     }
@@ -143,12 +150,18 @@ impl ClientHistory {
             push_bounded(&mut self.returns, (request.url.authority().to_owned(), now));
         }
         self.forget_errors_for(request);
+        for error in &mut self.errors {
+            error.has_found_other_mirror |= error.last_working_mirror.as_ref() == Some(&request.url);
+        }
     }
 
     /// Records that the client has got the current version of the file at `url`.
     pub fn record_success(&mut self, url: &Url) {
         self.errors.retain(|error| error.request.url != *url);
-        self.errors_on_other_mirrors(url).for_each(|error| error.has_found_other_mirror = true);
+        for error in self.errors_on_other_mirrors(url) {
+            error.has_found_other_mirror = true;
+            error.last_working_mirror = Some(url.clone());
+        }
     }
 
     /// Records that the client's request for `url` has failed. Each server counts as one mirror, because several of its
@@ -198,7 +211,7 @@ fn push_bounded<T>(list: &mut Vec<T>, entry: T) {
 #[cfg(test)]
 mod tests {
     use Failover::{EachMirrorOnce, StartsAgain};
-    use StaleVerdict::{Serve, ServeIfStillFailing, ServeIfUplinkIsDown};
+    use StaleVerdict::{Serve, ServeIfStillFailing, ServeIfUplinkIsDown, Withhold};
 
     use super::*;
 
@@ -230,10 +243,10 @@ mod tests {
             (StartsAgain, 0, None, 2, ServeIfUplinkIsDown),
             (StartsAgain, 1, None, 2, ServeIfUplinkIsDown),
             (StartsAgain, 4, None, 2, ServeIfStillFailing(mirrors(4))),
-            (StartsAgain, 0, Some(url(9, "base")), 1, ServeIfUplinkIsDown),
+            (StartsAgain, 0, Some(url(9, "base")), 1, Withhold),
             (EachMirrorOnce, 0, None, 2, ServeIfStillFailing(mirrors(0))),
             (EachMirrorOnce, 1, None, 2, ServeIfStillFailing(mirrors(1))),
-            (EachMirrorOnce, 1, Some(url(9, "base")), 2, ServeIfUplinkIsDown),
+            (EachMirrorOnce, 1, Some(url(9, "base")), 2, Withhold),
             (EachMirrorOnce, 0, Some(url(0, "base")), 2, ServeIfUplinkIsDown),
             (EachMirrorOnce, 0, Some(url(9, "other")), 2, ServeIfStillFailing(mirrors(0))),
         ] {
@@ -289,6 +302,22 @@ mod tests {
     fn request_that_was_already_waiting_is_not_a_return() {
         let history = history_after_error(EachMirrorOnce);
         assert_eq!(history.judge(&request(EachMirrorOnce, 2), COPY, Timestamp(TODAY.0 - 1)), ServeIfUplinkIsDown);
+    }
+
+    #[test]
+    fn client_stays_with_its_last_working_mirror_while_it_gets_that_copy() {
+        for failover in [StartsAgain, EachMirrorOnce] {
+            let mut history = history_after_error(failover);
+            history.record_success(&url(1, "base"));
+            for connection in [2, 3] {
+                let first = request(failover, connection);
+                assert_eq!(history.judge(&first, COPY, TODAY), Withhold);
+                history.record_withheld_copy(&first, TODAY);
+                history.record_served_copy(&MetadataRequest { url: url(1, "base"), ..first }, TODAY);
+            }
+            history.record_withheld_copy(&request(failover, 4), TODAY);
+            assert_ne!(history.judge(&request(failover, 4), COPY, TODAY), Withhold);
+        }
     }
 
     #[test]

@@ -117,6 +117,7 @@ impl ClientService {
         let verdict = history.lock().judge(request, copy, received_at);
         match verdict {
             StaleVerdict::Serve => true,
+            StaleVerdict::Withhold => false,
             StaleVerdict::ServeIfStillFailing(mirrors) => {
                 components.upstreams.has_any_mirror_file(&mirrors, headers, requester).await != Some(true)
             }
