@@ -185,3 +185,16 @@ fn lagging_first_mirror_of_a_named_repository_does_not_speak_for_the_requested_o
         assert_eq!(install(), b"new build", "{refreshes_through_node}");
     }
 }
+
+#[test]
+fn lagging_mirror_does_not_confirm_metadata_while_the_requested_one_is_slow() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
+    mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    let requests_before = mirrors[0].requests(RELEASE_PATH).len();
+    assert_eq!(node.get_with_headers(&mirrors[1].url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
+    assert_eq!(mirrors[0].requests(RELEASE_PATH).len(), requests_before);
+    mirrors[1].release_stalled_responses();
+    node.wait_for(|| node.get(&mirrors[1].url(RELEASE_PATH)).body == *mirrors[1].page(RELEASE_PATH).body);
+}

@@ -92,7 +92,7 @@ impl Fetcher {
                 };
                 candidates.insert(index, request.boxed());
             }
-            let mut attempts = HedgedAttempts::new(timeouts::MIRROR_RESPONSE, candidates);
+            let mut attempts = HedgedAttempts::new(head_start(fetch, sources.mirrors()), candidates);
             let (mut results, mut race) =
                 (MirrorResults::default(), MirrorRace::new(self.components(), sources.mirrors()));
             let timer = |delay| fetch.requester.wait_until_late(delay);
@@ -300,6 +300,17 @@ impl FetchRequest {
             headers.insert(CACHE_CONTROL, cache_control);
         }
         headers
+    }
+}
+
+/// Returns how long each of `mirrors` is awaited before the next one is asked too. A faster mirror that lags must not
+/// confirm metadata in place of the client's own, and the limit on silence already ends the client's wait.
+fn head_start(fetch: &FetchRequest, mirrors: &[Url]) -> Duration {
+    let begins_with_own_mirror = mirrors.first().is_some_and(|first| Some(first.key_hash()) == fetch.own_mirror);
+    if begins_with_own_mirror && fetch.conditions.is_top_level && fetch.cached.is_some() {
+        Timeouts::PACKAGE_MANAGER_DEFAULTS.head
+    } else {
+        timeouts::MIRROR_RESPONSE
     }
 }
 
