@@ -195,6 +195,8 @@ fn lagging_mirror_does_not_confirm_metadata_while_the_requested_one_is_slow() {
     let requests_before = mirrors[0].requests(RELEASE_PATH).len();
     assert_eq!(node.get_with_headers(&mirrors[1].url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
     assert_eq!(mirrors[0].requests(RELEASE_PATH).len(), requests_before);
+    assert_eq!(node.get(&mirrors[0].url(RELEASE_PATH)).status, 200);
+    assert!(mirrors[0].requests(RELEASE_PATH).len() > requests_before, "another client's mirror is still asked");
     mirrors[1].release_stalled_responses();
     node.wait_for(|| node.get(&mirrors[1].url(RELEASE_PATH)).body == *mirrors[1].page(RELEASE_PATH).body);
 }

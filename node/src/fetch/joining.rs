@@ -99,19 +99,20 @@ impl Fetcher {
         &self,
         fetch: &FetchRequest,
     ) -> ControlFlow<FetchOutcome, SharedFetch<FetchOutcome>> {
-        let join = || self.join_pending(SharedFetchKey::Content(fetch.key), fetch);
-        for _ in &fetch.sources {
-            let shared = join();
+        for _ in 0..=fetch.sources.len() {
+            let shared = self.join_pending(SharedFetchKey::Content(fetch.key), fetch);
             if fetch.cached.is_none() || shared.joined().is_none_or(|other| other.own_mirror == fetch.own_mirror) {
                 return ControlFlow::Continue(shared);
             }
-            let outcome = self.unless_upstream_is_silent(fetch, shared.run(std::future::pending().boxed())).await;
-            match outcome.flatten().unwrap_or_else(FetchOutcome::Stale) {
-                FetchOutcome::Revalidated | FetchOutcome::UpstreamOlder => {}
-                outcome => return ControlFlow::Break(outcome),
+            match timeout(timeouts::MIRROR_RESPONSE, shared.run(std::future::pending().boxed())).await {
+                Ok(Ok(FetchOutcome::Revalidated | FetchOutcome::UpstreamOlder)) => {}
+                Ok(Ok(outcome)) => return ControlFlow::Break(outcome),
+                // The other client's mirror is silent, which says nothing about this client's.
+                _ => break,
             }
         }
-        ControlFlow::Continue(join())
+        let key = SharedFetchKey::OwnSources { content: fetch.key, url: fetch.own_mirror.unwrap_or(fetch.key) };
+        ControlFlow::Continue(self.join_pending(key, fetch))
     }
 
     /// Joins the pending fetch for `key`, or else registers `fetch` under that key.
