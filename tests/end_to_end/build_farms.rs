@@ -230,6 +230,7 @@ fn kubernetes_manifest_has_only_valid_settings() {
 fn recorded_404_does_not_hide_a_file_that_upstream_is_still_building() {
     let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
     assert_eq!(get_like_maven(&site[0], JAR).status, 404);
+    origin.put("/", Page::new(Vec::new()).with_status(403));
     origin.put(JAR, Page::new(b"built".into()).with_misbehaviour(Misbehaviour::NoResponse));
     let address = site[0].address();
     let job =

@@ -7,8 +7,10 @@ use bytes::Bytes;
 use http::header::SET_COOKIE;
 use http::{HeaderMap, Method, StatusCode};
 use imirror_protocol::Key;
+use imirror_protocol::download::timeouts;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
+use tokio::time::timeout;
 
 use super::response::CACHE_STATUS;
 use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
@@ -22,6 +24,7 @@ use crate::rules::build_files::{RecordedStatus, cache_url_for_request, has_custo
 use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
 use crate::store::NewObjectMetadata;
 use crate::telemetry::Outcome;
+use crate::upstream::Request;
 
 /// How long upstream may be silent before a client gets a recorded status or a peer's headers. Gradle gives up after 30
 /// seconds.
@@ -100,7 +103,9 @@ impl Proxy {
     /// Returns whether upstream responds to another request, so that only the requested file is slow.
     async fn is_server_responding(&self, request: &ClientRequest) -> bool {
         let Ok(root) = request.url.with_path_and_query("/") else { return false };
-        self.components().upstreams.has_any_mirror_file(&[root], &request.headers, &request.requester).await.is_some()
+        let probe = Request::new(Method::HEAD, root, HeaderMap::new(), request.requester.clone());
+        let response = timeout(timeouts::MIRROR_RESPONSE, self.components().upstreams.send(probe)).await;
+        matches!(response, Ok(Ok(response)) if !response.status.is_server_error())
     }
 
     /// Records upstream's response if it has left no file in the cache, and purges any record that it contradicts.
