@@ -309,7 +309,7 @@ fn newer_metadata_whose_index_is_out_of_reach_gives_way_to_the_previous_version(
     let history = History { mirror: lagging, site: vec![node], path: String::new() };
     history.refresh();
     publish_deb_repository(&current, 2, &packages[1..]);
-    assert_eq!(history.get(0, RELEASE_PATH, &[]).body, *current.page(RELEASE_PATH).body);
+    assert_eq!(history.site[0].get(&current.url(RELEASE_PATH)).body, *current.page(RELEASE_PATH).body);
     current.set_down(true);
     assert!(history.serves_current(RELEASE_PATH) && history.serves_current(PACKAGES_PATH));
 }
