@@ -23,7 +23,8 @@ impl Cluster {
         self.record_peer_present(from);
         let mut rest = bytes;
         for _ in 0..FRAMES_PER_INPUT_MAX {
-            if rest.is_empty() {
+            // An earlier frame of this input can have ended the connection, for example with a ban.
+            if rest.is_empty() || !self.peers.is_connected(from) {
                 return;
             }
             let (message, remaining) = match Message::decode(rest) {

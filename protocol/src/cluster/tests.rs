@@ -413,6 +413,21 @@ fn replayed_messages_change_nothing() {
     assert!(pair.first.members().any(|member| member == peer));
 }
 
+#[test]
+fn frames_after_a_ban_in_the_same_input_are_ignored() {
+    let mut cluster = cluster_with_peer();
+    let malformed = [0];
+    for time in 10..13 {
+        cluster.handle(instant_at(time), Input::Received { from: PEER, bytes: malformed.to_vec() });
+    }
+    // The first frame can be decoded, but its message is invalid. A later frame is malformed.
+    let two_offences = [2, 6, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+    cluster.handle(instant_at(13), Input::Received { from: PEER, bytes: two_offences.to_vec() });
+    let outputs = take_outputs(&mut cluster);
+    assert_eq!(outputs.iter().filter(|output| matches!(output, Output::Misbehaved { .. })).count(), 4);
+    assert!(outputs.iter().any(|output| matches!(output, Output::Disconnect { why: PeerFault::Banned, .. })));
+}
+
 proptest! {
     /// The fourth protocol violation bans the peer, and the peer's later packets are ignored.
     #[test]
