@@ -73,6 +73,9 @@ struct WorkProgress {
     /// The last times at which [`Self::are_all_queued`] and [`Self::waits_for_node`] held before a count changed.
     queued_at: Option<Instant>,
     waited_for_node_at: Option<Instant>,
+    /// The start of the current period in which [`Self::are_all_queued`] holds, and the length of the earlier periods.
+    queued_since: Option<Instant>,
+    earlier_queue_time: Duration,
 }
 
 impl WorkProgress {
@@ -93,10 +96,16 @@ impl WorkProgress {
         self.waits_for_node().then(Instant::now).or(self.waited_for_node_at)
     }
 
+    fn queue_time(&self) -> Duration {
+        self.earlier_queue_time + self.queued_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     fn change_count(&mut self, count: fn(&mut Self) -> &mut usize, change: isize) {
         (self.queued_at, self.waited_for_node_at) = (self.last_queued(), self.last_waited_for_node());
         self.has_begun = true;
         *count(self) = count(self).saturating_add_signed(change);
+        self.earlier_queue_time = self.queue_time();
+        self.queued_since = self.are_all_queued().then(Instant::now);
     }
 }
 
@@ -340,6 +349,13 @@ impl<A> Requester<A> {
 /// Turns a client's demand into extra work when it is dropped.
 pub struct ClientPresence(UnadmittedRequester);
 
+impl ClientPresence {
+    /// Returns how long the work for which the client waits has been waiting for its turn.
+    pub fn queue_time(&self) -> Duration {
+        self.0.interest.lock().works.iter().map(|work| work.progress.borrow().queue_time()).max().unwrap_or_default()
+    }
+}
+
 impl Drop for ClientPresence {
     fn drop(&mut self) {
         self.0.change_waiter(|_| None);
@@ -362,5 +378,23 @@ impl<'a> CountedRequest<'a> {
 impl Drop for CountedRequest<'_> {
     fn drop(&mut self) {
         self.work.progress.send_modify(|progress| progress.change_count(self.count, -1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn queue_time_excludes_the_wait_for_upstream() {
+        let requester = UnadmittedRequester::for_node();
+        let presence = requester.presence();
+        let _unanswered = requester.count_unanswered();
+        for expected in [2, 4] {
+            sleep(Duration::from_secs(10)).await;
+            let _queued = requester.count_queued();
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(presence.queue_time().as_secs(), expected);
+        }
     }
 }
