@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use imirror_tests::browser::Browser;
 use imirror_tests::node::{Node, reserve_loopback_port};
-use imirror_tests::origin::{Origin, Page};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use serde_json::{Value, json};
 
@@ -207,4 +207,36 @@ fn probes_of_the_setup_script_are_not_errors_and_a_switch_to_a_fixed_list_shows_
     assert_eq!(clients(&node, &[])[0]["follows_site"], true);
     assert!(page_text(&node, "/-/proxy.pac?fixed-list").contains("FindProxyForURL"));
     assert_eq!(clients(&node, &[])[0]["follows_site"], false);
+}
+
+#[test]
+fn download_from_a_throttled_mirror_is_explained_on_another_node() {
+    let origin = Origin::start();
+    let site = start_site(2, &origin);
+    let path = "/pool/secret-tool_1_amd64.deb";
+    origin.put(path, Page::new(pseudo_random_bytes(1, 6000)).with_misbehaviour(Misbehaviour::TrickleFrom(0)));
+    assert_eq!(site[0].get(&origin.url(path)).status, 200);
+
+    let viewer = &site[1];
+    viewer.wait_for(|| output_of(viewer, &["status"]).contains(" for upstream 127.0.0.1"));
+    let outputs = [&["clients"][..], &["clients", "127.0.0.1"]].map(|arguments| output_of(viewer, arguments));
+    let pages = ["/-/machines", "/-/machines?search=127.0.0.1"].map(|path| page_text(viewer, path));
+    for text in outputs.iter().chain(&pages) {
+        assert!(text.contains("upstream 127.0.0.1") && text.contains("B/s") && !text.contains("secret"), "{text}");
+    }
+    viewer.wait_for(|| page_text(viewer, "/-/activity").contains("Rate per download"));
+    viewer.wait_for(|| output_of(viewer, &["why", "secret-tool"]).contains("downloaded from upstream, took "));
+    assert!(output_of(viewer, &["why", "secret-tool"]).contains("the transfer from 127.0.0.1 took "));
+}
+
+#[test]
+fn slow_download_with_credentials_does_not_reveal_its_host() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    let path = "/pool/tool_1_amd64.deb";
+    origin.put(path, Page::new(pseudo_random_bytes(1, 6000)).with_misbehaviour(Misbehaviour::TrickleFrom(0)));
+    assert_eq!(node.get_with_headers(&origin.url(path), &["Authorization: Basic YTpi"]).status, 200);
+    node.wait_for(|| node.status()["slow_clients"][0]["cause"] == "upstream");
+    assert_eq!(node.status()["slow_clients"][0]["source"], "");
+    assert_eq!(node.status()["upstream_rates"], Value::Null);
 }

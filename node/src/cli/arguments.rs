@@ -115,8 +115,8 @@ pub(super) enum Command {
     ///
     /// The list shows the host name, system and version of each client, whether it updates its node list automatically
     /// or has a fixed list of nodes, when it was last seen and how much it downloaded. If a search finds exactly one
-    /// client, its recent requests and errors follow. If clients were refused, the output includes the configuration
-    /// lines that would allow them.
+    /// client, its recent requests, slow downloads and errors follow. If clients were refused, the output includes the
+    /// configuration lines that would allow them.
     #[command(
         after_help = "Examples:\n  imirror clients\n  imirror clients pc17\n  imirror clients --system ubuntu --silent",
         disable_help_subcommand = true

@@ -11,6 +11,7 @@ use crate::telemetry::status::{
     CacheVerificationProgress, DownloadProgress, DrainProgress, FileStateAndHistory, PurgeSummary, UrlLookupResult,
     WhyCommandResult,
 };
+pub(super) use crate::telemetry::text::format_bytes;
 use crate::telemetry::text::replace_control_characters;
 
 fn format_download(download: &DownloadProgress) -> String {
@@ -188,18 +189,6 @@ pub(super) fn format_config_check_result(files: &[PathBuf]) -> String {
             format!("The configuration is valid: {}\n", names.join(", "))
         }
     }
-}
-
-/// Formats a size with a binary unit, such as `12.3 GiB`.
-pub(super) fn format_bytes(bytes: u64) -> String {
-    let units = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let mut value = bytes as f64 / 1024.0;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < units.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if bytes < 1024 { format!("{bytes} B") } else { format!("{value:.1} {}", units[unit]) }
 }
 
 /// Formats a duration using at most its two largest units, such as `3 d 4 h`.

@@ -10,7 +10,7 @@ use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
     ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, FileListing, Health, PopularPackage, Problem,
-    RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
+    RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamRate, UpstreamServerTraffic,
 };
 use crate::telemetry::text::{replace_control_characters, shorten_for_display};
 use crate::web::setup;
@@ -75,6 +75,8 @@ pub(super) fn format_status(
         screen.add_list("servers", 3, &status.site.servers, format_upstream_server_row);
         screen.add_list("clients", 3, &clients, |(_, client)| format_client(client, now));
     }
+    screen.add_list("slow", 2, &status.slow_clients_among(&clients), ToString::to_string);
+    screen.add_list("upstream", 3, &status.site_upstream_rates(), |(_, rate)| format_upstream_rate(rate, now));
     screen.add_list("limits", 3, &status.upstream_limits, ToString::to_string);
     screen.add_list("mirrors", 3, &status.weak_mirrors, ToString::to_string);
     if !errors.is_empty() {
@@ -239,6 +241,11 @@ fn format_popular_package(popular: &PopularPackage) -> String {
 fn format_upstream_server_row(server: &UpstreamServerTraffic) -> String {
     let saved = (server.bytes > 0).then(|| server.bytes_saved as f64 / server.bytes as f64);
     format!("{:<34} {:>10}, {} saved", truncate(&server.name, 34), format_bytes(server.bytes), format_percent(saved))
+}
+
+fn format_upstream_rate(upstream: &UpstreamRate, now: Timestamp) -> String {
+    let age = format_duration(now.since(upstream.at));
+    format!("{:<34} {:>10}/s, {age} ago", truncate(&upstream.host, 34), format_bytes(upstream.rate))
 }
 
 fn format_client(client: &ClientStatistics, now: Timestamp) -> String {

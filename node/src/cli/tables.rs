@@ -11,7 +11,7 @@ use crate::os::clock::Timestamp;
 use crate::repository::IMPORTED_PACKAGES_BASE;
 use crate::telemetry::status::{
     CachedFile, ClientActivity, ClientError, ClientWithLastNode, ClientsCommandOutput, DownNode, FileListing,
-    RequestsInMinute, SiteMemberStatus, SiteStatus,
+    RequestsInMinute, SiteMemberStatus, SiteStatus, SlowClient, SlowDownload,
 };
 use crate::telemetry::text::{format_link_speed, format_rough_duration, replace_control_characters};
 
@@ -99,7 +99,10 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp, wid
             &["REQUESTS", "NODE", "VERSION", "SETUP", "SAVED", "SYSTEM"],
         ),
     };
-    screen.extend(clients.activity.as_ref().map(|activity| format_client_activity(activity, now, width)));
+    screen += &match &clients.activity {
+        Some(activity) => format_client_activity(activity, now, width),
+        None => format_slow_clients(&clients.slow_clients, now, width),
+    };
     // A workstation's own machine is listed by name instead of by address, and is meant to have a fixed list.
     if clients
         .clients
@@ -127,6 +130,31 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp, wid
     screen
 }
 
+/// The number of slow clients that follow the list of clients.
+const SHOWN_SLOW_CLIENTS_MAX: usize = 10;
+
+fn format_slow_clients(clients: &[SlowClient], now: Timestamp, width: usize) -> String {
+    if clients.is_empty() {
+        return String::new();
+    }
+    let rows = clients.iter().take(SHOWN_SLOW_CLIENTS_MAX).map(|it| (it.display_name().to_owned(), &it.download));
+    let table = format_slow_downloads("CLIENT", rows, now, width);
+    format!("\nSlowest downloads of the last day (for more, run `imirror clients NAME`):\n{table}")
+}
+
+/// Formats a table whose first column has the given heading and texts.
+fn format_slow_downloads<'a>(
+    heading: &str,
+    rows: impl Iterator<Item = (String, &'a SlowDownload)>,
+    now: Timestamp,
+    width: usize,
+) -> String {
+    let rows = rows.map(|(first, it)| {
+        [first, format_age(it.at, now), it.describe_time(), format!("{}/s", format_bytes(it.rate)), it.describe_cause()]
+    });
+    format_table([heading, "WHEN", "TOOK", "RATE", "WAITED FOR"], rows, width, &["WHEN"])
+}
+
 fn format_client_activity(activity: &ClientActivity, now: Timestamp, width: usize) -> String {
     let requests = |it: &RequestsInMinute| {
         [it.at.format_local("%F %H:%M"), it.from_cache.to_string(), it.from_upstream.to_string(), it.failed.to_string()]
@@ -146,6 +174,11 @@ fn format_client_activity(activity: &ClientActivity, now: Timestamp, width: usiz
             format!("\nRecent requests:\n{table}")
         }
     };
+    if !activity.slow_downloads.is_empty() {
+        let rows = activity.slow_downloads.iter().map(|it| (it.requests.to_string(), it));
+        screen += "\nRecent slow downloads:\n";
+        screen += &format_slow_downloads("REQUESTS", rows, now, width);
+    }
     if !activity.errors.is_empty() {
         screen += "\nRecent errors:\n";
         screen +=

@@ -97,11 +97,14 @@ impl NodeQueries for Components {
             permit: allow_setting,
             recent_requests: self.telemetry.recent_requests(),
             client_notes: self.failures_at_unproven_servers().notes,
+            slow_clients: self.telemetry.slow_clients(self.clock.now()),
+            upstream_rates: self.telemetry.upstream_rates(),
             upstream_limits: self.proxy.components().upstreams.learned_limits(None),
             weak_mirrors: self.proxy.components().upstreams.weak_mirrors(),
             settings: self.settings_status(),
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
+        status.slow_clients.iter_mut().for_each(|slow| self.statistics.name_own_machine(&mut slow.client));
         status.merge_popular_packages_of_peers(POPULAR_PACKAGES_SHOWN_MAX);
         self.host_names.name_clients(&mut status);
         status.hidden()

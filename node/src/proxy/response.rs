@@ -15,7 +15,7 @@ use super::pass::UncachedStream;
 use super::{ClientRequest, RemainingBodySegments};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
-use crate::fetch::DownloadReader;
+use crate::fetch::{Download, DownloadReader};
 use crate::os::clock::CachedDateHeader;
 use crate::rules::copies::Permit;
 use crate::rules::hops::append_via;
@@ -59,6 +59,15 @@ pub enum ResponseContent {
 }
 
 impl ResponseContent {
+    /// Returns the download or stream from which the body comes, if any.
+    pub(crate) fn download(&self) -> Option<&Arc<Download>> {
+        match self {
+            Self::Partial(reader, ..) => Some(&reader.download),
+            Self::Streamed(stream, _) => Some(&stream.reader().download),
+            _ => None,
+        }
+    }
+
     /// Returns the reader of the download or stream from which the body comes, if any.
     pub(super) fn reader_mut(&mut self) -> Option<&mut DownloadReader> {
         match self {

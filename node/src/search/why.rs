@@ -158,6 +158,7 @@ mod tests {
             url: String::new(),
             status: 200,
             bytes: 1,
+            elapsed_ms: None,
             outcome: None,
             from: None,
             node: None,

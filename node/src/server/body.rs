@@ -135,6 +135,75 @@ impl ResponseBody {
         cx.waker().wake_by_ref();
         Poll::Pending
     }
+
+    fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
+        loop {
+            match &mut self.source {
+                BodySource::Done => return Poll::Ready(None),
+                BodySource::Failed(fault) => {
+                    let fault = fault.clone();
+                    self.source = BodySource::Done;
+                    return Poll::Ready(Some(Err(fault)));
+                }
+                BodySource::Text(text) => {
+                    let text = std::mem::take(text);
+                    self.source = BodySource::Done;
+                    let sent = self.send_frame(text);
+                    self.recorder.mark_complete();
+                    return sent;
+                }
+                BodySource::PassedThrough(body) => match ready!(Pin::new(body).poll_frame(cx)) {
+                    Some(Ok(frame)) => {
+                        self.recorder.add_sent_bytes(frame.data_ref().map_or(0, |data| data.len() as u64));
+                        if let BodySource::PassedThrough(body) = &self.source
+                            && body.length().is_some_and(|length| self.recorder.sent_bytes() >= length)
+                        {
+                            self.recorder.mark_complete();
+                        }
+                        return Poll::Ready(Some(Ok(frame)));
+                    }
+                    Some(Err(fault)) => return self.abort_after_flush(fault, cx),
+                    None => return self.finish(),
+                },
+                BodySource::Live(events) => match ready!(events.poll_next_unpin(cx)) {
+                    Some(text) => return self.send_frame(text),
+                    None => return self.finish(),
+                },
+                BodySource::Waiting(pending) => {
+                    let (source, next) = ready!(pending.as_mut().poll(cx));
+                    self.source = source;
+                    match next {
+                        Ok(Some(bytes)) => {
+                            self.register_file_for_sendfile();
+                            self.segments.advance(bytes.len() as u64);
+                            return self.send_frame(bytes);
+                        }
+                        Ok(None) if self.segments.is_open_ended() => return self.finish(),
+                        Ok(None) => {
+                            return self.abort_after_flush(
+                                Fault::internal("the requested file is shorter than its announced length"),
+                                cx,
+                            );
+                        }
+                        Err(fault) => return self.abort_after_flush(fault, cx),
+                    }
+                }
+                BodySource::Stored(_) | BodySource::Partial(_) => {
+                    if let Some(text) = self.segments.take_literal_text() {
+                        return self.send_frame(text);
+                    }
+                    let Some(range) = self.segments.next_data_range(BODY_CHUNK_BYTES_MAX) else { return self.finish() };
+                    match self.chunk_if_in_memory(range.clone()) {
+                        Some(bytes) => {
+                            self.segments.advance(bytes.len() as u64);
+                            return self.send_frame(bytes);
+                        }
+                        None => self.start_reading_range(range),
+                    }
+                }
+            }
+        }
+    }
 }
 
 async fn read_from_download(
@@ -168,73 +237,9 @@ impl Body for ResponseBody {
     type Error = Fault;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
-        let this = &mut *self;
-        loop {
-            match &mut this.source {
-                BodySource::Done => return Poll::Ready(None),
-                BodySource::Failed(fault) => {
-                    let fault = fault.clone();
-                    this.source = BodySource::Done;
-                    return Poll::Ready(Some(Err(fault)));
-                }
-                BodySource::Text(text) => {
-                    let text = std::mem::take(text);
-                    this.source = BodySource::Done;
-                    let sent = this.send_frame(text);
-                    this.recorder.mark_complete();
-                    return sent;
-                }
-                BodySource::PassedThrough(body) => match ready!(Pin::new(body).poll_frame(cx)) {
-                    Some(Ok(frame)) => {
-                        this.recorder.add_sent_bytes(frame.data_ref().map_or(0, |data| data.len() as u64));
-                        if let BodySource::PassedThrough(body) = &this.source
-                            && body.length().is_some_and(|length| this.recorder.sent_bytes() >= length)
-                        {
-                            this.recorder.mark_complete();
-                        }
-                        return Poll::Ready(Some(Ok(frame)));
-                    }
-                    Some(Err(fault)) => return this.abort_after_flush(fault, cx),
-                    None => return this.finish(),
-                },
-                BodySource::Live(events) => match ready!(events.poll_next_unpin(cx)) {
-                    Some(text) => return this.send_frame(text),
-                    None => return this.finish(),
-                },
-                BodySource::Waiting(pending) => {
-                    let (source, next) = ready!(pending.as_mut().poll(cx));
-                    this.source = source;
-                    match next {
-                        Ok(Some(bytes)) => {
-                            this.register_file_for_sendfile();
-                            this.segments.advance(bytes.len() as u64);
-                            return this.send_frame(bytes);
-                        }
-                        Ok(None) if this.segments.is_open_ended() => return this.finish(),
-                        Ok(None) => {
-                            return this.abort_after_flush(
-                                Fault::internal("the requested file is shorter than its announced length"),
-                                cx,
-                            );
-                        }
-                        Err(fault) => return this.abort_after_flush(fault, cx),
-                    }
-                }
-                BodySource::Stored(_) | BodySource::Partial(_) => {
-                    if let Some(text) = this.segments.take_literal_text() {
-                        return this.send_frame(text);
-                    }
-                    let Some(range) = this.segments.next_data_range(BODY_CHUNK_BYTES_MAX) else { return this.finish() };
-                    match this.chunk_if_in_memory(range.clone()) {
-                        Some(bytes) => {
-                            this.segments.advance(bytes.len() as u64);
-                            return this.send_frame(bytes);
-                        }
-                        None => this.start_reading_range(range),
-                    }
-                }
-            }
-        }
+        let frame = self.poll_source(cx);
+        self.recorder.set_waiting_for_data(frame.is_pending());
+        frame
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,6 +1,7 @@
 //! Records the metrics and the access log line of a response, whether it completes, fails or is aborted.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::header::{CONTENT_TYPE, HeaderName, REFERER, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
@@ -11,8 +12,10 @@ use crate::fault::Fault;
 use crate::fetch::Download;
 use crate::os::clock::Timestamp;
 use crate::proxy::privacy::name_failed_private_request;
-use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse, ResponseContent};
-use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind};
+use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
+use crate::telemetry::status::WaitCause;
+use crate::telemetry::waits::{NOTICEABLE_DELAY, ResponseTimes, TimedResponse};
+use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind, SquidHierarchy};
 use crate::upstream::ClientPresence;
 use crate::upstream::host_and_port;
 
@@ -26,8 +29,15 @@ pub(super) struct ResponseRecorder {
     content_kind: RequestedContentKind,
     status: StatusCode,
     outcome: Outcome,
-    /// The download that a response from a peer reads. It can still turn to upstream.
-    peer_download: Option<Arc<Download>>,
+    /// The download that the response reads. Its source can still change.
+    download: Option<Arc<Download>>,
+    /// See [`ProxyResponse::from`].
+    from: Option<String>,
+    /// The start of the current period in which the node has nothing to send, and the length of the earlier periods.
+    waiting_since: Option<Timestamp>,
+    time_without_data: Duration,
+    /// How long the client has waited for the response headers.
+    time_to_headers: Option<Duration>,
     bytes: u64,
     fault: Option<&'static str>,
     /// The `Fault::cause_label` of the error that was sent instead of the content.
@@ -56,7 +66,6 @@ struct AccessLogDetails {
     user_agent: Option<HeaderValue>,
     referer: Option<HeaderValue>,
     content_type: Option<HeaderValue>,
-    from: Option<String>,
 }
 
 impl ResponseRecorder {
@@ -82,7 +91,11 @@ impl ResponseRecorder {
             content_kind: RequestedContentKind::Other,
             status: StatusCode::OK,
             outcome: Outcome::Error,
-            peer_download: None,
+            download: None,
+            from: None,
+            waiting_since: Some(started),
+            time_without_data: Duration::ZERO,
+            time_to_headers: None,
             bytes: 0,
             fault: None,
             error_cause: None,
@@ -103,7 +116,9 @@ impl ResponseRecorder {
 
     /// Undoes `suspend_recording`, so that the request is counted and logged with `started` as its start time.
     pub(super) fn resume_recording(&mut self, started: Timestamp) {
-        (self.is_suspended, self.started) = (false, started);
+        self.is_suspended = false;
+        self.started = started;
+        self.waiting_since = Some(started);
     }
 
     pub(super) fn set_request_target(&mut self, target: RequestTarget, content_kind: RequestedContentKind) {
@@ -133,9 +148,10 @@ impl ResponseRecorder {
         // count as a cache miss.
         let is_absent = matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
         self.outcome = if is_absent && response.outcome == Outcome::Miss { Outcome::Pass } else { response.outcome };
-        if let (Outcome::PeerHit, ResponseContent::Partial(reader, ..)) = (self.outcome, &response.content) {
-            self.peer_download = Some(reader.download.clone());
-        }
+        self.download = response.content.download().cloned();
+        self.from.clone_from(&response.from);
+        self.set_waiting_for_data(false);
+        self.time_to_headers = Some(self.time_without_data);
         if matches!(self.outcome, Outcome::Error | Outcome::Denied) {
             // `ProxyResponse::from_fault` ends this header with the cause. A redirect to upstream does not have it.
             let cause = header_text(response.headers.get("cache-status")).and_then(|text| text.rsplit_once("detail="));
@@ -145,8 +161,51 @@ impl ResponseRecorder {
         }
         if let Some(log_details) = &mut self.log_details {
             log_details.content_type = response.headers.get(CONTENT_TYPE).cloned();
-            log_details.from.clone_from(&response.from);
         }
+    }
+
+    /// Records whether the client is ready for more data than the node has.
+    pub(super) fn set_waiting_for_data(&mut self, is_waiting: bool) {
+        let clock = &self.client.service.clock;
+        if is_waiting {
+            self.waiting_since.get_or_insert_with(|| clock.now());
+        } else if let Some(since) = self.waiting_since.take() {
+            self.time_without_data += clock.now().since(since);
+        }
+    }
+
+    /// Adds the response to the client's waits, unless it is a quick hit or not repository content.
+    fn record_wait(&self, now: Timestamp) {
+        let total = now.since(self.started);
+        let is_local = matches!(self.outcome, Outcome::MemoryHit | Outcome::Hit | Outcome::Denied);
+        let is_quick_hit = is_local && total < NOTICEABLE_DELAY;
+        if is_quick_hit || matches!(self.content_kind, RequestedContentKind::Other | RequestedContentKind::Own) {
+            return;
+        }
+        let service = &self.client.service;
+        let host = self.target.upstream_url().map_or("", Url::host);
+        let (supplier, name) = if let Some(download) = &self.download {
+            download.awaited_source()
+        } else if is_local {
+            (WaitCause::Node, service.name.to_string())
+        } else if let (Outcome::PeerHit, Some(from)) = (self.outcome, &self.from) {
+            (WaitCause::Peer, SquidHierarchy::extract_host(from).into())
+        } else {
+            (WaitCause::Upstream, host.into())
+        };
+        // A pipelined or shared download can have been queued before this client began to wait for it.
+        let queue_time = self.presence.as_ref().map_or(Duration::ZERO, ClientPresence::queue_time);
+        let queued = queue_time.min(self.time_to_headers.unwrap_or(total));
+        let cause = ResponseTimes { total, without_data: self.time_without_data, queued }.main_cause(supplier);
+        let source = if self.is_private() || cause == WaitCause::Client {
+            String::new()
+        } else if cause == WaitCause::Queue && supplier != WaitCause::Upstream {
+            host.into()
+        } else {
+            name
+        };
+        let response = TimedResponse { started: self.started, ended: now, bytes: self.bytes, cause, source };
+        service.telemetry.record_client_wait(self.client.address, response);
     }
 
     fn is_denied_by_proxy(&self, response: &ProxyResponse) -> bool {
@@ -160,6 +219,7 @@ impl ResponseRecorder {
     pub(super) fn record_fast_path_hit(&mut self, hit: &FastPathHit) {
         self.set_request_target(RequestTarget::FastPath(hit.fast_path_entry.clone()), hit.fast_path_entry.class.into());
         self.outcome = hit.fast_path_entry.outcome;
+        self.waiting_since = None;
         if let Some(log_details) = &mut self.log_details {
             log_details.content_type = hit.hot.entry.head.headers.get(CONTENT_TYPE).cloned();
         }
@@ -230,9 +290,12 @@ impl Drop for ResponseRecorder {
         if self.is_suspended {
             return;
         }
-        if let Some(server) = self.peer_download.as_ref().and_then(|download| download.upstream_supplier()) {
+        self.set_waiting_for_data(false);
+        if self.outcome == Outcome::PeerHit
+            && let Some(server) = self.download.as_ref().and_then(|download| download.upstream_supplier())
+        {
             self.outcome = Outcome::Miss;
-            self.log_details.iter_mut().for_each(|details| details.from = Some(server.into()));
+            self.from = Some(server.into());
         }
         let service = &self.client.service;
         service.telemetry.count_request(self.outcome, self.content_kind, !self.ended, self.fault);
@@ -250,14 +313,16 @@ impl Drop for ResponseRecorder {
             let server = self.target.upstream_url().filter(|_| !is_private).map(host_and_port);
             service.telemetry.record_client_error(self.started, self.client.address, server, cause);
         }
+        let now = service.clock.now();
+        self.record_wait(now);
         if self.ended && self.fault.is_none() && self.status.as_u16() < 400 {
-            let (now, url) = (service.clock.now(), self.target.as_str());
+            let url = self.target.as_str();
             service.telemetry.record_recent_request(now, url, self.content_kind, self.outcome, self.bytes);
         }
         let (Some(log_details), Some(log)) = (&self.log_details, service.telemetry.access_log()) else { return };
         log.write(&AccessRecord {
             finished: service.clock.wall_time(),
-            elapsed: service.clock.now().since(self.started),
+            elapsed: now.since(self.started),
             client: self.client.address,
             method: self.method.as_str(),
             url: self.target.as_str(),
@@ -265,7 +330,7 @@ impl Drop for ResponseRecorder {
             bytes: self.bytes,
             outcome: self.outcome,
             subject: self.content_kind,
-            from: log_details.from.as_deref(),
+            from: self.from.as_deref(),
             content_type: header_text(log_details.content_type.as_ref()),
             user_agent: header_text(log_details.user_agent.as_ref()),
             referer: header_text(log_details.referer.as_ref()),

@@ -69,7 +69,7 @@ fn parse_line(line: &str) -> Option<LoggedRequest> {
 
 fn parse_squid_line(line: &str) -> Option<LoggedRequest> {
     let columns: Vec<&str> = line.split_whitespace().collect();
-    let [at, _, client, result, bytes, _, url, _, from, _] = columns[..] else { return None };
+    let [at, elapsed_ms, client, result, bytes, _, url, _, from, _] = columns[..] else { return None };
     let (seconds, milliseconds) = at.split_once('.')?;
     let (code, status) = result.split_once('/')?;
     let status = status.parse().ok()?;
@@ -87,6 +87,7 @@ fn parse_squid_line(line: &str) -> Option<LoggedRequest> {
         url: url.into(),
         status,
         bytes: bytes.parse().ok()?,
+        elapsed_ms: elapsed_ms.parse().ok(),
         outcome,
         from: host_from_hierarchy_field(from),
         node: None,
@@ -106,6 +107,7 @@ fn parse_combined_line(line: &str) -> Option<LoggedRequest> {
         url: request.split(' ').nth(1)?.into(),
         status: numbers.next()?.parse().ok()?,
         bytes: numbers.next()?.parse().ok()?,
+        elapsed_ms: None,
         outcome: None,
         from: None,
         node: None,
@@ -121,6 +123,7 @@ fn parse_json_line(line: &Value) -> Option<LoggedRequest> {
         url: text("url")?,
         status: u16::try_from(line["status"].as_u64()?).ok()?,
         bytes: line["bytes"].as_u64()?,
+        elapsed_ms: line["ms"].as_u64(),
         outcome: serde_json::from_value(line["outcome"].clone()).ok(),
         from: line["from"].as_str().and_then(host_from_hierarchy_field),
         node: None,
@@ -176,6 +179,7 @@ mod tests {
                 let request = parse_line(&line).unwrap_or_else(|| panic!("{line}"));
                 let is_combined = log_format == config::AccessLogFormat::Combined;
                 assert_eq!(request.outcome, (!is_combined).then_some(outcome), "{line}");
+                assert_eq!(request.elapsed_ms, (!is_combined).then_some(4));
                 assert_eq!(request.from.as_deref(), from.filter(|_| !is_combined).map(|_| "lab2"));
                 assert_eq!(
                     (request.client.as_str(), request.url.as_str()),

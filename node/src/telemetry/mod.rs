@@ -17,6 +17,8 @@ pub mod redaction;
 mod savings;
 pub mod status;
 pub mod text;
+mod upstream_rates;
+pub mod waits;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -35,8 +37,11 @@ use recent_requests::RecentRequests;
 use savings::UsageStatistics;
 pub use savings::{KNOWN_CLIENTS_MAX, NodeDiscoveryMethod, STATUS_CLIENTS_MAX};
 use status::{
-    ClientActivity, ClientNote, ClientStatistics, RecentFailure, RecentRequest, RefusedClient, UpstreamServerTraffic,
+    ClientActivity, ClientNote, ClientStatistics, RecentFailure, RecentRequest, RefusedClient, SlowClient,
+    UpstreamRate, UpstreamServerTraffic,
 };
+use upstream_rates::UpstreamRates;
+use waits::TimedResponse;
 
 /// The access log record of a finished request.
 #[derive(Debug, Clone)]
@@ -132,6 +137,7 @@ pub struct Telemetry {
     savings: UsageStatistics,
     recent_failures: RecentFailures,
     recent_requests: RecentRequests,
+    upstream_rates: UpstreamRates,
     access_log: Option<AccessLog>,
 }
 
@@ -190,6 +196,7 @@ impl Telemetry {
             savings: UsageStatistics::default(),
             recent_failures: RecentFailures::default(),
             recent_requests: RecentRequests::default(),
+            upstream_rates: UpstreamRates::default(),
             access_log,
         })
     }
@@ -213,6 +220,7 @@ impl Telemetry {
             savings: _,
             recent_failures: _,
             recent_requests: _,
+            upstream_rates: _,
             access_log: _,
         } = self;
         [
@@ -299,6 +307,25 @@ impl Telemetry {
     /// Adds an error to a client's recent activity. The arguments are described in [`status::ClientError`].
     pub fn record_client_error(&self, now: Timestamp, client: IpAddr, server: Option<String>, cause: &str) {
         self.savings.record_client_error(now, client, server, cause);
+    }
+
+    /// Records how long a known client has waited for a response.
+    pub fn record_client_wait(&self, client: IpAddr, response: TimedResponse) {
+        self.savings.record_client_wait(client, response);
+    }
+
+    /// Returns the clients with the longest slow downloads of the last day.
+    pub fn slow_clients(&self, now: Timestamp) -> Vec<SlowClient> {
+        self.savings.slow_clients(now)
+    }
+
+    /// Records that `host` has taken `time` to send `bytes` bytes of public repository content.
+    pub fn record_upstream_transfer(&self, now: Timestamp, host: &str, bytes: u64, time: Duration) {
+        self.upstream_rates.record(now, host, bytes, time);
+    }
+
+    pub fn upstream_rates(&self) -> Vec<UpstreamRate> {
+        self.upstream_rates.latest()
     }
 
     /// Returns a client's recent requests and errors at this node.

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 use super::Outcome;
 use super::client_system::SystemEvidence;
-use super::status::{ClientActivity, ClientNote, ClientStatistics, RefusedClient, UpstreamServerTraffic};
+use super::status::{ClientActivity, ClientNote, ClientStatistics, RefusedClient, SlowClient, UpstreamServerTraffic};
+use super::waits::{ClientWaits, TimedResponse};
 use crate::os::clock::Timestamp;
 
 /// The maximum number of clients for which each table keeps statistics. When a table exceeds the limit, it drops the
@@ -24,6 +25,10 @@ const USAGE_TABLE_ENTRIES_MAX: usize = 2048;
 
 /// The maximum number of notes about clients in the node's status.
 const CLIENT_NOTES_MAX: usize = 200;
+
+/// The maximum number of slow clients in the node's status, and how long a slow download keeps a client among them.
+const SLOW_CLIENTS_MAX: usize = 100;
+const SLOW_CLIENT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The maximum number of upstream servers in the node's status.
 const STATUS_UPSTREAM_SERVERS_MAX: usize = 20;
@@ -81,6 +86,7 @@ struct Machine {
 struct ClientUsage {
     totals: UsageTotals,
     activity: ClientActivity,
+    waits: ClientWaits,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -204,7 +210,28 @@ impl UsageStatistics {
     }
 
     pub(super) fn client_activity(&self, client: IpAddr) -> ClientActivity {
-        self.0.lock().clients.get(&client).map(|(client, _)| client.activity.clone()).unwrap_or_default()
+        let tables = self.0.lock();
+        let Some((client, _)) = tables.clients.get(&client) else { return ClientActivity::default() };
+        ClientActivity { slow_downloads: client.waits.slow_downloads().collect(), ..client.activity.clone() }
+    }
+
+    pub(super) fn record_client_wait(&self, client: IpAddr, response: TimedResponse) {
+        if let Some((client, _)) = self.0.lock().clients.get_mut(&client) {
+            client.waits.record(response);
+        }
+    }
+
+    pub(super) fn slow_clients(&self, now: Timestamp) -> Vec<SlowClient> {
+        let mut slow = Vec::new();
+        for (address, (client, _)) in &self.0.lock().clients {
+            let recent = client.waits.slow_downloads().filter(|it| now.since(it.at) < SLOW_CLIENT_LIFETIME);
+            if let Some(download) = recent.max_by_key(|it| it.seconds) {
+                slow.push(SlowClient { client: address.to_string(), host_name: None, download });
+            }
+        }
+        slow.sort_by_key(|it| std::cmp::Reverse(it.download.seconds));
+        slow.truncate(SLOW_CLIENTS_MAX);
+        slow
     }
 
     /// Returns a note for each client and server whose connection has recently failed, unless the server `has_worked`.

@@ -8,6 +8,7 @@ mod problems;
 mod results;
 mod settings;
 mod site;
+mod slowness;
 mod uplink;
 mod why;
 
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::Outcome;
 use super::history::TrafficTotals;
 use crate::os::clock::Timestamp;
+pub(super) use client_activity::start_of_minute;
 pub use client_activity::{ClientActivity, ClientError, ClientNote, RequestsInMinute};
 pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput, RemovedClient};
 pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
@@ -29,6 +31,7 @@ pub use results::{
 };
 pub use settings::SettingsStatus;
 pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
+pub use slowness::{SlowClient, SlowDownload, UpstreamRate, WaitCause};
 pub use uplink::{MirrorWeakness, ParentProxyCheck, UplinkCheck, WeakMirror};
 pub use why::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
@@ -65,6 +68,11 @@ pub struct Status {
     /// This node's clients that have recently requested a server that has never worked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<ClientNote>,
+    /// This node's clients with the longest slow downloads of the last day.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slow_clients: Vec<SlowClient>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub upstream_rates: Vec<UpstreamRate>,
     /// The limits on concurrent downloads that this node has learned from refused requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_limits: Vec<UpstreamLimit>,
@@ -190,6 +198,8 @@ impl Status {
             permit: String::new(),
             recent_requests: vec![],
             client_notes: vec![],
+            slow_clients: vec![],
+            upstream_rates: vec![],
             upstream_limits: vec![],
             weak_mirrors: vec![],
             settings: SettingsStatus::default(),

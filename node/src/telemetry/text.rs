@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::waits::bytes_per_second;
 pub use crate::os::terminal::{quote_for_shell, replace_control_character, replace_control_characters};
 
 /// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
@@ -54,6 +55,35 @@ pub fn format_rough_duration(duration: Duration) -> String {
         s if s < 48 * 3600 => format!("{} h", s / 3600),
         s => format!("{} d", s / 86_400),
     }
+}
+
+/// Formats a size with a binary unit, such as `12.3 GiB`.
+pub fn format_bytes(bytes: u64) -> String {
+    let units = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let mut value = bytes as f64 / 1024.0;
+    let mut unit = 0;
+    while value >= 1024.0 && unit + 1 < units.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    if bytes < 1024 { format!("{bytes} B") } else { format!("{value:.1} {}", units[unit]) }
+}
+
+/// Formats the duration of a transfer, such as `12 ms`, `95 s` or `4 min`.
+pub fn format_transfer_time(time: Duration) -> String {
+    match time.as_secs() {
+        ..2 => format!("{} ms", time.as_millis()),
+        seconds @ 2..180 => format!("{seconds} s"),
+        seconds => format!("{} min", seconds / 60),
+    }
+}
+
+/// Formats the duration and the rate of a transfer, such as `40 s at 300.0 KiB/s`.
+pub fn format_time_and_rate(bytes: u64, time: Duration, format_size: impl Fn(u64) -> String) -> String {
+    if bytes == 0 || time.is_zero() {
+        return format_transfer_time(time);
+    }
+    format!("{} at {}/s", format_transfer_time(time), format_size(bytes_per_second(bytes, time)))
 }
 
 /// Formats the speed of a network link in the usual unit, such as `2.5 Gbit/s`.

@@ -286,6 +286,7 @@ pub(crate) mod tests {
                 url: "http://example.org/vlc_3_amd64.deb".into(),
                 status: 200,
                 bytes: 7,
+                elapsed_ms: None,
                 outcome: Some(Outcome::Miss),
                 from: Some("198.51.100.1".into()),
                 node: None,

@@ -64,6 +64,13 @@ pub(super) struct Supplier {
     pub(super) block_hashes: Option<Arc<BlockHashes>>,
 }
 
+impl Supplier {
+    /// Returns the name of the peer, or the host of the mirror as the administrator knows it.
+    pub(super) fn name_before_redirects(&self) -> &str {
+        self.mirror.as_ref().map_or(&*self.host, Url::host)
+    }
+}
+
 /// A response whose body has not been read yet.
 pub(super) struct OpenResponse {
     pub(super) body: DownloadSource,

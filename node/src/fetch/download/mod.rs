@@ -222,6 +222,19 @@ impl Download {
         self.suppliers.lock().current.host.clone()
     }
 
+    /// Returns the kind and the name of the source for which the download's readers wait.
+    pub(crate) fn awaited_source(&self) -> (status::WaitCause, String) {
+        let supplier = self.suppliers.lock().current.clone();
+        let cause = if supplier.peer.is_none() {
+            status::WaitCause::Upstream
+        } else if self.is_copy_of_cached_file() {
+            status::WaitCause::Peer
+        } else {
+            status::WaitCause::Relay
+        };
+        (cause, supplier.name_before_redirects().into())
+    }
+
     /// Describes the first upstream server that has sent bytes for the file or for one of its readers, if any has.
     pub fn upstream_supplier(&self) -> Option<&str> {
         self.upstream_supplier.get().map(|name| &**name)

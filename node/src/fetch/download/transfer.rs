@@ -10,6 +10,9 @@ use tokio::time::Instant;
 use super::connect::{OpenResponse, Supplier};
 use super::{Download, DownloadSource};
 use crate::fault::{Cause, Fault};
+use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
+use crate::telemetry::text::{format_bytes, format_time_and_rate};
+use crate::telemetry::waits::NOTICEABLE_DELAY;
 
 /// Up to this many bytes arrive with the response headers, so they do not count towards the rate of the uplink.
 const RATE_MEASUREMENT_SKIP_BYTES: u64 = 64 * 1024;
@@ -110,6 +113,22 @@ impl Transfer {
         Ok(BodyEvent::Chunk(Chunk { at, bytes, supplier }))
     }
 
+    fn report_upstream_rate(&self) {
+        let metadata = self.download.object_metadata();
+        if !metadata.class.is_repository_content() {
+            return;
+        }
+        let engine = &self.download.engine;
+        let host = self.response.supplier.name_before_redirects();
+        let time = self.started_at.elapsed();
+        engine.telemetry.record_upstream_transfer(engine.clock.now(), host, self.received, time);
+        // The access log has only the client's wait, which is shorter if the download has begun before its turn.
+        if time >= NOTICEABLE_DELAY {
+            let took = format_time_and_rate(self.received, time, format_bytes);
+            tracing::debug!(target: DOWNLOAD_SOURCE_LOG_TARGET, url = %metadata.url, "the transfer from {host} took {took}");
+        }
+    }
+
     fn length_if_body_ends_at(&self, end: u64) -> Result<Option<u64>, Fault> {
         let is_unframed = matches!(&self.response.body, DownloadSource::Upstream(it) if !it.body.has_body_framing());
         let is_checked = self.download.options.detects_truncation || self.download.object_metadata().digest.is_some();
@@ -129,6 +148,7 @@ impl Drop for Transfer {
         if self.options.measures_uplink {
             let bytes = self.received.saturating_sub(RATE_MEASUREMENT_SKIP_BYTES);
             self.download.engine.site.record_download_rate(None, bytes, self.started_at.elapsed());
+            self.report_upstream_rate();
         }
     }
 }

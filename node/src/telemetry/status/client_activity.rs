@@ -3,9 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::rfc3339;
+use super::{SlowDownload, rfc3339};
 use crate::os::clock::Timestamp;
 use crate::telemetry::Outcome;
+use crate::telemetry::waits::SERIES_MAX;
 
 /// The number of minutes with requests that are kept for each client.
 const ACTIVE_MINUTES_MAX: usize = 10;
@@ -23,12 +24,13 @@ const CONNECTION_FAILURES: [(&str, &str); 6] = [
     ("parent-proxy", "the parent proxy did not forward the request"),
 ];
 
-/// A client's recent requests and errors, newest first.
+/// A client's recent requests, errors and slow downloads, newest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClientActivity {
     pub requests: Vec<RequestsInMinute>,
     pub errors: Vec<ClientError>,
+    pub slow_downloads: Vec<SlowDownload>,
 }
 
 /// The number of a client's requests in one minute, by outcome.
@@ -88,6 +90,9 @@ impl ClientActivity {
     pub fn merge(&mut self, other: Self) {
         other.requests.into_iter().take(ACTIVE_MINUTES_MAX).for_each(|requests| self.add_requests(requests));
         other.errors.into_iter().take(CLIENT_ERRORS_MAX).for_each(|error| self.add_error(error));
+        self.slow_downloads.extend(other.slow_downloads);
+        self.slow_downloads.sort_by_key(|download| std::cmp::Reverse((download.at, download.seconds)));
+        self.slow_downloads.truncate(SERIES_MAX);
     }
 
     fn add_requests(&mut self, new: RequestsInMinute) {
@@ -143,7 +148,7 @@ impl ClientError {
     }
 }
 
-fn start_of_minute(at: Timestamp) -> Timestamp {
+pub(in crate::telemetry) fn start_of_minute(at: Timestamp) -> Timestamp {
     Timestamp(at.0 - at.0 % 60_000)
 }
 

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
-use super::{ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, Status};
+use super::{ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, SlowClient, Status};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::matches_wildcard_pattern;
@@ -73,6 +73,8 @@ pub struct ClientsCommandOutput {
     /// The recent requests and errors of the client, if a search has found exactly one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub activity: Option<ClientActivity>,
+    /// Those of `clients` that had a slow download within the last day, the longest wait first.
+    pub slow_clients: Vec<SlowClient>,
     /// The clients that the queried node has refused.
     pub refused: Vec<RefusedClient>,
     /// The `allow = [...]` line for the `[clients]` section of the configuration that would admit the refused clients.
@@ -162,6 +164,7 @@ impl ClientQuery {
                 && (!self.fixed_list || client.follows_site == Some(false))
         });
         self.sort(&mut clients);
+        let slow_clients = status.slow_clients_among(&clients);
         let clients = clients.into_iter().map(|(node, client)| ClientWithLastNode { client, node: node.into() });
         ClientsCommandOutput {
             clients: clients.collect(),
@@ -169,6 +172,7 @@ impl ClientQuery {
             systems,
             newest_version,
             activity: None,
+            slow_clients,
             refused: status.refused.clone(),
             permit: status.permit.clone(),
         }

@@ -9,7 +9,7 @@ use super::client_list::sum_by_machine;
 use super::{
     CacheUsage, ClientNote, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage,
     PrefetchedBytes, PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SettingsStatus,
-    SiteStatus, Status, UpstreamServerTraffic,
+    SiteStatus, SlowClient, Status, UpstreamRate, UpstreamServerTraffic,
 };
 use crate::telemetry::STATUS_CLIENTS_MAX;
 
@@ -35,6 +35,10 @@ pub struct PeerStatusReport {
     pub recent_requests: Vec<RecentRequest>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<ClientNote>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub slow_clients: Vec<SlowClient>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub upstream_rates: Vec<UpstreamRate>,
     #[serde(skip_serializing_if = "SettingsStatus::is_unknown")]
     pub settings: SettingsStatus,
 }
@@ -115,6 +119,8 @@ impl PeerStatusReport {
             popular,
             recent_requests,
             client_notes,
+            slow_clients,
+            upstream_rates,
             settings,
             ..
         } = status;
@@ -134,6 +140,8 @@ impl PeerStatusReport {
             popular,
             recent_requests,
             client_notes,
+            slow_clients,
+            upstream_rates,
             settings,
         }
     }

@@ -1,11 +1,14 @@
 //! The result of `imirror why`: which nodes have a file, where it came from, who requested it, and why it was not
 //! cached or was served stale. The text is generated here too, so that the command line and the web UI match.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use super::{UrlLookupResult, rfc3339};
 use crate::os::clock::Timestamp;
 use crate::telemetry::Outcome;
+use crate::telemetry::text::format_time_and_rate;
 
 /// The maximum number of past requests, and of log messages, that `imirror why` shows for each file.
 const SHOWN_LOG_ENTRIES_PER_FILE_MAX: usize = 5;
@@ -56,6 +59,9 @@ pub struct LoggedRequest {
     pub url: String,
     pub status: u16,
     pub bytes: u64,
+    /// How long the response took, or `None` if the log format or the node's version does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub elapsed_ms: Option<u64>,
     /// The outcome, or `None` if the log format does not record it.
     pub outcome: Option<Outcome>,
     /// The upstream server or peer that supplied the file.
@@ -85,6 +91,10 @@ impl LoggedRequest {
             (Some(Outcome::Miss), _) if self.status >= 400 => {
                 format!("upstream returned an error (status {})", self.status)
             }
+            (Some(Outcome::PeerHit), _) => match &self.from {
+                Some(peer) => format!("{} ({peer})", Outcome::PeerHit.description()),
+                None => Outcome::PeerHit.description().into(),
+            },
             (Some(outcome), None) => outcome.description().into(),
             (Some(outcome), Some(node)) => outcome.description().replace("this node", node),
         }
@@ -117,17 +127,21 @@ impl FileStateAndHistory {
             "" => String::new(),
             client => format!(" for {client}"),
         };
+        let took = |request: &LoggedRequest| match request.elapsed_ms.map(Duration::from_millis) {
+            Some(time) => format!(", took {}", format_time_and_rate(request.bytes, time, &format_size)),
+            None => String::new(),
+        };
         let fetched = |request: &&LoggedRequest| {
             request.status < 400 && matches!(request.outcome, Some(Outcome::Miss | Outcome::RefreshModified))
         };
         if let Some(request) = self.requests.iter().find(fetched) {
             let from = request.from.as_deref().unwrap_or("upstream");
-            lines.push(("came from", format!("{from} {}{}", ago(request.at), for_client(request))));
+            lines.push(("came from", format!("{from} {}{}{}", ago(request.at), for_client(request), took(request))));
         }
         for (i, request) in self.requests.iter().take(SHOWN_LOG_ENTRIES_PER_FILE_MAX).enumerate() {
             let description = request.description();
             let name = if i == 0 { "requested" } else { "" };
-            lines.push((name, format!("{}{}: {description}", ago(request.at), for_client(request))));
+            lines.push((name, format!("{}{}: {description}{}", ago(request.at), for_client(request), took(request))));
         }
         if self.requests.len() > SHOWN_LOG_ENTRIES_PER_FILE_MAX {
             lines.push(("", format!("and {} earlier requests", self.requests.len() - SHOWN_LOG_ENTRIES_PER_FILE_MAX)));

@@ -11,6 +11,7 @@ use super::markup::{
     render_small_print,
 };
 use super::savings::{TrafficRow, with_remainder_and_total_rows};
+use super::slowness::{render_slow_clients, render_slow_downloads};
 use super::table::Column::{self, Minor, MinorText, Number, Prose, Text};
 use super::table::{Cell, SortingOnNode, TABLE_ROWS_MAX, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot, render_page, render_section};
@@ -82,9 +83,17 @@ pub(in crate::web) fn clients_page(
         _ => (render_client_list(status, query, page, found, now), Markup::default(), Markup::default()),
     };
     let refused = if found.activity.is_some() { Markup::default() } else { render_refused_clients(status, now) };
+    let list = render_section("clients", Unseen("Clients that were served"), list);
+    let slow = match &found.activity {
+        Some(activity) => render_slow_downloads(&activity.slow_downloads, now),
+        None => render_slow_clients(&found.slow_clients, now),
+    };
+    let findings = render_section("slow", Plain("Slow downloads"), slow);
+    // A long list of clients would hide the findings, but a single client's name must come before them.
+    let list_and_findings = if found.activity.is_some() { list + findings } else { findings + list };
     let content = render_section("refused", Plain("Refused clients"), refused)
         + search_form(query, found)
-        + render_section("clients", Unseen("Clients that were served"), list)
+        + list_and_findings
         + render_section("client-errors", Plain("Recent errors"), errors)
         + render_section("client-requests", Plain("Recent requests"), requests);
     render_page(status, now, CLIENT_LIST_URL_PATH, "Clients", content)
@@ -276,7 +285,7 @@ fn format_minutes_ago(at: Timestamp, now: Timestamp) -> String {
     }
 }
 
-fn minutes_ago_cell(at: Timestamp, now: Timestamp) -> Cell {
+pub(super) fn minutes_ago_cell(at: Timestamp, now: Timestamp) -> Cell {
     Cell::text(&format_minutes_ago(at, now)).with_sort_value(now.since(at).as_secs() / 60)
 }
 

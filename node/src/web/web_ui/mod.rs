@@ -11,6 +11,7 @@ mod overview;
 mod repositories;
 mod savings;
 mod setup;
+mod slowness;
 mod table;
 mod traffic;
 
@@ -89,6 +90,11 @@ const OVERVIEW_PAGE: AutoUpdatingPage = AutoUpdatingPage {
         ),
         page_section("figures", Unseen("Key figures"), overview::render_summary_statistics),
         page_section(
+            "slow",
+            Linked("Slow downloads", "/-/activity#rates", "Upstream rates"),
+            slowness::render_slow_clients_of_site,
+        ),
+        page_section(
             "requests",
             Linked("Recent requests", "/-/activity", "All activity"),
             activity::render_recent_requests_preview,
@@ -113,6 +119,7 @@ const ACTIVITY_PAGE: AutoUpdatingPage = AutoUpdatingPage {
         page_section("downloads", Plain("Downloads in progress"), |snapshot| {
             activity::render_downloads(snapshot, TABLE_ROWS_MAX)
         }),
+        page_section("rates", Plain("Upstream rates"), slowness::render_upstream_rates),
         page_section("requests", Plain("Recent requests"), activity::render_recent_requests),
         page_section("errors", Plain("Recent errors"), |snapshot| activity::render_recent_errors(snapshot, 100)),
     ],

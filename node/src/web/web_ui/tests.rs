@@ -6,7 +6,8 @@ use crate::telemetry::status::{
     CachedFile, ClientActivity, ClientError, ClientNote, ClientQuery, ClientStatistics, ClientsCommandOutput, DownNode,
     FileListQuery, FileListing, FileStateAndHistory, LoggedRequest, NodeDownReason, NodeOfOtherSite,
     NodeVersionAndNetwork, PeerStatusReport, PopularPackage, RecentFailure, RecentRequest, RefusedClient,
-    RepositoryStatus, SiteMemberStatus, UpstreamServerTraffic, UrlLogEvent, UrlLookupResult, WhyCommandResult,
+    RepositoryStatus, SiteMemberStatus, SlowClient, SlowDownload, UpstreamRate, UpstreamServerTraffic, UrlLogEvent,
+    UrlLookupResult, WaitCause, WhyCommandResult,
 };
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
@@ -184,6 +185,9 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
         system: Some(text()),
         ..ClientStatistics::default()
     });
+    let download = SlowDownload { at: NOW, requests: 1, seconds: 9, rate: 1, cause: WaitCause::Peer, source: text() };
+    status.slow_clients.push(SlowClient { client: text(), host_name: None, download: download.clone() });
+    status.upstream_rates.push(UpstreamRate { host: text(), rate: 1, at: NOW });
     status.client_notes.push(ClientNote { client: text(), server: text(), why: text() });
     status.refused.push(RefusedClient { name: text(), times: 1, last_seen: NOW });
     status.site.servers.push(UpstreamServerTraffic { name: text(), requests: 1, bytes: 1, bytes_saved: 1 });
@@ -204,8 +208,17 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
     let health = Health { degraded: entries.clone(), unreachable: entries.clone(), checksum_mismatches: entries };
 
     let (outcome, from, node) = (Some(Outcome::Miss), Some(text()), Some(text()));
-    let requests =
-        vec![LoggedRequest { at: NOW, client: text(), url: url(), status: 200, bytes: 1, outcome, from, node }];
+    let requests = vec![LoggedRequest {
+        at: NOW,
+        client: text(),
+        url: url(),
+        status: 200,
+        bytes: 1,
+        elapsed_ms: Some(1),
+        outcome,
+        from,
+        node,
+    }];
     let now = UrlLookupResult { url: url(), would: text(), nodes: vec![text()], ..UrlLookupResult::default() };
     let found =
         vec![FileStateAndHistory { now, requests, reasons: vec![UrlLogEvent { at: NOW, url: url(), why: text() }] }];
@@ -216,8 +229,10 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
     let clients = client_query.select(&status, NOW);
     assert_eq!(clients.clients.len(), 1);
     let errors = vec![ClientError { at: NOW, server: Some(text()), cause: text(), times: 1 }];
-    let one_client =
-        ClientsCommandOutput { activity: Some(ClientActivity { errors, requests: vec![] }), ..clients.clone() };
+    let one_client = ClientsCommandOutput {
+        activity: Some(ClientActivity { errors, requests: vec![], slow_downloads: vec![download] }),
+        ..clients.clone()
+    };
     let static_pages = [
         clients_page(&status, &client_query, 1, &clients, NOW),
         clients_page(&status, &client_query, 1, &one_client, NOW),
