@@ -27,6 +27,7 @@ const SETUP_SCRIPT_DEFINITIONS: &str = sources!(
     "setup/file_list.sh",
     "setup/recovery.sh",
     "setup/status.sh",
+    "setup/bypass.sh",
     "setup/earlier.sh",
     "setup/path.sh",
     "setup/services.sh",

@@ -240,3 +240,26 @@ fn slow_download_with_credentials_does_not_reveal_its_host() {
     assert_eq!(node.status()["slow_clients"][0]["source"], "");
     assert_eq!(node.status()["upstream_rates"], Value::Null);
 }
+
+#[test]
+fn latest_report_of_a_bypass_is_shown_on_every_node_and_survives_a_restart() {
+    let origin = Origin::start();
+    let mut site = start_site(2, &origin);
+    let report = |node: &Node, counts: &str| {
+        node.request("GET", &format!("/-/setup-report?{counts}"), &node.address(), &[]).status
+    };
+    assert_eq!(report(&site[0], "cached=2&proxy=1&private=1"), 200);
+    assert_eq!(report(&site[0], "cached=many"), 400);
+    site[0].stop();
+    site[0].run();
+    for node in &site {
+        node.wait_for(|| clients(node, &["--bypassing"]).len() == 1);
+        for text in [output_of(node, &["clients"]), page_text(node, "/-/machines?bypassing=on"), page_text(node, "/-/")]
+        {
+            assert!(text.contains("proxy or firewall blocks") && text.contains("no_proxy"), "{text}");
+        }
+        assert!(page_text(node, "/-/metrics").contains("imirror_site_clients_bypassing{reason=\"proxy\"} 1\n"));
+    }
+    assert_eq!(report(&site[1], "cached=2&excluded=1&private=1"), 200);
+    site.iter().for_each(|node| node.wait_for(|| clients(node, &["--bypassing"]).is_empty()));
+}

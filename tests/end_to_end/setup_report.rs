@@ -4,6 +4,7 @@
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::tls::CertificateAuthority;
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::setup::{APT_SETTINGS, ClientDistribution, Machine};
@@ -126,4 +127,34 @@ fn status_is_silent_about_a_closed_pipe() {
     run_setup_script(&client, &Node::start(&[], ""), "apt");
     let closed_pipe = r#"perl -e 'pipe R, W; close R; open STDOUT, ">&W"; $SIG{PIPE} = "DEFAULT"; exec @ARGV'"#;
     assert_eq!(client.sh(&format!("{closed_pipe} /usr/local/sbin/imirror-setup --status 2>&1 || echo $?")), "141\n");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn unintended_bypass_is_reported_to_the_node_and_fails_strict_status_until_it_is_excluded() {
+    let [origin, forbidden] = [Origin::start(), Origin::start()];
+    origin.put("/repodata/repomd.xml", Page::new("<repomd/>".into()));
+    let node = Node::start(&[origin.address()], "");
+    let repositories = [
+        ("good", origin.url("/")),
+        ("internal", forbidden.url("/")),
+        ("vendor", format!("https://{}/", forbidden.address())),
+        ("paid", format!("https://ann:secret@{}/", forbidden.address())),
+    ];
+    let repositories = repositories.map(|(id, url)| format!("[{id}]\nname={id}\nbaseurl={url}\ngpgcheck=0\n")).concat();
+    let client = Machine::with_distribution(ClientDistribution::Stable, &[("/etc/yum.repos.d/lab.repo", repositories)]);
+    let run =
+        |options: &str| client.sh(&format!("/usr/local/sbin/imirror-setup {options} >/dev/null 2>&1 || printf $?"));
+    let report = || node.status()["clients"][0]["repositories"].clone();
+
+    run_setup_script(&client, &node, "dnf --no-binary");
+    node.wait_for(|| report()["cached"] == 1);
+    assert_eq!(report()["bypassed"], json!({"refused": 1, "unsigned": 1, "private": 1}));
+    assert_eq!(["--status --family dnf", "--status --strict --family dnf", "--strict"].map(run), ["", "6", "2"]);
+
+    assert_eq!(run("--family dnf --no-binary --exclude internal --exclude vendor"), "");
+    assert_eq!(run("--status --strict --family dnf"), "");
+    node.wait_for(|| report()["bypassed"] == json!({"excluded": 2, "private": 1}));
+    assert_eq!(run("--status --strict --family apt"), "6", "apt is not set up");
+    assert_eq!(report()["cached"], 1, "a partial test does not replace the report");
 }

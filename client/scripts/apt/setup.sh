@@ -119,7 +119,7 @@ apt_report_source() { # URL MESSAGE
   fi
   case $why in
     'from '*)
-      ready "$host"
+      ready "$host" "$source_name"
       return
       ;;
     'only HTTPS protects this source'*)
@@ -128,6 +128,7 @@ apt_report_source() { # URL MESSAGE
         why="$UNSIGNED, and $node runs an earlier version that cannot serve packages by digest"
       elif request 10 "http://$node$PROBE?https://$host/"; then
         leave "[$source_name]: $2. Its packages come from a node and are verified by their digests." 'Partly cached'
+        record_verdict cached "$source_name"
         return
       fi
       ;;
@@ -137,7 +138,7 @@ apt_report_source() { # URL MESSAGE
       at_node "$1" && request 10 "$at"
       ;;
   esac
-  leave "[$source_name]: $why"
+  report_uncached_repository "$source_name" "$why"
 }
 
 # Succeeds if the node supports /by-digest/. Such a node rejects a request without a digest with an error that contains

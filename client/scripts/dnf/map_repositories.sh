@@ -263,7 +263,7 @@ may_use_node() {
   why='the repository has no URL' usable='' repository_name=$id
   for url in $list $upstream_urls; do
     if is_cacheable "$url" "$is_signed" ${list:+list}; then usable=${usable:-$url}; fi
-    case $why in "$UNSIGNED" | "$EXCLUDED") return 1 ;; esac
+    case $why in "$UNSIGNED"* | "$EXCLUDED") return 1 ;; esac
   done
   [ -n "$usable" ]
 }

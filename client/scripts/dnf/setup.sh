@@ -144,7 +144,7 @@ dnf_check() {
   [ -z "$microdnf$packagekit" ] || dnf_try "$HERE/dnf-copies" || return
   sort -u "$work/repositories" >"$work/sorted"
   while read -r id result; do
-    case $result in "comes from "*) ready "$id" ;; *) leave "[$id]: $result" ;; esac
+    case $result in "comes from "*) ready "$id" ;; *) report_uncached_repository "$id" "$result" ;; esac
   done <"$work/sorted"
 }
 

@@ -132,7 +132,7 @@ withdraw() { # FAMILY [PATH…]
 # `-`. Reports the reason, and saves it in the list of installed files.
 # Reads $family.
 give_up() { # PATH "SUBJECT: REASON"
-  leave "$2"
+  report_bypass hook "$2"
   say "!$family $1 $(say "${skipped#*: }" | sed -n 1p)" >>"$work/failed"
   if [ "$1" = - ]; then withdraw "$family"; else withdraw "$family" "$1"; fi
 }
@@ -144,7 +144,7 @@ failed_last_time() { # PATH
   [ "$action" != setup ] && [ -s "$work/known_failed" ] || return
   while read -r owner failed_path reason; do
     [ "$owner $failed_path" = "!$family $1" ] || continue
-    leave "$reason (at the last setup; run $SELF to repeat the test)"
+    report_bypass hook "$reason (at the last setup; run $SELF to repeat the test)"
     return 0
   done <"$work/known_failed"
   return 1

@@ -16,13 +16,14 @@
 #   $requested the names of families and groups as they were given with --family
 
 # Exit codes. docs/reference/setup-script.md explains them.
-EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=5
+EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=5 EXIT_BYPASS=6
 
 # The supported families (package managers and tools). Each later section of the script appends the names of its
 # families, and defines a variable and these functions for each package manager:
 #   FAMILY_place   the variable: a path that exists if the family is installed
 #   FAMILY_files   stages the family's files
-#   FAMILY_check   tests the installed files; calls `ready` or `leave` for each repository, or fails and sets $why
+#   FAMILY_check   tests the installed files; calls `ready` or `report_uncached_repository` for each repository, or
+#                  fails and sets $why
 #   FAMILY_proxy   optional: prints the HTTP proxy that the family's own settings name
 FAMILIES=''
 
@@ -172,6 +173,7 @@ set_up() {
   else
     accept
     learn_nodes
+    send_repository_report
     [ -n "$root" ] || suggest_rehash
   fi
   describe_binary
@@ -234,7 +236,7 @@ prepare() { # FAMILY
   if [ -n "$obstacle" ]; then
     changes=$changes_before
     mv "$work/before" "$work/files"
-    leave "$family: $obstacle"
+    report_bypass hook "$family: $obstacle"
   elif grep -q "^$family " "$work/files"; then
     chosen="$chosen $family"
   else

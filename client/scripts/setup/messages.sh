@@ -61,9 +61,11 @@ suggest() { # TEXT
   say "$1" >>"$work/suggestions"
 }
 
-# Records that a node served the repository NAME when the setup tested the package manager.
+# Records that a node served the repository NAME when the setup tested the package manager. FULL_NAME tells apart
+# repositories that are shown under one name.
 # Reads $family. Appends to $ready.
-ready() { # NAME
+ready() { # NAME [FULL_NAME]
+  record_verdict cached "${2:-$1}"
   case ", $ready, " in *", $1, "*) return 0 ;; esac
   ready="${ready:+$ready, }$1"
   say "$family: $1" >>"$work/cached"

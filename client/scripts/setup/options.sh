@@ -28,6 +28,7 @@ Other options:
   --binary FILE     install this imirror binary instead of downloading one
   --no-binary       do not download the imirror binary
   --no-install      do not install packages
+  --strict          with --status: fail if a repository bypasses the cache unintentionally
   --json            print the result as JSON on standard output, and all messages on standard error
   --help            show this help
 
@@ -37,16 +38,16 @@ Family groups:
   all               every package manager and tool; snap and builds only if they are already set up
 
 Exit codes: 0 success, 1 failure with nothing changed, 2 wrong usage, 3 no node responds, 4 --undo is incomplete,
-5 --check found something to change.
+5 --check found something to change, 6 --strict found a bypass.
 END
 }
 
 # Parses the command line.
 # Sets $root, $action, $undo, $dry_run, $families, $requested, $bases, $exclusions, $json, $is_forced, $may_install,
-# $may_download, $given_binary, $fixed_nodes, $site_nodes, $site_key and $is_served.
+# $may_download, $given_binary, $fixed_nodes, $site_nodes, $site_key, $is_served and $is_strict.
 read_options() { # ARGUMENT…
   root='' action=setup undo='' dry_run='' families='' bases='' is_forced='' may_install=yes may_download=yes
-  given_binary='' fixed_nodes='' site_nodes='' site_key='' is_served='' requested='' exclusions=''
+  given_binary='' fixed_nodes='' site_nodes='' site_key='' is_served='' requested='' exclusions='' is_strict=''
   # Look for --json first, so that a usage error is reported in JSON too.
   if is_listed --json "$*"; then
     exec 8>&1 >&2
@@ -60,6 +61,7 @@ read_options() { # ARGUMENT…
         ;;
       --undo) undo=yes ;;
       --dry-run) dry_run=yes ;;
+      --strict) is_strict=yes ;;
       --force) is_forced=yes ;;
       --no-binary) may_download='' ;;
       --no-install) may_install='' ;;
@@ -78,6 +80,8 @@ read_options() { # ARGUMENT…
     esac
     shift
   done
+  [ -z "$is_strict" ] || [ "$action:$root" = status: ] ||
+    wrong_usage '--strict requires --status, and cannot be combined with --root, which tests no repository.'
   [ "$action" != status ] || [ -z "$undo$fixed_nodes$site_nodes$site_key" ] ||
     wrong_usage '--status shows the installed setup, so it cannot be combined with --undo, --node or --site.'
   [ -n "$undo" ] || [ "$action" = status ] || find_default_nodes

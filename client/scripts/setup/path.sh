@@ -38,8 +38,10 @@ in_path() { # NAME
   [ -n "$place" ] || place=/usr/local/bin
   write "$place/$1" 755 shell_program "$1"
   while read -r user path; do
-    [ -z "$path" ] || precedes_real_program "$place" ||
-      leave "$1 when run by $user: $real_directory comes before the imirror wrapper in PATH"
+    if [ -z "$path" ] || precedes_real_program "$place"; then continue; fi
+    leave "$1 when run by $user: $real_directory comes before the imirror wrapper in PATH"
+    # The PATH of this run, which may be a cron job, says nothing about the machine unless sudo has set it.
+    [ "$user:$sudo" = you:sudo ] || record_verdict hook "$skipped"
   done <"$work/paths"
   [ -z "$real_directory" ] ||
     note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
@@ -53,7 +55,8 @@ suggest_rehash() {
 
 # Reports that a package manager gets no wrapper because of `sudo_forbids`.
 report_sudo_rule() { # PROGRAM_PATH WRAPPER_PATH
-  leave "${1##*/}: a sudo rule names $1 and would block the imirror wrapper. Add $2 to the rule and run the setup again"
+  report_bypass hook \
+    "${1##*/}: a sudo rule names $1 and would block the imirror wrapper. Add $2 to the rule and run the setup again"
 }
 
 # Succeeds if a sudo rule names the package manager's path or directory but not the wrapper's path. Such a rule would
@@ -130,9 +133,9 @@ check_in_path() { # NAME USER-AGENT
         name=${name% *}
         name=${name%/*/APKINDEX.tar.gz}
         name=${name%/*/Packages.adb}
-        if request 20 "$at"; then ready "$name"; else leave "[$name]: $why"; fi
+        if request 20 "$at"; then ready "$name"; else report_uncached_repository "$name" "$why"; fi
         ;;
-      '#- '*) leave "[${name%%: *}]: ${name#*: }" ;;
+      '#- '*) report_uncached_repository "${name%%: *}" "${name#*: }" ;;
     esac
   done <"$work/shown"
 }

@@ -25,7 +25,9 @@ show_status() {
   describe_jobs tell
   describe_exclusions
   cat "$work/messages"
+  send_repository_report
   [ -n "$alive" ] || fail 'no node responds, so this machine downloads from upstream' $EXIT_NO_NODE
+  enforce_strict
 }
 
 # Reports the package managers that run in another root directory, if this machine has a program that creates one.
@@ -68,13 +70,14 @@ $(names "$nodes")"
 show_family() {
   node=$alive why=''
   if ! is_listed "$family" "$known_families"; then
-    leave "$family: it has not been set up. Run $SELF to set it up"
+    report_bypass incomplete "$family: it has not been set up. Run $SELF to set it up"
   elif [ -n "$root" ]; then
     tell "$family: set up (not tested under $root)"
   elif [ -z "$alive" ]; then
     leave "$family: no node responds"
   elif ! is_listed "$family" "$TOOLS" && ! "${family}_check"; then
-    leave "$family: ${why:-the imirror hook does not work on this machine}. Run $SELF to repair the setup"
+    report_bypass hook \
+      "$family: ${why:-the imirror hook does not work on this machine}. Run $SELF to repair the setup"
   elif [ -n "$ready" ]; then
     tell "$family: cached by $alive: $ready"
   else

@@ -84,7 +84,7 @@ process_tools() { # REPORTER SUBCOMMAND [OPTION…]
     if is_listed "$family" "$known_families"; then
       tell "$family: the earlier setup was kept: $why"
     else
-      leave "$family: $why"
+      report_bypass unsupported "$family: $why"
     fi
   done
 }

@@ -13,7 +13,7 @@ EXCLUDED='it is excluded with imirror-setup --exclude'
 is_cacheable() { # URL IS_SIGNED [list]
   ! is_excluded "$1" || { why=$EXCLUDED && return 1; }
   case $2:$1 in
-    :https:*) why=$UNSIGNED ;;
+    :https:*) if is_private "$1" "${3:-}"; then why="$UNSIGNED, and $PRIVATE"; else why=$UNSIGNED; fi ;;
     *:http://?* | *:https://?*)
       is_private "$1" "${3:-}" || return 0
       why=$PRIVATE

@@ -125,7 +125,8 @@ check_url() { # url|list URL
   repository_name=$alias
   plain_url=$2
   [ "$1" = list ] || split_proxy_query "$2"
-  if ! is_cacheable "$plain_url" "$is_signed" "$1"; then
+  # Signatures would not help a repository with a password, so the password is the reason to report.
+  if ! is_cacheable "$plain_url" "$is_signed" "$1" && { [ "$why" != "$UNSIGNED" ] || ! has_password "$2"; }; then
     exclude_repository "$why"
   elif has_password "$2"; then
     exclude_repository 'its server requires a password, which is never sent to a node'

@@ -1,9 +1,12 @@
 //! What `imirror client setup`, `undo` and `status` have found and done. `results` turns a report into messages. The
 //! setup scripts of earlier releases read it as lines of the form `TOOL KIND TEXT`.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use imirror_common::privacy::redact_secrets_in_urls;
+
+use super::exclusions::EXCLUDED_REASON;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReportLineKind {
@@ -34,9 +37,21 @@ pub(super) enum ReportLineKind {
     Note,
 }
 
+/// A reason for an unintended bypass. `scripts/setup/bypass.sh` has the same names in lower case.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum BypassReason {
+    Refused,
+    Upstream,
+    Hosts,
+    Hook,
+    Incomplete,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct SetupReport {
     lines: Vec<(&'static str, ReportLineKind, String)>,
+    /// The reasons for the unintended ones among the [`ReportLineKind::Skipped`] lines, by their text.
+    unintended: BTreeMap<String, BypassReason>,
 }
 
 impl SetupReport {
@@ -47,12 +62,40 @@ impl SetupReport {
         self.lines.push((tool, kind, text));
     }
 
+    /// Adds a [`ReportLineKind::Skipped`] line for content that the setup is meant to cache.
+    pub(super) fn add_bypass(&mut self, tool: &'static str, reason: BypassReason, text: impl Display) {
+        self.add(tool, ReportLineKind::Skipped, text);
+        self.unintended.extend(self.lines.last().map(|(_, _, text)| (text.clone(), reason)));
+    }
+
+    /// Returns how the setup script counts a line, if at all. Content that the setup leaves alone because of the tool's
+    /// own settings is unsupported.
+    pub(super) fn verdict(&self, kind: ReportLineKind, text: &str) -> Option<String> {
+        if let Some(reason) = self.unintended.get(text) {
+            return Some(format!("{reason:?}").to_lowercase());
+        }
+        let verdict = match kind {
+            ReportLineKind::Cached => "cached",
+            ReportLineKind::Failed => "hook",
+            ReportLineKind::Skipped | ReportLineKind::Refused => {
+                if text.contains(EXCLUDED_REASON) {
+                    "excluded"
+                } else {
+                    "unsupported"
+                }
+            }
+            _ => return None,
+        };
+        Some(verdict.into())
+    }
+
     pub(super) fn remove(&mut self, tool: &str, kind: ReportLineKind) {
         self.lines.retain(|line| (line.0, line.1) != (tool, kind));
     }
 
     pub(super) fn append(&mut self, other: Self) {
         self.lines.extend(other.lines);
+        self.unintended.extend(other.unintended);
     }
 
     pub(super) fn lines(&self) -> impl Iterator<Item = (&'static str, ReportLineKind, &str)> {
@@ -76,5 +119,25 @@ impl Display for SetupReport {
             writeln!(formatter, "{tool} {} {text}", format!("{kind:?}").to_lowercase())?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_failures_count_as_unintended_bypasses() {
+        let mut test = SetupReport::default();
+        test.add_bypass("pip", BypassReason::Hosts, "example.org: another\naddress");
+        let mut report = SetupReport::default();
+        report.append(test);
+        report.add("flatpak", ReportLineKind::Skipped, format!("apps: {EXCLUDED_REASON}"));
+        for kind in [ReportLineKind::Refused, ReportLineKind::Failed, ReportLineKind::Uncovered, ReportLineKind::Cached]
+        {
+            report.add("podman", kind, "text");
+        }
+        let verdicts: Vec<_> = report.lines().filter_map(|(_, kind, text)| report.verdict(kind, text)).collect();
+        assert_eq!(verdicts, ["hosts", "excluded", "unsupported", "hook", "cached"]);
     }
 }

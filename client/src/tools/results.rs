@@ -4,6 +4,7 @@
 //! `scripts/setup/messages.sh` prints the files `messages`, `notes`, `warnings`, `added`, `changed` and `cached`. After
 //! a dry run, `previewed` has the paths that would change. `tools` has a line `TOOL CACHED_CONTENT` for each tool that
 //! is set up. That file is written last: if it exists and the journal does not, the run has committed.
+//! `scripts/setup/bypass.sh` counts the lines of `verdicts`.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -55,6 +56,9 @@ impl RunResults {
                 Kind::Note => ("notes", text.to_owned()),
                 Kind::Selected | Kind::Found | Kind::File | Kind::Changed | Kind::Unit => continue,
             };
+            if let Some(verdict) = report.verdict(kind, text) {
+                results.add("verdicts", format!("{verdict} {tool} {line}"));
+            }
             results.add(file, line);
         }
         for tool in report.tools_with(Kind::Selected) {

@@ -8,7 +8,7 @@ use super::inventory::InstalledFiles;
 use super::journal::{restore_from_journal, write_rollback_journal};
 use super::machine::Machine;
 use super::plan::ToolSetupPlan;
-use super::report::{ReportLineKind, SetupReport};
+use super::report::{BypassReason, ReportLineKind, SetupReport};
 use super::verify::ProxyUnderTest;
 use super::{ALL_GROUP, DEFAULT_GROUP, SUPPORTED_TOOLS, Tool, units};
 
@@ -51,7 +51,7 @@ impl SetupRun<'_> {
             if let Some(failure) = self.inventory.last_failure(name).filter(|_| is_selected && self.skips_failed_tools)
             {
                 let reason = format!("{failure} (at the last setup; run imirror-setup to repeat the test)");
-                report.add(name, ReportLineKind::Skipped, reason);
+                report.add_bypass(name, BypassReason::Hook, reason);
             } else if is_selected {
                 let plan = self.plan_and_check_preconditions(tool).unwrap_or_else(|reason| {
                     report.add(name, ReportLineKind::Refused, reason);
@@ -59,7 +59,7 @@ impl SetupRun<'_> {
                 });
                 plan.skipped.iter().for_each(|skipped| report.add(name, ReportLineKind::Skipped, skipped));
                 for line in plan.pending.values().filter(|_| is_set_up && self.skips_failed_tools) {
-                    report.add(name, ReportLineKind::Skipped, line);
+                    report.add_bypass(name, BypassReason::Incomplete, line);
                 }
                 plans.push((tool, plan));
             }
@@ -189,9 +189,13 @@ impl SetupRun<'_> {
         for target in targets.iter().filter(|target| target.tool.needs_restart(self.machine)) {
             if let Err(reason) = target.tool.restart(self.machine) {
                 let name = target.tool.name();
-                let kind = if target.will_be_set_up() { ReportLineKind::Skipped } else { ReportLineKind::Note };
                 report.remove(name, ReportLineKind::Cached);
-                report.add(name, kind, format!("{name}: its service still has the earlier settings: {reason:#}"));
+                let line = format!("{name}: its service still has the earlier settings: {reason:#}");
+                if target.will_be_set_up() {
+                    report.add_bypass(name, BypassReason::Incomplete, line);
+                } else {
+                    report.add(name, ReportLineKind::Note, line);
+                }
             }
         }
     }

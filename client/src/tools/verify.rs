@@ -7,7 +7,7 @@ use super::host::RunningProxy;
 use super::journal::FileChange;
 use super::machine::Machine;
 use super::plan::{TestRequest, ToolSetupPlan};
-use super::report::{ReportLineKind, SetupReport};
+use super::report::{BypassReason, ReportLineKind, SetupReport};
 use super::{PROXY_ADDRESS, Tool, units};
 use crate::hosts_file::{HOSTS_FILE_PATH, addresses_in_hosts_file};
 
@@ -86,9 +86,10 @@ impl<'a> ProxyUnderTest<'a> {
                 request.path,
                 response.failure_reason()
             );
-            match is_cached {
-                true => report.add(tool.name(), ReportLineKind::Cached, request.name()),
-                false => report.add(tool.name(), ReportLineKind::Skipped, format!("{}: {reason}", request.name())),
+            if is_cached {
+                report.add(tool.name(), ReportLineKind::Cached, request.name());
+            } else {
+                report.add_bypass(tool.name(), BypassReason::Upstream, format!("{}: {reason}", request.name()));
             }
         }
         Ok(())
@@ -108,7 +109,7 @@ impl<'a> ProxyUnderTest<'a> {
                 let check = self.machine.host.get(&format!("http://{}/-/check/hosts/{host}", self.proxy.address))?;
                 // The other checks deal with a node that the local proxy does not reach.
                 if let Some(reason) = check.error.filter(|reason| reason.starts_with(HOSTS_FILE_PATH)) {
-                    report.add(tool.name(), ReportLineKind::Skipped, format!("{}{name}: {reason}", request.prefix));
+                    report.add_bypass(tool.name(), BypassReason::Hosts, format!("{}{name}: {reason}", request.prefix));
                     continue;
                 }
             }
@@ -140,7 +141,7 @@ impl<'a> ProxyUnderTest<'a> {
                 TestRequest { sources: unreachable, ..request.clone() }.name(),
                 hosts.join(", ")
             );
-            report.add(tool.name(), ReportLineKind::Skipped, line);
+            report.add_bypass(tool.name(), BypassReason::Refused, line);
         }
         Ok((!sources.is_empty()).then_some(TestRequest { sources, ..request }))
     }

@@ -398,3 +398,46 @@ fn error_is_attributed_to_the_node_only_if_it_has_the_nodes_header() {
         assert!(output.starts_with(reason), "{output}");
     }
 }
+
+#[test]
+fn explanations_of_the_hooks_are_reduced_to_fixed_reasons() {
+    let sources = read_script_sources();
+    for (file, explanation, reason) in [
+        ("apt/routing.pl", "it is excluded with imirror-setup --exclude", "excluded"),
+        ("apt/routing.pl", "its server requires a user name and a password, which are never sent to a node", "private"),
+        ("apt/routing.pl", "a .onion name must not be looked up in DNS", "private"),
+        ("apt/routing.pl", "the URL already points to a node", "unsupported"),
+        ("apt/routing.pl", "a node follows redirects, which AllowRedirect forbids", "settings"),
+        ("apt/routing.pl", "/etc/hosts has an address for", "hosts"),
+        ("shared/hosts.sh", "/etc/hosts has an address for", "hosts"),
+        ("shared/urls.sh", "unsupported URL scheme or format", "unsupported"),
+        ("shared/client.sh", "possibly from a proxy or firewall on the way to", "proxy"),
+        ("shared/client.sh", "$node responded with status $code", "upstream"),
+        ("dnf/proxy.sh", "the proxy ${effective_proxy##*@} does not forward requests", "proxy"),
+        ("zypper/repositories.sh", "its server requires a password, which is never sent to a node", "private"),
+    ] {
+        assert!(sources[file].contains(explanation), "{file}: {explanation}");
+        let functions =
+            ["shared/urls.sh", "setup/messages.sh", "setup/bypass.sh"].map(|it| sources[it].as_str()).concat();
+        let script = format!("{functions}print_bypass_reason '{explanation}'");
+        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()).trim(), reason, "{explanation}");
+    }
+}
+
+/// The request ends only when the test deletes the directory, so waiting for it would never return.
+#[test]
+#[ignore = "needs dash and busybox"]
+fn report_to_a_hanging_node_keeps_neither_the_script_nor_its_output_open() {
+    let sources = read_script_sources();
+    let functions = ["setup/messages.sh", "setup/bypass.sh"].map(|it| sources[it].as_str()).concat();
+    for shell in SHELLS {
+        let work = tempfile::tempdir().unwrap();
+        let script = format!(
+            "{functions}work='{}' alive=node; : >$work/known_failed; exec 8>&1
+            get() {{ while [ -d $work ]; do sleep 1; done; }}
+            send_repository_report; echo $? $counts",
+            work.path().display()
+        );
+        assert_eq!(run_with_interpreter(shell, &script, Stdio::null()), "0 cached=0\n", "{shell:?}");
+    }
+}

@@ -117,6 +117,8 @@ pub(super) enum Command {
     /// or has a fixed list of nodes, when it was last seen and how much it downloaded. If a search finds exactly one
     /// client, its recent requests, slow downloads and errors follow. If clients were refused, the output includes the
     /// configuration lines that would allow them.
+    ///
+    /// The clients that were slow or that bypass the cache follow the list, each with the cause.
     #[command(
         after_help = "Examples:\n  imirror clients\n  imirror clients pc17\n  imirror clients --system ubuntu --silent",
         disable_help_subcommand = true

@@ -10,8 +10,8 @@ use super::screen::{format_bytes, format_percent, text_width, truncate};
 use crate::os::clock::Timestamp;
 use crate::repository::IMPORTED_PACKAGES_BASE;
 use crate::telemetry::status::{
-    CachedFile, ClientActivity, ClientError, ClientWithLastNode, ClientsCommandOutput, DownNode, FileListing,
-    RequestsInMinute, SiteMemberStatus, SiteStatus, SlowClient, SlowDownload,
+    BYPASS_ADVICE, BYPASS_REASONS, CachedFile, ClientActivity, ClientError, ClientWithLastNode, ClientsCommandOutput,
+    DownNode, FileListing, RequestsInMinute, SiteMemberStatus, SiteStatus, SlowClient, SlowDownload,
 };
 use crate::telemetry::text::{format_link_speed, format_rough_duration, replace_control_characters};
 
@@ -99,6 +99,7 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp, wid
             &["REQUESTS", "NODE", "VERSION", "SETUP", "SAVED", "SYSTEM"],
         ),
     };
+    screen += &wrap_lines(&format_repository_reports(clients, now), width, 2);
     screen += &match &clients.activity {
         Some(activity) => format_client_activity(activity, now, width),
         None => format_slow_clients(&clients.slow_clients, now, width),
@@ -128,6 +129,31 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp, wid
         );
     }
     screen
+}
+
+/// Formats the report of a single client, and the clients with an unintended bypass by reason.
+fn format_repository_reports(output: &ClientsCommandOutput, now: Timestamp) -> String {
+    let describe = |it: &ClientWithLastNode| match &it.client.repositories {
+        Some(report) => format!("{}; reported {}", report.describe(), format_age(report.at, now)),
+        None => "not reported".into(),
+    };
+    let mut text = String::new();
+    if let ([only], Some(_)) = (&output.clients[..], &output.activity) {
+        text += &format!("\nRepositories: {}\n", describe(only));
+    }
+    for reason in &BYPASS_REASONS {
+        let affected = output.clients.iter().filter(|it| it.client.bypasses_because_of(reason));
+        let lines: String = affected
+            .map(|it| format!("  {} ({})\n", replace_control_characters(it.client.display_name()), describe(it)))
+            .collect();
+        if !lines.is_empty() {
+            text += &format!("\nBypassing the cache, because {}:\n{lines}{}.\n", reason.description, reason.remedy);
+        }
+    }
+    if output.clients.iter().any(|it| it.client.has_unintended_bypass()) {
+        text += &format!("{BYPASS_ADVICE}.\n");
+    }
+    text
 }
 
 /// The number of slow clients that follow the list of clients.

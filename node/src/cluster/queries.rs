@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::roster::RosterUpdate;
+pub(crate) use super::site::reports::PEER_REPORT_BYTES_MAX;
 use super::site::{ShortKey, Site};
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;

@@ -29,6 +29,7 @@ use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
 use crate::rules::access::{AccessRequest, Content, Route, Step};
 use crate::statistics::is_displayable_host_name;
+use crate::telemetry::status::RepositoryReport;
 use crate::telemetry::{Outcome, RequestedContentKind};
 use crate::upstream::Timeouts;
 use crate::web::api::{self, RequestSender};
@@ -224,6 +225,11 @@ impl ClientService {
                 let name = headers.get(HOST_NAME_HEADER).and_then(|name| name.to_str().ok());
                 let name = name.filter(|name| is_displayable_host_name(name)).map(str::to_owned);
                 self.telemetry.record_machine(self.clock.now(), client.address, machine_id_of_token(token), name);
+                text_response(StatusCode::OK, "text/plain", "")
+            }
+            Endpoint::SetupReport => {
+                let report = RepositoryReport::parse(target.query.unwrap_or_default(), self.clock.now())?;
+                self.telemetry.record_repository_report(client.address, report);
                 text_response(StatusCode::OK, "text/plain", "")
             }
             Endpoint::Tunnels => {

@@ -10,12 +10,12 @@ use imirror_protocol::NodeId;
 use tokio::time::Instant;
 
 use super::{SiteStatistics, member_name};
-use crate::cluster::queries::PeerQuery;
+use crate::cluster::queries::{PEER_REPORT_BYTES_MAX, PeerQuery};
 use crate::telemetry::status::{ClientActivity, ClientStatistics, RemovedClient, Status};
 use crate::telemetry::{KNOWN_CLIENTS_MAX, STATUS_CLIENTS_MAX};
 
 /// The number of clients in one response to [`PeerQuery::Clients`]. A response is limited to 1 MiB, and a client takes
-/// at most about 450 bytes.
+/// at most about 450 bytes without the report of its repositories.
 const CLIENTS_PER_RESPONSE: usize = 2000;
 
 /// How long to wait for a peer's response to a query about clients.
@@ -71,7 +71,12 @@ impl SiteStatistics {
 
     /// Returns the next part of this node's clients in the order of their addresses, for a peer.
     pub(crate) fn respond_to_clients_query(&self, after: Option<IpAddr>) -> Vec<ClientStatistics> {
-        self.telemetry.client_statistics_by_address(after, CLIENTS_PER_RESPONSE)
+        let mut clients = self.telemetry.client_statistics_by_address(after, CLIENTS_PER_RESPONSE);
+        // The peer would discard a larger response, and would take one with fewer clients for the end of the list.
+        if serde_json::to_vec(&clients).is_ok_and(|json| json.len() as u64 > PEER_REPORT_BYTES_MAX) {
+            clients.iter_mut().for_each(|client| client.repositories = None);
+        }
+        clients
     }
 
     /// Implements `imirror clients remove`.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Telemetry;
 use super::exposition::MetricsPage;
-use super::status::{Health, Problem, ProblemKind, Status, TopLevelMetadataStatus};
+use super::status::{BYPASS_REASONS, Health, Problem, ProblemKind, Status, TopLevelMetadataStatus};
 use crate::os::clock::Timestamp;
 use crate::os::process;
 
@@ -30,6 +30,7 @@ pub fn render_metrics(
     let mut page = MetricsPage::default();
     write_node_status_metrics(&mut page, status, health);
     write_problem_metrics(&mut page, &status.problems(health, now));
+    write_bypass_metrics(&mut page, status);
     write_repository_metrics(&mut page, status);
     write_peer_metrics(&mut page, peer_counters);
     telemetry.all_counters().into_iter().for_each(|metric| metric.export(&mut page));
@@ -115,7 +116,8 @@ fn write_node_status_metrics(page: &mut MetricsPage, status: &Status, health: &H
 fn write_problem_metrics(page: &mut MetricsPage, problems: &[Problem]) {
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     // Clients' addresses would make the number of time series unbounded.
-    for problem in problems.iter().filter(|problem| problem.kind != ProblemKind::Client) {
+    for problem in problems.iter().filter(|problem| !matches!(problem.kind, ProblemKind::Client | ProblemKind::Bypass))
+    {
         *counts.entry((problem.kind, &problem.subject)).or_default() += 1;
     }
     let help = "Current problems of the whole site, by `node`, `kind` and `severity` (alarm or note).";
@@ -123,6 +125,16 @@ fn write_problem_metrics(page: &mut MetricsPage, problems: &[Problem]) {
     for ((kind, node), count) in counts {
         let severity = if kind.is_alarm() { "alarm" } else { "note" };
         page.write_sample(&[("node", node), ("kind", kind.name()), ("severity", severity)], count);
+    }
+}
+
+fn write_bypass_metrics(page: &mut MetricsPage, status: &Status) {
+    let help = "Clients of the whole site that report an unintended bypass of the cache, by reason.";
+    page.start_metric_family("imirror_site_clients_bypassing", "gauge", help);
+    let clients = status.site_clients();
+    for reason in &BYPASS_REASONS {
+        let count = clients.iter().filter(|(_, client)| client.bypasses_because_of(reason)).count();
+        page.write_sample(&[("reason", reason.name)], count);
     }
 }
 

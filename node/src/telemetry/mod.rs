@@ -37,8 +37,8 @@ use recent_requests::RecentRequests;
 use savings::UsageStatistics;
 pub use savings::{KNOWN_CLIENTS_MAX, NodeDiscoveryMethod, STATUS_CLIENTS_MAX};
 use status::{
-    ClientActivity, ClientNote, ClientStatistics, RecentFailure, RecentRequest, RefusedClient, SlowClient,
-    UpstreamRate, UpstreamServerTraffic,
+    ClientActivity, ClientNote, ClientStatistics, RecentFailure, RecentRequest, RefusedClient, RepositoryReport,
+    SlowClient, UpstreamRate, UpstreamServerTraffic,
 };
 use upstream_rates::UpstreamRates;
 use waits::TimedResponse;
@@ -280,6 +280,11 @@ impl Telemetry {
     /// Records that the machine with this ID now has the address `client`. The ID is used only for display.
     pub fn record_machine(&self, now: Timestamp, client: IpAddr, machine_id: String, host_name: Option<String>) {
         self.savings.record_machine(now, client, machine_id, host_name);
+    }
+
+    /// Replaces a client's report of its repositories.
+    pub fn record_repository_report(&self, client: IpAddr, report: RepositoryReport) {
+        self.savings.record_repository_report(client, report);
     }
 
     /// Returns the ID of the machine that last identified itself from the address `client`.

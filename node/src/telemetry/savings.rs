@@ -10,7 +10,9 @@ use parking_lot::Mutex;
 
 use super::Outcome;
 use super::client_system::SystemEvidence;
-use super::status::{ClientActivity, ClientNote, ClientStatistics, RefusedClient, SlowClient, UpstreamServerTraffic};
+use super::status::{
+    ClientActivity, ClientNote, ClientStatistics, RefusedClient, RepositoryReport, SlowClient, UpstreamServerTraffic,
+};
 use super::waits::{ClientWaits, TimedResponse};
 use crate::os::clock::Timestamp;
 
@@ -87,6 +89,7 @@ struct ClientUsage {
     totals: UsageTotals,
     activity: ClientActivity,
     waits: ClientWaits,
+    repositories: Option<RepositoryReport>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -206,6 +209,15 @@ impl UsageStatistics {
         let (client, last_seen) = clients.entry(client).or_default();
         client.activity.record_error(now, server, cause);
         *last_seen = now.max(*last_seen);
+        shrink_table_if_full(clients, KNOWN_CLIENTS_MAX);
+    }
+
+    /// Also lists a client that has made no request, because all its repositories may bypass the cache.
+    pub(super) fn record_repository_report(&self, client: IpAddr, report: RepositoryReport) {
+        let clients = &mut self.0.lock().clients;
+        let (client, last_seen) = clients.entry(client).or_default();
+        *last_seen = report.at.max(*last_seen);
+        client.repositories = Some(report);
         shrink_table_if_full(clients, KNOWN_CLIENTS_MAX);
     }
 
@@ -344,6 +356,7 @@ impl UsageTables {
         let (known, last_seen) = self.clients.entry(address).or_default();
         known.totals.add(UsageTotals { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
         *last_seen = client.last_seen.max(*last_seen);
+        known.repositories = RepositoryReport::latest(known.repositories.take(), client.repositories);
         if let Some(id) = client.machine_id {
             let machine = Machine { id, host_name: client.host_name, is_restored: true };
             self.machines.insert(address, (machine, client.last_seen));
@@ -391,6 +404,7 @@ impl UsageTables {
             follows_site: method.map(|method| method.follows_site),
             client_version: method.and_then(|method| method.version.clone()),
             system: self.systems.get(address).map(|(system, _)| system.clone()),
+            repositories: client.repositories.clone(),
         }
     }
 }

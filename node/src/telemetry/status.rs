@@ -1,5 +1,6 @@
 //! The output of `imirror status --json` and `/-/api/status`. The JSON field names are a stable public interface.
 
+mod bypass;
 mod client_activity;
 mod client_list;
 mod listing;
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::Outcome;
 use super::history::TrafficTotals;
 use crate::os::clock::Timestamp;
+pub use bypass::{BYPASS_ADVICE, BYPASS_REASONS, BypassReason, RepositoryReport};
 pub(super) use client_activity::start_of_minute;
 pub use client_activity::{ClientActivity, ClientError, ClientNote, RequestsInMinute};
 pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput, RemovedClient};
@@ -332,6 +334,8 @@ pub struct ClientStatistics {
     /// The ID under which the machine has identified itself. It is the client's own claim, and is only for display.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_id: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repositories: Option<RepositoryReport>,
 }
 
 impl ClientStatistics {

@@ -55,6 +55,7 @@ endpoints! {
     Binaries        "/-/program/*",       Unlisted("GET, HEAD"),              Network,  Any;
     SignedNodeList  "/-/nodes",           Offered("GET, HEAD"),               Network,  Any;
     Machine         "/-/machine",         Unlisted("GET"),                    Network,  Any;
+    SetupReport     "/-/setup-report",    Unlisted("GET"),                    Network,  Any;
     ProxyPac        "/-/proxy.pac",       Offered("GET, HEAD"),               Network,  Any;
     Mirrorlist      "/-/mirrorlist/*",    Offered("GET, HEAD"),               Network,  Any;
     Metalink        "/-/metalink/*",      Offered("GET, HEAD"),               Network,  Any;
@@ -201,7 +202,7 @@ impl<'a> EndpointTarget<'a> {
         match self.endpoint {
             Status => self.query != Some(MEMBERS_QUERY),
             Assets | StoreIds | HealthCheck | SetupScript | BareSetupScript | Binaries | SignedNodeList | Machine
-            | ProxyPac | Mirrorlist | Metalink | AptMirrors | Freshness | Resolves | Tunnels => false,
+            | SetupReport | ProxyPac | Mirrorlist | Metalink | AptMirrors | Freshness | Resolves | Tunnels => false,
             _ => true,
         }
     }

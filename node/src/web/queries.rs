@@ -51,7 +51,7 @@ pub(crate) fn parse_file_list_query(query: &str) -> Result<FileListQuery, Fault>
 
 /// Formats the query string for a page of `/-/machines`. Parameters with their default value are left out.
 pub(crate) fn client_query_string(query: &ClientQuery, page: usize) -> String {
-    let ClientQuery { search, system, outdated, silent, fixed_list, sort, reverse } = query;
+    let ClientQuery { search, system, outdated, silent, fixed_list, bypassing, sort, reverse } = query;
     let sort = sort.to_possible_value().filter(|_| *sort != ClientSortOrder::default());
     let page = if page > 1 { page.to_string() } else { String::new() };
     let flag = |is_set: &bool| if *is_set { "on" } else { "" };
@@ -61,6 +61,7 @@ pub(crate) fn client_query_string(query: &ClientQuery, page: usize) -> String {
         ("outdated", flag(outdated)),
         ("silent", flag(silent)),
         ("fixed-list", flag(fixed_list)),
+        ("bypassing", flag(bypassing)),
         ("sort", sort.as_ref().map_or("", |sort| sort.get_name())),
         ("reverse", flag(reverse)),
         ("page", &page),
@@ -78,6 +79,7 @@ pub(crate) fn parse_client_query(query: &str) -> (ClientQuery, usize) {
         outdated: text("outdated") == "on",
         silent: text("silent") == "on",
         fixed_list: text("fixed-list") == "on",
+        bypassing: text("bypassing") == "on",
         sort: ClientSortOrder::from_str(&text("sort"), true).unwrap_or_default(),
         reverse: text("reverse") == "on",
     };
@@ -101,8 +103,16 @@ mod tests {
     fn client_query_round_trips_and_invalid_values_are_ignored() {
         for &sort in ClientSortOrder::value_variants() {
             let (search, system) = ("a&b".into(), "Fedora Linux 42".into());
-            let query =
-                ClientQuery { search, system, outdated: true, silent: true, fixed_list: true, sort, reverse: true };
+            let query = ClientQuery {
+                search,
+                system,
+                outdated: true,
+                silent: true,
+                fixed_list: true,
+                bypassing: true,
+                sort,
+                reverse: true,
+            };
             assert_eq!(parse_client_query(&client_query_string(&query, 3)), (query, 3));
         }
         assert_eq!(parse_client_query("sort=colour&page=-1"), (ClientQuery::default(), 1));

@@ -15,7 +15,7 @@ use crate::cluster::links::{PeerStream, StreamKind};
 pub(super) const PEER_REPORT_QUERY_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a text report from a peer, in bytes. A longer report is discarded.
-const PEER_REPORT_BYTES_MAX: u64 = 1024 * 1024;
+pub(crate) const PEER_REPORT_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Timeout for reading a peer's request for a text report, and for writing the report.
 const REPORT_IO_TIMEOUT: Duration = Duration::from_secs(2);

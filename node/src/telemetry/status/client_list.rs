@@ -8,7 +8,9 @@ use clap::{Args, ValueEnum};
 use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
-use super::{ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, SlowClient, Status};
+use super::{
+    ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, RepositoryReport, SlowClient, Status,
+};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::matches_wildcard_pattern;
@@ -35,6 +37,9 @@ pub struct ClientQuery {
     /// Show only clients that have a fixed list of nodes.
     #[arg(long)]
     pub fixed_list: bool,
+    /// Show only clients with a repository that bypasses the cache unintentionally.
+    #[arg(long)]
+    pub bypassing: bool,
     /// Sort by this column. Text is sorted alphabetically, and other columns start with the highest or latest value.
     #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
     pub sort: ClientSortOrder,
@@ -116,6 +121,7 @@ pub(super) fn sum_by_machine<'a>(mut parts: Vec<(&'a str, &ClientStatistics)>) -
             sum.host_name = sum.host_name.take().or_else(|| client.host_name.clone());
         }
         sum.system = sum.system.take().or_else(|| client.system.clone());
+        sum.repositories = RepositoryReport::latest(sum.repositories.take(), client.repositories.clone());
         if sum.follows_site.is_none() {
             (sum.follows_site, sum.client_version) = (client.follows_site, client.client_version.clone());
         }
@@ -162,6 +168,7 @@ impl ClientQuery {
                 && (!self.outdated || client.is_older_than(&newest_version))
                 && (!self.silent || client.is_silent(now))
                 && (!self.fixed_list || client.follows_site == Some(false))
+                && (!self.bypassing || client.has_unintended_bypass())
         });
         self.sort(&mut clients);
         let slow_clients = status.slow_clients_among(&clients);

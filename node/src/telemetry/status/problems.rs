@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use imirror_common::sort::SharedSort;
 
-use super::{ClientError, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
+use super::{BYPASS_REASONS, ClientError, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::{quote_for_shell, shorten_for_display};
 
@@ -33,6 +33,8 @@ pub enum ProblemKind {
     Restart,
     Mismatch,
     Settings,
+    /// Clients report an unintended bypass. That is only their claim, so it raises no alarm.
+    Bypass,
     /// A client has requested a server that has never worked.
     Client,
     Refused,
@@ -58,6 +60,7 @@ impl ProblemKind {
             Self::Restart => "restart",
             Self::Mismatch => "mismatch",
             Self::Settings => "settings",
+            Self::Bypass => "bypass",
             Self::Client => "client",
             Self::Refused => "refused",
             Self::Clone => "clone",
@@ -75,7 +78,7 @@ impl ProblemKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub kind: ProblemKind,
-    /// The name of the node concerned, or the client's address for [`ProblemKind::Client`].
+    /// The name of the node concerned, or a client's address for [`ProblemKind::Client`] and [`ProblemKind::Bypass`].
     pub subject: String,
     /// Whether the problem is in the health of the node that has produced the status. Names need not be unique.
     pub is_own: bool,
@@ -131,6 +134,7 @@ impl Status {
         problems
             .extend(self.peer_status_reports().flat_map(|(node, it)| problems_of_node(node, &it.health, &it.settings)));
         problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
+        problems.extend(self.bypass_problems());
         problems.order_by_key(|problem| problem.kind);
         problems
     }
@@ -166,6 +170,23 @@ impl Status {
         if !self.has_peers() {
             let sites = self.site.describe_other_discovered_sites().into_iter();
             problems.extend(sites.map(|summary| Problem::new(ProblemKind::OtherSite, own, summary, "")));
+        }
+        problems
+    }
+
+    fn bypass_problems(&self) -> Vec<Problem> {
+        let clients = self.site_clients();
+        let mut problems = Vec::new();
+        for reason in &BYPASS_REASONS {
+            let mut affected = clients.iter().filter(|(_, client)| client.bypasses_because_of(reason));
+            let Some((_, first)) = affected.next() else { continue };
+            let summary = match affected.count() {
+                0 => format!("{} bypasses the cache", first.display_name()),
+                others => format!("{} and {others} more bypass the cache", first.display_name()),
+            };
+            problems.push(
+                Problem::new(ProblemKind::Bypass, &first.name, summary, reason.remedy).because(reason.description),
+            );
         }
         problems
     }

@@ -7,8 +7,8 @@ use imirror_common::sort::SharedSort;
 
 use super::Heading::{Plain, Unseen};
 use super::markup::{
-    Markup, QueryString, format_bytes, format_count_with_noun, format_number, html, render_copyable_command,
-    render_small_print,
+    Markup, QueryString, format_bytes, format_count_with_noun, format_number, html, message_to_html_sentence,
+    render_copyable_command, render_small_print,
 };
 use super::savings::{TrafficRow, with_remainder_and_total_rows};
 use super::slowness::{render_slow_clients, render_slow_downloads};
@@ -17,8 +17,8 @@ use super::table::{Cell, SortingOnNode, TABLE_ROWS_MAX, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot, render_page, render_section};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
-    ClientActivity, ClientError, ClientQuery, ClientSortOrder, ClientStatistics, ClientWithLastNode,
-    ClientsCommandOutput, RefusedClient, RequestsInMinute, Status,
+    BYPASS_ADVICE, BYPASS_REASONS, ClientActivity, ClientError, ClientQuery, ClientSortOrder, ClientStatistics,
+    ClientWithLastNode, ClientsCommandOutput, RefusedClient, RequestsInMinute, Status,
 };
 use crate::telemetry::text::format_rough_duration;
 use crate::web::queries::client_query_string;
@@ -88,7 +88,8 @@ pub(in crate::web) fn clients_page(
         Some(activity) => render_slow_downloads(&activity.slow_downloads, now),
         None => render_slow_clients(&found.slow_clients, now),
     };
-    let findings = render_section("slow", Plain("Slow downloads"), slow);
+    let findings = render_section("bypass", Plain("Bypassing the cache"), render_bypasses(query, found, now))
+        + render_section("slow", Plain("Slow downloads"), slow);
     // A long list of clients would hide the findings, but a single client's name must come before them.
     let list_and_findings = if found.activity.is_some() { list + findings } else { findings + list };
     let content = render_section("refused", Plain("Refused clients"), refused)
@@ -113,13 +114,14 @@ fn search_form(query: &ClientQuery, found: &ClientsCommandOutput) -> Markup {
         "<form action={} role=search class=filters><input name=search type=search value=\"{}\" \
          aria-label=\"Name or address\" placeholder=\"Name or address\" maxlength=253>\
          <select name=system aria-label=System><option value=\"\">All systems</option>{}</select>\
-         {}{}{}<button>Search</button></form>\n",
+         {}{}{}{}<button>Search</button></form>\n",
         CLIENT_LIST_URL_PATH,
         query.search,
         systems.into_iter().map(option).collect::<Markup>(),
         checkbox("outdated", "Out of date", query.outdated),
         checkbox("silent", "Silent for a week", query.silent),
-        checkbox("fixed-list", "Fixed list", query.fixed_list)
+        checkbox("fixed-list", "Fixed list", query.fixed_list),
+        checkbox("bypassing", "Bypassing", query.bypassing)
     )
 }
 
@@ -216,6 +218,7 @@ fn render_client_details(only: &ClientWithLastNode, found: &ClientsCommandOutput
         ("Address", html!("{}", client.name)),
         ("System", html!("{}", client.system.as_deref().unwrap_or("–"))),
         ("Setup", render_setup(client)),
+        ("Repositories", render_repository_report(client, now)),
         ("Version", render_version(client, found)),
         ("Last seen", html!("{} at {}", render_last_seen(client, now), node)),
         ("Received", traffic),
@@ -227,6 +230,36 @@ fn render_client_details(only: &ClientWithLastNode, found: &ClientsCommandOutput
         facts.iter().map(|(label, fact)| html!("<dt>{}</dt><dd>{}</dd>", label, fact)).collect::<Markup>(),
         (client.follows_site == Some(false)).then(render_fixed_list_advice)
     )
+}
+
+fn render_repository_report(client: &ClientStatistics, now: Timestamp) -> Markup {
+    match &client.repositories {
+        Some(report) => html!("{}; reported {}", report.describe(), format_minutes_ago(report.at, now)),
+        None => html!("not reported"),
+    }
+}
+
+fn render_bypasses(query: &ClientQuery, found: &ClientsCommandOutput, now: Timestamp) -> Markup {
+    let clients: Vec<_> = found.clients.iter().map(|it| &it.client).filter(|it| it.has_unintended_bypass()).collect();
+    if clients.is_empty() {
+        return Markup::default();
+    }
+    let row = |client: &ClientStatistics| {
+        let link = link_to_client(&client.name, client.display_name());
+        let name = html!("{}<small>{}</small>", link, render_repository_report(client, now));
+        let reasons = BYPASS_REASONS.iter().filter(|reason| client.bypasses_because_of(reason)).map(|reason| {
+            html!(
+                "{}<small>{}</small>",
+                message_to_html_sentence(reason.description),
+                message_to_html_sentence(reason.remedy)
+            )
+        });
+        vec![Cell::from_html(name), Cell::from_html(reasons.collect())]
+    };
+    let limit = if query.bypassing { TABLE_ROWS_MAX } else { OVERVIEW_TABLE_ROWS_MAX };
+    let table = Table::new("Bypasses", &[Text("Client"), Prose("Reason and remedy")]);
+    table.with_rows(limit, clients.into_iter().map(row)).render()
+        + render_small_print(message_to_html_sentence(BYPASS_ADVICE))
 }
 
 fn render_client_requests(activity: &ClientActivity, address: &str, now: Timestamp) -> Markup {

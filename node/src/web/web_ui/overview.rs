@@ -58,6 +58,7 @@ fn render_problem(problem: &Problem) -> Markup {
     let Problem { kind, subject, summary, reason, details, advice, .. } = problem;
     let summary = match kind {
         ProblemKind::Client => link_to_client(subject, summary),
+        ProblemKind::Bypass => html!("<a href=\"/-/machines?bypassing=on\">{}</a>", summary),
         ProblemKind::Refused => html!("<a href=/-/machines>{}</a>", message_to_html(summary)),
         // The name of a node is never capitalised.
         _ if summary.starts_with(&format!("{subject} ")) => message_to_html(summary),
@@ -68,7 +69,7 @@ fn render_problem(problem: &Problem) -> Markup {
     let sentences = [details, advice].into_iter().filter(|text| !text.is_empty());
     let more: Markup = sentences.map(|text| html!("{} ", message_to_html_sentence(text))).collect();
     // A `summary` element must not contain a link.
-    if more.is_empty() || matches!(kind, ProblemKind::Client | ProblemKind::Refused) {
+    if more.is_empty() || matches!(kind, ProblemKind::Client | ProblemKind::Bypass | ProblemKind::Refused) {
         return html!("{}{}. {}", summary, reason, more);
     }
     html!("<details><summary>{}{}.</summary>{}</details>", summary, reason, more)

@@ -1,0 +1,83 @@
+
+# === Counting the repositories that bypass the cache, for --strict and for the node's list of clients. $work/verdicts
+# has a line `VERDICT TEXT` for each repository or tool, where VERDICT is `cached` or a reason. Only the number of
+# lines with each verdict leaves this machine. node/src/telemetry/status/bypass.rs describes the reasons.
+
+INTENDED_REASONS='excluded private unsupported'
+UNINTENDED_REASONS='proxy refused upstream unsigned hosts settings hook incomplete'
+
+# Records the verdict for one repository or tool. A repeated TEXT counts once.
+# Reads $family.
+record_verdict() { # VERDICT TEXT
+  say "$1 $family ${2%%"$newline"*}" >>"$work/verdicts"
+}
+
+# Reports and counts a repository or tool that bypasses the cache. `leave` alone is for the known limits of a setup.
+report_bypass() { # REASON "SUBJECT: EXPLANATION"
+  leave "$2"
+  record_verdict "$1" "$skipped"
+}
+
+# Reports and counts a repository for which a hook or a test request has given this explanation.
+report_uncached_repository() { # NAME EXPLANATION
+  report_bypass "$(print_bypass_reason "$2")" "[$1]: $2"
+}
+
+# Prints the reason for an explanation. Hooks report only text, because the installed ones can be of an earlier version.
+# All remaining explanations are errors from a request to the node.
+print_bypass_reason() { # EXPLANATION
+  case $1 in
+    'it is excluded with'*) say excluded ;;
+    *'never sent to a node' | 'a .onion name'*) say private ;;
+    'unsupported URL'* | 'the URL '* | 'the repository has no URL') say unsupported ;;
+    'only HTTPS protects this file'*) say unsupported ;;
+    "$UNSIGNED"*) say unsigned ;;
+    '/etc/hosts has'*) say hosts ;;
+    'the proxy '* | *'from a proxy or firewall'*) say proxy ;;
+    *': not permitted: '*) say refused ;;
+    *Dir::Bin::Methods* | *AllowRedirect* | 'its server has other settings'*) say settings ;;
+    'a copy of its mirror list'* | 'no node responds') say hook ;;
+    *) say upstream ;;
+  esac
+}
+
+# Prints the number of repositories and tools with this verdict, and fails if there are none.
+count_verdicts() { # VERDICT
+  collected verdicts | sort -u | grep -c "^$1 "
+}
+
+# Fails with --strict if a repository or tool bypasses the cache unintentionally.
+# Reads $is_strict.
+enforce_strict() {
+  [ -n "$is_strict" ] || return 0
+  unintended=$(for reason in $UNINTENDED_REASONS; do
+    collected verdicts | sed -n "s/^$reason [^ ]* Not cached: /  /p"
+  done | sort -u)
+  [ -z "$unintended" ] || fail "these downloads bypass the cache unintentionally:$newline$unintended" $EXIT_BYPASS
+}
+
+# Succeeds unless --family has left out a package manager or tool of an earlier setup.
+# Reads $known_families.
+covers_whole_setup() {
+  for name in $known_families $(sed 's/^!\([^ ]*\).*/\1/' "$work/known_failed"); do
+    is_listed "$name" "${families:-$name}" || return
+  done
+}
+
+# Sends the counts to the node, where they replace this machine's earlier report. The request runs in the background, so
+# that a node that hangs cannot block the script. The script waits up to a fifth of a second for the request, because the end
+# of a job can stop all its processes.
+# Reads $alive.
+send_repository_report() {
+  [ -z "$root" ] && [ -n "$alive" ] && covers_whole_setup || return 0
+  counts=cached=$(count_verdicts cached)
+  for reason in $INTENDED_REASONS $UNINTENDED_REASONS; do
+    if count=$(count_verdicts "$reason"); then counts="$counts&$reason=$count"; fi
+  done
+  (
+    # The request must keep neither the output nor the lock open.
+    exec </dev/null >/dev/null 2>&1 8>&- 9>&-
+    get 5 "http://$alive/-/setup-report?$counts"
+  ) &
+  for _ in 1 2 3 4; do { kill -0 $! && sleep 0.05; } 2>/dev/null || break; done
+}
