@@ -39,6 +39,7 @@ class Deployment:
 
     # The address of the parent proxy.
     proxy: str | None = None
+    plain_cache: Daemon | None = None
 
     def __init__(self, site: Site, variant: str, repository: Path, logs: Path) -> None:
         self.site, self.repository, self.logs = site, repository, logs
@@ -110,7 +111,7 @@ class Deployment:
     def deploy_plain_cache(self) -> None:
         machine = self.add_machine("server0", max(self.site.server_links, default=1000))
         size = sum(cache_size(self.site, node) for node in range(self.site.nodes))
-        start_plain_cache(machine, size, self.logs)
+        self.plain_cache = start_plain_cache(machine, size, self.logs)
         for node in range(self.site.nodes):
             self.fill(machine, node)
         for client in self.clients:

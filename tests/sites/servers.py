@@ -1,6 +1,8 @@
 """The daemons of a run: mirrors, the plain cache and nodes."""
 
+import contextlib
 import json
+import signal
 import subprocess
 import time
 from collections.abc import Callable
@@ -63,6 +65,16 @@ def start_nginx(name: str, namespace: str, port: int, logs: Path, settings: str,
         }}""")
     command = [*enter(namespace), "nginx", "-e", "stderr", "-p", str(directory), "-c", "nginx.conf"]
     return Daemon(command, namespace, port, logs / f"{name}.log")
+
+
+def restart_nginx(daemon: Daemon) -> None:
+    """Lets running requests finish for five seconds, as Debian's service does."""
+    daemon.process.send_signal(signal.SIGQUIT)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        daemon.process.wait(5)
+    daemon.process.terminate()
+    daemon.process.wait(120)
+    daemon.start()
 
 
 def start_web_server(name: str, port: int, root: Path, logs: Path) -> Daemon:

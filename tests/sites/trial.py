@@ -18,7 +18,7 @@ from generator import Site
 from layout import top_level_metadata
 from machine import SCRATCH
 from measurements import DIRECT, SLOW, SLOWDOWN, Measurement, Upgrade
-from servers import node_status, start_web_server
+from servers import node_status, restart_nginx, start_web_server
 from uplink import NEIGHBOUR_SERVER, Counters
 from workload import needed
 
@@ -57,6 +57,7 @@ class Trial:
         self.deployment, self.group, self.site = deployment, group, deployment.site
         self.counters, self.slowdown = deployment.network.counters, slowdown
         self.neighbour = Neighbour(self.counters)
+        self.plain_restart_has_begun = threading.Event()
         self.fault_has_ended = threading.Event()
 
     def measure(self) -> Measurement:
@@ -103,6 +104,7 @@ class Trial:
         commands = client.prepare_upgrade(needed(site, number, day))
         time.sleep(delay)
         self.neighbour.count_client(+1)
+        starts_after_fault = self.fault_has_ended.is_set()
         began, waited = time.monotonic(), self.cpu_wait()
         if site.cancels(number, day):
             for command in commands[:-1]:
@@ -114,7 +116,9 @@ class Trial:
         time.sleep((self.slowdown - 1) * (time.monotonic() - began))
         upgrade = Upgrade(number, day, time.monotonic() - began, cpu_wait * self.slowdown, status)
         self.neighbour.count_client(-1)
-        if site.loses_proxy(number, day) and self.deployment.nodes:
+        has_lost_node = site.loses_proxy(number, day) and bool(self.deployment.nodes)
+        has_lost_plain_cache = self.plain_restart_has_begun.is_set() and not starts_after_fault
+        if has_lost_node or has_lost_plain_cache:
             # No proxy can hide its own restart, so the user tries again afterwards.
             self.fault_has_ended.wait()
             upgrade.status = client.machine.run("; ".join(commands))
@@ -132,6 +136,9 @@ class Trial:
                 self.deployment.mirror.process.send_signal(signal.SIGSTOP)
                 time.sleep(self.site.pause_seconds)
                 self.deployment.mirror.process.send_signal(signal.SIGCONT)
+            elif self.deployment.plain_cache:
+                self.plain_restart_has_begun.set()
+                restart_nginx(self.deployment.plain_cache)
             elif daemons:
                 daemons[self.site.fault_target].stop()
                 daemons[self.site.fault_target].start()
