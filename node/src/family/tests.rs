@@ -155,6 +155,8 @@ const SAMPLE_URLS: &[(&str, ContentClass, Option<Family>, bool)] = &[
     ("/debian/dists/bookworm/main/i18n/Translation-pt_BR.xz", MutableMetadata, Some(Deb), false),
     ("/debian/dists/bookworm/main/Contents-udeb-amd64.gz", MutableMetadata, Some(Deb), false),
     ("/debian/dists/bookworm/main/Contents-amd64.diff/Index", MutableMetadata, Some(Deb), false),
+    ("/debian/dists/sid/main/cnf/Commands-amd64.diff/2024-01-31-2013.12.gz", MutableMetadata, Some(Deb), false),
+    ("/debian/dists/sid/main/dep11/Components-amd64.yml.diff/Index", MutableMetadata, Some(Deb), false),
     ("/debian/dists/sid/main/binary-amd64/Packages.diff/2024-01-31-2013.12.gz", MutableMetadata, Some(Deb), false),
     (
         "/debian/dists/sid/main/binary-amd64/Packages.diff/T-2024-01-31-2013.12-F-2024-01-25-0205.10.gz",
@@ -182,6 +184,7 @@ const SAMPLE_URLS: &[(&str, ContentClass, Option<Family>, bool)] = &[
     ("/Commands-overview", Other, None, false),
     ("/wiki/Index", Other, None, false),
     ("/foo.diff/comments", Other, None, false),
+    ("/foo.diff/Index", Other, None, false),
     ("/Packages.diff/comments", Other, None, false),
     ("/Packages.html", Other, None, false),
     ("/Release.gz", Other, None, false),

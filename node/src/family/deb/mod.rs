@@ -110,7 +110,7 @@ impl DistributionRules for DebRules {
             r"^[^?]*/by-hash/(MD5Sum|SHA1|SHA256|SHA512)/[0-9a-f]+(\?|$)",
             r"^[^?]*/(InRelease|Release|Release\.gpg)(\?|$)",
             r"^[^?]*/(Packages|Sources)(\.(gz|xz|bz2|zst|lzma|lz4))?(\?|$)",
-            r"^[^?]*/(Packages|Sources|Contents-[^/?]+|Translation-[^/?]+)\.diff/(Index|[T2][0-9TF.-]+\.gz)(\?|$)",
+            r"^[^?]*/(Packages|Sources|Contents-[^/?]+|Translation-[^/?]+|dists/[^?]+)\.diff/(Index|[T2][0-9TF.-]+\.gz)(\?|$)",
             r"^[^?]*/dists/([^?]*/)?Contents-[A-Za-z0-9-]+(\.(gz|xz|bz2|zst|lzma|lz4))?(\?|$)",
             r"^[^?]*/i18n/(Index|Translation-[A-Za-z0-9@_-]+(\.(gz|xz|bz2|zst|lzma|lz4))?)(\?|$)",
             r"^[^?]*/dep11/(Components|icons|CID-Index)-[A-Za-z0-9@-]+\.(yml|tar|json)(\.(gz|xz|bz2|zst|lzma|lz4))?(\?|$)",
@@ -179,8 +179,8 @@ fn is_repository_metadata(url_path: &UrlPath<'_>) -> bool {
         return true;
     }
     if let Some(index) = url_path.parent.strip_suffix(".diff") {
-        return is_pdiff_file(name)
-            && (is_package_index(index) || is_contents_index(index) || is_translation_index(index));
+        let is_known_index = is_package_index(index) || is_contents_index(index) || is_translation_index(index);
+        return is_pdiff_file(name) && (is_known_index || url_path.dirs().any(|dir| dir == "dists"));
     }
     let stem = strip_compression_suffix(name);
     is_package_index(stem)
