@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::sha256_hex;
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
 use super::clients::{apt_command, run_command};
-use super::repositories::{PACKAGES_PATH, http_date, pool_path};
+use super::repositories::{PACKAGES_PATH, RELEASE_PATH, http_date, pool_path};
+use super::site::{configure_site_node, live_node_count};
 
 /// Returns the packages of a day. Each day removes one package, adds two, and rebuilds `p500`.
 fn packages(day: u8) -> impl Iterator<Item = (String, String)> {
@@ -92,5 +93,34 @@ fn node_learns_new_digests_from_the_patches_that_apt_downloads() {
                 assert_eq!(origin.requests(&path).len() - before, expected, "{name} on day {day}");
             }
         }
+    }
+}
+
+#[test]
+fn workstations_share_the_patch_that_their_own_metadata_lists() {
+    let origin = Origin::start();
+    let addresses = [(); 3].map(|()| reserve_loopback_port());
+    let mut site = [0, 1, 2].map(|index| {
+        configure_site_node(index, &addresses, &[origin.address()], "").with_env_var("IMIRROR_ROLE", "workstation")
+    });
+    site.iter_mut().for_each(Node::run);
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
+    let name = "2025-11-01-1011.12";
+    // The second day replaces a patch under its name.
+    for (day, index) in [(1, "binary-amd64/Packages"), (2, "binary-amd64/Packages"), (3, "cnf/Commands-amd64")] {
+        let patch = pseudo_random_bytes(day.into(), 20_000);
+        let download = entry(&patch, &format!("{name}.gz"));
+        let list = format!("SHA256-History:\n{}SHA256-Download:\n{download}", entry(b"", name));
+        let listed = entry(list.as_bytes(), &format!("main/{index}.diff/Index"));
+        let files = [
+            (RELEASE_PATH.to_owned(), format!("Date: {} UTC\nSHA256:\n{listed}", http_date(day)).into_bytes()),
+            (format!("/d/dists/stable/main/{index}.diff/Index"), list.into_bytes()),
+            (format!("/d/dists/stable/main/{index}.diff/{name}.gz"), patch),
+        ];
+        files.iter().for_each(|(path, body)| origin.put(path, Page::new(body.clone())));
+        for node in &site {
+            files.iter().for_each(|(path, body)| assert!(node.get(&origin.url(path)).body == *body, "{path}"));
+        }
+        assert_eq!(origin.body_bytes_sent(".gz"), usize::from(day) * 20_000, "day {day}");
     }
 }

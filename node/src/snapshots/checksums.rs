@@ -96,6 +96,9 @@ impl RepositorySnapshots {
         let client = client.filter(|_| !classification.is_installer);
         let generation = |top_level: &Url| self.state.client_generations.generation(client?, top_level, class, now);
         let mut listed = options.generations.listed_versions_after_parsing(url, classification, generation).await;
+        if class == ContentClass::MutableMetadata && listed.retained.is_empty() {
+            listed.for_client = Box::pin(self.checksum_of_patch(url, generation)).await;
+        }
         if class == ContentClass::Package && classification.digest.is_none() && listed.retained.is_empty() {
             listed.differs_on_other_mirror = self.is_cached_package_outdated(url, client).await;
         }

@@ -3,6 +3,8 @@
 //!
 //! The result is cached as the base for the next patch. It is never served, because clients need the mirror's compressed
 //! file.
+//!
+//! The list of patches also has the digest of each patch, with which mirrors and workstations can share it.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -12,13 +14,13 @@ use http::HeaderMap;
 use super::RepositorySnapshots;
 use super::signatures::read_metadata_into_memory;
 use crate::content::{Digest, KeyHash, Url};
-use crate::family::pdiff::{ListedPatch, PatchList, locate_patched_index};
+use crate::family::pdiff::{ListedPatch, PatchList, locate_patch_list, locate_patched_index};
 use crate::family::{ContentClass, classify_url};
 use crate::fetch::FetchRequest;
 use crate::os::tasks;
-use crate::repository::ListedFile;
 use crate::repository::patching::{PATCH_BYTES_MAX, apply_patches};
-use crate::rules::{FetchPurpose, packages};
+use crate::repository::{ClientGeneration, ExpectedChecksum, ListedFile};
+use crate::rules::packages;
 use crate::store::{Blob, CacheEntry, NewObjectMetadata, PartialObject, WritePurpose};
 
 /// How many versions the node's copy of an index can be behind. Debian keeps the patches for 56 versions.
@@ -26,7 +28,29 @@ const VERSIONS_BEHIND_MAX: usize = 64;
 
 const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
+/// A list of up to this size is parsed for each request of a patch. It needs about 400 bytes for each patch.
+const SEARCHED_LIST_BYTES_MAX: u64 = 256 * 1024;
+
 impl RepositorySnapshots {
+    /// If `url` is a patch, returns its checksum in the cached list of the generation that the client is known to have.
+    pub(super) async fn checksum_of_patch(
+        &self,
+        url: &Url,
+        client_generation: impl Fn(&Url) -> Option<ClientGeneration>,
+    ) -> Option<ExpectedChecksum> {
+        let (list_url, name) = locate_patch_list(url)?;
+        let components = self.components();
+        let classification = classify_url(&list_url);
+        let listed = components.options.generations.listed_versions(&list_url, &classification, client_generation);
+        let expected = classification.expected_content().with_checksum(&listed.for_client?);
+        let entry = components.find_cached_entry(&list_url, &expected).await?;
+        if entry.size > SEARCHED_LIST_BYTES_MAX {
+            return None;
+        }
+        let text = read_metadata_into_memory(&components.store, &entry).await.ok()?;
+        PatchList::parse(&text).ok()?.checksum_of(name).cloned()
+    }
+
     /// If a client has requested a patch for a package index at `url`, updates that index in the background.
     pub(crate) fn follow_patch_request(&self, url: &Url) {
         let Some((index, list)) = locate_patched_index(url) else { return };
@@ -99,14 +123,11 @@ impl RepositorySnapshots {
         Err(io::Error::other("no client has downloaded a recent version of the whole index through this node"))
     }
 
-    /// Builds a fetch of `patch` under the URL that the client uses, so that both share one download.
+    /// Builds a fetch of `patch` by its digest, so that the node and its client share one download.
     fn fetch_for_patch(&self, list: &ListedFile, patch: &ListedPatch, is_by_hash: bool) -> io::Result<FetchRequest> {
         let dir = list.url.as_str().trim_end_matches(|c| c != '/');
         let url = Url::parse(&format!("{dir}{}", patch.file_name)).map_err(io::Error::other)?;
-        let file = ListedFile { url, checksum: patch.checksum.clone() };
-        let url = file.by_hash_url().filter(|_| is_by_hash).unwrap_or(file.url);
-        let resolved = self.components().options.repos.resolve(&url);
-        Ok(self.components().new_fetch(resolved, classify_url(&url).expected_content(), FetchPurpose::Node))
+        Ok(self.fetch_for_listed_file(&ListedFile { url, checksum: patch.checksum.clone() }, is_by_hash))
     }
 
     async fn download_for_patching(&self, fetch: &FetchRequest) -> io::Result<Arc<CacheEntry>> {

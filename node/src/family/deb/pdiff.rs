@@ -22,6 +22,15 @@ pub fn locate_patched_index(url: &Url) -> Option<(Url, Url)> {
     Url::parse(index).ok().zip(Url::parse(&format!("{index}.diff/Index")).ok()).filter(|_| is_package_index)
 }
 
+/// For a patch of any index that is requested by its name, returns the URL of its list and the patch's file name.
+pub fn locate_patch_list(url: &Url) -> Option<(Url, &str)> {
+    let (dir, name) = url.as_str().rsplit_once('/')?;
+    if !dir.ends_with(".diff") || !name.ends_with(".gz") {
+        return None;
+    }
+    Some((Url::parse(&format!("{dir}/Index")).ok()?, name))
+}
+
 /// The content of `Packages.diff/Index`.
 #[derive(Debug, Default)]
 pub struct PatchList {
@@ -61,6 +70,11 @@ impl PatchList {
             Ok(())
         })?;
         Ok(list)
+    }
+
+    /// Returns the checksum of the compressed patch with this file name.
+    pub fn checksum_of(&self, file_name: &str) -> Option<&ExpectedChecksum> {
+        self.patches.iter().find(|patch| patch.file_name == file_name).map(|patch| &patch.checksum)
     }
 
     /// Returns the digest of each earlier version, newest first, with the patches that lead to the current version.
