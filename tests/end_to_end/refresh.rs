@@ -1,11 +1,12 @@
 //! Tests that a refresh shows the current metadata, however slowly its files arrive.
 
 use imirror_tests::http::Connection;
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
 use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository};
+use super::site::{start_site, wait_until_all_know_object_count};
 
 fn rebuilt_package(day: u8) -> Vec<u8> {
     pseudo_random_bytes(day.into(), 5000)
@@ -256,5 +257,121 @@ fn parallel_connections_of_one_run_all_get_a_frequently_requested_package() {
         let agent = format!("User-Agent: libdnf imirror-run/{run} imirror-parallel/8");
         let get = || assert!(node.get_with_headers(&url, &[&agent]).body == rebuilt_package(1));
         std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(get))));
+    }
+}
+
+/// Publishes only a Release file of about 200 kB, and returns its size, which is the same on every day.
+fn publish_large_release(origin: &Origin, day: u8) -> usize {
+    let files = (0..2300).map(|number| format!(" {} 1 main/Contents-{number}\n", sha256_hex(&[day])));
+    let release = format!("Date: {} UTC\nSHA256:\n{}", http_date(day), files.collect::<Vec<_>>().concat());
+    origin.put(RELEASE_PATH, Page::new(release.clone().into()).with_last_modified(&format!("{} GMT", http_date(day))));
+    release.len()
+}
+
+/// Refreshes as apt does after the first day. An unconditional request could make the node suspect damage.
+fn refresh_release(node: &Node, origin: &Origin, day_of_own_copy: u8) -> Vec<u8> {
+    let condition = format!("If-Modified-Since: {} GMT", http_date(day_of_own_copy));
+    node.get_with_headers(&origin.url(RELEASE_PATH), &[&condition]).body
+}
+
+fn redirect_release(redirector: &Origin, mirror: &Origin) {
+    let redirect = Misbehaviour::MovedTo(mirror.url(RELEASE_PATH));
+    redirector.put(RELEASE_PATH, Page::new(Vec::new()).with_misbehaviour(redirect));
+}
+
+#[test]
+fn redirected_release_is_downloaded_once_for_both_urls_unless_the_mirror_has_replaced_it() {
+    let [redirector, mirror] = [(); 2].map(|()| Origin::start());
+    redirect_release(&redirector, &mirror);
+    let node = Node::start(&["127.0.0.1"], "");
+    for (day, framing) in [(2, Misbehaviour::None), (3, Misbehaviour::None), (4, Misbehaviour::Chunked)] {
+        let total = publish_large_release(&mirror, day) * usize::from(day - 1);
+        misbehave(&mirror, RELEASE_PATH, framing);
+        for origin in [&redirector, &mirror] {
+            assert!(refresh_release(&node, origin, day - 1) == *mirror.page(RELEASE_PATH).body, "day {day}");
+        }
+        assert_eq!(mirror.body_bytes_sent(RELEASE_PATH), total, "day {day}");
+        assert_eq!(node.status()["traffic"]["bytes_from_upstream"], total, "day {day}");
+    }
+    for (day, origin) in [(5, &redirector), (6, &mirror)] {
+        publish_large_release(&mirror, day);
+        assert!(refresh_release(&node, origin, 4) == *mirror.page(RELEASE_PATH).body, "day {day}");
+    }
+}
+
+#[test]
+fn redirector_cannot_supply_the_release_of_its_mirror() {
+    let [redirector, mirror] = [(); 2].map(|()| Origin::start());
+    publish_large_release(&mirror, 2);
+    publish_large_release(&redirector, 3);
+    let mut with_same_validators = mirror.page(RELEASE_PATH);
+    with_same_validators.body = redirector.page(RELEASE_PATH).body;
+    redirector.put(RELEASE_PATH, with_same_validators);
+    let node = Node::start(&["127.0.0.1"], "");
+    assert!(serves_current(&node, &redirector, RELEASE_PATH));
+    redirect_release(&redirector, &mirror);
+    refresh_release(&node, &redirector, 2);
+    assert!(serves_current(&node, &mirror, RELEASE_PATH));
+}
+
+/// Refreshes through one server, and waits until the others know of a package that it has cached afterwards. The next
+/// refresh could otherwise join this one, whose end is reported asynchronously.
+fn refresh_alone(site: &[Node], server: usize, origin: &Origin) -> Vec<u8> {
+    let release = refresh_release(&site[server], origin, 1);
+    let marker = pool_path(&format!("marker{}", origin.requests(RELEASE_PATH).len()));
+    origin.put(&marker, Page::new(marker.clone().into()));
+    assert!(serves_current(&site[server], origin, &marker));
+    for node in site {
+        node.wait_for(|| node.get_with_headers(&origin.url(&marker), &["Cache-Control: only-if-cached"]).status == 200);
+    }
+    release
+}
+
+/// Starts three servers with the first day's Release file, of which only the first has also received the second day's.
+fn start_servers_with_one_ahead(origin: &Origin) -> Vec<Node> {
+    publish_large_release(origin, 1);
+    let site = start_site(3, origin);
+    for (index, node) in site.iter().enumerate() {
+        assert!(serves_current(node, origin, RELEASE_PATH));
+        wait_until_all_know_object_count(&site, index, 1);
+    }
+    publish_large_release(origin, 2);
+    assert!(refresh_alone(&site, 0, origin) == *origin.page(RELEASE_PATH).body);
+    site
+}
+
+#[test]
+fn servers_share_a_new_release_with_one_upstream_request_each() {
+    let origin = Origin::start();
+    let site = start_servers_with_one_ahead(&origin);
+    let release = origin.page(RELEASE_PATH).body;
+    let earlier_requests = origin.requests(RELEASE_PATH).len();
+    (1..3).for_each(|server| assert!(refresh_alone(&site, server, &origin) == *release));
+    assert_eq!(origin.body_bytes_sent(RELEASE_PATH), 2 * release.len());
+    assert_eq!(origin.requests(RELEASE_PATH).len(), earlier_requests + 2);
+}
+
+#[test]
+fn release_of_another_server_is_not_served_unless_the_mirror_has_it() {
+    let origin = Origin::start();
+    let site = start_servers_with_one_ahead(&origin);
+    let size = publish_large_release(&origin, 1);
+    assert!(refresh_alone(&site, 1, &origin).is_empty());
+    assert_eq!(origin.body_bytes_sent(RELEASE_PATH), 2 * size);
+    for (day, server) in [(3, 2), (4, 1)] {
+        publish_large_release(&origin, day);
+        assert!(refresh_alone(&site, server, &origin) == *origin.page(RELEASE_PATH).body);
+    }
+}
+
+#[test]
+fn mirror_completes_a_release_that_is_damaged_on_the_other_server() {
+    for offset in [10, 150_000] {
+        let origin = Origin::start();
+        let site = start_servers_with_one_ahead(&origin);
+        let release = origin.page(RELEASE_PATH).body;
+        let mut paths = site[0].cached_object_paths().into_iter();
+        flip_byte(&paths.find(|path| std::fs::read(path).is_ok_and(|bytes| bytes == *release)).unwrap(), offset);
+        assert!(refresh_release(&site[1], &origin, 1) == *release, "{}", site[1].log());
     }
 }

@@ -173,10 +173,14 @@ impl Fetcher {
             }
         };
         let requested_at = self.components().clock.now();
-        let to_mirror_response = |partial, response| {
+        let is_top_level = fetch.conditions.is_top_level && matches!(fetch.caching, CachingPolicy::Repository { .. });
+        let to_mirror_response = |partial, mut response| {
             let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
             if fetch.needed.expected.may_change() {
                 self.0.silence_limits.record_response_time(fetch.key, exchange.responded_at.since(requested_at));
+            }
+            if is_top_level {
+                self.remember_if_redirected(source, &mut response);
             }
             MirrorResponse { response, partial, exchange }
         };
@@ -200,6 +204,9 @@ impl Fetcher {
         if fetch.is_zchunk()
             && let Some(response) = self.request_changed_chunks(fetch, source).boxed().await?
         {
+            return Ok(to_mirror_response(None, response));
+        }
+        if is_top_level && let Some(response) = self.request_with_known_version(fetch, source).boxed().await? {
             return Ok(to_mirror_response(None, response));
         }
         let cached = fetch

@@ -11,6 +11,7 @@ mod download;
 mod for_peers;
 mod integrity;
 mod joining;
+mod known_version;
 mod metadata_mirror;
 mod mirror_order;
 mod mirrors;
@@ -190,6 +191,7 @@ struct FetcherInner {
     pending_rfc9111: PendingFetches<Rfc9111Outcome>,
     silence_limits: SilenceLimits,
     integrity_records: IntegrityRecords,
+    redirected_releases: known_version::RedirectedReleases,
 }
 
 impl Fetcher {
@@ -224,6 +226,7 @@ impl Fetcher {
             pending_rfc9111: PendingFetches::default(),
             integrity_records: IntegrityRecords::default(),
             silence_limits: SilenceLimits::new(),
+            redirected_releases: known_version::RedirectedReleases::default(),
         }))
     }
 }

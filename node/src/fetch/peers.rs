@@ -413,7 +413,12 @@ impl Fetcher {
 
     /// Returns the claims that count in a peer's offer, or `None` if the offer is refused. A copy of a purged file is
     /// refused too, because the purge may not have reached the peer yet.
-    fn accept_offer(&self, fetch: &FetchRequest, peer_key: &KeyHash, offer: &PeerObjectInfo) -> Option<AcceptedOffer> {
+    pub(super) fn accept_offer(
+        &self,
+        fetch: &FetchRequest,
+        peer_key: &KeyHash,
+        offer: &PeerObjectInfo,
+    ) -> Option<AcceptedOffer> {
         check_offer(fetch, peer_key, offer, self.components().clock.now())
             .inspect_err(|reason| tracing::debug!(url = %fetch.url, ?reason, "refused a peer's copy"))
             .ok()
