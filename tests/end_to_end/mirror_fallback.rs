@@ -68,6 +68,17 @@ fn silent_mirror_is_shown_and_not_asked_first_for_the_next_package() {
 }
 
 #[test]
+fn silence_of_one_mirror_is_not_recorded_for_another() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    for _ in 0..2 {
+        assert_eq!(node.get_with_headers(&mirrors[1].url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
+    }
+    assert_eq!(node.status()["weak_mirrors"].as_array().unwrap().len(), 1);
+}
+
+#[test]
 fn mirror_that_lacks_one_package_stays_the_first_choice() {
     let mirrors = [(); 2].map(|()| Origin::start());
     let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];

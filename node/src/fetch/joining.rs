@@ -53,7 +53,10 @@ impl Fetcher {
         };
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
         if fetch.cached.is_some() {
-            let outcome = self.unless_upstream_is_silent(fetch, outcome).await.unwrap_or_else(FetchOutcome::Stale);
+            let outcome = self
+                .unless_upstream_is_silent(fetch, joined.is_some(), outcome)
+                .await
+                .unwrap_or_else(FetchOutcome::Stale);
             if matches!(outcome, FetchOutcome::Stale(_))
                 && fetch.is_for_build_tool
                 && let Some(download) = self.fetch_later_version_from_peers(fetch).await

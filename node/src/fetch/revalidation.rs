@@ -111,7 +111,7 @@ impl Fetcher {
     async fn mirror_response_unless_silent(&self, fetch: FetchRequest) -> Option<(UpstreamResponse, Url)> {
         let (fetcher, own_fetch) = (self.clone(), fetch.clone());
         let mut request = async move { fetcher.first_mirror_response(&own_fetch, &Method::GET).await }.boxed();
-        let result = self.unless_upstream_is_silent(&fetch, &mut request).await.ok();
+        let result = self.unless_upstream_is_silent(&fetch, false, &mut request).await.ok();
         if result.is_none() && !fetch.requester.is_queued() {
             tasks::spawn("wait for a silent mirror", request.map(drop));
         }

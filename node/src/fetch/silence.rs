@@ -36,19 +36,26 @@ impl SilenceLimits {
 }
 
 impl Fetcher {
-    /// Awaits `work`, which asks upstream about a copy that `fetch` could fall back on.
+    /// Awaits `work`, which asks upstream about a copy that `fetch` could fall back on. `has_joined` means that
+    /// another request has chosen the mirror.
     ///
     /// # Errors
-    /// Fails if upstream is silent for too long. The mirror is then recorded as silent, unless the request was queued.
+    /// Fails if upstream is silent for too long. The first mirror is then recorded as silent, unless the request was
+    /// queued or has joined another.
     pub(super) async fn unless_upstream_is_silent<T>(
         &self,
         fetch: &FetchRequest,
+        has_joined: bool,
         work: impl Future<Output = T>,
     ) -> Result<T, Fault> {
         let (components, limit) = (self.components(), self.0.silence_limits.for_file(&fetch.key));
         let asked_at = components.clock.now();
+        // The order changes as soon as any request records the silence, so it must be read before the wait.
+        let mirrors = if has_joined { Vec::new() } else { components.mirrors_to_try(fetch) };
         fetch.requester.unless_silent_for(limit, work).await.ok_or_else(|| {
-            if let Some(mirror) = components.mirrors_to_try(fetch).first().filter(|_| !fetch.requester.is_queued()) {
+            if let Some(mirror) = mirrors.first()
+                && !fetch.requester.is_queued()
+            {
                 components.upstreams.record_silence(mirror, asked_at);
             }
             no_response_fault(&fetch.url, limit)
