@@ -79,6 +79,17 @@ fn silence_of_one_mirror_is_not_recorded_for_another() {
 }
 
 #[test]
+fn hook_gets_the_update_from_its_next_mirror_after_a_silent_one() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    publish_deb_repository(&mirrors[0], 2, &[("tool", b"new build")]);
+    mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    let [working, silent] = mirrors.each_ref().map(|mirror| format!("/{}{RELEASE_PATH}", mirror.address()));
+    node.wait_for(|| node.get(&format!("/-/freshness{silent}")).status == 502);
+    assert_eq!(node.get(&working).body, *mirrors[0].page(RELEASE_PATH).body);
+}
+
+#[test]
 fn mirror_that_lacks_one_package_stays_the_first_choice() {
     let mirrors = [(); 2].map(|()| Origin::start());
     let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];

@@ -32,7 +32,7 @@ const SILENT_UPSTREAM_WAIT_MIN: Duration = Duration::from_secs(4);
 const WAIT_LIFETIME: Duration = Duration::from_secs(15);
 const REMEMBERED_WAITS_MAX: usize = 4096;
 
-/// Remembers which clients have just waited in vain for upstream, and for which metadata. A hook both downloads a file
+/// Remembers which clients have just waited in vain for upstream, and for which URL. A hook both downloads a file
 /// and queries its freshness, and should wait no longer than a client without a hook.
 pub struct RecentWaits(Cache<(IpAddr, KeyHash), Wait>);
 
@@ -53,8 +53,10 @@ impl ClientService {
     /// Serves a request without a body. Metadata that has just been reported to `client` as stale is served without
     /// another wait for upstream.
     pub(super) async fn handle_with_one_wait(&self, mut request: ClientRequest, client: IpAddr) -> ProxyResponse {
-        let (key, started_at) = ((client, request.key.key_hash()), self.clock.now());
-        let is_known_stale = self.recent_wait(client, &request.key).await.is_some_and(|wait| wait.is_reported);
+        let key = (client, request.url.key_hash());
+        let started_at = self.clock.now();
+        let is_known_stale =
+            self.recent_wait(client, &request.url, &request.key).await.is_some_and(|wait| wait.is_reported);
         if is_known_stale {
             request.headers.insert(CACHE_CONTROL, HeaderValue::from_static("only-if-cached"));
             request.line = None;
@@ -70,9 +72,10 @@ impl ClientService {
         response
     }
 
-    /// Returns the client's recent wait for the file `key`, unless upstream has responded since.
-    async fn recent_wait(&self, client: IpAddr, key: &Url) -> Option<Wait> {
-        let wait = self.recent_waits.0.get(&(client, key.key_hash()));
+    /// Returns the client's recent wait for `url`, which is cached as `key`, unless upstream has responded since. A wait
+    /// for one mirror says nothing about the repository's other mirrors.
+    async fn recent_wait(&self, client: IpAddr, url: &Url, key: &Url) -> Option<Wait> {
+        let wait = self.recent_waits.0.get(&(client, url.key_hash()));
         let wait = wait.filter(|wait| self.clock.now().since(wait.ended_at) < WAIT_LIFETIME)?;
         let cached = self.proxy.components().find_cached_entry(key, &classify_url(key).expected_content()).await?;
         (wait.ended_at.since(cached.revalidated_at()) >= SILENT_UPSTREAM_WAIT_MIN).then_some(wait)
@@ -120,13 +123,13 @@ impl ClientService {
             requester,
         };
         let started_at = self.clock.now();
-        let outcome = match self.recent_wait(client, &key).await {
+        let outcome = match self.recent_wait(client, &url, &key).await {
             _ if !may_be_stale => Outcome::Hit,
             Some(_) => Outcome::Stale,
             None => self.handle_with_one_wait(request, client).await.outcome,
         };
-        if let Some(wait) = self.recent_wait(client, &key).await {
-            self.recent_waits.0.insert((client, key.key_hash()), Wait { is_reported: true, ..wait });
+        if let Some(wait) = self.recent_wait(client, &url, &key).await {
+            self.recent_waits.0.insert((client, url.key_hash()), Wait { is_reported: true, ..wait });
         }
         if outcome == Outcome::Stale {
             self.client_histories.of(client).lock().record_hook_report(&url, self.clock.now());
