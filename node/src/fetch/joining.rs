@@ -22,6 +22,10 @@ use crate::content::is_same_origin;
 /// starts a separate download. The wait is short, because the client receives nothing meanwhile.
 pub(crate) const FOREIGN_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a request waits for a revalidation with another client's mirror. During an outage, it then waits five seconds
+/// for its own mirror and three for the probes of the uplink, and pacman gives up after ten.
+const OTHER_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl Fetcher {
     /// Joins the pending fetch or the running download of the same content, or else runs `work`, which performs
     /// `fetch`. Also returns whether the outcome came from another request. If an older version is cached and upstream
@@ -107,10 +111,10 @@ impl Fetcher {
             if fetch.cached.is_none() || shared.joined().is_none_or(|other| other.own_mirror == fetch.own_mirror) {
                 return ControlFlow::Continue(shared);
             }
-            match timeout(timeouts::MIRROR_RESPONSE, shared.run(std::future::pending().boxed())).await {
+            match timeout(OTHER_REVALIDATION_TIMEOUT, shared.run(std::future::pending().boxed())).await {
                 Ok(Ok(FetchOutcome::Revalidated | FetchOutcome::UpstreamOlder)) => {}
                 Ok(Ok(outcome)) => return ControlFlow::Break(outcome),
-                // The other client's mirror is silent, which says nothing about this client's.
+                // The other client's mirror is slow, which says nothing about this client's.
                 _ => break,
             }
         }
