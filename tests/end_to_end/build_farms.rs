@@ -239,3 +239,13 @@ fn recorded_404_does_not_hide_a_file_that_upstream_is_still_building() {
     origin.release_stalled_responses();
     assert_eq!(job.join().unwrap().body, b"built");
 }
+
+#[test]
+fn metadata_from_a_peer_is_served_while_upstream_is_silent() {
+    let (origin, site) = start_site(&[METADATA], "keep_fresh = \"1d\"");
+    assert_eq!(get_like_maven(&site[0], METADATA).status, 200);
+    wait_until_all_know_object_count(&site, 0, 1);
+    origin.put(METADATA, origin.page(METADATA).with_misbehaviour(Misbehaviour::NoResponse));
+    assert_eq!(get_like_maven(&site[1], METADATA).body, METADATA.as_bytes());
+    assert_eq!(site[1].status()["weak_mirrors"][0]["weaknesses"][0], "silent", "a timeout would not record this");
+}

@@ -8,6 +8,7 @@ use super::peers::{PeerStageResult, UpstreamAccessLeases};
 use super::{FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::content::Url;
 use crate::os::hedge::HedgedAttempts;
+use crate::os::tasks;
 
 impl Fetcher {
     /// Fetches repository content, or joins a pending fetch of the same content. Also returns whether a pending fetch
@@ -24,6 +25,7 @@ impl Fetcher {
         async move {
             self.components().prefer_mirror_of_served_metadata(fetch).await;
             let sources = self.sources_for(fetch);
+            let had_copy = fetch.cached.is_some();
             let result = if fetch.plan.may_use_peers { self.run_peer_stage(fetch, &sources).await } else { None };
             let mut leases = match result {
                 Some(PeerStageResult::Obtained(outcome)) => return outcome,
@@ -33,7 +35,12 @@ impl Fetcher {
             // The wait for other nodes was not upstream's silence.
             fetch.requester.record_activity();
             let other_zone = self.place_of_other_zone(fetch, sources.mirrors());
-            let mut outcome = self.fetch_from_mirrors(fetch, &sources, other_zone).await;
+            let has_copy_from_peer = !had_copy && fetch.cached.is_some();
+            let mut outcome = if has_copy_from_peer && fetch.is_for_build_tool {
+                self.revalidate_copy_from_peer(fetch, sources, other_zone).await
+            } else {
+                self.fetch_from_mirrors(fetch, &sources, other_zone).await
+            };
             match &mut outcome {
                 SourceOutcome::Final(outcome) => leases.report_revalidated_version(fetch, outcome),
                 SourceOutcome::NewTopLevel(next) => next.lease.take_over(leases),
@@ -41,6 +48,24 @@ impl Fetcher {
             outcome
         }
         .boxed()
+    }
+
+    /// Applies the limit on silence, which [`Self::share_fetch`] applies only to a fetch that begins with a copy. The
+    /// request continues in the background, because only its timeout can mark the mirror as down.
+    async fn revalidate_copy_from_peer(
+        &self,
+        fetch: &FetchRequest,
+        sources: Sources,
+        other_zone: Option<usize>,
+    ) -> SourceOutcome {
+        let fetcher = self.clone();
+        let own_fetch = fetch.clone();
+        let mut request = async move { fetcher.fetch_from_mirrors(&own_fetch, &sources, other_zone).await }.boxed();
+        let result = self.unless_upstream_is_silent(fetch, false, &mut request).await;
+        if result.is_err() && !fetch.requester.is_queued() {
+            tasks::spawn("wait for a silent mirror", request.map(drop));
+        }
+        result.unwrap_or_else(|fault| FetchOutcome::Stale(fault).into())
     }
 
     /// Returns the peers and mirrors that `fetch` may use.
