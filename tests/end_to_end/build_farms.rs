@@ -249,3 +249,15 @@ fn metadata_from_a_peer_is_served_while_upstream_is_silent() {
     assert_eq!(get_like_maven(&site[1], METADATA).body, METADATA.as_bytes());
     assert_eq!(site[1].status()["weak_mirrors"][0]["weaknesses"][0], "silent", "a timeout would not record this");
 }
+
+#[test]
+fn response_that_varies_by_a_login_header_is_requested_with_that_header() {
+    let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
+    origin.set_handler(|request| {
+        let versions = if request.headers.contains_key("badge") { "all" } else { "public" };
+        Page::new(versions.as_bytes().into()).with_header("Vary: Accept, Badge")
+    });
+    for (header, expected) in [("Badge: 1", "all"), ("Accept: */*", "public"), ("Badge: 1", "all")] {
+        assert_eq!(request(&site[0], "GET", METADATA, header).body, expected.as_bytes());
+    }
+}

@@ -20,7 +20,7 @@ use crate::fault::Fault;
 use crate::fetch::copy_into_cache;
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
-use crate::rules::build_files::{RecordedStatus, cache_url_for_request, has_custom_header};
+use crate::rules::build_files::{RecordedStatus, cache_url_for_request, has_custom_header, varies_by_custom_header};
 use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
 use crate::store::NewObjectMetadata;
 use crate::telemetry::Outcome;
@@ -68,13 +68,15 @@ impl Proxy {
     }
 
     /// Serves the file from the site's shared download, which lacks the client's headers. If upstream refuses that
-    /// download and one of those headers can be a login, forwards the client's own request instead.
+    /// download and one of those headers can be a login, or if `Vary` names such a header, forwards the client's own
+    /// request instead.
     async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
         let classification = self.components().options.repos.classify(&request.key);
         let mut response = self.serve_repository_content(request, &classification).await?;
         let is_refused = matches!(response.status.as_u16(), 302 | 303 | 307 | 400..=404);
         let is_login_page = response.outcome == Outcome::Pass && has_html_content_type(&response.headers);
-        if (is_refused || is_login_page) && has_custom_header(&request.headers) {
+        let may_need_login = (is_refused || is_login_page) && has_custom_header(&request.headers);
+        if may_need_login || varies_by_custom_header(&request.headers, &response.headers) {
             drop(response);
             return self.pass_through(request.clone(), None).await;
         }

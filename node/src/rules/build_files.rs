@@ -4,7 +4,7 @@
 //! One URL can have several cache entries: one for each [`Form`], and a [`RecordedStatus`]. Their URLs end with a query
 //! parameter of the node's own, so they are stored and shared like any other file.
 
-use http::header::{ACCEPT, ACCEPT_ENCODING};
+use http::header::{ACCEPT, ACCEPT_ENCODING, VARY};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use percent_encoding::percent_decode_str;
 
@@ -171,12 +171,20 @@ fn with_own_label(url: &Url, label: &str) -> Option<Url> {
 /// Returns whether a request has a header that build tools and proxies do not send by default, and that can therefore be
 /// a gateway's login.
 pub fn has_custom_header(headers: &HeaderMap) -> bool {
+    !headers.keys().all(|name| is_usual_header(name.as_str()))
+}
+
+/// Returns whether upstream states that its response depends on one of the request's custom headers.
+pub fn varies_by_custom_header(request: &HeaderMap, response: &HeaderMap) -> bool {
+    let lists = response.get_all(VARY).iter().filter_map(|value| value.to_str().ok());
+    let mut names = lists.flat_map(|list| list.split(',')).map(|name| name.trim().to_ascii_lowercase());
+    names.any(|name| request.contains_key(name.as_str()) && !is_usual_header(&name))
+}
+
+fn is_usual_header(name: &str) -> bool {
     const USUAL_PREFIXES: [&str; 7] = ["accept", "cache-", "if-", "npm-", "pacote-", "proxy-", "x-forwarded-"];
     const USUAL_NAMES: &str = "cdn-loop connection content-length expires host http2-settings keep-alive pragma range referer te upgrade user-agent via";
-    let is_usual = |name: &str| {
-        USUAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || USUAL_NAMES.split(' ').any(|it| it == name)
-    };
-    !headers.keys().all(|name| is_usual(name.as_str()))
+    USUAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || USUAL_NAMES.split(' ').any(|it| it == name)
 }
 
 #[cfg(test)]
