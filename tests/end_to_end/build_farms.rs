@@ -261,3 +261,16 @@ fn response_that_varies_by_a_login_header_is_requested_with_that_header() {
         assert_eq!(request(&site[0], "GET", METADATA, header).body, expected.as_bytes());
     }
 }
+
+#[test]
+fn recorded_404_is_repeated_while_the_repository_hangs_behind_a_reverse_proxy() {
+    let origin = Origin::start();
+    let config = format!("[repos.lab]\nupstreams = [\"{}\"]", origin.url("/maven"));
+    let site = start_site_with_config(2, &origin, &config);
+    assert_eq!(get_like_maven(&site[0], JAR).status, 404);
+    origin.put("/", Page::new(Vec::new()).with_status(403));
+    for path in ["/", JAR] {
+        origin.put(&format!("/maven{path}"), Page::new(b"PK".into()).with_misbehaviour(Misbehaviour::NoResponse));
+    }
+    assert_eq!(get_like_maven(&site[0], JAR).status, 404);
+}

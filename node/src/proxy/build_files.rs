@@ -102,9 +102,14 @@ impl Proxy {
         is_down()
     }
 
-    /// Returns whether upstream responds to another request, so that only the requested file is slow.
+    /// Returns whether upstream responds to another request, so that only the requested file is slow. The request is
+    /// for the repository's own directory, because a reverse proxy can serve other paths while its backend hangs.
     async fn is_server_responding(&self, request: &ClientRequest) -> bool {
-        let Ok(root) = request.url.with_path_and_query("/") else { return false };
+        let repos = &self.components().options.repos;
+        let Some(name) = repos.configured_name_for_url(&request.key) else { return false };
+        let Ok(ResolvedUrl { sources, .. }) = repos.resolve_path(name, "/") else { return false };
+        let requested = sources.iter().find(|root| request.url.as_str().starts_with(root.as_str()));
+        let Some(root) = requested.or(sources.first()).cloned() else { return false };
         let probe = Request::new(Method::HEAD, root, HeaderMap::new(), request.requester.clone());
         let response = timeout(timeouts::MIRROR_RESPONSE, self.components().upstreams.send(probe)).await;
         matches!(response, Ok(Ok(response)) if !response.status.is_server_error())
