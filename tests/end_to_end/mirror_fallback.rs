@@ -7,6 +7,7 @@ use imirror_tests::pseudo_random_bytes;
 use super::repositories::{
     PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
 };
+use super::site::{start_site_with_config, wait_until_all_know_object_count};
 
 /// Starts a node for a repository with one package, and has it read the repository's metadata.
 fn start_node_for_mirrors(mirrors: &[Origin], package: &[u8]) -> Node {
@@ -221,4 +222,20 @@ fn lagging_mirror_does_not_confirm_metadata_while_the_requested_one_is_slow() {
     assert!(mirrors[0].requests(RELEASE_PATH).len() > requests_before, "another client's mirror is still asked");
     mirrors[1].release_stalled_responses();
     node.wait_for(|| node.get(&mirrors[1].url(RELEASE_PATH)).body == *mirrors[1].page(RELEASE_PATH).body);
+}
+
+#[test]
+fn metadata_from_a_peer_follows_the_rule_for_stale_copies_while_upstream_is_silent() {
+    for (path, agent, status) in [(RELEASE_PATH, "User-Agent: Debian APT-HTTP/1.3", 200), (DATABASE_PATH, PACMAN, 502)]
+    {
+        let mirror = Origin::start();
+        publish_deb_repository(&mirror, 1, &[("tool", b"build")]);
+        publish_arch_repository(&mirror, 1, b"build");
+        let site = start_site_with_config(2, &mirror, "");
+        assert_eq!(site[0].get(&mirror.url(path)).status, 200);
+        wait_until_all_know_object_count(&site, 0, 1);
+        mirror.put(path, mirror.page(path).with_misbehaviour(Misbehaviour::NoResponse));
+        assert_eq!(site[1].get_with_headers(&mirror.url(path), &[agent]).status, status);
+        assert_eq!(site[1].status()["weak_mirrors"][0]["weaknesses"][0], "silent", "a timeout would not record this");
+    }
 }

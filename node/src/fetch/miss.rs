@@ -36,7 +36,9 @@ impl Fetcher {
             fetch.requester.record_activity();
             let other_zone = self.place_of_other_zone(fetch, sources.mirrors());
             let has_copy_from_peer = !had_copy && fetch.cached.is_some();
-            let mut outcome = if has_copy_from_peer && fetch.is_for_build_tool {
+            // A peer's old signature or index may not match the top-level metadata that the client has just received.
+            let stands_alone = fetch.is_for_build_tool || fetch.conditions.is_top_level;
+            let mut outcome = if has_copy_from_peer && stands_alone && fetch.prefetch.is_none() {
                 self.revalidate_copy_from_peer(fetch, sources, other_zone).await
             } else {
                 self.fetch_from_mirrors(fetch, &sources, other_zone).await
