@@ -6,6 +6,7 @@ use std::process::Command;
 use imirror_tests::http::Response;
 use imirror_tests::node::{Node, imirror_binary};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 
 use crate::site::{start_site_with_config, wait_until_all_know_object_count};
 use crate::source_checks::read_source;
@@ -273,4 +274,19 @@ fn recorded_404_is_repeated_while_the_repository_hangs_behind_a_reverse_proxy() 
         origin.put(&format!("/maven{path}"), Page::new(b"PK".into()).with_misbehaviour(Misbehaviour::NoResponse));
     }
     assert_eq!(get_like_maven(&site[0], JAR).status, 404);
+}
+
+#[test]
+fn silent_server_counts_as_down_after_requests_for_recorded_404s() {
+    let (origin, site) = start_site(&[], "");
+    let build = || [JAR, POM].map(|path| get_like_maven(&site[0], path).status);
+    assert_eq!(build(), [404; 2]);
+    for path in ["/", JAR, POM] {
+        origin.put(path, Page::new(b"PK".into()).with_misbehaviour(Misbehaviour::NoResponse));
+    }
+    assert_eq!(build(), [404; 2]);
+    let health = || String::from_utf8(site[0].request("GET", "/-/api/health", &site[0].address(), &[]).body).unwrap();
+    assert!(poll_until(2 * DEFAULT_TIMEOUT, || health().contains("no response in time")), "{}", health());
+    origin.release_stalled_responses();
+    site[0].wait_for(|| build() == [200; 2]);
 }

@@ -18,6 +18,7 @@ use crate::content::Url;
 use crate::family::{ContentClass, ExpectedContent, VersionSelector, is_released};
 use crate::fault::Fault;
 use crate::fetch::copy_into_cache;
+use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
 use crate::rules::build_files::{RecordedStatus, cache_url_for_request, has_custom_header, varies_by_custom_header};
@@ -53,6 +54,7 @@ impl Proxy {
                 if let Some(response) = self.repeat_recorded_status(request).await
                     && !self.is_server_responding(request).await
                 {
+                    self.request_until_timeout(request);
                     return Ok(response);
                 }
                 serving.await
@@ -113,6 +115,18 @@ impl Proxy {
         let probe = Request::new(Method::HEAD, root, HeaderMap::new(), request.requester.clone());
         let response = timeout(timeouts::MIRROR_RESPONSE, self.components().upstreams.send(probe)).await;
         matches!(response, Ok(Ok(response)) if !response.status.is_server_error())
+    }
+
+    /// Requests the file's headers in the background, with the usual timeout. Only timeouts mark a silent server as down,
+    /// and a build tool's own request ends without one.
+    fn request_until_timeout(&self, request: &ClientRequest) {
+        let expected = ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Current };
+        let resolved = ResolvedUrl { key: request.key.clone(), sources: request.sources.clone() };
+        let fetch = self.components().new_fetch(resolved, expected, FetchPurpose::Node);
+        let fetcher = self.fetcher.clone();
+        tasks::spawn("wait for a silent repository", async move {
+            drop(fetcher.first_mirror_response(&fetch, &Method::HEAD).await);
+        });
     }
 
     /// Records upstream's response if it has left no file in the cache, and purges any record that it contradicts.
