@@ -290,3 +290,16 @@ fn silent_server_counts_as_down_after_requests_for_recorded_404s() {
     origin.release_stalled_responses();
     site[0].wait_for(|| build() == [200; 2]);
 }
+
+#[test]
+fn head_request_with_a_custom_header_is_recorded_unless_it_has_needed_that_header() {
+    let (origin, site) = start_site(&[], "");
+    origin.set_handler(|request| {
+        let is_allowed = request.path == POM || request.headers.contains_key("x-real-ip");
+        Page::new(b"PK".into()).with_status(if is_allowed { 200 } else { 401 })
+    });
+    let build = || [POM, JAR].map(|path| request(&site[0], "HEAD", path, "X-Real-IP: 192.0.2.1").status);
+    assert_eq!(build(), [200, 200]);
+    origin.set_down(true);
+    assert_eq!(build(), [200, 502]);
+}

@@ -31,6 +31,12 @@ use crate::upstream::Request;
 /// seconds.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(10);
 
+struct BuildResponse {
+    response: ProxyResponse,
+    /// Whether upstream has seen none of the client's headers, so that the response holds for all clients.
+    is_anonymous: bool,
+}
+
 impl Proxy {
     /// Serves a GET or HEAD request without recognisable credentials.
     pub(super) async fn serve_build_file(&self, request: ClientRequest) -> Result<ProxyResponse, Fault> {
@@ -41,7 +47,7 @@ impl Proxy {
         let request = &ClientRequest { key, ..request };
         let mut serving = Box::pin(self.serve_shared_or_with_login(request));
         if !is_named || RequestDirectives::from_headers(&request.headers).only_if_cached {
-            return serving.await;
+            return Ok(serving.await?.response);
         }
         if self.is_upstream_still_down(request).await
             && let Some(response) = self.repeat_recorded_status(request).await
@@ -60,19 +66,19 @@ impl Proxy {
                 serving.await
             }
         };
-        let status = result.as_ref().map_or_else(Fault::http_status, |response| response.status);
+        let status = result.as_ref().map_or_else(Fault::http_status, |served| served.response.status);
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            return self.repeat_recorded_status(request).await.map_or(result, Ok);
+            return self.repeat_recorded_status(request).await.map_or(result.map(|served| served.response), Ok);
         }
-        let response = result?;
-        self.update_recorded_status(request, status, response.outcome).await;
+        let BuildResponse { response, is_anonymous } = result?;
+        self.update_recorded_status(request, status, response.outcome, is_anonymous).await;
         Ok(response)
     }
 
     /// Serves the file from the site's shared download, which lacks the client's headers. If upstream refuses that
     /// download and one of those headers can be a login, or if `Vary` names such a header, forwards the client's own
     /// request instead.
-    async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+    async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
         let classification = self.components().options.repos.classify(&request.key);
         let mut response = self.serve_repository_content(request, &classification).await?;
         let is_refused = matches!(response.status.as_u16(), 302 | 303 | 307 | 400..=404);
@@ -80,14 +86,15 @@ impl Proxy {
         let may_need_login = (is_refused || is_login_page) && has_custom_header(&request.headers);
         if may_need_login || varies_by_custom_header(&request.headers, &response.headers) {
             drop(response);
-            return self.pass_through(request.clone(), None).await;
+            let response = self.pass_through(request.clone(), None).await?;
+            return Ok(BuildResponse { response, is_anonymous: false });
         }
         // Maven would return a load balancer's cookie with its further requests, which would then bypass the cache. A
         // redirect or a refusal can begin a login, and keeps its cookie.
         if matches!(response.status.as_u16(), 200..=299 | 304 | 404 | 410 | 429) {
             response.headers.remove(SET_COOKIE);
         }
-        response.verify_if_empty().await
+        Ok(BuildResponse { response: response.verify_if_empty().await?, is_anonymous: true })
     }
 
     /// Returns whether all upstreams count as down. They are probed first, so that the first job after an outage sees new
@@ -130,8 +137,14 @@ impl Proxy {
     }
 
     /// Records upstream's response if it has left no file in the cache, and purges any record that it contradicts.
-    async fn update_recorded_status(&self, request: &ClientRequest, status: StatusCode, outcome: Outcome) {
-        let is_public_head = request.method == Method::HEAD && !has_custom_header(&request.headers);
+    async fn update_recorded_status(
+        &self,
+        request: &ClientRequest,
+        status: StatusCode,
+        outcome: Outcome,
+        is_anonymous: bool,
+    ) {
+        let is_public_head = request.method == Method::HEAD && is_anonymous;
         let current = match (status.as_u16(), outcome) {
             (_, Outcome::Hit | Outcome::MemoryHit | Outcome::Stale) => return,
             (404 | 410, _) => Some(RecordedStatus::Missing),
