@@ -239,3 +239,14 @@ fn metadata_from_a_peer_follows_the_rule_for_stale_copies_while_upstream_is_sile
         assert_eq!(site[1].status()["weak_mirrors"][0]["weaknesses"][0], "silent", "a timeout would not record this");
     }
 }
+
+#[test]
+fn denial_by_the_parent_proxy_names_the_key_for_exceptions() {
+    let [proxy, mirror] = [(); 2].map(|()| Origin::start());
+    proxy.set_handler(|_| Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"));
+    let node = Node::start(&["127.0.0.1"], &format!("proxy = '{}'", proxy.address()));
+    for agent in [PACMAN, "User-Agent: Debian APT-HTTP/1.3", "User-Agent: ZYpp 17"] {
+        let response = node.get_with_headers(&format!("/{}{RELEASE_PATH}", mirror.address()), &[agent]);
+        assert!(response.header("proxy-status").unwrap().contains("`[upstream] no_proxy`"), "{agent}");
+    }
+}

@@ -101,6 +101,7 @@ impl Fetcher {
             received.response.status = StatusCode::OK;
         }
         let got_web_page = is_web_page(fetch, &mut received.response).await;
+        self.components().upstreams.explain_proxy_denial(&mut received.response);
         let response = &received.response;
         self.components().upstreams.record_proxy_block_page(source, response, got_web_page);
         if !fetch.sources.contains(source) && !is_cacheable_content(fetch, response, got_web_page) {

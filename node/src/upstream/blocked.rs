@@ -23,6 +23,18 @@ impl UpstreamClient {
         is_squid_denial(status, headers) || is_refusal_page(status, headers) && is_forwarded()
     }
 
+    /// Adds the cause and the remedy to a denial by the parent proxy. The setup and the hooks show this header's details.
+    pub fn explain_proxy_denial(&self, response: &mut UpstreamResponse) {
+        let host = response.url.host();
+        if is_squid_denial(response.status, &response.headers)
+            && self.0.connector.parent_proxy_for(host).is_some()
+            && let Ok(value) =
+                format!("imirror; details=\"the parent proxy refuses {host}. {EXCEPTION_ADVICE}\"").parse()
+        {
+            response.headers.insert("proxy-status", value);
+        }
+    }
+
     /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
     /// page instead of a package.
     pub fn record_proxy_block_page(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
