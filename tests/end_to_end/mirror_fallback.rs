@@ -1,5 +1,6 @@
 //! Tests that a file is delivered and cached as long as one mirror of its repository works.
 
+use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
@@ -249,4 +250,49 @@ fn denial_by_the_parent_proxy_names_the_key_for_exceptions() {
         let response = node.get_with_headers(&format!("/{}{RELEASE_PATH}", mirror.address()), &[agent]);
         assert!(response.header("proxy-status").unwrap().contains("`[upstream] no_proxy`"), "{agent}");
     }
+}
+
+/// Caches the first version of a database. The first mirror then has the second version but stalls, and the other mirror
+/// has the third.
+fn start_node_before_two_updates() -> (Node, [Origin; 2]) {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    mirrors.iter().for_each(|mirror| publish_arch_repository(mirror, 1, b"first build"));
+    let urls = [mirrors[1].url(""), mirrors[0].url("")];
+    let node = Node::start(&["127.0.0.1"], &format!("[repos.lab]\nupstreams = {urls:?}\n"));
+    assert_eq!(node.get(&mirrors[1].url(DATABASE_PATH)).status, 200);
+    node.wait_for_objects(1);
+    publish_arch_repository(&mirrors[0], 2, b"second build");
+    publish_arch_repository(&mirrors[1], 3, b"third build");
+    mirrors[0].put(DATABASE_PATH, mirrors[0].page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    (node, mirrors)
+}
+
+fn send_database_request(node: &Node, mirror: &Origin) -> Connection {
+    let mut connection = Connection::open(&node.address());
+    connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", mirror.url(DATABASE_PATH), mirror.address()));
+    connection
+}
+
+#[test]
+fn concurrent_update_from_a_lagging_mirror_does_not_speak_for_the_requested_one() {
+    let (node, [lagging, current]) = start_node_before_two_updates();
+    let _first = send_database_request(&node, &lagging);
+    node.wait_for(|| !lagging.requests(DATABASE_PATH).is_empty());
+    let mut second = send_database_request(&node, &current);
+    // A round trip lets the node read the second request.
+    node.get("/-/health");
+    lagging.release_stalled_responses();
+    assert_eq!(second.read_response(false).map(|response| response.body), database_on(&current));
+}
+
+#[test]
+fn late_update_from_a_lagging_mirror_does_not_replace_a_newer_one() {
+    let (node, [lagging, current]) = start_node_before_two_updates();
+    let mut late = send_database_request(&node, &lagging);
+    node.wait_for(|| !lagging.requests(DATABASE_PATH).is_empty());
+    let url = current.url(DATABASE_PATH);
+    assert_eq!(Some(node.get(&url).body), database_on(&current));
+    lagging.release_stalled_responses();
+    assert!(late.read_response(false).is_some());
+    assert_eq!(Some(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).body), database_on(&current));
 }

@@ -4,7 +4,6 @@
 //! or hang because of a server from another client's URL, so it tries its own URLs when the shared fetch fails, stays
 //! silent, or delivers something that the request must not receive.
 
-use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use tokio::time::timeout;
 use super::pending::SharedFetch;
 use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
 use crate::content::is_same_origin;
+use crate::rules::supplier::find_supplier;
 
 /// How long a request waits for the verification of a download from a server that another client has named, before it
 /// starts a separate download. The wait is short, because the client receives nothing meanwhile.
@@ -35,10 +35,7 @@ impl Fetcher {
         fetch: &FetchRequest,
         work: BoxFuture<'static, FetchOutcome>,
     ) -> (FetchOutcome, bool) {
-        let shared = match self.join_pending_for_same_mirror(fetch).await {
-            ControlFlow::Continue(shared) => shared,
-            ControlFlow::Break(outcome) => return (outcome, true),
-        };
+        let shared = self.join_pending_for_same_mirror(fetch).await;
         let joined = shared.joined().cloned();
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
         let running = joined.is_none().then(|| self.components().downloads.find_joinable(&fetch.key)).flatten();
@@ -46,6 +43,7 @@ impl Fetcher {
         let (fetcher, request, candidate) = (self.clone(), fetch.clone(), running.clone());
         let work = async move {
             match candidate {
+                Some(it) if is_update_from_other_mirror(&request, &it) => work.await,
                 Some(it) if fetcher.join_unless_outdated(&request, &it).await => FetchOutcome::Downloading(it),
                 _ if fetcher.was_cached_since_lookup(&request).await => FetchOutcome::AlreadyStored,
                 _ => work.await,
@@ -101,25 +99,19 @@ impl Fetcher {
     }
 
     /// Joins the pending fetch of the content, or else registers `fetch`. A pending revalidation with another mirror of the
-    /// repository is awaited first. Its outcome is returned unless it has only confirmed the cached version.
-    async fn join_pending_for_same_mirror(
-        &self,
-        fetch: &FetchRequest,
-    ) -> ControlFlow<FetchOutcome, SharedFetch<FetchOutcome>> {
+    /// repository is awaited first, so that two updates rarely overlap. Its outcome says nothing about this client's mirror.
+    async fn join_pending_for_same_mirror(&self, fetch: &FetchRequest) -> SharedFetch<FetchOutcome> {
         for _ in 0..=fetch.sources.len() {
             let shared = self.join_pending(SharedFetchKey::Content(fetch.key), fetch);
             if fetch.cached.is_none() || shared.joined().is_none_or(|other| other.own_mirror == fetch.own_mirror) {
-                return ControlFlow::Continue(shared);
+                return shared;
             }
-            match timeout(OTHER_REVALIDATION_TIMEOUT, shared.run(std::future::pending().boxed())).await {
-                Ok(Ok(FetchOutcome::Revalidated | FetchOutcome::UpstreamOlder)) => {}
-                Ok(Ok(outcome)) => return ControlFlow::Break(outcome),
-                // The other client's mirror is slow, which says nothing about this client's.
-                _ => break,
+            if timeout(OTHER_REVALIDATION_TIMEOUT, shared.run(std::future::pending().boxed())).await.is_err() {
+                break;
             }
         }
         let key = SharedFetchKey::OwnSources { content: fetch.key, url: fetch.own_mirror.unwrap_or(fetch.key) };
-        ControlFlow::Continue(self.join_pending(key, fetch))
+        self.join_pending(key, fetch)
     }
 
     /// Joins the pending fetch for `key`, or else registers `fetch` under that key.
@@ -211,6 +203,12 @@ impl Fetcher {
         };
         (shared.run(work.boxed()).await.unwrap_or_else(FetchOutcome::Failed), has_joined)
     }
+}
+
+/// Returns whether `download` updates cached top-level metadata from another mirror than the one that `fetch` asks first.
+fn is_update_from_other_mirror(fetch: &FetchRequest, download: &Download) -> bool {
+    let supplier = find_supplier(&download.object_metadata().head.headers, &fetch.sources);
+    fetch.cached.is_some() && supplier.is_some() && supplier != fetch.sources.first()
 }
 
 /// Returns whether `outcome` also holds for a client that named another server. A failure does not, because the fetch may

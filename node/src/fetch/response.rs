@@ -112,9 +112,12 @@ impl Fetcher {
         match response.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
+                if let Some(outcome) = self.find_concurrent_update(fetch, entry.version_identifiers()).await {
+                    return Some(outcome.into());
+                }
                 self.components().store.mark_revalidated(
                     &entry,
-                    Some(packages::merge_not_modified_headers(&entry.head, &response.headers)),
+                    Some(packages::merge_not_modified_headers(&entry.head, &received.response.headers)),
                 );
                 Some(FetchOutcome::Revalidated.into())
             }
@@ -142,7 +145,11 @@ impl Fetcher {
                 None
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
-                match self.compare_with_cached_version(fetch, source, response) {
+                let version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
+                if let Some(outcome) = self.find_concurrent_update(fetch, version).await {
+                    return Some(outcome.into());
+                }
+                match self.compare_with_cached_version(fetch, source, &received.response) {
                     Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated.into()),
                     // The response is older than the cached file, so this mirror may be lagging. Try the other mirrors,
                     // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
@@ -194,6 +201,27 @@ impl Fetcher {
                 None
             }
         }
+    }
+
+    /// Returns the update that another mirror has delivered during `fetch`, unless the `offered` version is newer. A running
+    /// download of an older version is no longer cached, because it could finish last.
+    async fn find_concurrent_update(&self, fetch: &FetchRequest, offered: FileVersion<'_>) -> Option<FetchOutcome> {
+        let cached = fetch.cached.as_ref()?;
+        if !fetch.conditions.is_top_level || fetch.sources.len() < 2 || fetch.needed.expected.digest().is_some() {
+            return None;
+        }
+        let components = self.components();
+        if let Some(download) = components.downloads.find_joinable(&fetch.key) {
+            if download.facts().version.compare(offered, false) != VersionOrder::Newer {
+                return Some(FetchOutcome::Downloading(download));
+            }
+            if offered.compare(download.facts().version, false) == VersionOrder::Older {
+                components.downloads.stop_caching_download(&fetch.key);
+            }
+        }
+        let stored = components.store.lookup(fetch.key).await.ok()??;
+        let is_sufficient = stored.version_identifiers().compare(offered, false) != VersionOrder::Newer;
+        (stored.object != cached.object && is_sufficient).then_some(FetchOutcome::Replaced(stored))
     }
 
     /// Compares upstream's version with the cached version, unless the cached version contradicts the expected digest.
