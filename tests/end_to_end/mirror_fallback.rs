@@ -296,3 +296,10 @@ fn late_update_from_a_lagging_mirror_does_not_replace_a_newer_one() {
     assert!(late.read_response(false).is_some());
     assert_eq!(Some(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).body), database_on(&current));
 }
+
+#[test]
+fn client_of_a_silent_mirror_gets_the_update_at_its_second_attempt() {
+    let (node, [silent, current]) = start_node_before_two_updates();
+    assert_eq!(node.get(&silent.url(DATABASE_PATH)).status, 200);
+    assert_eq!(Some(node.get(&silent.url(DATABASE_PATH)).body), database_on(&current));
+}

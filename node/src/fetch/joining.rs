@@ -101,6 +101,15 @@ impl Fetcher {
     /// Joins the pending fetch of the content, or else registers `fetch`. A pending revalidation with another mirror of the
     /// repository is awaited first, so that two updates rarely overlap. Its outcome says nothing about this client's mirror.
     async fn join_pending_for_same_mirror(&self, fetch: &FetchRequest) -> SharedFetch<FetchOutcome> {
+        // Once the client's mirror is known to fail, a fetch that still waits for it would only yield the stale copy.
+        if fetch.own_mirror.is_some()
+            && fetch.conditions.is_top_level
+            && fetch.cached.is_some()
+            && let Some(first) = self.components().mirrors_to_try(fetch).first()
+            && Some(first.key_hash()) != fetch.own_mirror
+        {
+            return self.join_pending(SharedFetchKey::OwnSources { content: fetch.key, url: first.key_hash() }, fetch);
+        }
         for _ in 0..=fetch.sources.len() {
             let shared = self.join_pending(SharedFetchKey::Content(fetch.key), fetch);
             if fetch.cached.is_none() || shared.joined().is_none_or(|other| other.own_mirror == fetch.own_mirror) {
