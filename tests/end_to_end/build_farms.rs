@@ -1,6 +1,8 @@
 //! Tests named repositories with the requests of Maven and npm, and the settings in the Kubernetes manifest. The scripts
 //! in `tests/farm` run the real tools and a real cluster.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 use imirror_tests::http::Response;
@@ -302,4 +304,18 @@ fn head_request_with_a_custom_header_is_recorded_unless_it_has_needed_that_heade
     assert_eq!(build(), [200, 200]);
     origin.set_down(true);
     assert_eq!(build(), [200, 502]);
+}
+
+#[test]
+fn silent_second_upstream_times_out_after_a_404_from_the_first() {
+    let origins = [(); 2].map(|()| Origin::start());
+    let urls = origins.each_ref().map(|origin| origin.url(""));
+    let node = Node::start(&["127.0.0.1"], &format!("[repos.lab]\nupstreams = {urls:?}"));
+    origins[1].put(JAR, Page::new(b"PK".into()).with_misbehaviour(Misbehaviour::NoResponse));
+    // The usual test client gives up before the node does.
+    let mut client = TcpStream::connect(node.address()).unwrap();
+    write!(client, "GET /lab{JAR} HTTP/1.1\r\nHost: {}\r\n\r\n", node.address()).unwrap();
+    let mut status_line = [0; 12];
+    client.read_exact(&mut status_line).unwrap();
+    assert_eq!(&status_line, b"HTTP/1.1 404");
 }

@@ -231,9 +231,10 @@ impl FetchRequest {
             || self.conditions.force_revalidate && !other.conditions.force_revalidate
     }
 
-    /// Returns whether the fetch waits for upstream's response for as long as a client does, instead of timing out.
+    /// Returns whether the fetch waits for upstream's response for as long as a client does, instead of timing out. With
+    /// several upstreams, a silent one would hold back the 404 of another.
     pub(super) fn waits_as_long_as_clients(&self) -> bool {
-        self.is_for_build_tool && self.cached.is_none()
+        self.is_for_build_tool && self.cached.is_none() && self.sources.len() == 1
     }
 
     pub(super) fn is_zchunk(&self) -> bool {
