@@ -319,3 +319,17 @@ fn silent_second_upstream_times_out_after_a_404_from_the_first() {
     client.read_exact(&mut status_line).unwrap();
     assert_eq!(&status_line, b"HTTP/1.1 404");
 }
+
+#[test]
+fn redirect_of_a_request_with_a_token_keeps_its_target() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], &format!("[repos.lab]\nupstreams = [\"{}\"]", origin.url("/maven")));
+    let path = format!("/maven{JAR}");
+    let token = "Authorization: Bearer a";
+    let outside = origin.url("/maven2/a");
+    for (sent, expected) in [("/maven/a?b=1", "/lab/a?b=1"), ("/maven2/a", outside.as_str()), ("a.jar", "a.jar")] {
+        origin.put(&path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(sent.into())));
+        assert_eq!(request(&node, "GET", JAR, token).header("location"), Some(expected));
+        assert_eq!(node.get_with_headers(&origin.url(&path), &[token]).header("location"), Some(sent));
+    }
+}

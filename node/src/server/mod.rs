@@ -14,6 +14,7 @@ pub mod front;
 pub mod fuzzing;
 mod head_timer;
 pub mod lists;
+mod locations;
 mod meter;
 mod npm_paths;
 mod own_url;

@@ -1,0 +1,28 @@
+//! Translates upstream's redirects for clients that request `/NAME/PATH`. The node forwards a redirect if the request has a
+//! token, and the client would resolve a path in `Location` against the node's root.
+
+use http::header::LOCATION;
+use http::{HeaderMap, HeaderValue};
+
+use crate::content::Url;
+use crate::repository::KnownRepositories;
+use crate::upstream::resolve_reference;
+
+/// Replaces a root-relative `Location` in the response for the upstream URL `requested`. A target in the same repository
+/// becomes a path under `/NAME`, so that the client sends its token again. Any other target becomes upstream's URL.
+pub(super) fn translate_location(headers: &mut HeaderMap, requested: &Url, repos: &KnownRepositories) {
+    let location = headers.get(LOCATION).and_then(|value| value.to_str().ok());
+    let path = location.filter(|location| location.starts_with('/'));
+    let Some(target) = path.and_then(|path| resolve_reference(requested, path)) else { return };
+    let translated = path_on_node(&target, requested, repos).unwrap_or_else(|| target.as_str().to_owned());
+    if let Ok(value) = HeaderValue::try_from(translated) {
+        headers.insert(LOCATION, value);
+    }
+}
+
+fn path_on_node(target: &Url, requested: &Url, repos: &KnownRepositories) -> Option<String> {
+    let name = repos.configured_name_for_url(requested)?;
+    let mirrors = repos.mirrors(name);
+    let rest = target.as_str().strip_prefix(mirrors.first()?.as_str().trim_end_matches('/'))?;
+    rest.starts_with('/').then(|| format!("/{name}{rest}"))
+}
