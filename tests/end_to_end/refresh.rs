@@ -300,6 +300,20 @@ fn redirected_release_is_downloaded_once_for_both_urls_unless_the_mirror_has_rep
 }
 
 #[test]
+fn weak_entity_tag_does_not_confirm_a_redirected_release() {
+    let [redirector, mirror] = [(); 2].map(|()| Origin::start());
+    redirect_release(&redirector, &mirror);
+    let node = Node::start(&["127.0.0.1"], "");
+    for (day, origin) in [(2, &redirector), (3, &mirror)] {
+        publish_large_release(&mirror, day);
+        let mut page = mirror.page(RELEASE_PATH);
+        page.etag = Some("W/\"release\"".to_owned());
+        mirror.put(RELEASE_PATH, page);
+        assert!(refresh_release(&node, origin, 1) == *mirror.page(RELEASE_PATH).body, "day {day}");
+    }
+}
+
+#[test]
 fn redirector_cannot_supply_the_release_of_its_mirror() {
     let [redirector, mirror] = [(); 2].map(|()| Origin::start());
     publish_large_release(&mirror, 2);

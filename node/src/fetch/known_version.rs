@@ -86,7 +86,7 @@ impl Fetcher {
         source: &Url,
     ) -> Result<Option<UpstreamResponse>, Fault> {
         let Some(known) = self.find_known_version(fetch, source).await else { return Ok(None) };
-        let cached = fetch.cached.as_ref().map(|entry| &entry.head.headers).filter(|it| has_reliable_etag(it));
+        let cached = fetch.cached.as_ref().map(|entry| &entry.head.headers).filter(|it| is_identified_by_tag(it));
         let mut request = fetch.upstream_request(Method::GET, source, &self.components().hops);
         request.headers.extend(conditions_for_either(&known.head.headers, cached));
         let response = self.components().upstreams.fetch(request).await?;
@@ -113,7 +113,7 @@ impl Fetcher {
             Some((_, known)) => known,
             None => self.find_later_version_on_servers(fetch).await?,
         };
-        has_reliable_etag(&known.head.headers).then_some(known)
+        is_identified_by_tag(&known.head.headers).then_some(known)
     }
 
     /// Returns the version that upstream has last confirmed to a server in this zone, unless this node has cached it.
@@ -175,6 +175,11 @@ impl Fetcher {
         }
         Some(chunks)
     }
+}
+
+/// Returns whether an entity tag identifies the bytes of `version` without a date. Different bytes can share a weak tag.
+fn is_identified_by_tag(version: &HeaderMap) -> bool {
+    has_reliable_etag(version) && !version.get_all(ETAG).iter().any(|tag| tag.as_bytes().starts_with(b"W/"))
 }
 
 /// Returns the conditions for a 304 if upstream has either version. They include no date, because that fits only one.
