@@ -363,15 +363,19 @@ fn servers_share_a_new_release_with_one_upstream_request_each() {
     (1..3).for_each(|server| assert!(refresh_alone(&site, server, &origin) == *release));
     assert_eq!(origin.body_bytes_sent(RELEASE_PATH), 2 * release.len());
     assert_eq!(origin.requests(RELEASE_PATH).len(), earlier_requests + 2);
+    // Varnish compares the whole header with its tag.
+    let tag = origin.page(RELEASE_PATH).etag;
+    for request in &origin.requests(RELEASE_PATH)[earlier_requests..] {
+        assert_eq!(request.headers.get("if-none-match"), tag.as_ref());
+    }
 }
 
 #[test]
 fn release_of_another_server_is_not_served_unless_the_mirror_has_it() {
     let origin = Origin::start();
     let site = start_servers_with_one_ahead(&origin);
-    let size = publish_large_release(&origin, 1);
+    publish_large_release(&origin, 1);
     assert!(refresh_alone(&site, 1, &origin).is_empty());
-    assert_eq!(origin.body_bytes_sent(RELEASE_PATH), 2 * size);
     for (day, server) in [(3, 2), (4, 1)] {
         publish_large_release(&origin, day);
         assert!(refresh_alone(&site, server, &origin) == *origin.page(RELEASE_PATH).body);

@@ -1,7 +1,7 @@
 //! Saves the download of new top-level metadata whose bytes have already crossed the uplink: for another server, or
 //! through a redirect.
 //!
-//! The request to the client's mirror also names the entity tag of that version. Only if the mirror confirms this tag do
+//! The request to the client's mirror names the entity tag of that version. Only if the mirror confirms this tag do
 //! the known bytes become the body of its response, which then passes the same checks as any other response.
 
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::cluster::transfer::KnownContentHashes;
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::os::tasks;
-use crate::rules::supplier::SUPPLIER_HEADER;
+use crate::rules::supplier::{SUPPLIER_HEADER, find_supplier};
 use crate::rules::version::{add_etags, conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
 use crate::rules::{CachedResponseHead, packages};
 use crate::store::ObjectId;
@@ -38,6 +38,16 @@ struct KnownVersion {
     head: CachedResponseHead,
     length: u64,
     content: KnownContent,
+}
+
+impl KnownVersion {
+    /// Returns whether `source`, for which this version was looked up, has itself sent the version.
+    fn is_from(&self, source: &Url) -> bool {
+        match self.content {
+            KnownContent::InMemory(_) => true,
+            KnownContent::OnPeer(..) => find_supplier(&self.head.headers, std::slice::from_ref(source)).is_some(),
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -88,7 +98,9 @@ impl Fetcher {
         let Some(known) = self.find_known_version(fetch, source).await else { return Ok(None) };
         let cached = fetch.cached.as_ref().map(|entry| &entry.head.headers).filter(|it| is_identified_by_tag(it));
         let mut request = fetch.upstream_request(Method::GET, source, &self.components().hops);
-        request.headers.extend(conditions_for_either(&known.head.headers, cached));
+        // Varnish never matches a list of tags, so the cached version is named only to a mirror that may be lagging.
+        let alternative = if known.is_from(source) { None } else { cached };
+        request.headers.extend(conditions_for_either(&known.head.headers, alternative));
         let response = self.components().upstreams.fetch(request).await?;
         if response.status != StatusCode::NOT_MODIFIED || cached.is_some_and(|it| has_tag_of(&response.headers, it)) {
             return Ok(Some(response));
