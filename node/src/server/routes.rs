@@ -14,6 +14,7 @@ use imirror_common::sort::SharedSort;
 use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
 use super::lists::{self, NodeListKind, NodeListRequester};
+use super::locations::translate_location;
 use super::meter::{RequestTarget, ResponseRecorder};
 use super::npm_paths::parse_npm_target;
 use super::redirected::IntendedServer;
@@ -335,12 +336,15 @@ impl ClientService {
         if let Some(repo) = self.repos.find_by_repomd_url(&client_request.key) {
             self.mirror_lists.refresh_if_stale(&repo).await;
         }
-        Ok(match body.filter(|body| !hyper::body::Body::is_end_stream(body)) {
-            Some(body) => {
-                self.proxy.handle(client_request, Some(MinimumRateRequestBody::new(body).boxed_unsync())).await
-            }
-            None => self.handle_preserving_failover(client_request, route, recorder.client().address).await,
-        })
+        if let Some(body) = body.filter(|body| !hyper::body::Body::is_end_stream(body)) {
+            return Ok(self.proxy.handle(client_request, Some(MinimumRateRequestBody::new(body).boxed_unsync())).await);
+        }
+        let url = client_request.url.clone();
+        let mut response = self.handle_preserving_failover(client_request, route, recorder.client().address).await;
+        if route == Route::NamedRepository && response.outcome == Outcome::Pass {
+            translate_location(&mut response.headers, &url, &self.repos);
+        }
+        Ok(response)
     }
 
     /// Opens an uncached CONNECT tunnel, if its host and port are allowed and the node is below its limit on tunnels.

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
 use super::client::ClientService;
-use super::locations::translate_location;
 use crate::family::package_manager_for_user_agent;
 use crate::os::clock::Timestamp;
 use crate::proxy::{ClientRequest, ProxyResponse};
@@ -79,11 +78,7 @@ impl ClientService {
     ) -> ProxyResponse {
         let metadata = describe(&request, route).map(|it| (it, Box::new(request.clone())));
         let received_at = self.clock.now();
-        let url = request.url.clone();
-        let mut response = self.handle_with_one_wait(request, client).await;
-        if route == Route::NamedRepository && response.outcome == Outcome::Pass {
-            translate_location(&mut response.headers, &url, &self.repos);
-        }
+        let response = self.handle_with_one_wait(request, client).await;
         let Some((request, original)) = metadata else { return response };
         if response.outcome != Outcome::Stale {
             if let Some(history) = self.client_histories.0.get(&client) {
