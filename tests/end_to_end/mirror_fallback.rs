@@ -286,6 +286,18 @@ fn concurrent_update_from_a_lagging_mirror_does_not_speak_for_the_requested_one(
 }
 
 #[test]
+fn arriving_update_from_a_lagging_mirror_does_not_speak_for_the_requested_one() {
+    let (node, [lagging, current]) = start_node_before_two_updates();
+    lagging.put(DATABASE_PATH, lagging.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::StallAt(100)));
+    let mut first = send_database_request(&node, &lagging);
+    assert!(first.read_head().is_some());
+    assert_eq!(Some(node.get(&current.url(DATABASE_PATH)).body), database_on(&current));
+    lagging.release_stalled_responses();
+    let older = database_on(&lagging).unwrap();
+    assert_eq!(first.read(older.len()), older);
+}
+
+#[test]
 fn late_update_from_a_lagging_mirror_does_not_replace_a_newer_one() {
     let (node, [lagging, current]) = start_node_before_two_updates();
     let mut late = send_database_request(&node, &lagging);

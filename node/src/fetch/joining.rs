@@ -43,7 +43,7 @@ impl Fetcher {
         let (fetcher, request, candidate) = (self.clone(), fetch.clone(), running.clone());
         let work = async move {
             match candidate {
-                Some(it) if is_update_from_other_mirror(&request, &it) => work.await,
+                Some(it) if request.cached.is_some() && request.prefers_other_mirror_than(&it) => work.await,
                 Some(it) if fetcher.join_unless_outdated(&request, &it).await => FetchOutcome::Downloading(it),
                 _ if fetcher.was_cached_since_lookup(&request).await => FetchOutcome::AlreadyStored,
                 _ => work.await,
@@ -214,10 +214,12 @@ impl Fetcher {
     }
 }
 
-/// Returns whether `download` updates cached top-level metadata from another mirror than the one that `fetch` asks first.
-fn is_update_from_other_mirror(fetch: &FetchRequest, download: &Download) -> bool {
-    let supplier = find_supplier(&download.object_metadata().head.headers, &fetch.sources);
-    fetch.cached.is_some() && supplier.is_some() && supplier != fetch.sources.first()
+impl FetchRequest {
+    /// Returns whether `download` has top-level metadata from another mirror than the one that this fetch asks first.
+    pub(crate) fn prefers_other_mirror_than(&self, download: &Download) -> bool {
+        let supplier = find_supplier(&download.object_metadata().head.headers, &self.sources);
+        supplier.is_some() && supplier != self.sources.first()
+    }
 }
 
 /// Returns whether `outcome` also holds for a client that named another server. A failure does not, because the fetch may

@@ -176,7 +176,11 @@ impl Proxy {
             let permit = judge(needed, download.facts()).permit()?;
             self.respond_from_running_download(request, &needed.expected, download, permit, outcome)
         };
-        if (request.method == Method::GET || needed.directives.only_if_cached)
+        // The client's own mirror can have a newer version than the update that is arriving.
+        let is_update_from_other_mirror = cached.is_some()
+            && download.as_ref().is_some_and(|it| self.fetch_for(request, needed).prefers_other_mirror_than(it));
+        let may_join = request.method == Method::GET && !is_update_from_other_mirror;
+        if (may_join || needed.directives.only_if_cached)
             && let Some(response) = download.and_then(|it| respond_from(&it, Outcome::Collapsed))
         {
             return Ok(response);
