@@ -157,4 +157,7 @@ fn unintended_bypass_is_reported_to_the_node_and_fails_strict_status_until_it_is
     node.wait_for(|| report()["bypassed"] == json!({"excluded": 2, "private": 1}));
     assert_eq!(run("--status --strict --family apt"), "6", "apt is not set up");
     assert_eq!(report()["cached"], 1, "a partial test does not replace the report");
+
+    assert_eq!(run("--undo"), "");
+    node.wait_for(|| report()["cached"] == 0 && report()["bypassed"].is_null());
 }

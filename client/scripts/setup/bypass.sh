@@ -64,9 +64,7 @@ covers_whole_setup() {
   done
 }
 
-# Sends the counts to the node, where they replace this machine's earlier report. The request runs in the background, so
-# that a node that hangs cannot block the script. The script waits up to a fifth of a second for the request, because the end
-# of a job can stop all its processes.
+# Sends the counts to the node, where they replace this machine's earlier report.
 # Reads $alive.
 send_repository_report() {
   [ -z "$root" ] && [ -n "$alive" ] && covers_whole_setup || return 0
@@ -74,10 +72,17 @@ send_repository_report() {
   for reason in $INTENDED_REASONS $UNINTENDED_REASONS; do
     if count=$(count_verdicts "$reason"); then counts="$counts&$reason=$count"; fi
   done
+  send_counts "$counts" "$alive"
+}
+
+# Sends a report to the first of the nodes that accepts it. The request runs in the background, so that a node that
+# hangs cannot block the script. The script waits up to a fifth of a second for the request, because the end of a job
+# can stop all its processes.
+send_counts() { # QUERY "NODE…"
   (
     # The request must keep neither the output nor the lock open.
     exec </dev/null >/dev/null 2>&1 8>&- 9>&-
-    get 5 "http://$alive/-/setup-report?$counts"
+    for recipient in $2; do ! get 5 "http://$recipient/-/setup-report?$1" || break; done
   ) &
   for _ in 1 2 3 4; do { kill -0 $! && sleep 0.05; } 2>/dev/null || break; done
 }

@@ -288,6 +288,7 @@ nothing_set_up() {
 remove_setup() {
   recover_file_list
   is_reverted=yes removed='' has_stale_units=''
+  former_nodes=$(installed_nodes)
   for family in ${families:-$FAMILIES}; do
     earlier "$family"
     { is_listed "$family" "$TOOLS" && is_listed "$family" "$known_families"; } || removed="$removed $family"
@@ -303,6 +304,8 @@ remove_setup() {
     [ -z "$has_stale_units" ] || stop_removed_units 2>/dev/null
     ! is_listed dnf "$removed" || dnf_remove_results
     [ -e "$root$HERE/files" ] || remove_state
+    # Without a setup, this machine could never replace its last report.
+    [ -n "$root" ] || [ -e "$HERE/files" ] || send_counts cached=0 "$former_nodes"
   fi
   if [ -z "$is_reverted" ]; then
     cat "$work/messages" "$work/notes"
