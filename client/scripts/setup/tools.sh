@@ -83,6 +83,8 @@ process_tools() { # REPORTER SUBCOMMAND [OPTION…]
     is_any_installed=yes
     if is_listed "$family" "$known_families"; then
       tell "$family: the earlier setup was kept: $why"
+      # A binary of an earlier version still runs the local proxy.
+      [ -n "$binary" ] || record_verdict hook "Not cached: $family: $why"
     else
       report_bypass unsupported "$family: $why"
     fi

@@ -441,3 +441,18 @@ fn report_to_a_hanging_node_keeps_neither_the_script_nor_its_output_open() {
         assert_eq!(run_with_interpreter(shell, &script, Stdio::null()), "0 cached=0\n", "{shell:?}");
     }
 }
+
+#[test]
+fn tool_that_has_lost_the_binary_counts_as_an_unintended_bypass() {
+    let sources = read_script_sources();
+    let functions = ["setup/messages.sh", "setup/bypass.sh", "setup/tools.sh"].map(|it| sources[it].as_str()).concat();
+    for (binary, expected) in [("", "1"), ("true", "0")] {
+        let work = tempfile::tempdir().unwrap();
+        let script = format!(
+            "{functions}work='{}' TOOLS=pip binary={binary}; is_listed() {{ :; }}
+            process_tools : status; count_verdicts hook || :",
+            work.path().display()
+        );
+        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()).trim(), expected, "{binary}");
+    }
+}
