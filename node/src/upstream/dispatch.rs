@@ -328,6 +328,7 @@ fn profile_of(request: &OutgoingRequest<'_>) -> RequestProfile {
         can_pipeline: expects_whole_file
             && !request.is_forwarded_by_parent()
             && FileIdentity::of(request.url, request.checksum).is_some(),
+        has_later_requests: request.requester.work.place.has_later_requests(),
         is_signature: is_package_signature(request.url),
         // A range request usually replaces a stream that has stalled or failed.
         can_multiplex: request.url.is_https() && !headers.contains_key(RANGE) && size < Some(HTTP1_BYTES_MIN),

@@ -45,6 +45,12 @@ impl PlaceInOrder {
         }
     }
 
+    /// Returns whether the client has pipelined further requests after this one, which has no source yet.
+    pub(super) fn has_later_requests(&self) -> bool {
+        // The order has one receiver, and each later request has another.
+        self.has_source.receiver_count() > 1
+    }
+
     pub(super) fn record_source(&self) {
         self.has_source.send_replace(true);
     }

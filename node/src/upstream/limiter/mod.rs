@@ -56,6 +56,8 @@ pub(super) struct RequestProfile {
     pub(super) priority: Priority,
     pub(super) size: Option<u64>,
     pub(super) can_pipeline: bool,
+    /// Whether the client has pipelined further requests, which reach the limiter only after this one.
+    pub(super) has_later_requests: bool,
     /// A detached signature is recognised only by its format, so a pipeline carries one signature at a time.
     pub(super) is_signature: bool,
     pub(super) can_multiplex: bool,
@@ -271,8 +273,9 @@ impl HostLimiter {
         // A pipeline accepts fewer kinds of response, so it must be likely to be shared.
         let is_busy = self.lanes.len() >= self.lane_budget(now) / 2;
         let is_pipeline = self.next_request(key).is_some_and(|(client, _, profile)| {
-            let expects_more = client.is_pipelining() || !profile.is_large() && (is_busy || client.is_raised());
-            self.supports_pipelining && profile.can_pipeline && expects_more
+            let is_pipelined = profile.has_later_requests || client.is_pipelining();
+            let is_one_of_many = !profile.is_large() && (is_busy || client.is_raised());
+            self.supports_pipelining && profile.can_pipeline && (is_pipelined || is_one_of_many)
         });
         let transport = if is_pipeline { Transport::Pipeline } else { Transport::Exclusive };
         self.last_lane += 1;

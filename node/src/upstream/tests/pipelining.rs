@@ -205,3 +205,21 @@ async fn response_that_is_being_buffered_is_held_back_but_not_queued() {
         assert!(tokio::time::timeout(limiter::TICK, &mut response).await.is_err(), "the request was never held back");
     }
 }
+
+#[tokio::test]
+async fn first_request_of_a_clients_pipeline_shares_its_connection_with_the_later_ones() {
+    let origin = ScriptedServer::start(vec![pipeline_script(responses(&FILES))]).await;
+    let client = client();
+    read_body(client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
+    let order = RequestOrder::default();
+    let requests = FILES.map(|body| {
+        let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
+        let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
+        let requester = UnadmittedRequester::next_in_order(ClientId::Node, Parallelism::Unchanged, &order)
+            .admitted_as(Requester::for_tests().admission().unwrap().clone());
+        requester.set_early(body != FILES[0]);
+        Request { checksum, requester, ..get_request(origin.url("/")) }
+    });
+    let fetch = async |request| read_body(client.fetch(request).await.unwrap()).await.unwrap();
+    assert_eq!(join_all(requests.map(fetch)).await, FILES);
+}
