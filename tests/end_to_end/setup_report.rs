@@ -153,7 +153,7 @@ fn unintended_bypass_is_reported_to_the_node_and_fails_strict_status_until_it_is
     assert_eq!(["--status --family dnf", "--status --strict --family dnf", "--strict"].map(run), ["", "6", "2"]);
 
     assert_eq!(run("--family dnf --no-binary --exclude internal --exclude vendor"), "");
-    assert_eq!(run("--status --strict --family dnf"), "");
+    assert_eq!(run("--status --strict"), "", "apt was left out on purpose");
     node.wait_for(|| report()["bypassed"] == json!({"excluded": 2, "private": 1}));
     assert_eq!(run("--status --strict --family apt"), "6", "apt is not set up");
     assert_eq!(report()["cached"], 1, "a partial test does not replace the report");

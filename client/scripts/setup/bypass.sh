@@ -12,6 +12,12 @@ record_verdict() { # VERDICT TEXT
   say "$1 $family ${2%%"$newline"*}" >>"$work/verdicts"
 }
 
+# Discards all verdicts for the current package manager or tool.
+# Reads $family.
+discard_verdicts() {
+  sed "/^[^ ]* $family /d" "$work/verdicts" >"$work/kept_verdicts" && mv "$work/kept_verdicts" "$work/verdicts"
+}
+
 # Reports and counts a repository or tool that bypasses the cache. `leave` alone is for the known limits of a setup.
 report_bypass() { # REASON "SUBJECT: EXPLANATION"
   leave "$2"

@@ -71,6 +71,8 @@ show_family() {
   node=$alive why=''
   if ! is_listed "$family" "$known_families"; then
     report_bypass incomplete "$family: it has not been set up. Run $SELF to set it up"
+    # The setup may have left it out on purpose, so it counts only if --family selects it.
+    [ -n "$families" ] || discard_verdicts
   elif [ -n "$root" ]; then
     tell "$family: set up (not tested under $root)"
   elif [ -z "$alive" ]; then
