@@ -323,7 +323,7 @@ fn dnf5_and_its_services_use_the_node_without_the_actions_plugin() {
         let line = format!("rm -rf /var/cache/libdnf5/lab-*/*; {line}");
         lab.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || lab.client.shell(&line))
     };
-    assert!(output.contains("dnf5 in this shell, because /usr/bin comes before"), "{output}");
+    assert!(output.contains("dnf5 when run by you: /usr/bin comes before"), "{output}");
     let service = "systemctl start dnf5-makecache";
     assert!(!bypasses_node(&lab, "one", "/usr/local/bin/dnf5 makecache"));
     assert!(!bypasses_node(&lab, "one", service));

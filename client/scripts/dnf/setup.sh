@@ -132,13 +132,16 @@ dnf5_without_actions() {
 }
 
 # Tests each installed dnf hook, and reports which repositories a node serves.
-# Reads $work, $microdnf, $packagekit. Sets $dnf5, and $why if it fails.
+# Reads $work, $microdnf, $packagekit. Sets $dnf5 and $real_directory, and $why if it fails.
 dnf_check() {
   dnf5=/usr/bin/dnf5
   [ ! -e $dnf5 ] || has_library libdnf5/plugins/actions.so || dnf5_install_actions
   [ ! -e "$HERE/dnf5-no-proxy" ] || dnf5=$HERE/dnf5-in-front
-  [ "$dnf5" = /usr/bin/dnf5 ] || is_ours "$(command -v dnf5)" || [ ! -e /usr/local/bin/dnf5 ] ||
-    leave 'dnf5 in this shell, because /usr/bin comes before /usr/local/bin in your PATH.'
+  if [ "$dnf5" != /usr/bin/dnf5 ] && [ -e /usr/local/bin/dnf5 ]; then
+    real_directory=/usr/bin
+    find_paths >"$work/paths"
+    report_path_order dnf5 /usr/local/bin
+  fi
   : >"$work/repositories"
   for program in /usr/bin/dnf-3 "$dnf5"; do [ ! -e "$program" ] || dnf_try "$program" || return; done
   [ -z "$microdnf$packagekit" ] || dnf_try "$HERE/dnf-copies" || return
@@ -164,6 +167,10 @@ dnf5_install_actions() {
     dnf_error=$(grep -m 1 -e '^No match' -e '^>>>' "$work/dnf" || sed -n '$p' "$work/dnf")
     dnf_error="they need libdnf5-plugin-actions, which cannot be installed: $dnf_error"
     leave "PackageKit, dnf5daemon and other programs that use libdnf5: $dnf_error"
+    # dnf5 itself and its timers use the cache without the plugin.
+    if has_service dnf5daemon-server || has_library packagekit-backend/libpk_backend_dnf5.so; then
+      record_verdict incomplete "$skipped"
+    fi
   fi
 }
 

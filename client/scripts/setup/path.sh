@@ -37,14 +37,20 @@ in_path() { # NAME
   fi
   [ -n "$place" ] || place=/usr/local/bin
   write "$place/$1" 755 shell_program "$1"
+  report_path_order "$1" "$place"
+  [ -z "$real_directory" ] ||
+    note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
+}
+
+# Reports each PATH in $work/paths in which the package manager comes before its wrapper.
+# Reads $real_directory and $sudo.
+report_path_order() { # NAME WRAPPER_DIRECTORY
   while read -r user path; do
-    if [ -z "$path" ] || precedes_real_program "$place"; then continue; fi
+    if [ -z "$path" ] || precedes_real_program "$2"; then continue; fi
     leave "$1 when run by $user: $real_directory comes before the imirror wrapper in PATH"
     # The PATH of this run, which may be a cron job, says nothing about the machine unless sudo has set it.
     [ "$user:$sudo" = you:sudo ] || record_verdict hook "$skipped"
   done <"$work/paths"
-  [ -z "$real_directory" ] ||
-    note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
 }
 
 # Tells the administrator how an open shell finds the wrappers that this run has written.

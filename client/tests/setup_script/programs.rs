@@ -456,3 +456,20 @@ fn tool_that_has_lost_the_binary_counts_as_an_unintended_bypass() {
         assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()).trim(), expected, "{binary}");
     }
 }
+
+#[test]
+fn dnf5_without_its_plugin_counts_as_a_bypass_only_where_the_wrapper_does_not_help() {
+    let sources = read_script_sources();
+    let files = ["setup/messages.sh", "setup/bypass.sh", "setup/path.sh", "dnf/setup.sh"];
+    let functions = files.map(|it| sources[it].as_str()).concat();
+    for (user, has_daemon, expected) in [("you", false, ""), ("sudo", false, "hook"), ("you", true, "incomplete")] {
+        let work = tempfile::tempdir().unwrap();
+        let script = format!(
+            "{functions}cd '{}'; work=. sudo=sudo real_directory=/usr/bin; touch messages verdicts
+            has_service() {{ {has_daemon}; }}; has_library() {{ false; }}; echo {user} /usr/bin:/usr/local/bin >paths
+            dnf5_install_actions; report_path_order dnf5 /usr/local/bin; cut -d ' ' -f 1 verdicts",
+            work.path().display()
+        );
+        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()).trim(), expected, "{user} {has_daemon}");
+    }
+}
