@@ -8,6 +8,9 @@ use imirror_common::privacy::redact_secrets_in_urls;
 
 use super::exclusions::EXCLUDED_REASON;
 
+pub(super) const UNINSTALLED_REASON: &str = "the tool is no longer installed";
+pub(super) const NO_SYSTEMD_REASON: &str = "the local proxy requires systemd";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReportLineKind {
     /// This run sets up the tool or removes its setup.
@@ -69,21 +72,17 @@ impl SetupReport {
     }
 
     /// Returns how the setup script counts a line, if at all. Content that the setup leaves alone because of the tool's
-    /// own settings is unsupported.
+    /// own settings is unsupported. The refusal of a whole tool is unintended, unless there is nothing to repair.
     pub(super) fn verdict(&self, kind: ReportLineKind, text: &str) -> Option<String> {
         if let Some(reason) = self.unintended.get(text) {
             return Some(format!("{reason:?}").to_lowercase());
         }
         let verdict = match kind {
             ReportLineKind::Cached => "cached",
-            ReportLineKind::Failed => "hook",
-            ReportLineKind::Skipped | ReportLineKind::Refused => {
-                if text.contains(EXCLUDED_REASON) {
-                    "excluded"
-                } else {
-                    "unsupported"
-                }
-            }
+            ReportLineKind::Skipped | ReportLineKind::Refused if text.contains(EXCLUDED_REASON) => "excluded",
+            ReportLineKind::Refused if [UNINSTALLED_REASON, NO_SYSTEMD_REASON].contains(&text) => "unsupported",
+            ReportLineKind::Failed | ReportLineKind::Refused => "hook",
+            ReportLineKind::Skipped => "unsupported",
             _ => return None,
         };
         Some(verdict.into())
@@ -137,7 +136,9 @@ mod tests {
         {
             report.add("podman", kind, "text");
         }
+        report.add("docker", ReportLineKind::Refused, UNINSTALLED_REASON);
+        report.add("flatpak", ReportLineKind::Refused, NO_SYSTEMD_REASON);
         let verdicts: Vec<_> = report.lines().filter_map(|(_, kind, text)| report.verdict(kind, text)).collect();
-        assert_eq!(verdicts, ["hosts", "excluded", "unsupported", "hook", "cached"]);
+        assert_eq!(verdicts, ["hosts", "excluded", "hook", "hook", "cached", "unsupported", "unsupported"]);
     }
 }

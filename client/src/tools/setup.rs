@@ -8,7 +8,7 @@ use super::inventory::InstalledFiles;
 use super::journal::{restore_from_journal, write_rollback_journal};
 use super::machine::Machine;
 use super::plan::ToolSetupPlan;
-use super::report::{BypassReason, ReportLineKind, SetupReport};
+use super::report::{BypassReason, NO_SYSTEMD_REASON, ReportLineKind, SetupReport, UNINSTALLED_REASON};
 use super::verify::ProxyUnderTest;
 use super::{ALL_GROUP, DEFAULT_GROUP, SUPPORTED_TOOLS, Tool, units};
 
@@ -121,8 +121,8 @@ impl SetupRun<'_> {
     /// else's file or edit a protected file, or write to a directory that a user controls.
     fn plan_and_check_preconditions(&self, tool: &dyn Tool) -> Result<ToolSetupPlan> {
         let machine = self.machine;
-        ensure!(tool.is_installed(machine), "the tool is no longer installed");
-        ensure!(units::is_systemd_installed(machine), "the local proxy requires systemd");
+        ensure!(tool.is_installed(machine), UNINSTALLED_REASON);
+        ensure!(units::is_systemd_installed(machine), NO_SYSTEMD_REASON);
         let plan = tool.plan(machine)?;
         let own_paths: Vec<&str> = plan.files.keys().map(String::as_str).collect();
         for path in plan.files.keys().chain(units::files_shared_between_tools(machine, &own_paths, &[]).keys()) {
