@@ -258,6 +258,7 @@ fn latest_report_of_a_bypass_is_shown_on_every_node_and_survives_a_restart() {
         {
             assert!(text.contains("proxy or firewall blocks") && text.contains("no_proxy"), "{text}");
         }
+        assert!(page_text(node, "/-/").contains("has a repository that bypasses the cache"));
         assert!(page_text(node, "/-/metrics").contains("imirror_site_clients_bypassing{reason=\"proxy\"} 1\n"));
     }
     assert_eq!(report(&site[1], "cached=2&excluded=1&private=1"), 200);

@@ -181,8 +181,8 @@ impl Status {
             let mut affected = clients.iter().filter(|(_, client)| client.bypasses_because_of(reason));
             let Some((_, first)) = affected.next() else { continue };
             let summary = match affected.count() {
-                0 => format!("{} bypasses the cache", first.display_name()),
-                others => format!("{} and {others} more bypass the cache", first.display_name()),
+                0 => format!("{} has a repository that bypasses the cache", first.display_name()),
+                others => format!("{} and {others} more have repositories that bypass the cache", first.display_name()),
             };
             problems.push(
                 Problem::new(ProblemKind::Bypass, &first.name, summary, reason.remedy).because(reason.description),
