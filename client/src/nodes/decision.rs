@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use imirror_common::node_list::{ListedNode, NodeList, VerifiedNodeList};
 use imirror_common::site_key::SiteKey;
-use imirror_common::sort::SharedSort;
 
 use super::network::LocalNetwork;
 use super::order;
@@ -246,7 +245,7 @@ impl<'a> NodeSearchSnapshot<'a> {
     ) -> NodeSearchStep<'a> {
         let in_zone = nearest.list.nodes.iter().filter(|node| node.zone == nearest.node.zone);
         let mut order = order::order_nodes_by_weight(in_zone.collect(), self.load_balancing_hash(nearest.list));
-        order.order_by_key(|node| !self.network.is_own_address(node.address.ip()));
+        order.sort_by_key(|node| !self.network.is_own_address(node.address.ip()));
         for (index, node) in order.iter().enumerate() {
             let responses = candidates.iter().filter(|candidate| candidate.node.id == node.id);
             let step = match responses
@@ -273,7 +272,7 @@ impl<'a> NodeSearchSnapshot<'a> {
     pub(super) fn addresses_in_probe_order(&self, list: &NodeList) -> Vec<SocketAddr> {
         let zones = self.zones_by_likely_distance(list).into_iter();
         let mut nodes: Vec<_> = zones.flat_map(|zone| zone.into_iter().enumerate()).collect();
-        nodes.order_by_key(|(rank, _)| *rank);
+        nodes.sort_by_key(|(rank, _)| *rank);
         nodes.into_iter().map(|(_, node)| node.address).collect()
     }
 
@@ -281,7 +280,7 @@ impl<'a> NodeSearchSnapshot<'a> {
     /// round-trip time was never measured come first, so that a few searches measure all zones of even a large site.
     fn zones_by_likely_distance<'list>(&self, list: &'list NodeList) -> Vec<Vec<&'list ListedNode>> {
         let mut zones = order::group_nodes_by_zone(&list.nodes, self.load_balancing_hash(list));
-        zones.order_by_key(|zone| {
+        zones.sort_by_cached_key(|zone| {
             let round_trip = zone.iter().filter_map(|node| self.history.round_trip(node.address)).min();
             let address_distance = zone.iter().map(|node| order::ip_xor_distance(node.address.ip(), list.client)).min();
             (round_trip.unwrap_or_default(), address_distance)

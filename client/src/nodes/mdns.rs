@@ -9,7 +9,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::time::Duration;
 
 use if_addrs::Interface;
-use imirror_common::sort::SharedSort;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 use socket2::{Domain, Socket, Type};
@@ -38,7 +37,7 @@ pub(super) fn send_query() -> Vec<UdpSocket> {
     let query = query.build_bytes_vec().unwrap_or_default();
     let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     interfaces.retain(|interface| !interface.is_loopback() && !interface.is_link_local() && !interface.is_p2p());
-    interfaces.order_by_key(|interface| (interface.index, interface.ip().is_ipv6()));
+    interfaces.sort_by_key(|interface| (interface.index, interface.ip().is_ipv6()));
     interfaces.dedup_by_key(|interface| (interface.index, interface.ip().is_ipv6()));
     let sockets = interfaces.iter().flat_map(|interface| {
         [bind_random_port(interface), bind_mdns_port(interface)].map(|socket| send_to_group(socket?, interface, &query))

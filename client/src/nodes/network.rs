@@ -5,7 +5,6 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
 use if_addrs::{IfAddr, Interface};
-use imirror_common::sort::SharedSort;
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
@@ -56,7 +55,7 @@ impl LocalNetwork {
         let addresses = self.addresses.iter().filter(|address| address.addr().is_ipv4() || self.gateway.is_none());
         let subnets = addresses.map(|address| address.trunc().to_string());
         let mut properties: Vec<String> = subnets.chain(self.tunnels.clone()).chain(self.gateway.clone()).collect();
-        properties.order_by(Ord::cmp);
+        properties.sort();
         properties.dedup();
         format!("{:016x}", hash_to_u64(&properties.join(" ")))
     }

@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
-use imirror_common::sort::SharedSort;
 
 use super::inventory::{FILE_LIST_PATH, InstalledFiles};
 use super::journal::FileChange;
@@ -135,7 +134,7 @@ impl FileChangeSet {
                 change_set.add_owned_file_change(machine, path.to_owned(), None)?;
             }
         }
-        change_set.changes.order_by_key(|change| {
+        change_set.changes.sort_by_key(|change| {
             match SUPPORTED_TOOLS.iter().any(|tool| tool.dependent_file() == Some(&change.path)) {
                 true if change.after.is_none() => Ordering::Less,
                 true => Ordering::Greater,

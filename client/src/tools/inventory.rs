@@ -4,8 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use imirror_common::sort::SharedSort;
-
 pub(super) const FILE_LIST_PATH: &str = "/usr/local/lib/imirror/files";
 
 /// The first word of the lines that belong to no single package manager or tool.
@@ -71,7 +69,7 @@ impl fmt::Display for InstalledFiles {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut lines: Vec<_> = self.directories.iter().map(|directory| (SHARED_OWNER, directory)).collect();
         lines.extend(self.entries.iter().flat_map(|(owner, rests)| rests.iter().map(|rest| (owner.as_str(), rest))));
-        lines.order_by_key(|(owner, _)| *owner);
+        lines.sort_by_key(|(owner, _)| *owner);
         lines.iter().try_for_each(|(owner, rest)| writeln!(formatter, "{owner} {rest}"))
     }
 }

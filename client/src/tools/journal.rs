@@ -3,7 +3,6 @@
 //! journal after a failed test, after Ctrl-C, and in the first run after a crash.
 
 use anyhow::{Context, Result};
-use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use super::inventory::FILE_LIST_PATH;
@@ -32,7 +31,7 @@ struct RollbackJournal {
 pub(super) fn write_rollback_journal(machine: &Machine, changes: Vec<FileChange>) -> Result<()> {
     let directories = changes.iter().flat_map(|change| machine.missing_directories(&change.path));
     let mut created_directories: Vec<String> = directories.map(str::to_owned).collect();
-    created_directories.order_by(Ord::cmp);
+    created_directories.sort();
     created_directories.dedup();
     let text = serde_json::to_string(&RollbackJournal { changes, created_directories })?;
     machine.replace_or_delete(ROLLBACK_JOURNAL_PATH, Some(&FileOrSymlink::File { text, mode: 0o600 }))

@@ -8,7 +8,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, sym
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use imirror_common::sort::SharedSort;
 use rustix::fs::{Access, XattrFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -127,7 +126,7 @@ impl<'a> Machine<'a> {
         for component in pattern.split('/').filter(|component| !component.is_empty()) {
             paths = paths.iter().flat_map(|directory| self.glob_in_directory(directory, component)).collect();
         }
-        paths.order_by(Ord::cmp);
+        paths.sort();
         paths
     }
 

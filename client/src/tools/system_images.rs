@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
-use imirror_common::sort::SharedSort;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::PROXY_ADDRESS;
@@ -110,7 +109,7 @@ fn read_settings_of_repository(machine: &Machine, paths: &[String], repository: 
             scopes.extend(applies.then_some((scope, settings)));
         }
     }
-    scopes.order_by_key(|(scope, _)| std::cmp::Reverse(scope.trim_start_matches('*').len()));
+    scopes.sort_by_key(|(scope, _)| std::cmp::Reverse(scope.trim_start_matches('*').len()));
     Ok(scopes.into_iter().map(|(_, settings)| settings).collect())
 }
 

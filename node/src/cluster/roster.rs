@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use imirror_common::sort::SharedSort;
 use imirror_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -204,7 +203,7 @@ impl Roster {
         };
         let down = self.records.values().filter(|it| !self.members.contains(&it.node) && !it.is_removed());
         let mut down: Vec<_> = down.filter(|it| !it.profile.is_workstation).map(describe).collect();
-        down.order_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+        down.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         down
     }
 

@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use imirror_common::sort::SharedSort;
-
 use super::raw::RawSettings;
 use super::surroundings::drop_in_files;
 use super::{Config, ThroughPeers};
@@ -17,7 +15,7 @@ const BACKUP_FILE_SUFFIXES: [&str; 10] =
 pub(super) fn ignored_drop_in_warnings(dir: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(dir.join("conf.d")).into_iter().flatten().flatten();
     let mut paths: Vec<_> = entries.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
-    paths.order_by(Ord::cmp);
+    paths.sort();
     let warning = |path: &Path| {
         let name = path.file_name()?.to_string_lossy();
         let is_intended = name.ends_with(".toml")

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use imirror_common::proxy_url::proxy_variable_text;
-use imirror_common::sort::SharedSort;
 
 /// The file in the configuration directory with the settings that a server has copied from its site.
 pub(super) const COPIED_SETTINGS_FILE: &str = "conf.d/00-from-site.toml";
@@ -101,7 +100,7 @@ impl ProcessEnvironment {
 fn config_files_in(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<_> =
         std::iter::once(dir.join("imirror.toml")).chain(drop_in_files(dir)).filter(|path| path.exists()).collect();
-    files.order_by_key(|path| !path.ends_with(COPIED_SETTINGS_FILE));
+    files.sort_by_key(|path| !path.ends_with(COPIED_SETTINGS_FILE));
     files
 }
 
@@ -110,7 +109,7 @@ pub(super) fn drop_in_files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir.join("conf.d"));
     let mut drop_ins: Vec<PathBuf> = entries.map(|all| all.flatten().map(|e| e.path()).collect()).unwrap_or_default();
     drop_ins.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
-    drop_ins.order_by(Ord::cmp);
+    drop_ins.sort();
     drop_ins
 }
 

@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{HeaderValue, Method, StatusCode};
-use imirror_common::sort::SharedSort;
 use imirror_protocol::download::timeouts;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -288,7 +287,7 @@ fn missing_ranges(reused: &[ReusedRange], within: Range<u64>, costs: RequestCost
     let gaps: Vec<Range<u64>> = gaps.filter(|gap| !gap.is_empty()).collect();
     let mut splits: Vec<usize> = (1..gaps.len()).collect();
     let saved_bytes = |at: &usize| gaps[*at].start - gaps[at - 1].end;
-    splits.order_by_key(|at| std::cmp::Reverse(saved_bytes(at)));
+    splits.sort_by_key(|at| std::cmp::Reverse(saved_bytes(at)));
     let in_first_request = splits.len().min(costs.ranges_per_request - 1);
     let further_requests =
         splits[in_first_request..].chunks(costs.ranges_per_request).take(costs.requests_max.saturating_sub(1));

@@ -5,7 +5,6 @@ use std::env::consts::ARCH;
 use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode};
-use imirror_common::sort::SharedSort;
 
 use super::plan::is_repository_in_use;
 use super::{METADATA_REVALIDATION_AGE_MAX, Prefetcher};
@@ -114,7 +113,7 @@ impl Prefetcher {
             return family.guess_current_releases(dir, self.0.clock.now());
         };
         dirs.retain(|dir| family.is_release_dir_name(dir));
-        dirs.order_by(|a, b| family.compare_versions(b, a));
+        dirs.sort_by(|a, b| family.compare_versions(b, a));
         dirs.truncate(RELEASES_PROBED_MAX);
         dirs
     }

@@ -27,7 +27,6 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use imirror_common::sort::SharedSort;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
@@ -300,7 +299,7 @@ impl GenerationsState {
         under_base.chain(self.repositories_listing_url_above_base(url)).find_map(|(dir, from_base, top_levels)| {
             let path = format!("{from_base}{}", normalise_path(&percent_decode(&url.as_str()[dir.len()..])?));
             let mut top_levels: Vec<_> = top_levels.iter().collect();
-            top_levels.order_by_key(|(_, top_level)| {
+            top_levels.sort_by_key(|(_, top_level)| {
                 std::cmp::Reverse(top_level.generations.first().and_then(|g| g.listing.published))
             });
             let results = top_levels.into_iter().filter_map(|(url, top_level)| {

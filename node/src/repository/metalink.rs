@@ -1,7 +1,6 @@
 //! Parses mirror lists: metalinks (version 3.0 or RFC 5854) and plain lists with one base URL per line. A metalink also
 //! contains the digests of the repository's `repomd.xml`. This module does no I/O.
 
-use imirror_common::sort::SharedSort;
 use quick_xml::Reader;
 use quick_xml::XmlVersion::Explicit1_0;
 use quick_xml::events::{BytesStart, Event};
@@ -71,7 +70,7 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
         true => {
             let mut found = parse_ranked_mirror_urls(text)?;
             // The sort is stable, so mirrors of equal rank keep their order in the document.
-            found.order_by_key(|(rank, _)| *rank);
+            found.sort_by_key(|(rank, _)| *rank);
             found
                 .into_iter()
                 .filter_map(|(_, url)| parse_mirror_base_url(url.trim().strip_suffix(REPOMD_PATH)?))

@@ -6,7 +6,6 @@ mod local;
 use std::time::Duration;
 
 use imirror_common::privacy::redact_login;
-use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use super::FileSearch;
@@ -138,10 +137,10 @@ fn merge_histories(
 /// Sorts each file's requests and log events newest first, and the files by their most recent request.
 fn sort_histories(files: &mut [FileRequestHistory]) {
     for file in &mut *files {
-        file.requests.order_by_key(|request| std::cmp::Reverse(request.at));
-        file.reasons.order_by_key(|reason| std::cmp::Reverse(reason.at));
+        file.requests.sort_by_key(|request| std::cmp::Reverse(request.at));
+        file.reasons.sort_by_key(|reason| std::cmp::Reverse(reason.at));
     }
-    files.order_by_key(|file| {
+    files.sort_by_cached_key(|file| {
         (std::cmp::Reverse(file.requests.first().map(|request| request.at)), std::cmp::Reverse(file.url.clone()))
     });
 }

@@ -9,7 +9,6 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use imirror_common::node_list::{HOST_NAME_HEADER, machine_id_of_token};
-use imirror_common::sort::SharedSort;
 
 use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
@@ -292,7 +291,7 @@ impl ClientService {
         let resolved = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
-            mirrors.order_by_key(|mirror| self.proxy.components().upstreams.known_outage_error(mirror).is_some());
+            mirrors.sort_by_cached_key(|mirror| self.proxy.components().upstreams.known_outage_error(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }

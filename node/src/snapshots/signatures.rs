@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use http::{Method, StatusCode};
-use imirror_common::sort::SharedSort;
 
 use super::{ClientConnection, RepositorySnapshots};
 use crate::content::{KeyHash, Url, is_same_origin};
@@ -219,7 +218,7 @@ impl RepositorySnapshots {
         // Other mirrors may have another version of the metadata, so try its supplier first.
         let mirrors = metadata_urls(&fetch);
         if let Some(supplier) = metadata.as_ref().and_then(|metadata| find_supplier(&metadata.head.headers, &mirrors)) {
-            fetch.sources.order_by_key(|source| !source.as_str().starts_with(supplier.as_str()));
+            fetch.sources.sort_by_key(|source| !source.as_str().starts_with(supplier.as_str()));
         }
         let (outcome, has_joined) = self.fetch(fetch.clone()).await;
         let candidate = match &outcome {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use imirror_common::sort::SharedSort;
 use serde::Serialize;
 
 use crate::config::ClientAddressForwarding;
@@ -83,7 +82,7 @@ pub fn generate_snippet(status: &Status, options: SnippetOptions) -> Result<Snip
     // Keep nodes that are temporarily unreachable in the `cache_peer` list. Squid itself detects when a peer is down.
     let serving = status.site.nodes.iter().filter(|node| node.state != "draining" && !node.details.is_workstation);
     let mut nodes: Vec<CachePeer> = serving.filter_map(cache_peer).collect();
-    nodes.order_by(|a, b| a.peer_name.cmp(&b.peer_name));
+    nodes.sort_by(|a, b| a.peer_name.cmp(&b.peer_name));
     let hosts = repository_hosts(status);
     if nodes.is_empty() {
         return Err("no node is available because all nodes of the site are being drained".into());

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use imirror_common::sort::SharedSort;
 use imirror_protocol::{MemberStatus, NodeId};
 use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
@@ -118,7 +117,7 @@ impl SiteStatistics {
     pub(super) fn random_peers(&self, count: usize) -> Vec<MemberStatus> {
         let mut members = self.site.status().members;
         members.retain(|member| member.connected);
-        members.order_by_key(|_| entropy::random_bytes());
+        members.sort_by_cached_key(|_| entropy::random_bytes());
         members.truncate(count);
         members
     }

@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::LazyLock;
 
-use imirror_common::sort::SharedSort;
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -52,7 +51,7 @@ pub fn recent_log_events_for_urls(url_matches: impl Fn(&str) -> bool) -> Vec<Url
     for list in [&RECENT_URL_LOG_EVENTS, &RECENT_DOWNLOAD_SOURCE_EVENTS] {
         reasons.extend(list.lock().iter().filter(|reason| url_matches(&reason.url)).cloned());
     }
-    reasons.order_by_key(|reason| std::cmp::Reverse(reason.at));
+    reasons.sort_by_key(|reason| std::cmp::Reverse(reason.at));
     reasons
 }
 

@@ -5,7 +5,6 @@ use std::hash::Hash;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use imirror_common::sort::SharedSort;
 use parking_lot::Mutex;
 
 use super::Outcome;
@@ -279,7 +278,7 @@ impl UsageStatistics {
         let mut clients =
             highest_priority_entries(&tables.clients, limit, |address, entry| tables.describe_client(address, entry));
         clients.extend(highest_priority_entries(&tables.displaced, limit, |_, (client, _)| client.clone()));
-        clients.order_by_key(|client| std::cmp::Reverse(client.last_seen));
+        clients.sort_by_key(|client| std::cmp::Reverse(client.last_seen));
         clients.truncate(limit);
         clients
     }
@@ -293,7 +292,7 @@ impl UsageStatistics {
         let address_of = |client: &ClientStatistics| client.name.parse::<IpAddr>().ok();
         let displaced = tables.displaced.values().map(|(client, _)| client).filter(|it| address_of(it) > after);
         let mut clients: Vec<_> = current.chain(displaced.cloned()).collect();
-        clients.order_by_key(address_of);
+        clients.sort_by_cached_key(address_of);
         clients.truncate(limit);
         clients
     }

@@ -7,7 +7,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::HeaderMap;
-use imirror_common::sort::SharedSort;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
@@ -180,7 +179,7 @@ impl Connector {
                 Err(reason) => refusal = Some(reason),
             }
         }
-        permitted.order_by_key(|address| self.records.get(&address_health_key(host, *address)).is_some());
+        permitted.sort_by_cached_key(|address| self.records.get(&address_health_key(host, *address)).is_some());
         match refusal {
             Some(reason) if permitted.is_empty() => Err(Fault::forbidden(reason)),
             _ => dial_before_deadline(host, &permitted, deadline)
@@ -269,7 +268,7 @@ impl Connector {
 /// The proxy's access rules may allow only that address, and reject this node when it connects over the other IP
 /// family.
 pub(super) fn prefer_own_ip_family(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
-    addresses.order_by_key(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4()));
+    addresses.sort_by_key(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4()));
 }
 
 /// Returns the key under which failures of one IP address of a host are recorded. The key includes the host name, so

@@ -17,5 +17,4 @@ pub mod proxy_url;
 pub mod redirect;
 pub mod registry;
 pub mod site_key;
-pub mod sort;
 pub mod url;

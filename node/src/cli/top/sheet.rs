@@ -4,8 +4,6 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use imirror_common::sort::SharedSort;
-
 use super::model::{Panel, PanelState, StatusSnapshot};
 use crate::cli::screen::{format_bytes, format_duration};
 use crate::family::display_name;
@@ -106,7 +104,7 @@ impl PanelTable {
     pub(super) fn sorted(mut self, state: PanelState) -> Self {
         if let Some(column) = state.sort {
             // The sort is stable, so rows with equal keys keep their default order.
-            self.rows.order_by(|a, b| compare_cells(&a.cells[column], &b.cells[column]));
+            self.rows.sort_by(|a, b| compare_cells(&a.cells[column], &b.cells[column]));
         }
         if state.is_reversed {
             self.rows.reverse();
@@ -166,7 +164,7 @@ fn compare_cells(a: &Cell, b: &Cell) -> Ordering {
 fn node_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let own = &snapshot.status.node.id;
     let mut members: Vec<_> = snapshot.status.site.nodes.iter().collect();
-    members.order_by_key(|node| (node.id != *own, &node.name));
+    members.sort_by_key(|node| (node.id != *own, &node.name));
     let line = |node: &&crate::telemetry::status::SiteMemberStatus| {
         let is_own = node.id == *own;
         let severity = match node.state.as_str() {

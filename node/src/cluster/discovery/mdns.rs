@@ -7,7 +7,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use imirror_common::sort::SharedSort;
 use imirror_protocol::NodeId;
 use mdns_sd::{
     Error, IfKind, IfPredicate, MDNS_PORT, Receiver, ResolvedService, ScopedIp, ServiceDaemon, ServiceEvent,
@@ -342,7 +341,7 @@ fn service_addresses(service: &ResolvedService) -> Vec<SocketAddr> {
     let mut addresses: Vec<SocketAddr> =
         service.addresses.iter().filter_map(|ip| dialable_address(ip, service.port)).collect();
     // The addresses come from a set, so sort them to get a stable order.
-    addresses.order_by_key(|address| (is_link_local(address), *address));
+    addresses.sort_by_key(|address| (is_link_local(address), *address));
     addresses.truncate(ADDRESSES_PER_NODE_MAX);
     addresses
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use imirror_common::sort::SharedSort;
 use imirror_protocol::{ConnectionId, Input, NodeId};
 use quinn::Endpoint;
 use tokio::sync::{mpsc, watch};
@@ -209,7 +208,7 @@ impl Site {
             .filter_map(|member| Some((member.node, member.address?)))
             .collect();
         // Only the first addresses are saved, and a server is more likely than a workstation to be up next time.
-        connected.order_by_key(|(node, _)| self.0.lock_state().cluster.is_workstation(*node));
+        connected.sort_by_cached_key(|(node, _)| self.0.lock_state().cluster.is_workstation(*node));
         let mut last_peer_addresses = self.0.last_peer_addresses.lock();
         if last_peer_addresses.len() >= REMEMBERED_PEER_ADDRESSES_MAX {
             last_peer_addresses.clear();

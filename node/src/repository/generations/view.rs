@@ -6,8 +6,6 @@ use std::env::consts::ARCH;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use imirror_common::sort::SharedSort;
-
 use super::state::{MetadataGeneration, TopLevelMetadata, index_name_from_digest};
 use super::{ContentId, ListedFile, MetadataGenerations};
 use crate::content::Url;
@@ -134,7 +132,7 @@ impl MetadataGenerations {
             Some(smallest_indexes_for_arch(format, arch, unparsed).into_iter().map(with_rank).collect::<Vec<_>>())
         });
         let mut indexes = indexes.unwrap_or_default().concat();
-        indexes.order_by_key(|(rank, _)| *rank);
+        indexes.sort_by_key(|(rank, _)| *rank);
         indexes.into_iter().map(|(_, index)| index).collect()
     }
 
@@ -187,7 +185,7 @@ pub fn smallest_indexes_for_arch(
     mut indexes: Vec<ListedFile>,
 ) -> Vec<ListedFile> {
     indexes.retain(|index| format.is_index_used_by_arch(arch, index.url.path()));
-    indexes.order_by_key(|index| (dir_of(index).to_owned(), index.checksum.size.unwrap_or(u64::MAX)));
+    indexes.sort_by_cached_key(|index| (dir_of(index).to_owned(), index.checksum.size.unwrap_or(u64::MAX)));
     indexes.dedup_by(|a, b| dir_of(a) == dir_of(b));
     indexes
 }

@@ -3,8 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use imirror_common::sort::SharedSort;
-
 use super::FileRequestHistory;
 use crate::content::Url;
 use crate::family::{SearchPattern, classify_url, package_name_from_path};
@@ -148,7 +146,7 @@ impl LocalSearch<'_> {
                 let packages = (0..catalogue.len()).filter_map(|index| catalogue.package_summary(index));
                 let packages = packages.filter(|package| is_match(&format!("{base}/{}", package.path)));
                 let mut packages: Vec<_> = packages.take(MATCHING_URLS_MAX).collect();
-                packages.order_by(|a, b| catalogue.metadata_format().compare_versions(b.version, a.version));
+                packages.sort_by(|a, b| catalogue.metadata_format().compare_versions(b.version, a.version));
                 let mut names = BTreeSet::new();
                 packages.retain(|package| names.insert(package_name_from_path(package.path)));
                 found.extend(packages.iter().filter_map(|package| package_request_url(&view.base, package.path)));

@@ -3,8 +3,6 @@
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
 
-use imirror_common::sort::SharedSort;
-
 use crate::content::Url;
 use crate::repository::metalink::{RepomdVersion, RepomdVersions};
 
@@ -23,7 +21,7 @@ pub(super) fn reachable_nodes(nodes: &[Option<SocketAddr>], own_address: &str, c
         };
         ranked.extend(listed.filter(|(_, node)| ranked.iter().all(|(_, known)| known != node)));
     }
-    ranked.order_by_key(|(last, _)| *last);
+    ranked.sort_by_key(|(last, _)| *last);
     ranked.into_iter().map(|(_, node)| node).take(LISTED_NODES_MAX).collect()
 }
 

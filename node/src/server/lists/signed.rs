@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use imirror_common::node_list::{ListedNode, NODES_PER_LIST_MAX, NodeList, NodeListRequest};
-use imirror_common::sort::SharedSort;
 use imirror_protocol::{NodeId, NodeNetworkInfo};
 use ipnet::IpNet;
 
@@ -113,9 +112,9 @@ fn truncate_node_list(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
         ((node.id != own_id, !is_first, Some(&node.zone) != own_zone.as_ref(), *rank_in_zone), node)
     };
     let mut ranked: Vec<_> = nodes.into_iter().map(rank).collect();
-    ranked.order_by_key(|(rank, _)| *rank);
+    ranked.sort_by_key(|(rank, _)| *rank);
     let mut nodes: Vec<ListedNode> = ranked.into_iter().take(NODES_PER_LIST_MAX).map(|(_, node)| node).collect();
-    nodes.order_by(|one, other| one.id.cmp(&other.id));
+    nodes.sort_by(|one, other| one.id.cmp(&other.id));
     nodes
 }
 

@@ -10,7 +10,6 @@ mod site;
 
 use std::time::Duration;
 
-use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use super::status::TrafficSinceStart;
@@ -233,7 +232,7 @@ impl TrafficHistory {
             .intervals_starting_within(from..=now.unix_seconds())
             .map(|(at, s)| (Timestamp(at * 1000), *s))
             .collect();
-        found.order_by_key(|(at, _)| std::cmp::Reverse(*at));
+        found.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
         found
     }
 

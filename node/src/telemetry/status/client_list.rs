@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -97,7 +96,7 @@ pub struct RemovedClient {
 
 /// Sums the statistics that the named nodes have of each machine, for [`Status::site_clients`].
 pub(super) fn sum_by_machine<'a>(mut parts: Vec<(&'a str, &ClientStatistics)>) -> Vec<(&'a str, ClientStatistics)> {
-    parts.order_by_key(|&(_, it)| (std::cmp::Reverse(it.last_seen), &it.name));
+    parts.sort_by_key(|&(_, it)| (std::cmp::Reverse(it.last_seen), &it.name));
     // A node of an earlier version knows only the address, which counts as the machine that was last seen there.
     let machines: HashMap<_, _> =
         parts.iter().rev().filter_map(|&(_, it)| Some((&it.name, it.machine_id.as_ref()?))).collect();
@@ -195,22 +194,23 @@ impl ClientQuery {
     fn sort(&self, clients: &mut [(&str, ClientStatistics)]) {
         use std::cmp::Reverse;
         match self.sort {
-            ClientSortOrder::Name => clients
-                .order_by_key(|(_, it)| (it.host_name.is_none(), it.host_name.clone(), it.name.parse::<IpAddr>().ok())),
-            ClientSortOrder::Requests => clients.order_by_key(|(_, it)| Reverse(it.requests)),
-            ClientSortOrder::Received => clients.order_by_key(|(_, it)| Reverse(it.bytes)),
-            ClientSortOrder::Saved => clients.order_by_key(|(_, it)| Reverse(it.bytes_saved)),
+            ClientSortOrder::Name => clients.sort_by_cached_key(|(_, it)| {
+                (it.host_name.is_none(), it.host_name.clone(), it.name.parse::<IpAddr>().ok())
+            }),
+            ClientSortOrder::Requests => clients.sort_by_key(|(_, it)| Reverse(it.requests)),
+            ClientSortOrder::Received => clients.sort_by_key(|(_, it)| Reverse(it.bytes)),
+            ClientSortOrder::Saved => clients.sort_by_key(|(_, it)| Reverse(it.bytes_saved)),
             ClientSortOrder::ShareSaved => {
                 clients
-                    .order_by_key(|(_, it)| Reverse(u128::from(it.bytes_saved) * 10_000 / u128::from(it.bytes.max(1))));
+                    .sort_by_key(|(_, it)| Reverse(u128::from(it.bytes_saved) * 10_000 / u128::from(it.bytes.max(1))));
             }
             ClientSortOrder::LastSeen => {}
-            ClientSortOrder::System => clients.order_by_key(|(_, it)| (it.system.is_none(), it.system.clone())),
-            ClientSortOrder::Setup => clients.order_by_key(|(_, it)| Reverse(it.follows_site)),
+            ClientSortOrder::System => clients.sort_by_cached_key(|(_, it)| (it.system.is_none(), it.system.clone())),
+            ClientSortOrder::Setup => clients.sort_by_key(|(_, it)| Reverse(it.follows_site)),
             ClientSortOrder::Version => {
-                clients.order_by_key(|(_, it)| Reverse(it.client_version.as_deref().map(version_numbers)));
+                clients.sort_by_cached_key(|(_, it)| Reverse(it.client_version.as_deref().map(version_numbers)));
             }
-            ClientSortOrder::Node => clients.order_by_key(|(node, _)| *node),
+            ClientSortOrder::Node => clients.sort_by_key(|(node, _)| *node),
         }
         if self.reverse {
             clients.reverse();

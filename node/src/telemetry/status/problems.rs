@@ -3,8 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use imirror_common::sort::SharedSort;
-
 use super::{BYPASS_REASONS, ClientError, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::{quote_for_shell, shorten_for_display};
@@ -135,7 +133,7 @@ impl Status {
             .extend(self.peer_status_reports().flat_map(|(node, it)| problems_of_node(node, &it.health, &it.settings)));
         problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
         problems.extend(self.bypass_problems());
-        problems.order_by_key(|problem| problem.kind);
+        problems.sort_by_key(|problem| problem.kind);
         problems
     }
 

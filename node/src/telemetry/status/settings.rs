@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use super::{Problem, ProblemKind, Status};
@@ -133,7 +132,7 @@ impl Status {
                 Some(Server { name, address, values: settings.fingerprints.as_ref()?, settings })
             })
             .collect();
-        servers.order_by_key(|Server { name, values, settings, .. }| {
+        servers.sort_by_key(|Server { name, values, settings, .. }| {
             let shared_keys = values.keys().filter(|key| !is_covered_by(key, &settings.own)).count();
             (settings.copy.is_some(), std::cmp::Reverse(shared_keys), settings.own.len(), *name)
         });

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use imirror_common::sort::SharedSort;
 use serde::{Deserialize, Serialize};
 
 use super::client_list::sum_by_machine;
@@ -98,7 +97,7 @@ impl UpstreamServerTraffic {
             sums.entry(&server.name).and_modify(add).or_insert_with(|| server.clone());
         }
         let mut sums: Vec<Self> = sums.into_values().collect();
-        sums.order_by_key(|server| std::cmp::Reverse(server.bytes));
+        sums.sort_by_key(|server| std::cmp::Reverse(server.bytes));
         sums.truncate(MERGED_UPSTREAM_SERVERS_MAX);
         sums
     }
@@ -205,7 +204,7 @@ impl Status {
         let others =
             self.peer_status_reports().flat_map(|(name, it)| it.errors.iter().map(move |failure| (name, failure)));
         let mut all: Vec<_> = own.chain(others).collect();
-        all.order_by_key(|(_, failure)| std::cmp::Reverse(failure.at));
+        all.sort_by_key(|(_, failure)| std::cmp::Reverse(failure.at));
         all
     }
 
@@ -287,7 +286,7 @@ impl Status {
             .peer_status_reports()
             .flat_map(|(name, it)| it.recent_requests.iter().map(move |request| (name, request)));
         let mut all: Vec<_> = own.chain(others).collect();
-        all.order_by_key(|(_, request)| std::cmp::Reverse(request.at));
+        all.sort_by_key(|(_, request)| std::cmp::Reverse(request.at));
         all
     }
 
@@ -314,7 +313,7 @@ impl Status {
                 None => self.popular.push(reported.clone()),
             }
         }
-        self.popular.order_by(|first, second| second.demand.total_cmp(&first.demand));
+        self.popular.sort_by(|first, second| second.demand.total_cmp(&first.demand));
         self.popular.truncate(count_max);
     }
 

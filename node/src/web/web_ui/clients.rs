@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use imirror_common::sort::SharedSort;
-
 use super::Heading::{Plain, Unseen};
 use super::markup::{
     Markup, QueryString, format_bytes, format_count_with_noun, format_number, html, message_to_html_sentence,
@@ -47,7 +45,7 @@ const CLIENT_LIST_COLUMNS: [(ClientSortOrder, Column<'_>); 10] = [
 
 pub(super) fn render_top_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
     let mut clients = snapshot.status.site_clients();
-    clients.order_by_key(|(_, client)| std::cmp::Reverse(client.bytes));
+    clients.sort_by_key(|(_, client)| std::cmp::Reverse(client.bytes));
     let row = |(_, client): &(&str, ClientStatistics)| {
         let name = Cell::from_html(link_to_client(&client.name, client.display_name()));
         vec![name, Cell::formatted_size(client.bytes), Cell::formatted_size(client.bytes_saved)]

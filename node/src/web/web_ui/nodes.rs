@@ -5,8 +5,6 @@ pub(super) mod diagram;
 
 use std::collections::BTreeMap;
 
-use imirror_common::sort::SharedSort;
-
 use super::SiteSnapshot;
 use super::markup::{Markup, format_bytes, html, render_small_print};
 use super::table::Column::{Minor, MinorText, Number, Prose, Text};
@@ -72,7 +70,7 @@ impl<'a> DisplayedNode<'a> {
             }
         });
         let mut all: Vec<Self> = running.chain(down).collect();
-        all.order_by_key(|node| (node.details.zone.as_str(), node.name));
+        all.sort_by_key(|node| (node.details.zone.as_str(), node.name));
         all
     }
 

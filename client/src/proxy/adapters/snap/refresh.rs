@@ -5,7 +5,6 @@
 
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::redirect::is_same_origin;
-use imirror_common::sort::SharedSort;
 use imirror_common::url::Url;
 use serde::Deserialize;
 use serde_json::Value;
@@ -76,7 +75,7 @@ pub(super) fn rewrite_download_urls(body: &[u8], store: &Url, local_base: &str) 
     let mut downloads = downloads_of_public_snaps(serde_json::from_str(text).ok()?);
     // Each URL is a slice of `text`, so its address gives its position.
     let start_of_url = |download: &Download| download.url.get().as_ptr().addr() - text.as_ptr().addr();
-    downloads.order_by_key(start_of_url);
+    downloads.sort_by_key(start_of_url);
     let (mut rewritten, mut position) = (String::new(), 0);
     for download in downloads {
         let Some(file) = download.to_public_file(store) else { continue };

@@ -5,8 +5,6 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use imirror_common::sort::SharedSort;
-
 const DEFAULT_CACHE_DIR: &str = "/var/cache/apt-cacher-ng";
 const DEFAULT_SUPPORT_DIR: &str = "/usr/lib/apt-cacher-ng";
 
@@ -78,7 +76,7 @@ fn matching_files(pattern: &Path) -> Vec<PathBuf> {
         |entry: &fs::DirEntry| entry.file_name().to_str().is_some_and(|it| it.starts_with(start) && it.ends_with(end));
     let mut files: Vec<_> =
         fs::read_dir(dir).into_iter().flatten().flatten().filter(matches).map(|it| it.path()).collect();
-    files.order_by(Ord::cmp);
+    files.sort();
     files
 }
 
