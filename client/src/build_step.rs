@@ -91,7 +91,8 @@ impl ImagePrograms {
         // The step can run as any user.
         let has_shell =
             open("/bin/sh").and_then(fstat).is_ok_and(|it| Mode::from_raw_mode(it.st_mode).contains(Mode::XOTH));
-        let (has_apt, has_dnf_or_apk) = (has("apt-get"), ["apk", "dnf", "dnf5", "microdnf"].into_iter().any(has));
+        let has_apt = has("apt-get");
+        let has_dnf_or_apk = ["apk", "dnf", "dnf5", "microdnf"].into_iter().any(has);
         ensure!(has_shell && (has_apt || has_dnf_or_apk), "the image has no shell or no supported package manager");
         ensure!(!has("imirror-setup"), "the image is set up, and has its own hooks");
         Ok(Self { has_apt, has_dnf_or_apk, has_bash: has("bash") })
@@ -182,7 +183,8 @@ fn with_functions(mut arguments: Vec<String>) -> Vec<String> {
 
 /// Returns COMMANDS if the arguments are those of a shell, such as `bash -euo pipefail -c COMMANDS`.
 fn shell_command_text(arguments: &mut [String]) -> Option<&mut String> {
-    let (mut rest, mut has_command_option) = (arguments.iter_mut(), false);
+    let mut rest = arguments.iter_mut();
+    let mut has_command_option = false;
     ["sh", "ash", "bash", "dash"].contains(&rest.next()?.rsplit('/').next()?).then_some(())?;
     loop {
         let argument = rest.next()?;

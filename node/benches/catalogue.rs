@@ -21,7 +21,8 @@ const PACKAGE_COUNT: usize = 60_000;
 
 fn main() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (gz, zst) = (dir.path().join("primary.xml.gz"), dir.path().join("primary.xml.zst"));
+    let gz = dir.path().join("primary.xml.gz");
+    let zst = dir.path().join("primary.xml.zst");
     let mut encoder = flate2::write::GzEncoder::new(BufWriter::new(File::create(&gz)?), flate2::Compression::default());
     let expanded = write_primary_xml(&mut encoder)?;
     encoder.finish()?.flush()?;
@@ -32,9 +33,11 @@ fn main() -> io::Result<()> {
 
     for index_file in [&gz, &zst] {
         let catalogue = index_file.with_extension("list");
-        let (idle, start) = (reset_peak_memory()?, cpu_seconds());
+        let idle = reset_peak_memory()?;
+        let start = cpu_seconds();
         PackageCatalogue::write(Family::Rpm, File::open(index_file)?, &catalogue)?;
-        let (seconds, peak) = (cpu_seconds() - start, peak_memory_kib()?.saturating_sub(idle));
+        let seconds = cpu_seconds() - start;
+        let peak = peak_memory_kib()?.saturating_sub(idle);
         let length = |path: &Path| path.metadata().map(|metadata| metadata.len() / 1_000_000);
         let name = index_file.file_name().unwrap_or_default().display();
         println!(

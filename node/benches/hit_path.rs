@@ -248,7 +248,8 @@ fn parse_classify_and_hash_url() -> (Url, KeyHash) {
 
 #[divan::bench]
 fn look_up_open_object(bencher: Bencher<'_, '_>) {
-    let (store, key) = (&NODE.proxy.components().store, NODE.key(OBJECT_SIZES[1]));
+    let store = &NODE.proxy.components().store;
+    let key = NODE.key(OBJECT_SIZES[1]);
     bencher.bench(|| store.lookup_open_object(black_box(&key)).unwrap());
 }
 

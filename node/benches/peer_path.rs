@@ -69,7 +69,8 @@ fn main() {
         return serve(dir.path(), arguments[1].parse().unwrap());
     }
     let number = |index: usize, default: u64| arguments.get(index).map_or(default, |text| text.parse().unwrap());
-    let (size, rounds) = (number(0, 1024) << 20, number(1, 5));
+    let size = number(0, 1024) << 20;
+    let rounds = number(1, 5);
     let binary = std::env::current_exe().unwrap();
     let mut command = Command::new(binary);
     command.args([SERVER_MODE_ARGUMENT, &size.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -87,14 +88,16 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
     println!("{} MiB over loopback, with mutual TLS; round 0 is a warm-up", size >> 20);
     for round in 0..=rounds {
         for kind in [STREAM_KIND_RAW, STREAM_KIND_OBJECT] {
-            let (receiver_cpu, sender_cpu, start) = (cpu_time(), server_cpu_time(&connection).await, Instant::now());
+            let receiver_cpu = cpu_time();
+            let sender_cpu = server_cpu_time(&connection).await;
+            let start = Instant::now();
             match kind {
                 STREAM_KIND_RAW => receive_raw(&connection, size).await,
                 _ => receive_object(&connection, size).await,
             }
             let seconds = start.elapsed().as_secs_f64();
-            let (receiver_cpu, sender_cpu) =
-                (cpu_time() - receiver_cpu, server_cpu_time(&connection).await - sender_cpu);
+            let receiver_cpu = cpu_time() - receiver_cpu;
+            let sender_cpu = server_cpu_time(&connection).await - sender_cpu;
             let gb = size as f64 / 1e9;
             println!(
                 "{round} {:8} {:.2} GB/s; CPU seconds per GB: {:.2} to send, {:.2} to receive",
@@ -111,7 +114,9 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
 
 async fn measure_small_object_latency(dir: &Path, connection: &Connection) {
     let (store, _) = create_store(dir, SMALL_OBJECT_BYTES);
-    let (mut raw, mut peer, mut local) = (Vec::new(), Vec::new(), Vec::new());
+    let mut raw = Vec::new();
+    let mut peer = Vec::new();
+    let mut local = Vec::new();
     for _ in 0..REQUEST_COUNT {
         let start = Instant::now();
         server_cpu_time(connection).await;
@@ -139,7 +144,8 @@ async fn open_stream(connection: &Connection, kind: u8) -> Stream {
 
 async fn receive_raw(connection: &Connection, size: u64) {
     let mut stream = open_stream(connection, STREAM_KIND_RAW).await;
-    let (mut buffer, mut received) = (BytesMut::with_capacity(CHUNK_BYTES), 0);
+    let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
+    let mut received = 0;
     while stream.read_buf(&mut buffer).await.unwrap() > 0 {
         received += buffer.len() as u64;
         buffer.clear();
@@ -200,7 +206,8 @@ fn serve(dir: &Path, size: u64) {
 async fn handle_stream(kind: u8, mut stream: Stream, service: PeerTransferService, size: u64) {
     match kind {
         STREAM_KIND_RAW => {
-            let (chunk, mut left) = (vec![7; CHUNK_BYTES], size);
+            let chunk = vec![7; CHUNK_BYTES];
+            let mut left = size;
             while left > 0 {
                 let length = left.min(CHUNK_BYTES as u64);
                 stream.write_all(&chunk[..length as usize]).await.unwrap();
@@ -256,7 +263,8 @@ fn create_peer_service(dir: &Path, size: u64) -> PeerTransferService {
 /// Creates a store that holds one object of `size` bytes.
 fn create_store(directory: &Path, size: u64) -> (Store, Clock) {
     let clock = Clock::system();
-    let (dir, cache_size) = (directory.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
+    let dir = directory.join("cache");
+    let cache_size = CacheSize::Bytes(4 * size + (1 << 30));
     let options = StoreOptions { dir, size: cache_size, memory_size: 16 << 20, open_files: 16, clock: clock.clone() };
     let store = Store::open(options).unwrap();
     store_object_of_size(&store, size);
@@ -265,7 +273,8 @@ fn create_store(directory: &Path, size: u64) -> (Store, Clock) {
 
 fn store_object_of_size(store: &Store, size: u64) {
     let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
-    let (url, total) = (url(size), Some(size));
+    let url = url(size);
+    let total = Some(size);
     let key = url.key_hash();
     let metadata =
         NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest: None, confirmed_at: None };

@@ -37,7 +37,8 @@ fn main() -> Result<()> {
     let dir = dir.path();
     let [main, security] =
         [("main", "Debian"), ("security", "Debian-Security")].map(|(name, label)| copy_index(dir, name, label));
-    let (main, security) = (main?, security?);
+    let main = main?;
+    let security = security?;
     fs::write(dir.join("status"), "")?;
     let desktop = apt_downloads(dir, &["main"], &format!("install {DESKTOP}"))?;
     let image = apt_downloads(dir, &["main"], &format!("install {DISK_IMAGE}"))?;
@@ -85,9 +86,11 @@ fn main() -> Result<()> {
     for (views, popular) in [(&one_release[..], 2000), (&one_release[..], 20_000), (&ten_releases[..], 2000)] {
         let others = all_names.iter().step_by(3).filter(|name| !desktop.contains_key(*name));
         let requests = requested_twice(desktop.keys().chain(others).take(popular));
-        let (idle, start) = (reset_peak_memory()?, cpu_seconds());
+        let idle = reset_peak_memory()?;
+        let start = cpu_seconds();
         let planned = plan(views, &requests);
-        let (seconds, peak) = (cpu_seconds() - start, peak_memory_kib()?.saturating_sub(idle));
+        let seconds = cpu_seconds() - start;
+        let peak = peak_memory_kib()?.saturating_sub(idle);
         println!(
             "{} repositories, {} popular packages: {seconds:.2} s of CPU time, peak memory {:.0} MiB above idle{}",
             views.len(),

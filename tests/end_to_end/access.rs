@@ -98,7 +98,8 @@ struct Servers {
 
 impl Servers {
     fn start() -> Self {
-        let (authority, file) = (CertificateAuthority::default(), tempfile::NamedTempFile::new().unwrap());
+        let authority = CertificateAuthority::default();
+        let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, authority.pem()).unwrap();
         let listen = |host| TcpListener::bind((host, 0)).unwrap();
         let secure = |host| Origin::start_tls_on(listen(host), authority.server_config(host, (2000, 2100)));
@@ -117,7 +118,8 @@ impl Servers {
         let addresses = [(); 2].map(|()| reserve_loopback_port());
         let port = self.plain.address().rsplit(':').next().unwrap();
         let site = [0, 1].map(|index| {
-            let (uplink, repository) = (index == 0, self.of_named_repository.url(""));
+            let uplink = index == 0;
+            let repository = self.of_named_repository.url("");
             let config = format!(
                 "uplink = {uplink}\nthrough_peers = 'everything'\n[clients]\nconnect_ports = [{port}]\n\
                  [repos.lab]\nupstreams = ['{repository}']"
@@ -136,13 +138,15 @@ impl Servers {
     fn check(&self, node: &Node, route: Route, wish: Wish, is_permitted: bool, context: &str) {
         let number = self.files.fetch_add(1, Ordering::Relaxed);
         let body = format!("!<arch>\n{number}").into_bytes();
-        let (digest, probed) = (sha256_hex(&body), (route == Route::Probe).then(Origin::start));
+        let digest = sha256_hex(&body);
+        let probed = (route == Route::Probe).then(Origin::start);
         let path = match (route, wish) {
             (Route::Registry, _) => format!("/v2/lab/image/blobs/sha256:{digest}"),
             (_, Wish::WebPage) => format!("/page{number}.html"),
             _ => format!("/pool/p{number}_1_all.deb"),
         };
-        let (plain, secure) = (self.plain.address(), self.secure.address());
+        let plain = self.plain.address();
+        let secure = self.secure.address();
         let (origin, target) = match (route, &probed) {
             (_, Some(origin)) => (origin, format!("/-/proxy.pac?{}", origin.url(&path))),
             (Route::MirrorUrl, _) => (&self.plain, format!("/{plain}{path}")),
@@ -154,7 +158,8 @@ impl Servers {
             (Route::Proxy | Route::Probe | Route::Node, _) => (&self.plain, self.plain.url(&path)),
         };
         self.plain.put(&format!("/list{number}"), Page::new(self.plain.url("/\n").into_bytes()));
-        let (mut last_server, mut last_path) = (origin, path.clone());
+        let mut last_server = origin;
+        let mut last_path = path.clone();
         if wish == Wish::RedirectedPackage {
             (last_server, last_path) = (&self.redirect_target, format!("/storage/{number}"));
             let redirect = Misbehaviour::MovedTo(last_server.url(&last_path));
@@ -201,8 +206,8 @@ fn every_restriction_holds_on_every_route_on_the_own_server_and_through_another(
         NothingThroughPeers,
     ] {
         let setting = &[restriction.setting()][..];
-        let ([restricted, beside_restricted], [_beside, restricted_without_uplink]) =
-            (servers.start_site([setting, &[]]), servers.start_site([&[], setting]));
+        let [restricted, beside_restricted] = servers.start_site([setting, &[]]);
+        let [_beside, restricted_without_uplink] = servers.start_site([&[], setting]);
         for (node, is_own, is_through_peer) in
             [(&restricted, true, false), (&beside_restricted, false, true), (&restricted_without_uplink, true, true)]
         {
@@ -239,7 +244,8 @@ fn server_without_an_uplink_is_shown_and_raises_no_alarm() {
 fn many_downloads_and_idle_tunnels_through_a_peer_shut_nobody_out() {
     let servers = Servers::start();
     let [_connected, node] = servers.start_site([&[], &[]]);
-    let (address, origin): (SocketAddr, _) = (node.address().parse().unwrap(), &servers.plain);
+    let address: SocketAddr = node.address().parse().unwrap();
+    let origin = &servers.plain;
     origin.put("/large.html", Page::new(vec![1; 1000]).with_misbehaviour(Misbehaviour::StallAt(100)));
     let open = |number: u8| {
         let mut connection = Connection::from_stream(connect_from([127, 0, 1, number % 4 + 1], address));
@@ -290,7 +296,8 @@ fn named_repository_opens_no_other_directory_of_a_host_that_is_not_allowed() {
 fn server_downloads_for_a_workstation_only_what_its_rules_permit() {
     use Restriction::*;
     for (restriction, downloader) in [(None, "lab1"), (OtherHostsOnly, "lab2"), (NothingThroughPeers, "lab2")] {
-        let (origin, addresses) = (Origin::start(), [(); 2].map(|()| reserve_loopback_port()));
+        let origin = Origin::start();
+        let addresses = [(); 2].map(|()| reserve_loopback_port());
         publish_deb_repository(&origin, 3, &[("first", &vec![1; 300_000])]);
         let site = [(0, restriction.setting()), (1, ("IMIRROR_ROLE", "workstation"))].map(|(index, (name, value))| {
             let mut node = configure_site_node(index, &addresses, &[origin.address()], "").with_env_var(name, value);

@@ -135,7 +135,8 @@ fn four_apk_clients_cause_one_upstream_package_download() {
 #[ignore = "needs bsdtar"]
 fn changed_index_is_served_at_once_and_unchanged_index_is_not_downloaded_again() {
     let origin = Origin::start();
-    let (first, second) = ("Mon, 02 Jan 2023 03:04:05 GMT", "Tue, 03 Jan 2023 03:04:05 GMT");
+    let first = "Mon, 02 Jan 2023 03:04:05 GMT";
+    let second = "Tue, 03 Jan 2023 03:04:05 GMT";
     publish_apk_repository(&origin, "1.0-r0", 1, first);
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false] {

@@ -72,7 +72,9 @@ fn start_server(lan: &Lan, authority: &CertificateAuthority) -> Machine {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
-    let (lan, dir, authority) = (Lan::new(2), tempfile::tempdir().unwrap(), CertificateAuthority::default());
+    let lan = Lan::new(2);
+    let dir = tempfile::tempdir().unwrap();
+    let authority = CertificateAuthority::default();
     let internet = lan.internet_host();
     // apt-cacher-ng connects only to the ports that its configuration lists.
     let listen = |port| internet.run_in_network_namespace(|| TcpListener::bind((internet.address(), port)).unwrap());

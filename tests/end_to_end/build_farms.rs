@@ -68,7 +68,8 @@ fn keep_fresh_spares_upstream_only_the_requests_for_released_files() {
 
 #[test]
 fn rate_limit_pauses_the_revalidations_of_the_whole_site() {
-    let (cached, release) = ([JAR, POM, METADATA, TARBALL], "/dists/stable/Release.gpg");
+    let cached = [JAR, POM, METADATA, TARBALL];
+    let release = "/dists/stable/Release.gpg";
     let (origin, site) = start_site(&[&cached[..], &[ASSET, release]].concat(), "");
     origin.put(POM, origin.page(POM).without_validators());
     cached.iter().chain([&release]).for_each(|path| assert_eq!(get_like_maven(&site[0], path).status, 200));

@@ -94,13 +94,17 @@ struct BuildFixture {
 
 impl BuildFixture {
     fn new(builder: &'static str) -> Self {
-        let (lan, authority, key) = (Lan::new(2), CertificateAuthority::default(), SigningKey::new());
+        let lan = Lan::new(2);
+        let authority = CertificateAuthority::default();
+        let key = SigningKey::new();
         let tls = authority.server_config(&lan.internet_host().address().to_string(), (2000, 2100));
         let listener = lan
             .internet_host()
             .run_in_network_namespace(|| std::net::TcpListener::bind((lan.internet_host().address(), 443)).unwrap());
-        let (origin, tree) = (Origin::start_tls_on(listener, tls), TempDir::new().unwrap());
-        let (url, served) = (format!("https://{}", lan.internet_host().address()), tree.path().join("repo"));
+        let origin = Origin::start_tls_on(listener, tls);
+        let tree = TempDir::new().unwrap();
+        let url = format!("https://{}", lan.internet_host().address());
+        let served = tree.path().join("repo");
         let packages = [signed_deb_repository, create_rpm_repository, apk_repository]
             .map(|create| format!("/{}", create(tree.path()).strip_prefix(&served).unwrap().display()));
         let repomd = std::fs::read_to_string(served.join("repodata/repomd.xml")).unwrap();
@@ -235,7 +239,8 @@ impl BuildFixture {
         let output = run(&format!("echo IMIRROR_SITE_TOKEN={token} >deploy/compose/.env\n{}", commands.unwrap()));
         assert!(output.contains(token.trim_matches('"')), "{output}");
         self.node.wait_for(|| live_node_count(&self.node) == 2);
-        let (before, package) = (self.downloads(), &self.packages[0]);
+        let before = self.downloads();
+        let package = &self.packages[0];
         self.host.shell(&format!("curl -fsSo /dev/null http://localhost:3142/lab{package}"));
         assert_eq!(self.downloads(), before, "the package comes from the first node");
         run("cd deploy/compose; docker compose down --volumes");

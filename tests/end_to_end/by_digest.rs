@@ -20,7 +20,8 @@ pub(crate) struct SiteWithHttpsOrigin {
 
 impl SiteWithHttpsOrigin {
     pub(crate) fn start(nodes: usize, cache_size: &str) -> Self {
-        let (authority, bundle) = (CertificateAuthority::default(), NamedTempFile::new().unwrap());
+        let authority = CertificateAuthority::default();
+        let bundle = NamedTempFile::new().unwrap();
         std::fs::write(bundle.path(), authority.pem()).unwrap();
         let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
         let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
@@ -51,7 +52,8 @@ impl SiteWithHttpsOrigin {
 
 #[test]
 fn same_digest_requested_with_different_urls_is_downloaded_once_per_site() {
-    let (site, body) = (SiteWithHttpsOrigin::start(2, "1GiB"), pseudo_random_bytes(1, 400_000));
+    let site = SiteWithHttpsOrigin::start(2, "1GiB");
+    let body = pseudo_random_bytes(1, 400_000);
     let origin = &site.origin;
     origin.put("/model", Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origin.url("/blob"))));
     origin.put("/blob", Page::new(body.clone()).with_header("Cache-Control: private"));
@@ -65,8 +67,9 @@ fn same_digest_requested_with_different_urls_is_downloaded_once_per_site() {
 
 #[test]
 fn content_requested_by_digest_is_not_cached_under_its_source_url() {
-    let (site, unrelated, genuine) =
-        (SiteWithHttpsOrigin::start(1, "1GiB"), pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let site = SiteWithHttpsOrigin::start(1, "1GiB");
+    let unrelated = pseudo_random_bytes(1, 50_000);
+    let genuine = pseudo_random_bytes(2, 50_000);
     let package = "/pool/tool_1.0_all.deb";
     site.origin.put("/planted", Page::new(unrelated.clone()));
     site.origin.put(package, Page::new(genuine.clone()));
@@ -78,7 +81,8 @@ fn content_requested_by_digest_is_not_cached_under_its_source_url() {
 #[test]
 fn stalled_url_does_not_fail_a_request_for_the_same_digest_at_another_url() {
     for nodes in [1, 2] {
-        let (site, body) = (SiteWithHttpsOrigin::start(nodes, "1GiB"), pseudo_random_bytes(1, 900_000));
+        let site = SiteWithHttpsOrigin::start(nodes, "1GiB");
+        let body = pseudo_random_bytes(1, 900_000);
         let origin = &site.origin;
         origin.put(
             "/wrong",
@@ -96,7 +100,8 @@ fn stalled_url_does_not_fail_a_request_for_the_same_digest_at_another_url() {
 
 #[test]
 fn content_with_wrong_digest_is_neither_delivered_whole_nor_cached() {
-    let (site, body) = (SiteWithHttpsOrigin::start(1, "1GiB"), pseudo_random_bytes(1, 300_000));
+    let site = SiteWithHttpsOrigin::start(1, "1GiB");
+    let body = pseudo_random_bytes(1, 300_000);
     site.origin.put("/model", Page::new(pseudo_random_bytes(2, 300_000)));
     for _ in 0..3 {
         let response = site.get(0, &body, "/model", &[]);
@@ -123,7 +128,8 @@ fn malformed_requests_and_forbidden_destinations_are_refused() {
 fn large_files_requested_by_digest_evict_each_other_but_not_packages() {
     const MIB: usize = 1 << 20;
     let site = SiteWithHttpsOrigin::start(1, "10MiB");
-    let (origin, node) = (&site.origin, &site.nodes[0]);
+    let origin = &site.origin;
+    let node = &site.nodes[0];
     let packages: Vec<_> = (0..5).map(|number| format!("/pool/p{number}_1_all.deb")).collect();
     for (seed, path) in (0..).zip(&packages) {
         origin.put(path, Page::new(pseudo_random_bytes(seed, MIB)));

@@ -29,9 +29,12 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 #[test]
 fn headers_from_another_clients_server_are_not_served() {
     for nodes in [1, 2] {
-        let (mirror, other, body) = (Origin::start(), Origin::start(), pseudo_random_bytes(1, 5000));
+        let mirror = Origin::start();
+        let other = Origin::start();
+        let body = pseudo_random_bytes(1, 5000);
         let site = start_site_for_origins(nodes, &[mirror.address(), other.address()]);
-        let (path, node) = (claiming_path("d", &body), &site[nodes - 1]);
+        let path = claiming_path("d", &body);
+        let node = &site[nodes - 1];
         publish_deb_repository(&mirror, 1, &[("tool", &body)]);
         other.put(&path, Page::new(body.clone()).with_last_modified("yesterday").with_header("X-Other: yes"));
         assert_eq!(site[0].get(&other.url(&path)).header("x-other"), Some("yes"));
@@ -51,9 +54,12 @@ fn headers_from_another_clients_server_are_not_served() {
 #[test]
 fn wrong_bytes_from_another_clients_server_do_not_reach_a_concurrent_request() {
     for nodes in [1, 2] {
-        let (mirror, other, body) = (Origin::start(), Origin::start(), pseudo_random_bytes(1, 500_000));
+        let mirror = Origin::start();
+        let other = Origin::start();
+        let body = pseudo_random_bytes(1, 500_000);
         let site = start_site_for_origins(nodes, &[mirror.address(), other.address()]);
-        let (path, node) = (claiming_path("d", &body), &site[nodes - 1]);
+        let path = claiming_path("d", &body);
+        let node = &site[nodes - 1];
         publish_deb_repository(&mirror, 1, &[("tool", &body)]);
         fetch_metadata(node, &mirror);
         other.put(&path, Page::new(pseudo_random_bytes(2, 500_000)).with_misbehaviour(Misbehaviour::StallAt(300_000)));
@@ -74,10 +80,12 @@ fn wrong_bytes_from_another_clients_server_do_not_reach_a_concurrent_request() {
 
 #[test]
 fn invented_digest_does_not_count_against_a_mirror() {
-    let (preferred, reserve) = (Origin::start(), Origin::start());
+    let preferred = Origin::start();
+    let reserve = Origin::start();
     let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", preferred.url("/d"), reserve.url("/d"));
     let node = Node::start(&[preferred.address(), reserve.address()], &config);
-    let (invented, package) = (claiming_path("other", b"invented"), "/d/pool/tool_1_all.deb");
+    let invented = claiming_path("other", b"invented");
+    let package = "/d/pool/tool_1_all.deb";
     preferred.put(&invented, Page::new(b"actual".to_vec()));
     [&preferred, &reserve].iter().for_each(|mirror| mirror.put(package, Page::new(b"package".to_vec())));
     assert!(!node.get(&preferred.url(&invented)).complete);
@@ -87,9 +95,11 @@ fn invented_digest_does_not_count_against_a_mirror() {
 
 #[test]
 fn index_page_cannot_choose_the_content_of_a_file_on_another_server() {
-    let (mirror, other) = (Origin::start(), Origin::start());
+    let mirror = Origin::start();
+    let other = Origin::start();
     let node = Node::start(&[mirror.address(), other.address()], "");
-    let (wheel, planted) = ("/files/tool-1.0-py3-none-any.whl", claiming_path("d", b"planted"));
+    let wheel = "/files/tool-1.0-py3-none-any.whl";
+    let planted = claiming_path("d", b"planted");
     mirror.put(wheel, Page::new(b"genuine".to_vec()));
     other.put(&planted, Page::new(b"planted".to_vec()));
     let link = format!("<a href=\"{}#sha256={}\">tool</a>", mirror.url(wheel), sha256_hex(b"planted"));
@@ -103,9 +113,11 @@ fn index_page_cannot_choose_the_content_of_a_file_on_another_server() {
 
 #[test]
 fn index_page_keeps_a_damaged_file_on_another_server_out_of_the_cache_but_removes_no_cached_file() {
-    let (files, index) = (Origin::start(), Origin::start());
+    let files = Origin::start();
+    let index = Origin::start();
     let node = Node::start(&[files.address(), index.address()], "");
-    let (earlier, wheel) = ("/files/earlier-1.0-py3-none-any.whl", "/files/tool-1.0-py3-none-any.whl");
+    let earlier = "/files/earlier-1.0-py3-none-any.whl";
+    let wheel = "/files/tool-1.0-py3-none-any.whl";
     files.put(earlier, Page::new(b"earlier".to_vec()));
     assert_eq!(node.get(&files.url(earlier)).body, b"earlier");
     let link = |path| format!("<a href=\"{}#sha256={}\">tool</a>", files.url(path), sha256_hex(b"genuine"));
@@ -129,7 +141,8 @@ fn index_page_keeps_a_damaged_file_on_another_server_out_of_the_cache_but_remove
 
 #[test]
 fn post_to_another_server_does_not_purge_content_with_the_same_digest() {
-    let (mirror, other) = (Origin::start(), Origin::start());
+    let mirror = Origin::start();
+    let other = Origin::start();
     let node = Node::start(&[mirror.address(), other.address()], "");
     let path = claiming_path("d", b"index");
     [&mirror, &other].iter().for_each(|origin| origin.put(&path, Page::new(b"index".to_vec())));
@@ -172,7 +185,8 @@ fn content_with_a_wrong_digest_never_arrives_whole_and_the_right_content_does() 
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let uncacheable = |body: &[u8]| Page::new(body.to_vec()).with_header("Cache-Control: no-store");
-    let (right, wrong) = (pseudo_random_bytes(1, 20_000), pseudo_random_bytes(2, 20_000));
+    let right = pseudo_random_bytes(1, 20_000);
+    let wrong = pseudo_random_bytes(2, 20_000);
     let cases = |body: &[u8]| {
         [
             ("status-203", Page::new(body.to_vec()).with_status(203), None),
@@ -190,7 +204,8 @@ fn content_with_a_wrong_digest_never_arrives_whole_and_the_right_content_does() 
         ("status-204", Page::new(Vec::new()).with_status(204), None),
     ];
     let get = |name: &str, page: Page, header: Option<&str>| {
-        let (path, sent) = (claiming_path(name, &right), page.body.to_vec());
+        let path = claiming_path(name, &right);
+        let sent = page.body.to_vec();
         origin.put(&path, page);
         (node.get_with_headers(&origin.url(&path), header.as_slice()), sent)
     };
@@ -206,8 +221,11 @@ fn content_with_a_wrong_digest_never_arrives_whole_and_the_right_content_does() 
 
 #[test]
 fn mirror_that_has_sent_wrong_bytes_is_not_used_for_clients_of_other_mirrors() {
-    let (mirror, other, path) = (Origin::start(), Origin::start(), pool_path("tool"));
-    let (node, body) = (Node::start(&[mirror.address(), other.address()], ""), pseudo_random_bytes(1, 500_000));
+    let mirror = Origin::start();
+    let other = Origin::start();
+    let path = pool_path("tool");
+    let node = Node::start(&[mirror.address(), other.address()], "");
+    let body = pseudo_random_bytes(1, 500_000);
     for origin in [&mirror, &other] {
         publish_deb_repository(origin, 1, &[("tool", &body)]);
         fetch_metadata(&node, origin);
@@ -222,8 +240,11 @@ fn mirror_that_has_sent_wrong_bytes_is_not_used_for_clients_of_other_mirrors() {
 
 #[test]
 fn failure_of_a_shared_fetch_does_not_reach_the_client_of_a_mirror_that_was_not_tried() {
-    let (mirror, other, path) = (Origin::start(), Origin::start(), pool_path("tool"));
-    let (node, body) = (Node::start(&[mirror.address(), other.address()], ""), pseudo_random_bytes(1, 5000));
+    let mirror = Origin::start();
+    let other = Origin::start();
+    let path = pool_path("tool");
+    let node = Node::start(&[mirror.address(), other.address()], "");
+    let body = pseudo_random_bytes(1, 5000);
     publish_deb_repository(&mirror, 1, &[("tool", &body)]);
     publish_deb_repository(&other, 1, &[("tool", &body)]);
     other.put(&path, Page::new(Vec::new()).with_status(503).with_misbehaviour(Misbehaviour::NoResponse));
@@ -242,8 +263,11 @@ fn failure_of_a_shared_fetch_does_not_reach_the_client_of_a_mirror_that_was_not_
 
 #[test]
 fn peers_download_from_another_server_is_copied_but_not_served_before_it_is_verified() {
-    let (mirror, other, body) = (Origin::start(), Origin::start(), pseudo_random_bytes(1, 500_000));
-    let (site, path) = (start_site_for_origins(2, &[mirror.address(), other.address()]), claiming_path("d", &body));
+    let mirror = Origin::start();
+    let other = Origin::start();
+    let body = pseudo_random_bytes(1, 500_000);
+    let site = start_site_for_origins(2, &[mirror.address(), other.address()]);
+    let path = claiming_path("d", &body);
     other.put(&path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(300_000)));
     mirror.put(&path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::NoResponse));
     thread::scope(|scope| {

@@ -56,8 +56,8 @@ impl Client<'_> {
 
     /// Checks downloads while two independent nodes start and stop.
     fn check_downloads_while_nodes_start_and_stop(&self) {
-        let (mut first, mut second) =
-            (start_node_on_separate_ip(2, self.origin), start_node_on_separate_ip(3, self.origin));
+        let mut first = start_node_on_separate_ip(2, self.origin);
+        let mut second = start_node_on_separate_ip(3, self.origin);
         let before = self.machine.configuration_snapshot();
         let nodes = ["--node", &first.address(), "--node", &second.address()];
         let apply = [&["--apply"][..], &nodes].concat();

@@ -56,7 +56,8 @@ fn restart_with_clients(mut node: Node, count: u32) -> Node {
 #[test]
 #[ignore = "needs chromium-headless-shell"]
 fn one_client_among_200_is_found_and_shows_its_activity_without_file_names() {
-    let (origin, retired) = (Origin::start(), reserve_loopback_port().to_string());
+    let origin = Origin::start();
+    let retired = reserve_loopback_port().to_string();
     let node = restart_with_clients(Node::start(&[origin.address(), &retired], ""), 199);
     origin.put("/pool/secret-tool_1_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
     (0..3).for_each(|_| assert_eq!(node.get(&origin.url("/pool/secret-tool_1_amd64.deb")).status, 200));
@@ -162,7 +163,8 @@ fn machine_keeps_its_row_at_a_new_address_and_node_until_it_is_removed() {
 
 #[test]
 fn server_that_has_never_worked_is_a_note_and_one_that_stops_working_is_an_alarm() {
-    let (server, retired) = (TcpListener::bind("127.0.0.1:0").unwrap(), reserve_loopback_port().to_string());
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let retired = reserve_loopback_port().to_string();
     let address = server.local_addr().unwrap().to_string();
     let node = Node::start(&[&address, &retired], "");
     // While no server has worked, the node probably has no internet access.
@@ -192,7 +194,8 @@ fn server_that_has_never_worked_is_a_note_and_one_that_stops_working_is_an_alarm
 
 #[test]
 fn probes_of_the_setup_script_are_not_errors_and_a_switch_to_a_fixed_list_shows_at_once() {
-    let (origin, retired) = (Origin::start(), reserve_loopback_port().to_string());
+    let origin = Origin::start();
+    let retired = reserve_loopback_port().to_string();
     let node = Node::start(&[origin.address(), &retired], "");
     assert!(page_text(&node, "/by-digest/").contains("ALGORITHM:HEX"));
     page_text(&node, &format!("/-/proxy.pac?http://{retired}/"));

@@ -258,7 +258,8 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
 #[test]
 #[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn dnf_gets_stale_metadata_from_its_proxy_only_if_it_has_no_other_mirror() {
-    let (tree, mirrors) = (TempDir::new().unwrap(), [(); 2].map(|()| Origin::start()));
+    let tree = TempDir::new().unwrap();
+    let mirrors = [(); 2].map(|()| Origin::start());
     create_rpm_repository(tree.path());
     mirrors.iter().for_each(|mirror| mirror.serve_directory(&tree.path().join("repo")));
     let node = Node::start(&["127.0.0.1"], "");

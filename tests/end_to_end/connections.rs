@@ -43,7 +43,8 @@ fn package_body(number: usize) -> Vec<u8> {
 impl Mirror {
     /// Starts a mirror whose packages are withheld. It uses HTTP/2 if there are `http2_directives`.
     fn start(http2_directives: Option<&str>, location: &str, node_config: &str) -> Self {
-        let (origin, authority) = (Origin::start(), CertificateAuthority::default());
+        let origin = Origin::start();
+        let authority = CertificateAuthority::default();
         let packages: Vec<_> =
             (0..PUBLISHED_PACKAGE_COUNT).map(|number| (format!("p{number}"), package_body(number))).collect();
         let packages: Vec<_> = packages.iter().map(|(name, body)| (name.as_str(), body.as_slice())).collect();
@@ -56,7 +57,8 @@ impl Mirror {
             Some(directives) => Nginx::start_http2_mirror(&authority, directives, &location),
             None => Nginx::start_mirror(&location),
         };
-        let (address, relay) = (nginx.address(), RecordingRelay::start(nginx.address()));
+        let address = nginx.address();
+        let relay = RecordingRelay::start(nginx.address());
         let node =
             Node::new(reserve_loopback_port(), &[&address.to_string(), &relay.address().to_string()], node_config);
         let authority_file = node.dir().join("authority.pem");
@@ -254,7 +256,8 @@ fn forbidden_package_stays_forbidden_and_teaches_no_limit() {
 fn several_refused_files_do_not_wait_for_another_download_even_if_head_is_rejected() {
     let mirror = Mirror::start(None, "proxy_buffering off; if ($request_method = HEAD) { return 405; }", "");
     mirror.fetch_metadata();
-    let (mirror, slow) = (&mirror, package_path(0));
+    let mirror = &mirror;
+    let slow = package_path(0);
     mirror.origin.put(&slow, mirror.origin.page(&slow).with_misbehaviour(Misbehaviour::TrickleFrom(100)));
     std::thread::scope(|scope| {
         let download = scope.spawn(|| mirror.node.get(&mirror.url(&slow)));

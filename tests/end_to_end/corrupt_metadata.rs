@@ -75,7 +75,8 @@ fn indexed_package_count(node: &Node) -> serde_json::Value {
 
 #[test]
 fn package_index_damaged_while_in_use_is_read_again() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 10_000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 10_000);
     publish_deb_repository(&origin, 1, &[("a", &body), ("b", &body)]);
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
@@ -97,7 +98,8 @@ fn package_index_damaged_while_in_use_is_read_again() {
 #[test]
 #[ignore = "needs root and loop devices"]
 fn unreadable_sectors_do_not_stop_the_node() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 100_000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 100_000);
     publish_deb_repository(&origin, 1, &[("a", &body), ("b", &body)]);
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
     let namespace = Namespace::new();

@@ -168,7 +168,8 @@ struct CorruptingHost {
 
 impl SiteCallbacks for CorruptingHost {
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
-        let (service, bytes_until_corruption) = (self.service.clone(), self.behaviour.corrupt_offset);
+        let service = self.service.clone();
+        let bytes_until_corruption = self.behaviour.corrupt_offset;
         let digests = self.behaviour.claimed_digest.map(|claimed| (self.real_digest, claimed));
         let pace = self.behaviour.trickles.then(|| tokio::time::interval(Duration::from_millis(100)));
         Box::pin(async move {

@@ -21,7 +21,9 @@ pub(crate) fn download_on_all_at_once(nodes: &[Node], url: &str, body: &[u8]) {
 #[test]
 #[ignore = "needs root, iproute2 and nftables"]
 fn readers_of_two_holders_relay_the_file_to_each_other() {
-    let (lan, body, path) = (Lan::new(5), pseudo_random_bytes(1, 2_000_000), pool_path("large"));
+    let lan = Lan::new(5);
+    let body = pseudo_random_bytes(1, 2_000_000);
+    let path = pool_path("large");
     let origin = start_origin(&lan);
     publish_deb_repository(&origin, 3, &[("large", &body)]);
     let site = start_site(&lan, 5);
@@ -64,7 +66,8 @@ struct SlowSharedDownload {
 
 impl SlowSharedDownload {
     fn start(body: &[u8], body_of_fast_mirror: &[u8]) -> Self {
-        let ([slow, fast], path) = ([Origin::start(), Origin::start()], pool_path("large"));
+        let [slow, fast] = [Origin::start(), Origin::start()];
+        let path = pool_path("large");
         let node = Node::start(&[slow.address(), fast.address()], "");
         for origin in [&slow, &fast] {
             publish_deb_repository(origin, 3, &[("large", body)]);
@@ -79,7 +82,8 @@ impl SlowSharedDownload {
 }
 
 fn request_package(node: &Node, mirror: &Origin, headers: &str) -> Connection {
-    let (mut client, url) = (Connection::open(&node.address()), mirror.url(&pool_path("large")));
+    let mut client = Connection::open(&node.address());
+    let url = mirror.url(&pool_path("large"));
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n", mirror.address()));
     client
 }
@@ -109,7 +113,8 @@ fn fast_mirror_with_wrong_content_does_not_reach_the_clients_of_other_mirrors() 
 
 #[test]
 fn faster_mirror_completes_a_download_that_is_waiting_for_a_response() {
-    let (body, path) = (pseudo_random_bytes(1, 1_000_000), pool_path("large"));
+    let body = pseudo_random_bytes(1, 1_000_000);
+    let path = pool_path("large");
     let SlowSharedDownload { node, slow, fast, mut first_client } = SlowSharedDownload::start(&body, &body);
     fast.put(&path, fast.page(&path).with_misbehaviour(Misbehaviour::StallAt(body.len() / 2)));
     let _second_client = request_package(&node, &fast, "");

@@ -64,7 +64,8 @@ fn unreachable_upstream_serves_the_cached_copy_with_its_age() {
 #[test]
 fn slow_upstream_serves_the_older_cached_copy() {
     let (origin, node) = start_origin_and_node();
-    let (old, new) = (pseudo_random_bytes(1, 20_000), pseudo_random_bytes(2, 20_000));
+    let old = pseudo_random_bytes(1, 20_000);
+    let new = pseudo_random_bytes(2, 20_000);
     for path in ["/slow/dists/stable/InRelease", "/slow/extra.db"] {
         let url = origin.url(path);
         origin.put(path, Page::new(old.clone()));
@@ -102,7 +103,8 @@ fn miss_with_unreachable_upstream_gets_a_clear_error() {
 #[test]
 fn a_newer_version_replaces_the_old_one_only_when_it_is_whole() {
     let (origin, node) = start_origin_and_node();
-    let (old, new) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 400_000));
+    let old = pseudo_random_bytes(1, 300_000);
+    let new = pseudo_random_bytes(2, 400_000);
     origin.put(RELEASE_PATH, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
     let newer = Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");
@@ -284,7 +286,8 @@ fn captive_portal_page_does_not_replace_a_cached_file() {
 #[test]
 fn upstream_304_for_another_version_does_not_revalidate_the_cached_copy() {
     let (origin, node) = start_origin_and_node();
-    let (old, new) = (pseudo_random_bytes(1, 100_000), pseudo_random_bytes(2, 120_000));
+    let old = pseudo_random_bytes(1, 100_000);
+    let new = pseudo_random_bytes(2, 120_000);
     let newer = Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");
     origin.put(RELEASE_PATH, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
@@ -360,8 +363,8 @@ fn file_with_a_different_etag_on_each_server_is_downloaded_once_per_etag() {
     }
     // If the ETag changes with every response, an unchanged `Last-Modified` date is enough to revalidate the file for a
     // client that itself relies on dates.
-    let (path, large) =
-        ("/extra/os/x86_64/extra.db", Page::new(pseudo_random_bytes(3, 1_000_000)).with_repeated_body(40));
+    let path = "/extra/os/x86_64/extra.db";
+    let large = Page::new(pseudo_random_bytes(3, 1_000_000)).with_repeated_body(40);
     let request_with_etag = |tag: &str| {
         put(path, tag, large.clone());
         let since = format!("If-Modified-Since: {}", large.modified.as_ref().unwrap());

@@ -146,8 +146,10 @@ fn announce_only_ipv6_address(lan: &Lan) {
         |name: &[u8], kind: u8, data: &[u8]| [name, &[0, kind, 0, 1, 0, 0, 0, 120, 0, data.len() as u8], data].concat();
     let message =
         |records: &[Vec<u8>]| [&[0, 0, 0x84, 0, 0, 0, 0, records.len() as u8, 0, 0, 0, 0], &*records.concat()].concat();
-    let (id, site) = (node_id(2).to_string(), Token::from_entropy([7; 20]).site_id());
-    let (kind, host) = (name(&["_imirror", "_udp", "local"]), name(&[&id, "local"]));
+    let id = node_id(2).to_string();
+    let site = Token::from_entropy([7; 20]).site_id();
+    let kind = name(&["_imirror", "_udp", "local"]);
+    let host = name(&[&id, "local"]);
     let instance = name(&[&id, "_imirror", "_udp", "local"]);
     let txt_entries = [format!("id={id}"), "v=1".into(), format!("site={site}")];
     let txt_entries: Vec<u8> =
@@ -203,7 +205,8 @@ fn exclusive_use_of_the_mdns_port_is_detected() {
 #[test]
 #[ignore = "needs root, iproute2 and nftables"]
 fn doctor_finds_that_multicast_works_without_a_default_route() {
-    let (ipv4, ipv6) = (Lan::new(1), Lan::ipv6_only(1));
+    let ipv4 = Lan::new(1);
+    let ipv6 = Lan::ipv6_only(1);
     ipv4.shell("ip -n h1 route del default; ip -n h1 -6 address flush dev eth0", &[]);
     ipv6.shell("ip -n h1 -6 route del default", &[]);
     for lan in [ipv4, ipv6] {

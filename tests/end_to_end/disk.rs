@@ -47,7 +47,8 @@ fn count_in_log(node: &Node, text: &str) -> usize {
 #[ignore = "needs user namespaces"]
 fn file_too_large_for_the_cache_passes_through_whole() {
     let (origin, node) = start_node_with_small_disk("size=32m");
-    let (small, big) = (pseudo_random_bytes(1, 1_000_000), pseudo_random_bytes(2, 40_000_000));
+    let small = pseudo_random_bytes(1, 1_000_000);
+    let big = pseudo_random_bytes(2, 40_000_000);
     publish_and_download(&origin, &node, "/small_1.deb", &small);
     publish_and_download(&origin, &node, "/big_1.deb", &big);
     // Without a `Content-Length`, the node finds out only during the download that the file does not fit.
@@ -89,7 +90,8 @@ fn cache_respects_its_size_limit_and_leaves_reserved_disk_space_free() {
             origin.put(&path, Page::new(pseudo_random_bytes(i, 1_500_000)).with_misbehaviour(misbehaviour));
             assert_complete_download(&origin, &node, &path, &pseudo_random_bytes(i, 1_500_000));
             let space = rustix::fs::statvfs(&cache).unwrap();
-            let (total, free) = (space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize);
+            let total = space.f_blocks * space.f_frsize;
+            let free = space.f_bavail * space.f_frsize;
             assert!(free >= total / 20 - 65_536, "{name}: {free} of {total} free after {i}");
         }
         let bytes = node.status()["cache"]["bytes"].as_u64().unwrap();
@@ -406,7 +408,8 @@ fn inode_exhaustion_evicts_objects() {
 fn cache_is_readable_on_a_file_system_without_mmap() {
     let origin = Origin::start();
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "").with_env_var("IMIRROR_MEMORY_SIZE", "1MiB");
-    let (disk, cache) = (node.dir().join("disk"), node.dir().join("cache"));
+    let disk = node.dir().join("disk");
+    let cache = node.dir().join("cache");
     [&disk, &cache].into_iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
     let namespace = Namespace::new();
     // The parent-death signal stops bindfs even if the test is killed.
@@ -468,7 +471,8 @@ pub(crate) fn start_site_with_one_full_disk(origins: &[&str], configure: impl Fn
     let addresses = [reserve_loopback_port(), reserve_loopback_port()];
     let [mut holder, full] = [0, 1].map(|index| configure(configure_site_node(index, &addresses, origins, "")));
     holder.run();
-    let (namespace, cache) = (Namespace::new(), full.dir().join("cache"));
+    let namespace = Namespace::new();
+    let cache = full.dir().join("cache");
     namespace.mount_tmpfs(&cache, "size=32m");
     let mut full = full.in_mount_namespace(namespace);
     full.run();
@@ -489,7 +493,8 @@ fn node_with_a_full_disk_passes_through_a_file_from_a_peer() {
     assert!(ranges.status == 206 && ranges.body == body[3_000_000..4_000_000], "{}", ranges.status);
     assert_eq!(origin.body_bytes_sent("/a_1.deb"), body.len(), "{}", full.log());
     // Metadata also comes from the peer; upstream only revalidates it.
-    let (path, list) = ("/dists/stable/InRelease", pseudo_random_bytes(2, 200_000));
+    let path = "/dists/stable/InRelease";
+    let list = pseudo_random_bytes(2, 200_000);
     publish_and_download(&origin, &holder, path, &list);
     (0..2).for_each(|_| assert_complete_download(&origin, &full, path, &list));
     assert_eq!(origin.body_bytes_sent(path), list.len(), "{}", full.log());

@@ -62,7 +62,8 @@ fn late_client_gets_the_downloaded_part_at_once() {
 fn file_purged_during_its_download_is_not_stored() {
     let (origin, node) = start_origin_and_node();
     let body = pseudo_random_bytes(1, 4_000_000);
-    let (url, dir) = (origin.url(RPM_PATH), origin.url("/Packages"));
+    let url = origin.url(RPM_PATH);
+    let dir = origin.url("/Packages");
     for arguments in [&["purge", &url][..], &["purge", "--repo", &dir]] {
         origin.stall_responses_again();
         origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
@@ -183,7 +184,8 @@ fn client_never_gets_a_range_that_it_did_not_request() {
 #[test]
 fn resumed_download_never_combines_two_versions_of_a_file() {
     let (origin, node) = start_origin_and_node();
-    let (old, new) = (pseudo_random_bytes(1, 3_000_000), pseudo_random_bytes(2, 3_000_000));
+    let old = pseudo_random_bytes(1, 3_000_000);
+    let new = pseudo_random_bytes(2, 3_000_000);
     origin.put(RPM_PATH, Page::new(old.clone()).with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)));
     let url = origin.url(RPM_PATH);
     let mut client = send_request(&node, &url, "");
@@ -199,7 +201,8 @@ fn resumed_download_never_combines_two_versions_of_a_file() {
 
 #[test]
 fn interrupted_download_continues_from_another_mirror() {
-    let (first, second) = (Origin::start(), Origin::start());
+    let first = Origin::start();
+    let second = Origin::start();
     let config =
         format!("[repos.lab]\nupstreams = [\"http://{}/one\", \"http://{}/two\"]\n", first.address(), second.address());
     let node = Node::start(&[first.address(), second.address()], &config);
@@ -218,7 +221,8 @@ fn interrupted_download_continues_from_another_mirror() {
 
 #[test]
 fn stalled_download_continues_from_a_mirror_with_another_etag() {
-    let (first, second) = (Origin::start(), Origin::start());
+    let first = Origin::start();
+    let second = Origin::start();
     let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", first.url("/d"), second.url("/d"));
     let node = Node::start(&[first.address(), second.address()], &config);
     let body = pseudo_random_bytes(1, 300_000);

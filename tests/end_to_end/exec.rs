@@ -109,7 +109,8 @@ fn proxy_keeps_running_for_a_job_that_outlives_the_command() {
     let script = "exec 3<&0; (read -r _ <&3; curl -sS http://$_imirror_proxy_address/-/health) &";
     let mut command = user.command(&["--site", &user.node.address()], script);
     let mut launcher = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut input, output) = (launcher.stdin.take().unwrap(), launcher.stdout.take().unwrap());
+    let mut input = launcher.stdin.take().unwrap();
+    let output = launcher.stdout.take().unwrap();
     assert!(launcher.wait().unwrap().success());
     // Once the proxy of a later command has exited, the first proxy has had the time to exit too.
     user.run(&[], "true");
@@ -134,12 +135,14 @@ fn recorded_path_of_a_tool_keeps_working_and_leads_to_its_installation() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn command_runs_unchanged_without_a_node_of_the_site_or_with_a_socks_proxy() {
-    let (user, other_site) = (User::new(), Node::start(&[], ""));
+    let user = User::new();
+    let other_site = Node::start(&[], "");
     let key_of = |node: &Node| {
         let site = stdout_of(node.command(&["site", "show", "--json"]).output().unwrap());
         serde_json::from_str::<serde_json::Value>(&site).unwrap()["key"].as_str().unwrap().to_owned()
     };
-    let (address, script) = (user.node.address(), "echo ${HF_ENDPOINT-}${XDG_CONFIG_DIRS-}");
+    let address = user.node.address();
+    let script = "echo ${HF_ENDPOINT-}${XDG_CONFIG_DIRS-}";
     let is_unchanged = |options: &[&str]| stdout_of(user.command(options, script).output().unwrap()) == "\n";
     assert!(!is_unchanged(&["--site", &address, "--site-key", &key_of(&user.node)]));
     assert!(!is_unchanged(&["--site", &format!("http://{address}/")]));
@@ -173,7 +176,8 @@ fn own_servers_and_proxy_exceptions_keep_their_effect() {
 #[test]
 #[ignore = "needs pip and user namespaces"]
 fn pip_downloads_through_the_node() {
-    let (user, (wheel, digest_directory)) = (User::new(), build_wheel("lab"));
+    let user = User::new();
+    let (wheel, digest_directory) = build_wheel("lab");
     let file = format!("/packages/{digest_directory}/lab-1.0-py3-none-any.whl");
     let link = format!("<a href=\"{file}#sha256={}\">lab-1.0-py3-none-any.whl</a>", sha256_hex(&wheel));
     user.origin.put("/simple/lab/", Page::new(link.into()).with_header("Content-Type: text/html"));

@@ -60,7 +60,8 @@ fn assert_fails(machine: &Machine, line: &str, expected: &str) {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn one_command_for_each_node_gives_a_healthy_site_behind_a_strict_proxy() {
-    let (lan, dir) = (Lan::new(4), tempfile::tempdir().unwrap());
+    let lan = Lan::new(4);
+    let dir = tempfile::tempdir().unwrap();
     let (origin, _squid) = start_internet(&lan, dir.path());
     let machines = [0, 1, 2].map(|host| start_machine(&lan, host));
     let [first, second, third] = &machines;
@@ -93,7 +94,8 @@ fn one_command_for_each_node_gives_a_healthy_site_behind_a_strict_proxy() {
         publish_debs(&dir.path().join("mirror"), version, &[("a", version, "")]);
         serve(&origin, &dir.path().join("mirror"), version);
         for host in [3, 2, 1] {
-            let (client, node) = (dir.path().join(host.to_string()), format!("http://10.77.0.{host}:3142"));
+            let client = dir.path().join(host.to_string());
+            let node = format!("http://10.77.0.{host}:3142");
             let apt = apt_command(&format!("deb [trusted=yes] {MIRROR} stable main\n"), &node, &client);
             for arguments in [&["--error-on=any", "update"][..], &["download", "a"]] {
                 run_command(lan.host(3).command("apt-get").args(apt.get_args()).args(arguments).current_dir(&client));
@@ -123,7 +125,8 @@ fn one_command_for_each_node_gives_a_healthy_site_behind_a_strict_proxy() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn another_installation_changes_only_what_it_names_and_a_failed_one_changes_nothing() {
-    let (lan, dir) = (Lan::new(1), tempfile::tempdir().unwrap());
+    let lan = Lan::new(1);
+    let dir = tempfile::tempdir().unwrap();
     let _internet = start_internet(&lan, dir.path());
     let machine = &start_machine(&lan, 0);
     // The machine reaches this source directly, so the need for its proxy is not certain.

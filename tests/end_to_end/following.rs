@@ -50,7 +50,8 @@ impl<'a> SiteBoundClient<'a> {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
-    let (lan, tree) = (Lan::new(6), TempDir::new().unwrap());
+    let lan = Lan::new(6);
+    let tree = TempDir::new().unwrap();
     let package = std::fs::read(signed_deb_repository(tree.path())).unwrap();
     let origin = start_origin(&lan);
     origin.serve_directory(&tree.path().join("repo"));
@@ -101,14 +102,16 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn setup_causes_no_errors_and_a_switch_to_a_fixed_list_is_shown_at_once() {
-    let (lan, tree) = (Lan::new(2), TempDir::new().unwrap());
+    let lan = Lan::new(2);
+    let tree = TempDir::new().unwrap();
     signed_deb_repository(tree.path());
     let origin = start_origin(&lan);
     origin.serve_directory(&tree.path().join("repo"));
     let source =
         format!("deb [arch=amd64 signed-by={}/key.gpg] {} stable main\n", tree.path().display(), origin.url(""));
     let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
-    let (node, client) = (start_node(&lan, 0, SITE_TOKEN, ""), lan.host(1));
+    let node = start_node(&lan, 0, SITE_TOKEN, "");
+    let client = lan.host(1);
     for (options, follows_site) in [(String::new(), true), (format!("--node {}", node.address()), false)] {
         let setup = format!(
             "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family apt {options}",

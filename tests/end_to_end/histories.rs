@@ -210,7 +210,8 @@ fn package_that_only_newer_metadata_lists_is_verified_against_that_metadata() {
 fn old_build_is_not_served_while_a_new_database_is_arriving() {
     let mirror = Origin::start();
     let node = Node::start(&[mirror.address()], "");
-    let (database, package) = ("/core/core.db", "/core/a-1-1-any.pkg.tar.zst");
+    let database = "/core/core.db";
+    let package = "/core/a-1-1-any.pkg.tar.zst";
     publish_arch_repository(&mirror, 1, &build(1));
     assert_eq!(node.get(&mirror.url(database)).status, 200);
     assert!(node.get(&mirror.url(package)).body == build(1));
@@ -279,8 +280,8 @@ fn damaged_metadata_is_replaced_however_often_clients_have_tried_before_the_repa
 #[test]
 fn withdrawn_release_file_and_its_signature_are_replaced_at_the_second_refresh() {
     let history = History::start(1);
-    let (release, signature) =
-        (RELEASE_PATH.replace("InRelease", "Release"), RELEASE_PATH.replace("InRelease", "Release.gpg"));
+    let release = RELEASE_PATH.replace("InRelease", "Release");
+    let signature = RELEASE_PATH.replace("InRelease", "Release.gpg");
     let publish = |day: u8| {
         history.publish(day, day);
         let page = history.mirror.page(RELEASE_PATH);
@@ -299,7 +300,8 @@ fn withdrawn_release_file_and_its_signature_are_replaced_at_the_second_refresh()
 
 #[test]
 fn newer_metadata_whose_index_is_out_of_reach_gives_way_to_the_previous_version() {
-    let (lagging, current) = (Origin::start(), Origin::start());
+    let lagging = Origin::start();
+    let current = Origin::start();
     let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", current.url("/d"), lagging.url("/d"));
     let node = Node::start(&[lagging.address(), current.address()], &config);
     // The index must be large, because a node downloads a small one together with the top-level metadata.

@@ -78,7 +78,8 @@ fn node_loads_the_package_index_that_its_client_already_has_to_find_a_package_th
 
 #[test]
 fn imported_package_is_found_in_a_repository_that_lists_only_sha512() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 1000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 1000);
     let paragraph = |name: &str, digest| {
         format!("Package: {name}\nVersion: 1\nFilename: pool/{name}_1_amd64.deb\nSize: 1000\nSHA512: {digest:x}\n\n")
     };
@@ -146,7 +147,8 @@ fn command_imports_a_directory_that_the_node_cannot_read_and_the_api_one_that_it
     assert!(text.contains("1 imported"), "{text}");
 
     let request = |line: &str| {
-        let (mut stream, mut response) = (UnixStream::connect(&socket).unwrap(), String::new());
+        let mut stream = UnixStream::connect(&socket).unwrap();
+        let mut response = String::new();
         write!(stream, "{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
         stream.read_to_string(&mut response).unwrap();
         response
@@ -161,7 +163,8 @@ fn command_imports_a_directory_that_the_node_cannot_read_and_the_api_one_that_it
 #[test]
 #[ignore = "needs apt-utils"]
 fn copy_of_the_cache_directory_serves_apt_without_an_uplink() {
-    let (tree, origin) = (TempDir::new().unwrap(), Origin::start());
+    let tree = TempDir::new().unwrap();
+    let origin = Origin::start();
     let package = std::fs::read(create_deb_repository(tree.path())).unwrap();
     origin.serve_directory(&tree.path().join("repo"));
     let download = |node: &Node, client| {

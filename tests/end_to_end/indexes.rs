@@ -32,7 +32,8 @@ print(f'{digest[:2]}/{digest[2:4]}/{digest[4:]}', end='')
 /// Returns a wheel and its path on the index.
 pub(super) fn build_wheel(name: &str) -> (Vec<u8>, String) {
     let dir = TempDir::new().unwrap();
-    let (data, target) = (dir.path().join("data"), dir.path().join("wheel"));
+    let data = dir.path().join("data");
+    let target = dir.path().join("wheel");
     std::fs::write(&data, pseudo_random_bytes(1, 400_000)).unwrap();
     let output =
         Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
@@ -57,7 +58,8 @@ fn pip_install(cache: &str, index: &str, name: &str) -> Result<(), String> {
 
 /// Starts an HTTPS origin and a node that trusts it. The directory contains `ca.pem`.
 pub(super) fn start_origin_and_node() -> (Origin, Node, TempDir) {
-    let (authority, dir) = (CertificateAuthority::default(), TempDir::new().unwrap());
+    let authority = CertificateAuthority::default();
+    let dir = TempDir::new().unwrap();
     let bundle = dir.path().join("ca.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
@@ -250,7 +252,8 @@ fn damaged_cached_index_page_is_downloaded_again_in_the_same_request() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_serves_an_index_page_from_upstream_or_a_peer() {
-    let (index, text) = (Origin::start(), vec![b'x'; 200_000]);
+    let index = Origin::start();
+    let text = vec![b'x'; 200_000];
     index.put(INDEX_PAGE_PATH, Page::new(text.clone()));
     let [holder, full] = start_site_with_one_full_disk(&[index.address()], |node| node);
     for node in [&holder, &full] {

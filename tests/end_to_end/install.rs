@@ -52,7 +52,8 @@ fn assert_refused(machine: &Machine, line: &str, expected_message: &str) {
 #[ignore = "needs root and tests/install-dependencies"]
 fn one_command_turns_an_empty_machine_into_a_node() {
     let fixture = PackageFixture::new(debian_family());
-    let (machine, line) = (&fixture.machine, install_command(&fixture));
+    let machine = &fixture.machine;
+    let line = install_command(&fixture);
     let before = users_and_files(machine);
     let output = machine.shell(&line);
     let page = format!("http://{}/-/", fixture.node_address());
@@ -76,7 +77,8 @@ fn one_command_turns_an_empty_machine_into_a_node() {
     let first = fixture.status();
     let pid = || machine.shell("systemctl show -P MainPID imirror");
     fixture.wait_until_joined();
-    let (running, output) = (pid(), machine.shell(&line));
+    let running = pid();
+    let output = machine.shell(&line);
     assert!(output.contains("it was not restarted") && pid() == running, "{output}");
     // Simulate an installed binary of a different version.
     machine.shell("cp /usr/bin/imirror other; echo >> other; mv other /usr/bin/imirror; systemctl restart imirror");
@@ -100,7 +102,8 @@ fn one_command_turns_an_empty_machine_into_a_node() {
 #[ignore = "needs root and tests/install-dependencies"]
 fn install_command_reports_an_incompatible_machine() {
     let fixture = PackageFixture::new(debian_family());
-    let (machine, line) = (&fixture.machine, install_command(&fixture));
+    let machine = &fixture.machine;
+    let line = install_command(&fixture);
     std::fs::write(machine.shared_dir().join("line"), &line).unwrap();
     assert_refused(machine, "setarch i686 sh line", "this machine is i686");
     // A 32-bit system cannot run a 64-bit binary, even with a 64-bit kernel.
@@ -235,7 +238,8 @@ fn install_script_of_a_release_turns_a_fresh_system_into_a_node() {
     let [line, _, _] = documented_commands("Without a repository");
     for root in others.chain([dir.path().join("fresh")]) {
         let fixture = PackageFixture::with_root_filesystem(&root, debian_family());
-        let (machine, url) = (&fixture.machine, build_and_publish_release(&fixture));
+        let machine = &fixture.machine;
+        let url = build_and_publish_release(&fixture);
         let line = line.replace(EXAMPLE_URL, &url);
         let assert_installs_node = |line: &str| {
             let output = machine.shell(line);

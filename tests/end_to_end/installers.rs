@@ -43,7 +43,8 @@ fn thirty_network_installs_cause_one_upstream_download_of_each_file() {
     let site = start_site(2, &origin);
     thread::scope(|scope| {
         for machine in 0..30 {
-            let (node, origin) = (&site[machine % 2], &origin);
+            let node = &site[machine % 2];
+            let origin = &origin;
             scope.spawn(move || {
                 for (path, len) in
                     [(KERNEL_PATH, 40_000), (RAMDISK_PATH, 900_000), (TREEINFO_PATH, 0), (IMAGE_PATH, 3_000_000)]
@@ -62,7 +63,8 @@ fn thirty_network_installs_cause_one_upstream_download_of_each_file() {
 
 #[test]
 fn installation_tree_is_cached_once_for_all_mirrors_and_corruption_is_detected() {
-    let (one, two) = (Origin::start(), Origin::start());
+    let one = Origin::start();
+    let two = Origin::start();
     publish_installation_tree(&one, 1);
     publish_installation_tree(&two, 1);
     let node = Node::start(&[one.address(), two.address()], "");
@@ -103,7 +105,8 @@ fn updated_installation_tree_is_served_at_once() {
 
 #[test]
 fn unreadable_or_wrong_checksum_list_blocks_no_download() {
-    let (body, iso) = (pseudo_random_bytes(1, 200_000), "/24.04/ubuntu-24.04-live-server-amd64.iso");
+    let body = pseudo_random_bytes(1, 200_000);
+    let iso = "/24.04/ubuntu-24.04-live-server-amd64.iso";
     let wrong = sha256_hex(b"another");
     for list in [
         format!("\u{feff}{wrong} *ubuntu-24.04-live-server-amd64.iso\n"),
@@ -136,7 +139,8 @@ fn unreadable_or_wrong_checksum_list_blocks_no_download() {
 fn ranges_are_served_before_the_download_completes() {
     let origin = Origin::start();
     publish_installation_tree(&origin, 1);
-    let (node, image) = (Node::start(&[origin.address()], ""), pseudo_random_bytes(1, 3_000_000));
+    let node = Node::start(&[origin.address()], "");
+    let image = pseudo_random_bytes(1, 3_000_000);
     // Firmware requests the length and then the file. A loop device over HTTP requests individual blocks.
     let head = node.request("HEAD", &origin.url(IMAGE_PATH), origin.address(), &[]);
     assert_eq!((head.status, head.header("content-length")), (200, Some("3000000")));
@@ -160,7 +164,8 @@ fn ranges_are_served_before_the_download_completes() {
 fn an_image_that_is_larger_than_the_cache_passes_through() {
     let origin = Origin::start();
     let piece = pseudo_random_bytes(1, 1 << 20);
-    let (small, large) = ("/i/debian-12-amd64-netinst.iso", "/i/debian-12-amd64-DVD-1.iso");
+    let small = "/i/debian-12-amd64-netinst.iso";
+    let large = "/i/debian-12-amd64-DVD-1.iso";
     origin.put(small, Page::new(piece.clone()).with_repeated_body(6));
     origin.put(large, Page::new(piece.clone()).with_repeated_body(40));
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "");

@@ -170,7 +170,8 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let body = pseudo_random_bytes(1, 2_000_000);
     assert!(foreign_node.get(&origin.url(RPM_PATH)).body == body);
     assert_eq!(origin.body_bytes_sent(RPM_PATH), 2 * body.len());
-    let (second_path, body) = ("/Packages/b-1-1.x86_64.rpm", pseudo_random_bytes(2, 100_000));
+    let second_path = "/Packages/b-1-1.x86_64.rpm";
+    let body = pseudo_random_bytes(2, 100_000);
     origin.put(second_path, Page::new(body.clone()));
     for node in [&foreign_node, &site[0], &site[1]] {
         assert!(node.get(&origin.url(second_path)).body == body);
@@ -245,11 +246,14 @@ fn five_nodes_share_one_fetch_over_a_slow_uplink() {
     (0..5).for_each(|index| lan.limit_host_bandwidth(index, "16mbit"));
     std::thread::scope(|scope| {
         for client in 0..10 {
-            let (node, url, body) = (&site[client % 5], &url, &body);
+            let node = &site[client % 5];
+            let url = &url;
+            let body = &body;
             scope.spawn(move || assert!(node.get(url).body == *body, "client {client}"));
         }
     });
-    let (requests, sent) = (origin.requests(RPM_PATH).len(), origin.body_bytes_sent(RPM_PATH));
+    let requests = origin.requests(RPM_PATH).len();
+    let sent = origin.body_bytes_sent(RPM_PATH);
     assert!(requests == 1 && sent == body.len(), "{requests} requests, {sent} bytes");
 }
 
@@ -312,11 +316,16 @@ fn rolling_restart_under_load_causes_no_client_error() {
     let body = |n: usize| pseudo_random_bytes(n as u64, 100_000 + n);
     paths.iter().enumerate().for_each(|(n, path)| origin.put(path, Page::new(body(n))));
     let addresses: Vec<_> = (0..3).map(|index| SocketAddr::new(lan.host(index).address(), 3142)).collect();
-    let (stop, request_count) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let request_count = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for client in 0..4 {
-            let (lan, origin, paths, addresses, stop, request_count) =
-                (&lan, &origin, &paths, &addresses, &stop, &request_count);
+            let lan = &lan;
+            let origin = &origin;
+            let paths = &paths;
+            let addresses = &addresses;
+            let stop = &stop;
+            let request_count = &request_count;
             scope.spawn(move || {
                 let mut n = client * 10;
                 while !stop.load(Ordering::Relaxed) {
@@ -393,7 +402,8 @@ fn check_site_survives_address_change(more: &[&str; 3]) {
     for (holder, reader) in [(1, 0), (1, 2), (0, 1)] {
         site[reader].wait_for(|| {
             let path = format!("/Packages/m{}-1-1.x86_64.rpm", attempts.fetch_add(1, Ordering::Relaxed));
-            let (url, body) = (origin.url(&path), pseudo_random_bytes(1, 200_000));
+            let url = origin.url(&path);
+            let body = pseudo_random_bytes(1, 200_000);
             origin.put(&path, Page::new(body.clone()));
             assert!(site[holder].get(&url).body == body && site[reader].get(&url).body == body);
             origin.body_bytes_sent(&path) == body.len()
@@ -449,7 +459,8 @@ fn packages_use_the_connection_of_the_metadata_unless_it_has_lost_packets() {
     const PATHS: [&str; 3] = ["/dists/stable/main/Contents-all", "/pool/a_1_all.deb", "/pool/b_1_all.deb"];
     for (script, connections) in [(":", 1), (LOSE_PACKETS, 2)] {
         let lan = Lan::new(1);
-        let (origin, node) = (start_origin(&lan), start_node(&lan, 0, SITE_TOKEN, ""));
+        let origin = start_origin(&lan);
+        let node = start_node(&lan, 0, SITE_TOKEN, "");
         lan.shell(script, &[]);
         for (path, count) in PATHS.into_iter().zip(1..) {
             origin.put(path, Page::new(pseudo_random_bytes(count, 500_000)));

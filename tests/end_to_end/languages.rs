@@ -59,8 +59,11 @@ fn publish_model(origin: &Origin, hub: &str, model: Vec<u8>) {
 #[ignore = "needs root and tests/install-dependencies"]
 fn hf_conda_pixi_and_go_use_the_node_leave_no_trace_and_fall_back_to_upstream() {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("target/language-tools");
-    let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), CertificateAuthority::default());
-    let (bundle, hosts) = (dir.path().join("ca.pem"), dir.path().join("hosts"));
+    let lan = Lan::new(2);
+    let dir = TempDir::new().unwrap();
+    let authority = CertificateAuthority::default();
+    let bundle = dir.path().join("ca.pem");
+    let hosts = dir.path().join("hosts");
     std::fs::write(&bundle, authority.pem()).unwrap();
     std::fs::write(&hosts, "").unwrap();
     let mut node = Node::on_host(lan.host(0), "node", "")
@@ -87,7 +90,8 @@ fn hf_conda_pixi_and_go_use_the_node_leave_no_trace_and_fall_back_to_upstream() 
     assert_eq!(output.matches("from now on:").count(), 4, "{output}");
 
     let names = shell(PRINT_UPSTREAM_HOSTS_SCRIPT);
-    let (names, address): (Vec<_>, _) = (names.split_whitespace().collect(), lan.internet_host().address());
+    let names: Vec<_> = names.split_whitespace().collect();
+    let address = lan.internet_host().address();
     let hosts_line = format!("{address} {}\n", names.join(" "));
     std::fs::write(&hosts, &hosts_line).unwrap();
     shell(&format!("printf '{hosts_line}' >>/etc/hosts"));

@@ -31,10 +31,12 @@ fn recommended_urls(text: &str) -> impl Iterator<Item = &str> {
 
 /// In `files`, `SETTINGS` stands for the recipe's settings and `BASE` for the repository's URL.
 fn check_recipes(family: &str, create_repository: fn(&Path) -> PathBuf, files: &[(&str, &str)], download: &str) {
-    let (tree, authority) = (TempDir::new().unwrap(), CertificateAuthority::default());
+    let tree = TempDir::new().unwrap();
+    let authority = CertificateAuthority::default();
     let package = create_repository(tree.path());
     let path = format!("/{}", package.strip_prefix(tree.path().join("repo")).unwrap().display());
-    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100))));
+    let plain = Origin::start();
+    let secure = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     plain.serve_directory(&tree.path().join("repo"));
     secure.serve_directory(&tree.path().join("repo"));
     let bundle = tree.path().join("bundle.pem");

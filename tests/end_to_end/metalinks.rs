@@ -29,11 +29,15 @@ fn get(node: &Node, path: &str) -> Response {
 
 #[test]
 fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
-    let (lists, second, third) = (Origin::start(), Origin::start(), Origin::start());
+    let lists = Origin::start();
+    let second = Origin::start();
+    let third = Origin::start();
     let dead = reserve_loopback_port().to_string();
     let allow = [lists.address(), second.address(), third.address(), &dead];
     let config = format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(METALINK_PATH));
-    let (dead_mirror, two, three) = (format!("http://{dead}/one"), second.url("/two"), third.url("/three"));
+    let dead_mirror = format!("http://{dead}/one");
+    let two = second.url("/two");
+    let three = third.url("/three");
     lists.put(METALINK_PATH, metalink_page(&[dead_mirror.clone(), two.clone()]));
     let mut node = Node::start(&allow, &config);
     assert_eq!(mirrors_known_to(&node), [dead_mirror.as_str(), two.as_str()]);
@@ -92,7 +96,8 @@ fn repository_without_a_mirror_list_is_reported() {
 
 #[test]
 fn metadata_is_stale_while_its_metalink_cannot_be_refreshed() {
-    let (origin, repomd) = (Origin::start(), b"<repomd></repomd>");
+    let origin = Origin::start();
+    let repomd = b"<repomd></repomd>";
     let digest = format!(
         "<verification><hash type=\"sha256\">{}</hash></verification><resources>",
         imirror_tests::sha256_hex(repomd)
@@ -140,7 +145,8 @@ fn publish_day(mirror: &Origin, day: u8) {
 
 /// Starts one mirror for each of `days`, and a node whose metalink names the second day, and the first as an alternate.
 fn start_after_push<const COUNT: usize>(days: [u8; COUNT]) -> ([Origin; COUNT], Node) {
-    let (lists, mirrors) = (Origin::start(), days.map(|_| Origin::start()));
+    let lists = Origin::start();
+    let mirrors = days.map(|_| Origin::start());
     mirrors.iter().zip(days).for_each(|(mirror, day)| publish_day(mirror, day));
     let [newest, alternate] = [2, 1].map(|day| {
         let digest = imirror_tests::sha256_hex(&repomd_of_day(day));

@@ -26,7 +26,9 @@ fn start_node_for_packages(mirrors: &[Origin], packages: &[(&str, &[u8])]) -> No
 
 #[test]
 fn third_mirror_is_tried_after_wrong_bytes_and_a_missing_file() {
-    let (mirrors, body, path) = ([(); 3].map(|()| Origin::start()), pseudo_random_bytes(1, 5000), pool_path("tool"));
+    let mirrors = [(); 3].map(|()| Origin::start());
+    let body = pseudo_random_bytes(1, 5000);
+    let path = pool_path("tool");
     let node = start_node_for_mirrors(&mirrors, &body);
     mirrors[0].put(&path, Page::new(pseudo_random_bytes(2, 5000)));
     mirrors[1].remove(&path);
@@ -36,8 +38,11 @@ fn third_mirror_is_tried_after_wrong_bytes_and_a_missing_file() {
 
 #[test]
 fn file_is_cached_after_one_mirror_has_refused_to_resume_it() {
-    let (mirrors, body, path) = ([(); 2].map(|()| Origin::start()), pseudo_random_bytes(1, 500_000), pool_path("tool"));
-    let (node, url) = (start_node_for_mirrors(&mirrors, &body), mirrors[0].url(&path));
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let body = pseudo_random_bytes(1, 500_000);
+    let path = pool_path("tool");
+    let node = start_node_for_mirrors(&mirrors, &body);
+    let url = mirrors[0].url(&path);
     let cut = Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(200_000, usize::MAX));
     mirrors.iter().for_each(|mirror| mirror.put(&path, cut.clone()));
     assert!(!node.get(&url).complete);
@@ -105,7 +110,8 @@ fn mirror_that_lacks_one_package_stays_the_first_choice() {
 
 #[test]
 fn cached_packages_wait_only_once_for_a_silent_mirror_and_are_revalidated_after_its_recovery() {
-    let (mirror, paths) = (Origin::start(), ["first", "second"].map(pool_path));
+    let mirror = Origin::start();
+    let paths = ["first", "second"].map(pool_path);
     let node = Node::start(&[mirror.address()], "");
     let downloads = |path: &str| mirror.requests(path).iter().filter(|request| request.method == "GET").count();
     for misbehaviour in [Misbehaviour::None, Misbehaviour::NoResponse] {

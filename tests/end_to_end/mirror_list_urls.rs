@@ -43,7 +43,9 @@ pub(super) fn metalink_page(versions: &[&[u8]], mirrors: &[String]) -> Page {
 
 #[test]
 fn mirror_list_url_serves_files_from_its_mirrors() {
-    let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
+    let lists = Origin::start();
+    let one = Origin::start();
+    let two = Origin::start();
     let node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let mirrors = [one.url("/pub/lab"), two.url("/lab")];
     let lines = format!("# repo = lab\n{}/\n{}/\n", mirrors[0], mirrors[1]);
@@ -79,7 +81,9 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
 
 #[test]
 fn only_repomd_versions_listed_in_the_metalink_are_served() {
-    let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
+    let lists = Origin::start();
+    let one = Origin::start();
+    let two = Origin::start();
     let mut node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let mirrors = [one.url("/lab"), two.url("/lab")];
     let list = format!("/metalink{MIRROR_LIST_QUERY}");
@@ -146,7 +150,9 @@ fn prefetcher_refreshes_the_metalink_and_follows_a_withdrawal() {
 fn dnf_downloads_through_a_metalink() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
-    let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
+    let lists = Origin::start();
+    let one = Origin::start();
+    let two = Origin::start();
     one.serve_directory(&tree.path().join("repo"));
     two.serve_directory(&tree.path().join("repo"));
     let repomd = std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap();
@@ -168,7 +174,8 @@ fn dnf_downloads_through_a_metalink() {
 
 #[test]
 fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
-    let (lists, mirror) = (Origin::start(), Origin::start());
+    let lists = Origin::start();
+    let mirror = Origin::start();
     let mut node = Node::start(&[lists.address(), mirror.address()], "");
     lists.put(&format!("/metalink{MIRROR_LIST_QUERY}"), metalink_page(&[b"root"], &[mirror.url("/lab")]));
     mirror.put(&format!("/lab{REPOMD_PATH}"), Page::new(b"root".to_vec()));
@@ -207,9 +214,10 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let repository = tree.path().join("repo");
-    let (list, rpm) =
-        (find_single_matching_file(&repository, "*-primary.xml*"), find_single_matching_file(&repository, "*.rpm"));
-    let (list, rpm) = (list.as_str(), rpm.as_str());
+    let list = find_single_matching_file(&repository, "*-primary.xml*");
+    let rpm = find_single_matching_file(&repository, "*.rpm");
+    let list = list.as_str();
+    let rpm = rpm.as_str();
     // Each row is a sequence of requests, given as pairs of file and mirror.
     for order in [
         [(REPOMD_PATH, 0), (list, 1), (rpm, 1), (rpm, 0)],
@@ -243,9 +251,11 @@ fn package_from_an_unknown_mirror_is_reused_for_other_mirrors_only_if_its_digest
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let repository = tree.path().join("repo");
-    let (list, rpm) =
-        (find_single_matching_file(&repository, "*-primary.xml*"), find_single_matching_file(&repository, "*.rpm"));
-    let (one, two, other) = (Origin::start(), Origin::start(), Origin::start());
+    let list = find_single_matching_file(&repository, "*-primary.xml*");
+    let rpm = find_single_matching_file(&repository, "*.rpm");
+    let one = Origin::start();
+    let two = Origin::start();
+    let other = Origin::start();
     one.serve_directory(&repository);
     two.serve_directory(&repository);
     let node = Node::start(&[one.address(), two.address(), other.address()], "");
@@ -270,7 +280,8 @@ fn package_from_an_unknown_mirror_is_reused_for_other_mirrors_only_if_its_digest
 /// The index comes from one mirror and the package from another, which gives the package a long freshness lifetime.
 #[test]
 fn package_from_an_unknown_mirror_matches_the_clients_metadata() {
-    let (one, two) = (Origin::start(), Origin::start());
+    let one = Origin::start();
+    let two = Origin::start();
     let node = Node::start(&[one.address(), two.address()], "");
     for day in 1..4 {
         let body = pseudo_random_bytes(u64::from(day), 50_000);
@@ -293,14 +304,16 @@ fn find_single_matching_file(dir: &std::path::Path, name: &str) -> String {
 
 #[test]
 fn failed_download_of_a_metalink_does_not_count_as_its_refresh() {
-    let (origin, list) = (Origin::start(), format!("/metalink{MIRROR_LIST_QUERY}"));
+    let origin = Origin::start();
+    let list = format!("/metalink{MIRROR_LIST_QUERY}");
     let publish = |revision: u32| {
         let repomd = format!("<repomd><revision>{revision}</revision></repomd>").into_bytes();
         origin.put(REPOMD_PATH, Page::new(repomd.clone()));
         origin.put(&list, metalink_page(&[&repomd], &[origin.url("")]));
         repomd
     };
-    let (old, path) = (publish(1), node_path_for_mirror_list(&origin, "/metalink", REPOMD_PATH));
+    let old = publish(1);
+    let path = node_path_for_mirror_list(&origin, "/metalink", REPOMD_PATH);
     let mut node = Node::start(&[origin.address()], "");
     assert_eq!(get(&node, &path).body, old);
     node.stop();

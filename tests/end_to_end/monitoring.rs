@@ -95,7 +95,8 @@ fn token_in_a_url_is_redacted_everywhere() {
         "Package: a\nVersion: 1\nArchitecture: all\nFilename: pool/a_1_all.deb\nSize: 9\nSHA256: {}\n\n",
         sha256_hex(b"something")
     );
-    let (sha, len) = (sha256_hex(list.as_bytes()), list.len());
+    let sha = sha256_hex(list.as_bytes());
+    let len = list.len();
     let release =
         format!("Suite: s\nDate: Sat, 01 Nov 2025 10:11:12 UTC\nSHA256:\n {sha} {len} main/binary-amd64/Packages\n");
     origin.put(&format!("{base}/dists/s/InRelease"), Page::new(release.into()));

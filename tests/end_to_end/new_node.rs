@@ -37,7 +37,8 @@ fn dead_proxy() -> String {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn nodes_that_join_with_the_printed_command_keep_the_rules_and_the_uplink() {
-    let (lan, dir) = (Lan::new(4), tempfile::tempdir().unwrap());
+    let lan = Lan::new(4);
+    let dir = tempfile::tempdir().unwrap();
     // Only the proxy can reach the mirror, and the third node's packets to the proxy are dropped.
     let origin = Origin::start_on(lan.internet_host().listen());
     let _squid = lan.internet_host().run_in_network_namespace(|| {
@@ -112,7 +113,8 @@ fn blocked_server_gets_from_a_peer_only_what_the_rules_of_both_allow() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let secure = Origin::start_tls_on(listener, authority.server_config("127.0.0.1", (2000, 2100)));
     let [origin, of_first, of_blocked] = [(); 3].map(|()| Origin::start());
-    let (addresses, ca) = ([(); 2].map(|()| reserve_loopback_port()), tempfile::NamedTempFile::new().unwrap());
+    let addresses = [(); 2].map(|()| reserve_loopback_port());
+    let ca = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&ca, authority.pem()).unwrap();
     let start = |index, own: &Origin, config: String| {
         let node =
@@ -279,7 +281,8 @@ fn changed_setting_awaits_a_restart_and_then_differs_until_it_is_acknowledged() 
 
 #[test]
 fn join_that_cannot_copy_the_settings_says_why_and_still_joins() {
-    let (first, stranger) = (Node::start(&[], "http2 = false"), Node::start(&[], ""));
+    let first = Node::start(&[], "http2 = false");
+    let stranger = Node::start(&[], "");
     let token = std::fs::read_to_string(first.dir().join("state/token")).unwrap();
     for (seed, reason) in [
         (reserve_loopback_port().to_string(), "does not respond"),
@@ -298,7 +301,8 @@ fn repeated_join_completes_a_failed_copy_and_then_copies_no_more() {
     let mut first = Node::start(&[], "[clients]\nrepositories_only = true");
     let token = std::fs::read_to_string(first.dir().join("state/token")).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let (state, settings) = (dir.path().join("state"), dir.path().join("imirror/conf.d/00-from-site.toml"));
+    let state = dir.path().join("state");
+    let settings = dir.path().join("imirror/conf.d/00-from-site.toml");
     std::fs::create_dir_all(settings.parent().unwrap()).unwrap();
     std::fs::write(dir.path().join("imirror/imirror.toml"), format!("state_dir = {state:?}")).unwrap();
     // Root would use /etc/imirror. In a user namespace without a mapping, the command runs as an ordinary user.

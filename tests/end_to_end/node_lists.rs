@@ -38,7 +38,8 @@ fn metalink_page(origin: &Origin, digest: &str) -> Page {
 #[test]
 fn each_kind_of_client_gets_its_mirror_list_format() {
     let origin = Origin::start();
-    let (base, upstream) = (origin.url("/pub/lab"), origin.address());
+    let base = origin.url("/pub/lab");
+    let upstream = origin.address();
     let node = Node::start(&[upstream], &format!("[repos.lab]\nupstreams = [\"{base}\"]\n"));
     let own = node.address();
     assert_eq!(get_node_list(&node, "/-/mirrorlist/lab/41"), format!("http://{own}/lab/41\n"));

@@ -33,7 +33,8 @@ fn begin_stalled_download(
 fn shutdown_lets_client_downloads_finish() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    let (hit, miss) = (pseudo_random_bytes(1, 30_000_000), pseudo_random_bytes(2, 3_000_000));
+    let hit = pseudo_random_bytes(1, 30_000_000);
+    let miss = pseudo_random_bytes(2, 3_000_000);
     origin.put("/hit_1.deb", Page::new(hit.clone()));
     assert_eq!(node.get(&origin.url("/hit_1.deb")).body, hit);
     origin.put("/miss_1.deb", Page::new(miss.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));

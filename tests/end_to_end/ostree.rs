@@ -22,7 +22,8 @@ struct OstreeFixture {
 
 impl OstreeFixture {
     fn new() -> Self {
-        let (origin, dir) = (Origin::start(), TempDir::new().unwrap());
+        let origin = Origin::start();
+        let dir = TempDir::new().unwrap();
         let node = Node::start(&[origin.address()], "");
         Self { origin, node, dir }
     }
@@ -38,7 +39,8 @@ impl OstreeFixture {
 
     /// Creates an OSTree commit and publishes the repository.
     fn commit(&self, version: u64) {
-        let (repo, tree) = (self.path("server"), self.path("tree"));
+        let repo = self.path("server");
+        let tree = self.path("tree");
         if !repo.exists() {
             run_command(Command::new("ostree").args(["init", "--mode=archive-z2"]).arg(repo_option(&repo)));
         }
@@ -180,7 +182,8 @@ fn libostree_fails_over_at_once_when_upstream_is_down() {
 #[ignore = "needs flatpak"]
 fn flatpak_installs_from_the_node() {
     let fixture = OstreeFixture::new();
-    let (repo, build) = (fixture.path("server"), fixture.path("build"));
+    let repo = fixture.path("server");
+    let build = fixture.path("build");
     std::fs::create_dir_all(build.join("usr/share")).unwrap();
     std::fs::create_dir_all(build.join("files")).unwrap();
     std::fs::write(build.join("usr/share/large"), pseudo_random_bytes(1, 900_000)).unwrap();
@@ -191,7 +194,8 @@ fn flatpak_installs_from_the_node() {
         command.env("XDG_RUNTIME_DIR", fixture.dir.path());
         run_command(&mut command)
     };
-    let (repo_path, build_path) = (repo.to_str().unwrap(), build.to_str().unwrap());
+    let repo_path = repo.to_str().unwrap();
+    let build_path = build.to_str().unwrap();
     flatpak(&["build-export", "--disable-sandbox", "--runtime", repo_path, build_path, "stable"], "none");
     flatpak(&["build-update-repo", repo_path], "none");
     fixture.origin.serve_directory(&repo);

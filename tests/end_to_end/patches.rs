@@ -36,7 +36,9 @@ fn publish(origin: &Origin, dir: &Path, day: u8, are_merged: bool) {
     let output = |script: String| Command::new("sh").current_dir(dir).args(["-c", &script]).output().unwrap().stdout;
     let mut index = String::new();
     for (name, body) in packages(day) {
-        let (path, size, digest) = (pool_path(&name), body.len(), sha256_hex(body.as_bytes()));
+        let path = pool_path(&name);
+        let size = body.len();
+        let digest = sha256_hex(body.as_bytes());
         index += &format!("Package: {name}\nVersion: 1\nArchitecture: amd64\nFilename: {}\n", &path[3..]);
         index += &format!("Size: {size}\nSHA256: {digest}\n\n");
         put(&path, body.as_bytes());
@@ -45,8 +47,8 @@ fn publish(origin: &Origin, dir: &Path, day: u8, are_merged: bool) {
     let mut fields = ["History", "Patches", "Download"].map(|name| format!("SHA256-{name}:\n"));
     for old in 1..day {
         let new = if are_merged { day } else { old + 1 };
-        let (name, diff) =
-            (format!("T-2025-11-0{new}-1011.12-F-2025-11-0{old}-1011.12"), format!("diff -e {old} {new}"));
+        let name = format!("T-2025-11-0{new}-1011.12-F-2025-11-0{old}-1011.12");
+        let diff = format!("diff -e {old} {new}");
         let compressed = output(format!("{diff} | gzip -n"));
         put_index_file(&format!(".diff/{name}.gz"), &compressed);
         fields[0] += &entry(&output(format!("cat {old}")), &name);
@@ -68,7 +70,8 @@ fn publish(origin: &Origin, dir: &Path, day: u8, are_merged: bool) {
 #[ignore = "needs apt"]
 fn node_learns_new_digests_from_the_patches_that_apt_downloads() {
     for are_merged in [true, false] {
-        let (origin, [indexes, client]) = (Origin::start(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+        let origin = Origin::start();
+        let [indexes, client] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let mut node = Node::start(&[origin.address()], "");
         let sources = format!("deb [arch=amd64 trusted=yes] {} stable main\n", origin.url("/d"));
         for day in 1..=7 {

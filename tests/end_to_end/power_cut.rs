@@ -11,7 +11,9 @@ use crate::site::send_get_without_reading;
 #[test]
 #[ignore = "needs root and loop devices"]
 fn download_resumes_after_a_power_cut() {
-    let (origin, path, body) = (Origin::start(), "/pool/a_1_all.deb", pseudo_random_bytes(1, 12 << 20));
+    let origin = Origin::start();
+    let path = "/pool/a_1_all.deb";
+    let body = pseudo_random_bytes(1, 12 << 20);
     origin.put(path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(10 << 20)));
     // A download gets a journal only once it has run for a second, so the rate is limited.
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
@@ -36,7 +38,8 @@ fn download_resumes_after_a_power_cut() {
 #[test]
 #[ignore = "needs root and loop devices"]
 fn indexed_files_survive_a_power_cut_and_later_files_are_never_wrong() {
-    let (origin, path) = (Origin::start(), |number: u64| format!("/pool/p{number}_1_all.deb"));
+    let origin = Origin::start();
+    let path = |number: u64| format!("/pool/p{number}_1_all.deb");
     let body = |number| pseudo_random_bytes(number, 70_000);
     (0..120).for_each(|number| origin.put(&path(number), Page::new(body(number))));
     let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "").in_mount_namespace(Namespace::new());

@@ -35,14 +35,17 @@ fn pool_path(name: &str, version: u8) -> String {
 /// Publishes a repository of `packages`, dated `day` November 2025.
 pub(super) fn publish_repository(origin: &Origin, day: u8, packages: &[Package]) {
     let paragraph = |Package { name, version, depends, body }: &Package| {
-        let (path, size, sha) = (&pool_path(name, *version)[3..], body.len(), sha256_hex(body));
+        let path = &pool_path(name, *version)[3..];
+        let size = body.len();
+        let sha = sha256_hex(body);
         format!(
             "Package: {name}\nVersion: {version}\nArchitecture: amd64\nDepends: {depends}\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n"
         )
     };
     let list: String = packages.iter().map(paragraph).collect();
     let date = format!("{}, {day:02} Nov 2025 10:11:12", ["Sat", "Sun", "Mon", "Tue", "Wed"][usize::from(day - 1)]);
-    let (sha, len) = (sha256_hex(list.as_bytes()), list.len());
+    let sha = sha256_hex(list.as_bytes());
+    let len = list.len();
     let release = format!("Suite: stable\nDate: {date} UTC\nSHA256:\n {sha} {len} main/binary-amd64/Packages\n");
     let page = |body: Vec<u8>| Page::new(body).with_last_modified(&format!("{date} GMT"));
     for Package { name, version, body, .. } in packages {
@@ -208,7 +211,8 @@ fn prepopulated_package_installs_with_its_dependencies_while_upstream_is_down() 
     origin.serve_directory(&root);
     let node =
         Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"im-vlc\", \"nothing\"]\n"));
-    let (base, proxy) = (format!("http://{}", origin.address()), format!("http://{}", node.address()));
+    let base = format!("http://{}", origin.address());
+    let proxy = format!("http://{}", node.address());
     apt_update(&base, &proxy, &tree.path().join("first client"));
     wait_for_prefetcher(&node, 5);
     assert_eq!(node.status()["helper"]["missing"].as_array().unwrap().len(), 1);
@@ -251,12 +255,10 @@ fn package_on_the_prepopulate_list_is_prefetched_before_the_first_client() {
 /// each repository's only package.
 fn publish_repository_of_each_family(origin: &Origin) -> [(String, Vec<u8>); 4] {
     let tree = TempDir::new().unwrap();
-    let (deb, rpm, arch, apk) = (
-        pseudo_random_bytes(1, 1000),
-        pseudo_random_bytes(2, 2000),
-        pseudo_random_bytes(3, 3000),
-        pseudo_random_bytes(4, 4000),
-    );
+    let deb = pseudo_random_bytes(1, 1000);
+    let rpm = pseudo_random_bytes(2, 2000);
+    let arch = pseudo_random_bytes(3, 3000);
+    let apk = pseudo_random_bytes(4, 4000);
     let put = |path: &str, body: Vec<u8>| origin.put(path, Page::new(body));
     let archive = |files: &[(&str, String)], name: &str| {
         for (path, text) in files {
@@ -440,7 +442,8 @@ fn superseded_packages_are_evicted_first() {
         let output = node.command(&["lookup", "--json", &origin.url(&pool_path(name, version))]).output().unwrap();
         serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()
     };
-    let (old, current) = (lookup("hot", 1), lookup("cold", 1));
+    let old = lookup("hot", 1);
+    let current = lookup("cold", 1);
     assert_eq!((&old["said"]["generation"], &old["stored"].is_null()), (&"superseded".into(), &false));
     assert_eq!((&current["said"]["generation"], &current["said"]["verified"]), (&"current".into(), &true.into()));
     assert!(old["popularity"].as_f64().unwrap() > 19.0 && current["popularity"].as_f64().unwrap() < 1.1);

@@ -51,7 +51,8 @@ fn control_fields((name, version, depends): &PackageSpec<'_>) -> String {
 pub(super) fn publish_debs(root: &Path, day: u8, packages: &[PackageSpec<'_>]) {
     std::fs::create_dir_all(root.join("pool")).unwrap();
     for package @ (name, version, _) in packages {
-        let (build, file) = (tempfile::tempdir().unwrap(), root.join(format!("pool/{name}_{version}_amd64.deb")));
+        let build = tempfile::tempdir().unwrap();
+        let file = root.join(format!("pool/{name}_{version}_amd64.deb"));
         std::fs::create_dir(build.path().join("DEBIAN")).unwrap();
         std::fs::write(build.path().join("DEBIAN/control"), control_fields(package)).unwrap();
         if !file.exists() {
@@ -128,13 +129,14 @@ fn assert_prefetch_covers_upgrade(node: &Node, origin: &Origin, suffix: &str, up
 #[test]
 #[ignore = "needs apt-utils"]
 fn apt_upgrades_without_any_package_from_upstream() {
-    let (tree, origin) = (tempfile::tempdir().unwrap(), Origin::start());
+    let tree = tempfile::tempdir().unwrap();
+    let origin = Origin::start();
     let repo = tree.path().join("repo");
     publish_debs(&repo, 1, &MONDAY);
     serve(&origin, &repo, 1);
     let mut node = Node::start(&[origin.address()], UNTHROTTLED);
-    let (source, proxy) =
-        (format!("deb [trusted=yes] {} stable main\n", origin.url("")), format!("http://{}", node.address()));
+    let source = format!("deb [trusted=yes] {} stable main\n", origin.url(""));
+    let proxy = format!("http://{}", node.address());
     let apt = |client: &str, installed: &[&str], arguments: &[&str]| {
         let dir = tree.path().join(client);
         let mut command = apt_command(&source, &proxy, &dir);
@@ -168,7 +170,8 @@ fn apt_upgrades_without_any_package_from_upstream() {
 #[test]
 #[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn dnf_upgrades_without_any_package_from_upstream() {
-    let (tree, origin) = (tempfile::tempdir().unwrap(), Origin::start());
+    let tree = tempfile::tempdir().unwrap();
+    let origin = Origin::start();
     let repo = tree.path().join("repo");
     publish_rpms(tree.path(), 1, &MONDAY);
     serve(&origin, &repo, 1);

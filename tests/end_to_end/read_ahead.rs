@@ -117,7 +117,9 @@ fn pipelined_mirror_requests_split_across_packets_are_started_early() {
 
 #[test]
 fn pipelined_package_requests_are_started_early_in_front_of_a_central_proxy() {
-    let (origin, central, listen) = (Origin::start(), Origin::start(), reserve_loopback_port());
+    let origin = Origin::start();
+    let central = Origin::start();
+    let listen = reserve_loopback_port();
     let address = central.address();
     let section = format!(
         "[central_proxy]\nlisten = \"{listen}\"\naddress = \"{address}\"\nclient_address = \"x-forwarded-for\"\n"
@@ -193,7 +195,9 @@ fn non_package_requests_are_not_started_early_and_an_upload_is_not_parsed_as_a_r
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..4, &Misbehaviour::NoResponse);
     origin.put("/form", Page::new(b"form".to_vec()));
-    let (form, host, upload) = (origin.url("/form"), origin.address(), pipelined_get_requests(&origin, 3..4));
+    let form = origin.url("/form");
+    let host = origin.address();
+    let upload = pipelined_get_requests(&origin, 3..4);
     let page = format!("GET {form} HTTP/1.1\r\nHost: {host}\r\n\r\n");
     let post = format!("POST {form} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{upload}", upload.len());
     let requests = [
@@ -298,7 +302,8 @@ fn disconnect_drops_the_queued_requests_that_have_not_started() {
 
 #[test]
 fn download_without_a_client_stops_and_keeps_its_bytes() {
-    let (origin, other) = (Origin::start(), Origin::start());
+    let origin = Origin::start();
+    let other = Origin::start();
     let node = Node::start(&[origin.address(), other.address()], "");
     let large = Page::new(package_body(0).repeat(300)).with_header("Cache-Control: max-age=3600");
     origin.put(&package_path(0), large.with_misbehaviour(Misbehaviour::TrickleFrom(400_000)));

@@ -161,7 +161,8 @@ fn requests_through_a_reverse_proxy_or_port_forward_are_not_taken_for_intercepte
     let network = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
     network.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(pseudo_random_bytes(1, 50_000)));
     // Start a reverse proxy that forwards the `Host` header and does not identify itself.
-    let (proxy, node): (_, SocketAddr) = (network.lan.host(2).clone(), "10.77.0.2:3142".parse().unwrap());
+    let proxy = network.lan.host(2).clone();
+    let node: SocketAddr = "10.77.0.2:3142".parse().unwrap();
     let listener = proxy.run_in_network_namespace(|| TcpListener::bind("10.77.0.3:80").unwrap());
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {

@@ -78,7 +78,8 @@ fn subcommands_in(help: &str) -> impl Iterator<Item = &str> {
 
 /// Removes the options that all commands share: `--log`, `--help` and the section `Configuration:`.
 fn without_shared_options(help: &str) -> String {
-    let (mut is_in_shared_section, mut is_in_shared_option) = (false, false);
+    let mut is_in_shared_section = false;
+    let mut is_in_shared_option = false;
     let mut kept = String::new();
     for line in help.lines() {
         let text = line.trim_start();
@@ -99,7 +100,8 @@ fn without_shared_options(help: &str) -> String {
 /// Removes the description of `--json`, which the introduction gives once, and lines that only repeat `command`.
 fn without_repetitions(help: &str, command: &str) -> String {
     let json_description = "          Print JSON. A failure is printed as an object with an `error` field\n";
-    let (usage, example) = (format!("\nUsage: {command} [OPTIONS]\n"), format!("\nExample:\n  {command}\n"));
+    let usage = format!("\nUsage: {command} [OPTIONS]\n");
+    let example = format!("\nExample:\n  {command}\n");
     help.replace(json_description, "").replace(&usage, "").replace(&example, "")
 }
 
@@ -130,7 +132,8 @@ fn commands_page_matches_the_help_texts() {
 fn configuration_page_matches_the_example_file() {
     let example = output_of(Command::new(imirror_binary()).args(["config", "example"]));
     let header = "| key | default or example | meaning |\n|---|---|---|\n";
-    let (mut page, mut meaning) = (format!("\n## Top-level keys\n\n{header}"), Vec::new());
+    let mut page = format!("\n## Top-level keys\n\n{header}");
+    let mut meaning = Vec::new();
     // The first paragraph of the file explains the file itself.
     for line in example.split_once("\n\n").unwrap().1.lines() {
         let setting = line.trim_start_matches('#');

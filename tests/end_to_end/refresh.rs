@@ -14,8 +14,8 @@ fn rebuilt_package(day: u8) -> Vec<u8> {
 
 /// Publishes an index of more than 100 kB that grows every day. Only the package `rebuilt` changes its content.
 fn publish(origin: &Origin, day: u8) {
-    let (names, rebuilt): (Vec<_>, _) =
-        ((0..700 + u16::from(day)).map(|n| format!("p{n}")).collect(), rebuilt_package(day));
+    let names: Vec<_> = (0..700 + u16::from(day)).map(|n| format!("p{n}")).collect();
+    let rebuilt = rebuilt_package(day);
     let unchanged = names.iter().map(|name| (name.as_str(), name.as_bytes()));
     publish_deb_repository(origin, day, &unchanged.chain([("rebuilt", &*rebuilt)]).collect::<Vec<_>>());
 }
@@ -122,7 +122,8 @@ fn machine_that_requests_an_unverified_package_again_gets_a_new_download_until_t
     publish(&origin, 2);
     assert!(serves_current(&node, &origin, RELEASE_PATH));
     misbehave(&origin, PACKAGES_PATH, Misbehaviour::NoResponse);
-    let (path, intact) = (pool_path("rebuilt"), origin.page(&pool_path("rebuilt")));
+    let path = pool_path("rebuilt");
+    let intact = origin.page(&pool_path("rebuilt"));
     origin.put(&path, Page { body: vec![0; 6000].into(), ..intact.clone() });
     assert!(serves_current(&node, &origin, &path));
     node.wait_for(|| node.status()["flights"].as_array().unwrap().is_empty());
@@ -173,7 +174,8 @@ fn outage_serves_the_last_generation_whose_index_has_arrived() {
 #[test]
 fn older_response_of_the_supplier_rolls_nothing_back_unless_a_second_mirror_agrees() {
     for copied_on_day in [1, 3] {
-        let (supplier, other) = (Origin::start(), Origin::start());
+        let supplier = Origin::start();
+        let other = Origin::start();
         let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", supplier.url("/d"), other.url("/d"));
         let node = Node::start(&[supplier.address(), other.address()], &config);
         [&supplier, &other].into_iter().for_each(|origin| publish(origin, 2));
@@ -202,8 +204,8 @@ fn damaged_metadata_with_valid_validators_is_replaced_when_its_client_tries_agai
         origin.put(RELEASE_PATH, page);
         assert!(serves_current(&node, &origin, RELEASE_PATH), "{damaged}");
 
-        let (sent, condition) =
-            (origin.body_bytes_sent(RELEASE_PATH), format!("If-Modified-Since: {} GMT", http_date(2)));
+        let sent = origin.body_bytes_sent(RELEASE_PATH);
+        let condition = format!("If-Modified-Since: {} GMT", http_date(2));
         assert_eq!(node.get_with_headers(&origin.url(RELEASE_PATH), &[&condition]).status, 304);
         assert_eq!(
             origin.body_bytes_sent(RELEASE_PATH),
@@ -238,7 +240,8 @@ fn connections_of_one_run_share_the_confirmation_of_the_metadata() {
         let agent = format!("User-Agent: pacman/7 imirror-run/{run} imirror-parallel/5");
         node.get_with_headers(&origin.url(path), &[&agent]).body
     };
-    let (package, before) = (pool_path("rebuilt"), origin.requests(RELEASE_PATH).len());
+    let package = pool_path("rebuilt");
+    let before = origin.requests(RELEASE_PATH).len();
     for _ in 0..3 {
         assert!(get_in_run(1, &package) == rebuilt_package(1));
     }

@@ -25,7 +25,8 @@ struct RegistryCaFixture {
 
 impl RegistryCaFixture {
     fn new() -> Self {
-        let (authority, dir) = (CertificateAuthority::default(), TempDir::new().unwrap());
+        let authority = CertificateAuthority::default();
+        let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("ca.pem"), authority.pem()).unwrap();
         Self { authority, dir }
     }
@@ -55,7 +56,8 @@ fn registry_error_message(response: &Response) -> String {
 #[test]
 fn same_digest_is_cached_once_for_all_registries() {
     let ca = RegistryCaFixture::new();
-    let (one, other) = (Registry::start(&ca.authority), Registry::start(&ca.authority));
+    let one = Registry::start(&ca.authority);
+    let other = Registry::start(&ca.authority);
     let layer = pseudo_random_bytes(1, 1_000_000);
     let [manifest, digest] = one.push_image("lab/a:1", layer.clone());
     other.push_image("team/b:2", layer.clone());

@@ -31,7 +31,9 @@ pub(crate) fn http_date(day: u8) -> String {
 /// Publishes a repository of `packages` on `origin`.
 pub(crate) fn publish_deb_repository(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
     let stanza = |(name, body): &(&str, &[u8])| {
-        let (path, size, sha) = (&pool_path(name)[3..], body.len(), sha256_hex(body));
+        let path = &pool_path(name)[3..];
+        let size = body.len();
+        let sha = sha256_hex(body);
         format!("Package: {name}\nVersion: 1\nArchitecture: amd64\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n")
     };
     let index: String = packages.iter().map(stanza).collect();
@@ -63,8 +65,10 @@ fn get(node: &Node, origin: &Origin, name: &str) -> Response {
 
 #[test]
 fn package_from_two_mirrors_is_fetched_once() {
-    let (one, two) = (Origin::start(), Origin::start());
-    let (body, other) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 1000));
+    let one = Origin::start();
+    let two = Origin::start();
+    let body = pseudo_random_bytes(1, 300_000);
+    let other = pseudo_random_bytes(2, 1000);
     for origin in [&one, &two] {
         publish_deb_repository(origin, 1, &[("hello", &body), ("other", &other)]);
     }
@@ -98,7 +102,8 @@ fn package_from_two_mirrors_is_fetched_once() {
 
 #[test]
 fn purge_of_one_url_removes_the_object_under_all_urls() {
-    let (one, two) = (Origin::start(), Origin::start());
+    let one = Origin::start();
+    let two = Origin::start();
     let body = pseudo_random_bytes(1, 100_000);
     let repo_config = format!("[repos.lab]\nupstreams = [\"{}\"]\n", one.url("/d"));
     let node = Node::start(&[one.address(), two.address()], &repo_config);
@@ -134,7 +139,8 @@ fn purge_of_one_url_removes_the_object_under_all_urls() {
 
 #[test]
 fn package_cached_before_its_index_is_reused_for_other_mirrors() {
-    let (one, two) = (Origin::start(), Origin::start());
+    let one = Origin::start();
+    let two = Origin::start();
     let body = pseudo_random_bytes(1, 100_000);
     for origin in [&one, &two] {
         publish_deb_repository(origin, 1, &[("hello", &body)]);
@@ -151,8 +157,10 @@ fn package_cached_before_its_index_is_reused_for_other_mirrors() {
 
 #[test]
 fn different_packages_with_the_same_file_name_are_cached_separately() {
-    let (one, two) = (Origin::start(), Origin::start());
-    let (first_body, second_body) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let one = Origin::start();
+    let two = Origin::start();
+    let first_body = pseudo_random_bytes(1, 50_000);
+    let second_body = pseudo_random_bytes(2, 50_000);
     publish_deb_repository(&one, 1, &[("hello", &first_body)]);
     publish_deb_repository(&two, 2, &[("hello", &second_body)]);
     let node = Node::start(&[one.address(), two.address()], "");
@@ -166,7 +174,8 @@ fn different_packages_with_the_same_file_name_are_cached_separately() {
 #[test]
 fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
     let origin = Origin::start();
-    let (wrong, right) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let wrong = pseudo_random_bytes(1, 50_000);
+    let right = pseudo_random_bytes(2, 50_000);
     publish_deb_repository(&origin, 1, &[("hello", &right)]);
     origin.put(&pool_path("hello"), Page::new(wrong.clone()));
     let node = Node::start(&[origin.address()], "");
@@ -192,7 +201,8 @@ fn rebuilt_package_is_served_although_the_cached_metadata_is_outdated() {
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
     // The client obtained the new metadata without using the node.
-    let (longer, other) = (pseudo_random_bytes(3, 60_000), pseudo_random_bytes(4, 50_000));
+    let longer = pseudo_random_bytes(3, 60_000);
+    let other = pseudo_random_bytes(4, 50_000);
     publish_deb_repository(&origin, 2, &[("hello", &longer), ("other", &other)]);
     let response = get(&node, &origin, "hello");
     assert_eq!((response.status, response.body == longer), (200, true));
@@ -230,7 +240,8 @@ fn metadata_updates_are_detected_although_the_date_never_changes() {
             );
         }
     };
-    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
     publish(1, &first);
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
@@ -243,7 +254,8 @@ fn metadata_updates_are_detected_although_the_date_never_changes() {
 #[test]
 fn upstreams_package_is_served_when_two_indexes_list_different_digests() {
     let origin = Origin::start();
-    let (old, new) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let old = pseudo_random_bytes(1, 50_000);
+    let new = pseudo_random_bytes(2, 50_000);
     // Two suites share a pool, and one of them still lists the old content.
     publish_deb_repository(&origin, 2, &[("hello", &old)]);
     for path in [RELEASE_PATH, PACKAGES_PATH] {
@@ -285,12 +297,14 @@ fn file_that_can_change_under_its_name_is_revalidated_on_every_request() {
 
 #[test]
 fn package_removed_upstream_is_served_while_an_index_lists_it() {
-    let (origin, dir) = (Origin::start(), TempDir::new().unwrap());
+    let origin = Origin::start();
+    let dir = TempDir::new().unwrap();
     let node = Node::start(&[origin.address()], "");
     std::fs::write(dir.path().join("APKINDEX"), "P:b\nV:1.0-r0\nA:x86_64\nS:1000\n\n").unwrap();
     let index = dir.path().join("APKINDEX.tar.gz");
     run_command(Command::new("tar").arg("-C").arg(dir.path()).arg("-czf").arg(&index).arg("APKINDEX"));
-    let (index_path, package) = ("/v3/main/x86_64/APKINDEX.tar.gz", "/v3/main/x86_64/b-1.0-r0.apk");
+    let index_path = "/v3/main/x86_64/APKINDEX.tar.gz";
+    let package = "/v3/main/x86_64/b-1.0-r0.apk";
     origin.put(index_path, Page::new(std::fs::read(&index).unwrap()));
     origin.put(package, Page::new(pseudo_random_bytes(1, 1000)));
     assert_eq!(node.get(&origin.url(index_path)).status, 200);
@@ -303,9 +317,11 @@ fn package_removed_upstream_is_served_while_an_index_lists_it() {
 
 #[test]
 fn corrupt_mirror_is_detected_and_avoided() {
-    let (bad, good) = (Origin::start(), Origin::start());
-    let (small, large, next) =
-        (pseudo_random_bytes(1, 40_000), pseudo_random_bytes(2, 3_000_000), pseudo_random_bytes(3, 2_000_000));
+    let bad = Origin::start();
+    let good = Origin::start();
+    let small = pseudo_random_bytes(1, 40_000);
+    let large = pseudo_random_bytes(2, 3_000_000);
+    let next = pseudo_random_bytes(3, 2_000_000);
     for origin in [&bad, &good] {
         publish_deb_repository(origin, 1, &[("small", &small), ("large", &large), ("next", &next)]);
     }
@@ -334,7 +350,8 @@ fn corrupt_mirror_is_detected_and_avoided() {
 #[test]
 fn package_that_contradicts_its_index_is_aborted_once_then_passed_through() {
     let origin = Origin::start();
-    let (listed, sent) = (pseudo_random_bytes(1, 3_000_000), pseudo_random_bytes(2, 3_000_000));
+    let listed = pseudo_random_bytes(1, 3_000_000);
+    let sent = pseudo_random_bytes(2, 3_000_000);
     publish_deb_repository(&origin, 1, &[("hello", &listed)]);
     origin.put(&pool_path("hello"), Page::new(sent.clone()));
     let node = Node::start(&[origin.address()], "");
@@ -351,7 +368,8 @@ fn package_that_contradicts_its_index_is_aborted_once_then_passed_through() {
 
 #[test]
 fn wrong_bytes_of_a_small_package_reach_no_client() {
-    let (bad, good) = (Origin::start(), Origin::start());
+    let bad = Origin::start();
+    let good = Origin::start();
     let small = pseudo_random_bytes(1, 40_000);
     for origin in [&bad, &good] {
         publish_deb_repository(origin, 1, &[("small", &small)]);
@@ -371,7 +389,8 @@ fn wrong_bytes_of_a_small_package_reach_no_client() {
 
 #[test]
 fn files_listed_in_metadata_are_fetched_from_any_mirror_that_has_them() {
-    let (lagging, other) = (Origin::start(), Origin::start());
+    let lagging = Origin::start();
+    let other = Origin::start();
     let body = pseudo_random_bytes(1, 100_000);
     for origin in [&lagging, &other] {
         publish_deb_repository(origin, 1, &[("hello", &body)]);
@@ -384,7 +403,8 @@ fn files_listed_in_metadata_are_fetched_from_any_mirror_that_has_them() {
     let response = get(&node, &lagging, "hello");
     assert_eq!((response.status, response.body == body), (200, true));
     // A mirror whose version has a different length is skipped before any of its bytes are served.
-    let (one, two) = (pseudo_random_bytes(2, 70_000), pseudo_random_bytes(3, 70_001));
+    let one = pseudo_random_bytes(2, 70_000);
+    let two = pseudo_random_bytes(3, 70_001);
     publish_deb_repository(&lagging, 2, &[("added", &one)]);
     publish_deb_repository(&other, 2, &[("added", &one)]);
     lagging.put(&pool_path("added"), Page::new(two));
@@ -395,7 +415,8 @@ fn files_listed_in_metadata_are_fetched_from_any_mirror_that_has_them() {
 
 #[test]
 fn requested_mirrors_404_reaches_the_client_when_the_other_mirror_is_down() {
-    let (requested, other) = (Origin::start(), Origin::start());
+    let requested = Origin::start();
+    let other = Origin::start();
     let body = pseudo_random_bytes(1, 100_000);
     let node = Node::start(&[requested.address(), other.address()], "");
     for origin in [&requested, &other] {
@@ -412,7 +433,8 @@ fn malformed_metadata_passes_through_unchanged() {
     let origin = Origin::start();
     let body = pseudo_random_bytes(1, 50_000);
     publish_deb_repository(&origin, 1, &[("hello", &body)]);
-    let (release, index) = (b"Origin: nobody\n".to_vec(), b"no: list\nat all".to_vec());
+    let release = b"Origin: nobody\n".to_vec();
+    let index = b"no: list\nat all".to_vec();
     origin.put(RELEASE_PATH, Page::new(release.clone()));
     origin.put(PACKAGES_PATH, Page::new(index.clone()));
     let node = Node::start(&[origin.address()], "");
@@ -448,7 +470,8 @@ fn checksum_in_metadata_overrides_a_checksum_in_the_file_name() {
     let node = Node::start(&[origin.address()], "");
     let index = b"<metadata packages=\"0\"></metadata>".to_vec();
     let path = format!("repodata/{}-primary.xml", "ab".repeat(32));
-    let (sha, len) = (sha256_hex(&index), index.len());
+    let sha = sha256_hex(&index);
+    let len = index.len();
     let repomd = format!(
         "<repomd><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"{path}\"/><size>{len}</size></data></repomd>"
     );
@@ -465,7 +488,8 @@ fn run_client_for_each_of_two_mirrors(
     suffix: &str,
     client: impl Fn(&Node, &Origin, &Path) -> Vec<u8>,
 ) {
-    let (one, two) = (Origin::start(), Origin::start());
+    let one = Origin::start();
+    let two = Origin::start();
     one.serve_directory(tree);
     two.serve_directory(tree);
     let node = Node::start(&[one.address(), two.address()], "");
@@ -514,7 +538,8 @@ fn publish_rpm_repository(origin: &Origin, base: &str, package: Option<(&str, &[
         )
     });
     let index = format!("<metadata packages=\"0\">{}</metadata>", package_element.unwrap_or_default()).into_bytes();
-    let (sha, len) = (sha256_hex(&index), index.len());
+    let sha = sha256_hex(&index);
+    let len = index.len();
     let repomd = format!(
         "<repomd><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
     );
@@ -524,10 +549,12 @@ fn publish_rpm_repository(origin: &Origin, base: &str, package: Option<(&str, &[
 
 #[test]
 fn packages_outside_a_configured_repository_directory_are_served() {
-    let (origin, other) = (Origin::start(), Origin::start());
+    let origin = Origin::start();
+    let other = Origin::start();
     publish_rpm_repository(&origin, "/yum/repos/lab", None);
     publish_rpm_repository(&other, "/other", None);
-    let (body, other_body) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let body = pseudo_random_bytes(1, 50_000);
+    let other_body = pseudo_random_bytes(2, 50_000);
     origin.put("/yum/pool/a-1-1.x86_64.rpm", Page::new(body.clone()));
     other.put("/pool/a-1-1.x86_64.rpm", Page::new(other_body.clone()));
     let repo_config = format!(
@@ -554,7 +581,8 @@ fn packages_outside_a_configured_repository_directory_are_served() {
 /// Amazon Linux stores its packages outside the repository directory, so its index lists paths that start with `../`.
 #[test]
 fn packages_outside_the_repository_directory_are_matched_to_its_index() {
-    let (one, two) = (Origin::start(), Origin::start());
+    let one = Origin::start();
+    let two = Origin::start();
     let body = pseudo_random_bytes(1, 50_000);
     let repo_config = format!("[repos.lab]\nupstreams = [\"{}\"]\n", two.url("/x/yum/repos/lab"));
     let node = Node::start(&[one.address(), two.address()], &repo_config);
@@ -598,8 +626,9 @@ fn packages_outside_the_repository_directory_are_matched_to_its_index() {
 #[test]
 fn package_cached_without_its_index_is_not_fetched_again() {
     let origin = Origin::start();
-    let (hello, other, changed) =
-        (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 200_000), pseudo_random_bytes(3, 300_000));
+    let hello = pseudo_random_bytes(1, 300_000);
+    let other = pseudo_random_bytes(2, 200_000);
+    let changed = pseudo_random_bytes(3, 300_000);
     publish_deb_repository(&origin, 1, &[("hello", &hello), ("other", &other)]);
     let site = start_site_with_config(2, &origin, "");
     assert!(get(&site[0], &origin, "hello").body == hello);
@@ -622,11 +651,13 @@ fn package_cached_without_its_index_is_not_fetched_again() {
 /// A pacman database is itself the package index, so a client requests packages immediately after receiving it.
 #[test]
 fn package_digests_are_known_as_soon_as_a_pacman_database_arrives() {
-    let (one, two) = (Origin::start(), Origin::start());
+    let one = Origin::start();
+    let two = Origin::start();
     let node = Node::start(&[one.address(), two.address()], "");
     let dir = TempDir::new().unwrap();
     for number in 0..12 {
-        let (body, file) = (pseudo_random_bytes(number, 20_000), format!("a-{number}-1-x86_64.pkg.tar.zst"));
+        let body = pseudo_random_bytes(number, 20_000);
+        let file = format!("a-{number}-1-x86_64.pkg.tar.zst");
         let entry = dir.path().join(format!("a-{number}-1"));
         std::fs::create_dir(&entry).unwrap();
         let desc = format!(
@@ -638,7 +669,8 @@ fn package_digests_are_known_as_soon_as_a_pacman_database_arrives() {
         let database = dir.path().join("lab.db");
         let mut tar = Command::new("tar");
         run_command(tar.arg("-C").arg(dir.path()).arg("-czf").arg(&database).arg(entry.file_name().unwrap()));
-        let (database_path, package) = (format!("/{number}/lab.db"), format!("/{number}/{file}"));
+        let database_path = format!("/{number}/lab.db");
+        let package = format!("/{number}/{file}");
         for origin in [&one, &two] {
             origin.put(&database_path, Page::new(std::fs::read(&database).unwrap()));
             origin.put(&package, Page::new(body.clone()));
@@ -659,7 +691,8 @@ fn package_digests_are_known_as_soon_as_a_pacman_database_arrives() {
 #[test]
 fn wrong_package_index_does_not_corrupt_the_cache() {
     let origin = Origin::start();
-    let (right, wrong) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 300_000));
+    let right = pseudo_random_bytes(1, 300_000);
+    let wrong = pseudo_random_bytes(2, 300_000);
     // Two suites share a pool, and one of them lists a digest that was never correct.
     publish_deb_repository(&origin, 1, &[("hello", &wrong)]);
     for path in [RELEASE_PATH, PACKAGES_PATH] {
@@ -707,8 +740,10 @@ fn generated_metalink_names_the_current_metadata() {
 
 /// Publishes `/core/core.db`, which lists only `/core/a-1-1-any.pkg.tar.zst` with the content `package`.
 pub(super) fn publish_arch_repository(origin: &Origin, day: u8, package: &[u8]) {
-    let (name, directory) = ("a-1-1-any.pkg.tar.zst", tempfile::tempdir().unwrap());
-    let (size, digest) = (package.len(), sha256_hex(package));
+    let name = "a-1-1-any.pkg.tar.zst";
+    let directory = tempfile::tempdir().unwrap();
+    let size = package.len();
+    let digest = sha256_hex(package);
     let description =
         format!("%FILENAME%\n{name}\n\n%NAME%\na\n\n%VERSION%\n1-1\n\n%CSIZE%\n{size}\n\n%SHA256SUM%\n{digest}\n");
     std::fs::create_dir(directory.path().join("a-1-1")).unwrap();

@@ -57,7 +57,9 @@ fn packages_of_generation(generation: u64, extension: &str, dir: &str) -> Vec<(S
 fn build_deb_repository(number: u64, key: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "deb", "/d/pool");
     let stanza = |((path, body), name): (&(String, Vec<u8>), &&str)| {
-        let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
+        let path = &path[3..];
+        let size = body.len();
+        let sha = sha256_hex(body);
         format!(
             "Package: {name}\nVersion: {number}\nArchitecture: amd64\nMaintainer: A <a@example.org>\nFilename: {path}\nSize: {size}\nSHA256: {sha}\nDescription: test\n\n"
         )
@@ -81,7 +83,9 @@ fn build_deb_repository(number: u64, key: &SigningKey) -> RepositoryVersion {
 fn build_rpm_repository(number: u64, _: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "rpm", "/r/Packages");
     let package = |((path, body), name): (&(String, Vec<u8>), &&str)| {
-        let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
+        let path = &path[3..];
+        let size = body.len();
+        let sha = sha256_hex(body);
         format!(
             r#"<package type="rpm"><name>{name}</name><arch>noarch</arch><version epoch="0" ver="{number}" rel="1"/><checksum type="sha256" pkgid="YES">{sha}</checksum><summary>t</summary><description>t</description><packager/><url/><time file="1" build="1"/><size package="{size}" installed="1" archive="1"/><location href="{path}"/><format><rpm:license>MIT</rpm:license><rpm:vendor/><rpm:group/><rpm:buildhost/><rpm:sourcerpm/><rpm:header-range start="1" end="2"/><rpm:provides><rpm:entry name="{name}" flags="EQ" epoch="0" ver="{number}" rel="1"/></rpm:provides></format></package>"#
         )
@@ -151,7 +155,8 @@ impl SigningKey {
 
     /// Returns a detached signature of `text`.
     pub(super) fn sign_detached(&self, text: &str) -> Vec<u8> {
-        let (plain, signature) = (self.0.path().join("text"), self.0.path().join("text.sig"));
+        let plain = self.0.path().join("text");
+        let signature = self.0.path().join("text.sig");
         std::fs::write(&plain, text).unwrap();
         run_command(self.gpg().args(["--armor", "--output"]).arg(&signature).arg("--detach-sign").arg(&plain));
         std::fs::read(signature).unwrap()
@@ -159,14 +164,16 @@ impl SigningKey {
 
     /// Returns a detached signature of `text` in binary form.
     pub(super) fn sign_detached_binary(&self, text: &str) -> Vec<u8> {
-        let (plain, signature) = (self.0.path().join("text"), self.0.path().join("text.bin"));
+        let plain = self.0.path().join("text");
+        let signature = self.0.path().join("text.bin");
         std::fs::write(&plain, text).unwrap();
         run_command(self.gpg().arg("--output").arg(&signature).arg("--detach-sign").arg(&plain));
         std::fs::read(signature).unwrap()
     }
 
     pub(super) fn clear_sign(&self, text: &str) -> Vec<u8> {
-        let (plain, signed) = (self.0.path().join("text"), self.0.path().join("text.asc"));
+        let plain = self.0.path().join("text");
+        let signed = self.0.path().join("text.asc");
         std::fs::write(&plain, text).unwrap();
         run_command(self.gpg().arg("--output").arg(&signed).arg("--clear-sign").arg(&plain));
         std::fs::read(signed).unwrap()
@@ -299,15 +306,20 @@ fn run_clients_while_republishing(
     for (node, origin) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         run_client(&site[node].address(), &origins[origin], TempDir::new().unwrap().path(), &key);
     }
-    let (is_over, progress) = (AtomicBool::new(false), [(); 4].map(|()| ReceivedGenerations::default()));
+    let is_over = AtomicBool::new(false);
+    let progress = [(); 4].map(|()| ReceivedGenerations::default());
     let received: Vec<Vec<u64>> = std::thread::scope(|scope| {
-        let (key, origins, is_over, progress) = (&key, &origins, &is_over, &progress);
+        let key = &key;
+        let origins = &origins;
+        let is_over = &is_over;
+        let progress = &progress;
         let publisher = scope
             .spawn(move || publish_generations_continuously(origins, build_version, key, extension, is_over, progress));
         let assignments = [(0, 0), (1, 0), (0, 1), (1, 1)].into_iter().zip(progress);
         let clients: Vec<_> = assignments
             .map(|((node, mirror), progress)| {
-                let (node, run_client) = (site[node].address(), &run_client);
+                let node = site[node].address();
+                let run_client = &run_client;
                 scope.spawn(move || {
                     let dir = TempDir::new().unwrap();
                     run_client_repeatedly(is_over, progress, || run_client(&node, &origins[mirror], dir.path(), key))

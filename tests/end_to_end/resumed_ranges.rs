@@ -20,7 +20,8 @@ fn publish_package(origin: &Origin, nodes: &[Node]) {
 
 /// Requests `range` of the package, and reads the response's head and first byte.
 fn begin_range(node: &Node, origin: &Origin, range: &str) -> Connection {
-    let (mut client, url) = (Connection::open(&node.address()), origin.url(&pool_path("big")));
+    let mut client = Connection::open(&node.address());
+    let url = origin.url(&pool_path("big"));
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\nRange: bytes={range}\r\n\r\n", origin.address()));
     assert_eq!((client.read_head().unwrap().0, client.read(1)), (206, vec![1]));
     client

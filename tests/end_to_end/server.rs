@@ -265,7 +265,8 @@ fn compressed_binary_is_smaller_and_unpacks_to_the_running_binary() {
 #[test]
 fn node_that_serves_only_repositories_refuses_pages_uploads_and_tunnels_to_unlisted_hosts() {
     let origin = Origin::start();
-    let (host, port) = (origin.address(), origin.address().rsplit(':').next().unwrap());
+    let host = origin.address();
+    let port = origin.address().rsplit(':').next().unwrap();
     let config =
         format!("[clients]\nrepositories_only = true\nconnect_hosts = [\"127.0.0.1\"]\nconnect_ports = [{port}]\n");
     let node = Node::start(&[host], &config);
@@ -310,7 +311,8 @@ fn node_that_serves_only_repositories_refuses_pages_uploads_and_tunnels_to_unlis
 
 #[test]
 fn alias_of_a_repository_is_served_from_its_mirror_and_never_contacted() {
-    let (alias, mirror) = (Origin::start(), Origin::start());
+    let alias = Origin::start();
+    let mirror = Origin::start();
     let config =
         format!("[repos.lab]\nupstreams = [\"{}\"]\naliases = [\"{}\"]\n", mirror.url("/d"), alias.url("/old/"));
     let node = Node::start(&[alias.address(), mirror.address()], &config);

@@ -122,7 +122,8 @@ impl UnresponsiveNode {
 fn check_setup_command(files: &[(&'static str, &str)]) {
     let tree = TempDir::new().unwrap();
     let package = signed_deb_repository(tree.path());
-    let (name, bytes) = (package.file_name().unwrap().to_str().unwrap(), std::fs::read(&package).unwrap());
+    let name = package.file_name().unwrap().to_str().unwrap();
+    let bytes = std::fs::read(&package).unwrap();
     let authority = CertificateAuthority::default();
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     origin.serve_directory(&tree.path().join("repo"));
@@ -147,7 +148,8 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
         let _ = poll_until(DEFAULT_TIMEOUT, || origin.body_bytes_sent(name) >= expected_bytes);
         assert_eq!(origin.body_bytes_sent(name), expected_bytes, "{case}: {output}");
     };
-    let (first, second) = (Machine::with_files(&files), Machine::with_files(&files));
+    let first = Machine::with_files(&files);
+    let second = Machine::with_files(&files);
     let before = second.configuration_snapshot();
     for (machine, packages) in [(&first, 1), (&second, 0)] {
         let output = machine.sh(&format!("curl -fsS http://{address}/-/setup | sh -s -- --family apt"));
@@ -184,7 +186,8 @@ pub(super) const APT_SETTINGS: (&str, &str) = (
 /// Creates a Debian repository in `tree`, signed by `key.gpg` there. Clients would bypass the cache for an unsigned
 /// HTTPS repository, because nothing would protect its files on the plain HTTP connection to the node.
 pub(super) fn signed_deb_repository(tree: &Path) -> PathBuf {
-    let (package, key) = (create_deb_repository(tree), SigningKey::new());
+    let package = create_deb_repository(tree);
+    let key = SigningKey::new();
     let dir = tree.join("repo/dists/stable");
     let release = std::fs::read_to_string(dir.join("Release")).unwrap();
     std::fs::write(dir.join("InRelease"), key.clear_sign(&release)).unwrap();
@@ -301,7 +304,8 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
         redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(lab.origin.url(path))));
     }
     let unresponsive = UnresponsiveNode::start_as_only_node_of(&lab.client);
-    let (origin_url, redirector_url) = (lab.origin.url(""), redirector.url(""));
+    let origin_url = lab.origin.url("");
+    let redirector_url = redirector.url("");
     lab.client.sh(&format!("sed -i s,{origin_url},{redirector_url}, /etc/apt/sources.list"));
     for runs in 1..=2 {
         lab.client.sh("apt-get update --error-on=any");
@@ -346,7 +350,8 @@ fn apt_settings_for_a_single_host_apply() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_tries_a_silent_mirror_once_and_then_uses_the_stale_metadata() {
-    let (lab, path) = (AptFixture::new(), "/dists/stable/InRelease");
+    let lab = AptFixture::new();
+    let path = "/dists/stable/InRelease";
     lab.client.sh("apt-get update; rm -r /var/lib/apt/lists");
     lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::NoResponse));
     let output = lab.client.sh("apt-get -o Acquire::http::Timeout=3600 update 2>&1; apt-cache show imirror-hello");
@@ -357,7 +362,8 @@ fn apt_tries_a_silent_mirror_once_and_then_uses_the_stale_metadata() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_stays_with_the_mirror_to_which_its_release_file_is_redirected() {
-    let (mut lab, path) = (AptFixture::new(), "/dists/stable/InRelease");
+    let mut lab = AptFixture::new();
+    let path = "/dists/stable/InRelease";
     let redirector = Origin::start_on(TcpListener::bind("127.0.0.2:0").unwrap());
     for path in [path, PACKAGE_PATH] {
         redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(lab.origin.url(path))));
@@ -489,7 +495,8 @@ fn apt_waits_for_a_busy_mirror() {
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
     const SECRET_URL_TOKEN: &str = "hV7sQ2pLx9KdTz4R";
-    let (tree, authority) = (TempDir::new().unwrap(), CertificateAuthority::default());
+    let tree = TempDir::new().unwrap();
+    let authority = CertificateAuthority::default();
     signed_deb_repository(tree.path());
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     for directory in [SECRET_URL_TOKEN, "unsigned", "password", "public", "target"] {

@@ -24,7 +24,9 @@ struct DnfFixture {
 
 impl DnfFixture {
     fn new(system: ClientDistribution) -> Self {
-        let (authority, key, files) = (CertificateAuthority::default(), SigningKey::new(), TempDir::new().unwrap());
+        let authority = CertificateAuthority::default();
+        let key = SigningKey::new();
+        let files = TempDir::new().unwrap();
         create_rpm_repository(files.path());
         let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
         origin.serve_directory(&files.path().join("repo"));

@@ -45,7 +45,8 @@ fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_i
             let requests = lab.origin.requests(path);
             requests.iter().filter(|seen| ["via", "range"].iter().all(|name| !seen.headers.contains_key(*name))).count()
         };
-        let (page, before) = (lab.origin.page(path), direct_downloads());
+        let page = lab.origin.page(path);
+        let before = direct_downloads();
         let output = refresh();
         assert!(direct_downloads() == before && !output.contains(STALE_WARNING), "{command}: {output}");
 
@@ -171,7 +172,8 @@ fn excluded_host_or_repository_never_reaches_the_node() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_prints_its_own_error_for_a_server_that_is_gone() {
-    let (mut lab, gone) = (HooksFixture::new("dash"), reserve_loopback_port());
+    let mut lab = HooksFixture::new("dash");
+    let gone = reserve_loopback_port();
     let mut assert_own_error = |node| {
         lab.node = node;
         let output = lab.client.sh(&format!(

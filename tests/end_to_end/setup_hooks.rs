@@ -37,7 +37,8 @@ impl HooksFixture {
             tree
         });
         origin.put("/x86_64/APKINDEX.tar.gz", Page::new(b"\x1f\x8bindex".to_vec()));
-        let (node, url) = (Node::start(&[origin.address()], ""), origin.url(""));
+        let node = Node::start(&[origin.address()], "");
+        let url = origin.url("");
         let repository = format!("[lab]\nname=lab\nenabled=1\ntype=rpm-md\ngpgcheck=0\nbaseurl={url}\n");
         let client = Machine::with_files(&[
             (APT_SETTINGS.0, APT_SETTINGS.1.into()),
@@ -179,7 +180,8 @@ fn wrapper_queries_zypper_settings_again_only_after_they_change() {
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
     const PACKAGE_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
-    let (tree, authority) = (TempDir::new().unwrap(), CertificateAuthority::default());
+    let tree = TempDir::new().unwrap();
+    let authority = CertificateAuthority::default();
     let package = std::fs::read(create_deb_repository(tree.path())).unwrap();
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     origin.serve_directory(&tree.path().join("repo"));

@@ -92,7 +92,8 @@ fn assert_survives_interruptions(preparation: &str, command: &str) {
         image.run(&format!("exec env SIGNAL={signal} PATH=$PWD/bin:$PATH {command}"))
     };
     let uninterrupted = run_until("KILL", 1000);
-    let (after, count) = (image.files(), 1000 - image.shell("cat left").trim().parse::<usize>().unwrap());
+    let after = image.files();
+    let count = 1000 - image.shell("cat left").trim().parse::<usize>().unwrap();
     assert!(uninterrupted.status.success() && after != before && count > 10, "{uninterrupted:?}");
 
     let sample = std::env::var("IMIRROR_INTERRUPT").unwrap_or(DEFAULT_SAMPLE.to_owned());

@@ -126,8 +126,8 @@ impl ConcurrencyFixture {
     ) -> Self {
         let directory = TempDir::new().unwrap();
         run_command(Command::new("sh").args(["-ec", build]).current_dir(directory.path()));
-        let (mirror, node) =
-            (ConcurrencyCountingServer::start(directory.path()), ConcurrencyCountingServer::start(directory.path()));
+        let mirror = ConcurrencyCountingServer::start(directory.path());
+        let node = ConcurrencyCountingServer::start(directory.path());
         let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("MIRROR", &mirror.address))).collect();
         let client = Machine::with_distribution(system, &files);
         let real_node = Node::start(&[&mirror.address], "");

@@ -60,7 +60,8 @@ fn run_setup_script(client: &Machine, node: &Node, manager: &str) -> String {
 #[ignore = "needs root and tests/install-dependencies"]
 fn repositories_are_probed_with_their_package_managers_user_agent() {
     for (system, has_curl) in [(ClientDistribution::Stable, true), (ClientDistribution::Today, false)] {
-        let (authority, dir) = (CertificateAuthority::default(), TempDir::new().unwrap());
+        let authority = CertificateAuthority::default();
+        let dir = TempDir::new().unwrap();
         let (origin, client) = start_origin_and_client(system, &authority, has_curl);
         let bundle = dir.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
@@ -110,7 +111,9 @@ fn node_that_waits_for_a_silent_mirror_is_not_blamed() {
     ];
     std::thread::scope(|scope| {
         for manager in ["apt", "dnf"] {
-            let (node, mirror, files) = (&node, &mirror, &files);
+            let node = &node;
+            let mirror = &mirror;
+            let files = &files;
             scope.spawn(move || {
                 let output =
                     run_setup_script(&Machine::with_distribution(ClientDistribution::Stable, files), node, manager);

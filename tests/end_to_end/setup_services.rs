@@ -27,7 +27,8 @@ impl PackageServicesFixture {
     /// Starts the origin, the node and a client that is not set up yet. `files` are the client's configuration files,
     /// in which `BASE` stands for the origin's URL.
     fn new(system: ClientDistribution, files: &[(&str, &str)]) -> Self {
-        let (lan, tree) = (Lan::new(2), TempDir::new().unwrap());
+        let lan = Lan::new(2);
+        let tree = TempDir::new().unwrap();
         package_that_adds_a_service_and_repository(tree.path());
         create_rpm_repository(tree.path());
         create_pacman_repository(tree.path());

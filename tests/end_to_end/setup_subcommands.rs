@@ -49,7 +49,8 @@ fn publish(family: &str, origin: &Origin, tree: &TempDir) -> (Vec<(&'static str,
         "pacman" => (create_pacman_repository(tree.path()), "/lab.db"),
         _ => (create_rpm_repository(tree.path()), "/repodata/repomd.xml"),
     };
-    let (url, served) = (origin.url(""), tree.path().join("repo"));
+    let url = origin.url("");
+    let served = tree.path().join("repo");
     origin.serve_directory(&served);
     origin.put(METALINK_PATH, metalink_page(&[&origin.page(metadata).body], &[url.clone(), origin.url("/other")]));
     origin.put("/lab.files", Page::new(origin.page(metadata).body.to_vec()));
@@ -66,7 +67,8 @@ fn publish(family: &str, origin: &Origin, tree: &TempDir) -> (Vec<(&'static str,
 }
 
 fn compare_with_and_without_hooks(manager: &PackageManager) {
-    let (origin, tree) = (Origin::start(), TempDir::new().unwrap());
+    let origin = Origin::start();
+    let tree = TempDir::new().unwrap();
     let (files, paths) = publish(manager.family, &origin, &tree);
     let node = Node::start(&[origin.address()], "");
     let relay = RecordingRelay::start(node.address().parse().unwrap());
@@ -90,7 +92,8 @@ fn compare_with_and_without_hooks(manager: &PackageManager) {
     let run = |machine: &Machine, situation: &str, command: &str| {
         let before = counts();
         let output = machine.sh(&format!("unshare --mount sh /try {situation} '{command}'"));
-        let ((output, status), after) = (output.rsplit_once('\n').unwrap(), counts());
+        let (output, status) = output.rsplit_once('\n').unwrap();
+        let after = counts();
         Outcome {
             status: status.into(),
             output: output

@@ -36,7 +36,9 @@ struct LocalProxyFixture {
 
 impl LocalProxyFixture {
     fn new() -> Self {
-        let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), CertificateAuthority::default());
+        let lan = Lan::new(2);
+        let dir = TempDir::new().unwrap();
+        let authority = CertificateAuthority::default();
         let host = lan.internet_host().address().to_string();
         let listener =
             lan.internet_host().run_in_network_namespace(|| TcpListener::bind((host.as_str(), 443)).unwrap());

@@ -86,7 +86,8 @@ impl WrapperFixture {
 
 /// Starts a fake node that serves the repository and dies at the first request for a package.
 fn start_dying_node(lab: &WrapperFixture, suffix: &'static str) -> SocketAddr {
-    let (listener, repo) = (TcpListener::bind("127.0.0.1:0").unwrap(), lab.tree.path().join("repo"));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let repo = lab.tree.path().join("repo");
     let server = lab.origin.address().to_owned();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -128,7 +129,8 @@ const ZYPPER_COMMAND: &str = "zypper --non-interactive --gpg-auto-import-keys --
 
 /// Creates an RPM repository with signed metadata.
 fn signed_rpm_repository(tree: &Path) -> PathBuf {
-    let (package, key) = (create_rpm_repository(tree), SigningKey::new());
+    let package = create_rpm_repository(tree);
+    let key = SigningKey::new();
     let repomd = tree.join("repo/repodata/repomd.xml");
     std::fs::write(
         tree.join("repo/repodata/repomd.xml.asc"),
@@ -371,7 +373,8 @@ const PACMAN_MIRROR_LIST_FILE: (&str, &str) = ("/etc/pacman.d/mirrorlist", "Serv
 
 /// Creates a repository with a signed database, and a pacman keyring that contains the key.
 fn signed_pacman_repository(tree: &Path) -> PathBuf {
-    let (package, key) = (create_pacman_repository(tree), SigningKey::new());
+    let package = create_pacman_repository(tree);
+    let key = SigningKey::new();
     let home = key.public_key_path().parent().unwrap().to_owned();
     let mut gpg = Command::new("gpg");
     gpg.arg("--homedir").arg(&home).args(["--batch", "--quiet", "--detach-sign"]).arg(tree.join("repo/lab.db"));

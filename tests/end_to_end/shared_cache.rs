@@ -189,7 +189,8 @@ fn headers_of_a_304_are_cached_only_if_other_clients_may_see_them() {
             let url = origin.url(path);
             origin.put(path, page_with_headers(headers, STALE_RESPONSE_HEADERS));
             node.get_with_headers(&url, &["Cache-Control: no-cache"]);
-            let (sent, line) = (origin.body_bytes_sent(path), format!("Cache-Control: {cache_control}"));
+            let sent = origin.body_bytes_sent(path);
+            let line = format!("Cache-Control: {cache_control}");
             origin.put(path, page_with_headers(headers, &line).with_header("X-User: bob"));
             let bobs_response = node.get_with_headers(&url, &[headers]);
             assert_eq!(
@@ -355,7 +356,8 @@ fn put_request_invalidates_a_cached_package() {
 
 #[test]
 fn response_is_not_stored_if_the_resource_changes_during_its_download() {
-    let (old, new) = (pseudo_random_bytes(1, 200_000), pseudo_random_bytes(2, 200_000));
+    let old = pseudo_random_bytes(1, 200_000);
+    let new = pseudo_random_bytes(2, 200_000);
     for misbehaviour in [Misbehaviour::StallAt(100_000), Misbehaviour::NoResponse] {
         let (origin, node) = start_origin_and_node();
         let url = origin.url(PAGE_PATH);
@@ -416,7 +418,8 @@ fn upstream_error_serves_stale_content_only_where_permitted() {
 fn stale_while_revalidate_revalidates_in_the_background() {
     let (origin, node) = start_origin_and_node();
     for len in [3, 3_000_000] {
-        let (old, new) = (pseudo_random_bytes(1, len), pseudo_random_bytes(2, len));
+        let old = pseudo_random_bytes(1, len);
+        let new = pseudo_random_bytes(2, len);
         let path = format!("/{len}");
         let url = origin.url(&path);
         let line = "Cache-Control: max-age=60, stale-while-revalidate=600\r\nAge: 100";
@@ -467,7 +470,8 @@ fn hop_by_hop_headers_are_not_forwarded() {
 #[test]
 fn response_to_a_request_with_credentials_is_not_served_to_other_clients() {
     let (origin, node) = start_origin_and_node();
-    let (login, cookie) = (["Authorization: Basic eDp5"], ["Cookie: a=b"]);
+    let login = ["Authorization: Basic eDp5"];
+    let cookie = ["Cookie: a=b"];
     let count = |path: &str, headers: &[&str]| {
         let before = origin.requests(path).len();
         for _ in 0..2 {
@@ -621,7 +625,8 @@ fn interrupted_download_resumes_with_the_original_request_headers() {
     for (path, is_unchanged) in [("/stopped.iso", true), ("/changed.iso", false)] {
         origin.put(path, page.clone().with_misbehaviour(Misbehaviour::StallAt(20_000_000)));
         let mut client = Connection::open(&node.address());
-        let (url, host) = (origin.url(path), origin.address());
+        let url = origin.url(path);
+        let host = origin.address();
         client.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\nAccept-Language: de\r\n\r\n"));
         client.read_head().unwrap();
         assert!(client.read(20_000_000) == body[..20_000_000]);

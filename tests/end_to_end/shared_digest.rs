@@ -12,9 +12,12 @@ use super::site::start_site_for_origins;
 /// Requests a file from a server that has `failure`, and then the same content from a healthy server through the last
 /// node.
 fn assert_healthy_server_delivers(failure: Misbehaviour, nodes: usize) {
-    let (failing, healthy, body) = (Origin::start(), Origin::start(), pseudo_random_bytes(1, 500_000));
+    let failing = Origin::start();
+    let healthy = Origin::start();
+    let body = pseudo_random_bytes(1, 500_000);
     let site = start_site_for_origins(nodes, &[failing.address(), healthy.address()]);
-    let (first, second): (&Node, &Node) = (&site[0], &site[nodes - 1]);
+    let first: &Node = &site[0];
+    let second: &Node = &site[nodes - 1];
     let path = format!("/d/dists/stable/main/by-hash/SHA256/{}", sha256_hex(&body));
     failing.put(&path, Page::new(body.clone()).with_misbehaviour(failure));
     healthy.put(&path, Page::new(body.clone()));

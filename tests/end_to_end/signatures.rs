@@ -51,7 +51,9 @@ fn get(node: &Node, origin: &Origin, path: &str) -> Response {
 #[test]
 #[ignore = "needs gpg"]
 fn inline_signed_metadata_is_served_only_if_it_verifies() {
-    let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let key = SigningKey::new();
+    let unknown_key = SigningKey::new();
+    let origin = Origin::start();
     let signed = |day: u8, key: &SigningKey| key.clear_sign(&release_file_text(day));
     publish_file(&origin, IN_RELEASE_PATH, 1, signed(1, &unknown_key));
     let node = start_node_with_keyring(&origin, &key.public_key_path());
@@ -84,7 +86,8 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
 #[test]
 #[ignore = "needs gpg"]
 fn uncacheable_metadata_is_served_only_if_it_verifies() {
-    let (key, origin) = (SigningKey::new(), Origin::start());
+    let key = SigningKey::new();
+    let origin = Origin::start();
     let node = start_node_with_keyring(&origin, &key.public_key_path());
     let unsigned = || Page::new(release_file_text(1).into_bytes());
     let web_page = Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html");
@@ -110,7 +113,9 @@ fn uncacheable_metadata_is_served_only_if_it_verifies() {
 #[test]
 #[ignore = "needs gpg and user namespaces"]
 fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
-    let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let key = SigningKey::new();
+    let unknown_key = SigningKey::new();
+    let origin = Origin::start();
     let tools = tempfile::tempdir().unwrap();
     let install = |program: &str| {
         let found = run_command(Command::new("sh").args(["-c", &format!("command -v {program}")]));
@@ -153,7 +158,9 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
 #[test]
 #[ignore = "needs gpg"]
 fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
-    let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let key = SigningKey::new();
+    let unknown_key = SigningKey::new();
+    let origin = Origin::start();
     // Binary signatures are OpenPGP packets, so they can be concatenated.
     let both = |day: u8| {
         [unknown_key.sign_detached_binary(&release_file_text(day)), key.sign_detached_binary(&release_file_text(day))]
@@ -178,7 +185,9 @@ fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
 #[test]
 #[ignore = "needs gpg"]
 fn metadata_is_verified_against_its_detached_signature() {
-    let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let key = SigningKey::new();
+    let unknown_key = SigningKey::new();
+    let origin = Origin::start();
     let armoured = key.export_armoured_public_key();
     for (path, suffix) in [(RELEASE_PATH, ".gpg"), (REPOMD_PATH, ".asc")] {
         let body = |day: u8| match path {
@@ -218,10 +227,12 @@ fn metadata_is_verified_against_its_detached_signature() {
 #[test]
 #[ignore = "needs gpg"]
 fn client_gets_the_signature_that_matches_its_metadata() {
-    let (key, origin) = (SigningKey::new(), Origin::start());
+    let key = SigningKey::new();
+    let origin = Origin::start();
     let index = "<metadata packages=\"0\"></metadata>".to_owned();
     let repomd = |day: u8| {
-        let (sha, len) = (sha256_hex(index.as_bytes()), index.len());
+        let sha = sha256_hex(index.as_bytes());
+        let len = index.len();
         format!(
             "<repomd><revision>{day}</revision><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
         )
@@ -283,7 +294,8 @@ fn signature_published_after_its_metadata_is_fetched() {
 
 #[test]
 fn signature_of_another_version_is_not_served() {
-    let (origin, signature_path) = (Origin::start(), format!("{RELEASE_PATH}.gpg"));
+    let origin = Origin::start();
+    let signature_path = format!("{RELEASE_PATH}.gpg");
     let publish = |day: u8| {
         publish_file(&origin, RELEASE_PATH, day, release_file_text(day));
         publish_file(&origin, &signature_path, day, format!("of {day}"));
@@ -303,7 +315,8 @@ fn signature_of_another_version_is_not_served() {
 fn deleted_signature_is_served_only_if_upstream_has_replaced_its_metadata() {
     // Object stores respond with 403 for a missing file.
     for status in [404, 403] {
-        let (origin, signature_path) = (Origin::start(), format!("{RELEASE_PATH}.gpg"));
+        let origin = Origin::start();
+        let signature_path = format!("{RELEASE_PATH}.gpg");
         publish_file(&origin, RELEASE_PATH, 1, release_file_text(1));
         publish_file(&origin, &signature_path, 1, "of 1");
         let node = Node::start(&[origin.address()], "");
@@ -323,7 +336,8 @@ fn deleted_signature_is_served_only_if_upstream_has_replaced_its_metadata() {
 
 #[test]
 fn date_alone_does_not_pair_a_signature_with_its_metadata() {
-    let (origin, signature_path) = (Origin::start(), format!("{RELEASE_PATH}.gpg"));
+    let origin = Origin::start();
+    let signature_path = format!("{RELEASE_PATH}.gpg");
     let publish = |day: u8| {
         origin.put(RELEASE_PATH, Page { etag: None, ..Page::new(release_file_text(day).into_bytes()) });
         publish_file(&origin, &signature_path, day, format!("of {day}"));
@@ -381,7 +395,8 @@ fn possibly_truncated_signature_is_not_served_from_the_cache() {
 #[test]
 #[ignore = "needs gpg"]
 fn redirect_that_the_node_does_not_follow_is_not_forwarded_in_place_of_verified_metadata() {
-    let (key, origin) = (SigningKey::new(), Origin::start());
+    let key = SigningKey::new();
+    let origin = Origin::start();
     let redirect = Misbehaviour::MovedTo("ftp://example.org/InRelease".into());
     origin.put(IN_RELEASE_PATH, Page::new(Vec::new()).with_misbehaviour(redirect));
     let node = start_node_with_keyring(&origin, &key.public_key_path());
@@ -392,7 +407,9 @@ fn redirect_that_the_node_does_not_follow_is_not_forwarded_in_place_of_verified_
 #[test]
 #[ignore = "needs gpg"]
 fn node_with_a_detached_signature_is_drained_completely() {
-    let (key, origin, text) = (SigningKey::new(), Origin::start(), release_file_text(1));
+    let key = SigningKey::new();
+    let origin = Origin::start();
+    let text = release_file_text(1);
     publish_file(&origin, RELEASE_PATH, 1, text.clone());
     publish_file(&origin, &format!("{RELEASE_PATH}.gpg"), 1, key.sign_detached(&text));
     let site = start_site_with_config(2, &origin, &repo_config(&origin, &key.public_key_path()));

@@ -232,7 +232,8 @@ fn shipped_lease_timeout_shares_downloads_and_survives_a_frozen_coordinator() {
     let origin = Origin::start();
     let site = start_site_with_shipped_lease_timeout(3, &origin);
     let count_downloads_of_new_file = |nodes: &[Node], number: u64| {
-        let (path, body) = (format!("/p{number}_1.deb"), pseudo_random_bytes(number, 200_000));
+        let path = format!("/p{number}_1.deb");
+        let body = pseudo_random_bytes(number, 200_000);
         origin.put(&path, Page::new(body.clone()));
         let mut clients: Vec<_> = nodes.iter().map(|node| send_get_without_reading(node, &origin.url(&path))).collect();
         clients.iter_mut().for_each(|client| assert_eq!(client.read_head().unwrap().0, 200));
@@ -399,7 +400,10 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
     let path = |name: &str| format!("/Packages/{name}-1-1.x86_64.rpm");
     let body =
         |name: &str| pseudo_random_bytes(name.bytes().fold(7, |sum, byte| sum * 31 + u64::from(byte)), FILE_BYTES);
-    let (duplicated, first, second, new) = (["b1", "b2", "b3"], ["f1", "f2"], ["s1", "s2"], ["n1", "n2", "n3"]);
+    let duplicated = ["b1", "b2", "b3"];
+    let first = ["f1", "f2"];
+    let second = ["s1", "s2"];
+    let new = ["n1", "n2", "n3"];
     let all = [&duplicated[..], &first, &second, &new].concat();
     all.iter().for_each(|name| origin.put(&path(name), Page::new(body(name))));
     let seed = reserve_loopback_port();
@@ -490,7 +494,8 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     let other_path = "/Packages/b-1-1.x86_64.rpm";
     origin.put(RPM_PATH, Page::new(pseudo_random_bytes(1, 300_000)));
     origin.put(other_path, Page::new(pseudo_random_bytes(2, 300_000)));
-    let (url, other_url) = (origin.url(RPM_PATH), origin.url(other_path));
+    let url = origin.url(RPM_PATH);
+    let other_url = origin.url(other_path);
     for node in &site {
         // Repeat the requests until each node keeps its own copy.
         node.wait_for(|| {
@@ -601,7 +606,8 @@ fn object_cached_during_a_drain_is_also_copied_to_a_peer() {
 #[test]
 fn full_node_keeps_its_sole_copies_until_a_peers_large_package_is_requested_again() {
     const MIB: usize = 1 << 20;
-    let (origin, addresses) = (Origin::start(), [reserve_loopback_port(), reserve_loopback_port()]);
+    let origin = Origin::start();
+    let addresses = [reserve_loopback_port(), reserve_loopback_port()];
     let nodes = [(0, "16MiB"), (1, "1GiB")].map(|(index, cache_size)| {
         let node = configure_site_node(index, &addresses, &[origin.address()], "");
         let mut node = node.with_env_var("IMIRROR_CACHE_SIZE", cache_size);
@@ -615,7 +621,8 @@ fn full_node_keeps_its_sole_copies_until_a_peers_large_package_is_requested_agai
         assert_eq!(nodes[0].get(&origin.url(&path)).status, 200);
     }
     nodes[0].wait_for_objects(15);
-    let (path, large) = ("/pool/large_1_all.deb", pseudo_random_bytes(99, 8 * MIB));
+    let path = "/pool/large_1_all.deb";
+    let large = pseudo_random_bytes(99, 8 * MIB);
     origin.put(path, Page::new(large.clone()));
     assert!(nodes[1].get(&origin.url(path)).body == large);
     nodes[1].wait_for_objects(1);
@@ -624,7 +631,8 @@ fn full_node_keeps_its_sole_copies_until_a_peers_large_package_is_requested_agai
     assert_eq!((nodes[0].cached_object_paths().len(), origin.body_bytes_sent(path)), (15, large.len()));
 
     // Only the full node knows this package's digest, so it must verify the peer's copy before serving it.
-    let (path, listed) = (pool_path("listed"), pseudo_random_bytes(98, 2 * MIB));
+    let path = pool_path("listed");
+    let listed = pseudo_random_bytes(98, 2 * MIB);
     publish_deb_repository(&origin, 3, &[("listed", &listed)]);
     assert!(nodes[1].get(&origin.url(&path)).body == listed);
     nodes[0].wait_for(|| knows_object_count_of_peer(&nodes[0], "lab2", 2));

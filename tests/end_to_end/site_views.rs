@@ -171,7 +171,8 @@ fn site_statistics_add_up_even_while_a_node_is_down() {
 fn abandoned_request_for_a_page_is_not_client_traffic() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
-    let (node, address) = (&nodes[0], nodes[0].address());
+    let node = &nodes[0];
+    let address = nodes[0].address();
     // The node requests the traffic history from its peer, so pausing the peer delays the response.
     nodes[1].signal("-STOP");
     node.wait_for(|| {

@@ -51,7 +51,8 @@ fn control_messages_get_through_a_saturated_link() {
     let received = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for (url, body) in &big {
-            let (lan, received) = (&lan, &received);
+            let lan = &lan;
+            let received = &received;
             scope.spawn(move || {
                 let mut client = send_request_to_node(lan, 1, url);
                 assert!(client.read_head().is_some());

@@ -36,7 +36,8 @@ fn snap_content(seed: u64) -> Page {
 
 /// Downloads a snap as a new machine that uses the node at `node`, and that has `start` from an interrupted download.
 fn download(site: &SiteWithHttpsOrigin, node: &str, name: &str, start: &[u8]) {
-    let (proxy, dir) = (LocalProxy::start_for_address(node, site.bundle.path()), TempDir::new().unwrap());
+    let proxy = LocalProxy::start_for_address(node, site.bundle.path());
+    let dir = TempDir::new().unwrap();
     fs::write(downloaded_snap_path(dir.path(), name).with_extension("snap.partial"), start).unwrap();
     let api_url = format!("http://{}/snap/{}/", proxy.address(), site.origin.address());
     snap_download(&api_url, site.bundle.path(), dir.path(), name);
@@ -67,7 +68,8 @@ fn public_snap_crosses_the_uplink_once_through_two_nodes_at_once() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn private_and_paid_snaps_never_reach_a_node_and_a_forged_snap_is_replaced() {
-    let ((site, store), node) = (start_site_and_store(0), Origin::start());
+    let (site, store) = start_site_and_store(0);
+    let node = Origin::start();
     node.put(
         "/-/proxy.pac",
         Page::new("function FindProxyForURL() {}".into()).with_misbehaviour(Misbehaviour::NoLength),
@@ -87,13 +89,16 @@ fn private_and_paid_snaps_never_reach_a_node_and_a_forged_snap_is_replaced() {
 
 /// Starts a node, and a client that runs snapd. Both find a mock store under the real store's name.
 fn start_node_and_client_with_snapd(lan: &Lan, dir: &Path) -> (SnapStore, Node, Machine) {
-    let (authority, internet, snapd) = (CertificateAuthority::default(), lan.internet_host(), unpacked_snapd());
+    let authority = CertificateAuthority::default();
+    let internet = lan.internet_host();
+    let snapd = unpacked_snapd();
     let listener = internet.run_in_network_namespace(|| TcpListener::bind((internet.address(), 443)).unwrap());
     let origin =
         Origin::start_tls_on(listener, authority.server_config_for_names(&[STORE_HOST, CDN_HOST], (2000, 2100)));
     let store = SnapStore::start(origin, &format!("https://{STORE_HOST}"), &format!("https://{CDN_HOST}"));
-    let (bundle, hosts, host_line) =
-        (dir.join("ca.pem"), dir.join("hosts"), format!("{} {STORE_HOST} {CDN_HOST}", internet.address()));
+    let bundle = dir.join("ca.pem");
+    let hosts = dir.join("hosts");
+    let host_line = format!("{} {STORE_HOST} {CDN_HOST}", internet.address());
     fs::write(&bundle, authority.pem()).unwrap();
     fs::write(&hosts, &host_line).unwrap();
     let mut node = Node::on_host(lan.host(0), "node", "")
@@ -113,7 +118,8 @@ fn start_node_and_client_with_snapd(lan: &Lan, dir: &Path) -> (SnapStore, Node, 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn snapd_uses_the_node_until_it_gets_a_proxy_or_the_setup_is_undone() {
-    let (lan, dir) = (Lan::new(2), TempDir::new().unwrap());
+    let lan = Lan::new(2);
+    let dir = TempDir::new().unwrap();
     let (store, node, client) = start_node_and_client_with_snapd(&lan, dir.path());
     let run = |command: &str, expected: &str| {
         let output = client.shell(&format!("{command} 2>&1 || true"));

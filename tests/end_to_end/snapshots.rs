@@ -51,10 +51,12 @@ impl Client {
 #[test]
 fn client_gets_the_index_that_matches_its_metadata() {
     let origin = Origin::start();
-    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
     publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
-    let (mut slow, mut quick) = (Client::connect(&node), Client::connect(&node));
+    let mut slow = Client::connect(&node);
+    let mut quick = Client::connect(&node);
     let (digest, _) = quick.get_release(&origin);
     quick.get_packages(&origin, &digest);
     let (digest, day) = slow.get_release(&origin);
@@ -74,10 +76,12 @@ fn client_gets_the_index_that_matches_its_metadata() {
 #[test]
 fn clients_with_different_metadata_each_get_their_own_build_of_a_hot_package() {
     let origin = Origin::start();
-    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
     publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
-    let (mut slow, mut quick) = (Client::connect(&node), Client::connect(&node));
+    let mut slow = Client::connect(&node);
+    let mut quick = Client::connect(&node);
     for client in [&mut slow, &mut quick] {
         let (digest, _) = client.get_release(&origin);
         client.get_packages(&origin, &digest);
@@ -106,7 +110,8 @@ fn clients_with_different_metadata_each_get_their_own_build_of_a_hot_package() {
 #[test]
 fn new_release_file_is_held_back_until_its_package_index_is_available() {
     let origin = Origin::start();
-    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
     publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
     let mut client = Client::connect(&node);
@@ -130,8 +135,10 @@ fn new_release_file_is_held_back_until_its_package_index_is_available() {
 
 #[test]
 fn top_level_metadata_is_not_served_before_it_is_parsed() {
-    let (origin, other) = (Origin::start(), Origin::start());
-    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let origin = Origin::start();
+    let other = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
     for origin in [&origin, &other] {
         publish_deb_repository(origin, 1, &[("hello", &first)]);
     }
@@ -185,7 +192,8 @@ fn new_client_gets_updated_repository(node: &Node, origin: &Origin, hello: &[u8]
 #[test]
 fn client_keeps_its_metadata_version_after_a_304_and_a_later_head_request() {
     let origin = Origin::start();
-    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
     publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
     let mut slow = Client::connect(&node);
@@ -207,7 +215,8 @@ fn client_keeps_its_metadata_version_after_a_304_and_a_later_head_request() {
 #[test]
 fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
     let origin = Origin::start();
-    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
     publish_deb_repository(&origin, 1, &[("hello", &first)]);
     let mut site = start_site_with_config(2, &origin, "[freshness]\nmetadata = \"2s\"\n");
     site.iter().for_each(|node| fetch_metadata(node, &origin));
@@ -227,8 +236,10 @@ fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
 
 #[test]
 fn lagging_mirror_does_not_roll_back_a_repository() {
-    let (current, lagging) = (Origin::start(), Origin::start());
-    let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let current = Origin::start();
+    let lagging = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
     publish_deb_repository(&current, 2, &[("hello", &second)]);
     publish_deb_repository(&lagging, 1, &[("hello", &first)]);
     let repo_config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", current.url("/d"), lagging.url("/d"));
@@ -247,7 +258,8 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
 #[test]
 fn update_is_withdrawn_only_by_the_mirror_that_supplied_it() {
     for mirrors_preserve_dates in [true, false] {
-        let (first, supplier) = (Origin::start(), Origin::start());
+        let first = Origin::start();
+        let supplier = Origin::start();
         let publish = |origin: &Origin, day: u8, copied_in: u16| {
             publish_deb_repository(origin, day, &[("hello", &pseudo_random_bytes(day.into(), 1000))]);
             if !mirrors_preserve_dates {
@@ -298,9 +310,11 @@ fn clients_never_get_a_mix_of_two_repository_versions() {
     let is_over = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (i, node) in nodes.iter().cycle().take(4).enumerate() {
-            let (origin, is_over) = (&origins[i % 2], &is_over);
+            let origin = &origins[i % 2];
+            let is_over = &is_over;
             scope.spawn(move || {
-                let (mut client, mut latest) = (Client::connect(node), 0);
+                let mut client = Client::connect(node);
+                let mut latest = 0;
                 while !is_over.load(std::sync::atomic::Ordering::SeqCst) {
                     let (digest, day) = client.get_release(origin);
                     assert!(day >= latest, "the generation went back from {latest} to {day}");
@@ -337,7 +351,8 @@ fn clients_never_get_a_mix_of_two_repository_versions() {
 
 #[test]
 fn newer_metadata_from_another_mirror_is_served_when_the_requested_mirror_lags() {
-    let (lagging, current) = (Origin::start(), Origin::start());
+    let lagging = Origin::start();
+    let current = Origin::start();
     let body = |day: u8| pseudo_random_bytes(u64::from(day), 50_000);
     let repo_config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", lagging.url("/d"), current.url("/d"));
     for origin in [&lagging, &current] {

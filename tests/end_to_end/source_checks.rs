@@ -150,7 +150,8 @@ fn every_rust_file_is_declared_as_a_module() {
             // root.
             let module =
                 if relative_path.ends_with("mod.rs") { relative_path.parent().unwrap() } else { relative_path };
-            let (parent_dir, name) = (module.parent().unwrap(), module.file_stem().unwrap().to_str().unwrap());
+            let parent_dir = module.parent().unwrap();
+            let name = module.file_stem().unwrap().to_str().unwrap();
             let declared_by: Vec<PathBuf> = match parent_dir.as_os_str().is_empty() {
                 true => crate_roots.iter().map(|root| Path::new(dir).join(root)).collect(),
                 false => {
@@ -312,7 +313,8 @@ fn book_contains_every_page_and_every_link_target() {
 #[test]
 fn documented_commands_and_examples_are_valid() {
     let mut findings = Findings::default();
-    let (mut commands, mut examples) = (0, 0);
+    let mut commands = 0;
+    let mut examples = 0;
     let dir = tempfile::tempdir().unwrap();
     for (path, text) in read_all_documents() {
         let path = path.display();

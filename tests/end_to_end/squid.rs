@@ -128,7 +128,8 @@ fn squid_routes_packages_through_the_nodes_and_goes_direct_when_all_are_down() {
 #[test]
 #[ignore = "needs Squid"]
 fn squid_config_with_a_host_list_routes_only_packages_to_the_node() {
-    let (one, two) = (Origin::start(), Origin::start());
+    let one = Origin::start();
+    let two = Origin::start();
     let nodes =
         start_site_at_addresses(&free_loopback_addresses(1), &[one.address(), two.address()], |_| String::new());
     let refused = nodes[0].command(&["squid-config", "--match", "hosts"]).output().unwrap();
@@ -163,13 +164,15 @@ impl SquidHelperProcess {
     /// Sends all `lines` at once and returns the responses and the elapsed time.
     fn responses_to(&mut self, lines: Vec<u8>) -> (String, Duration) {
         let count = lines.iter().filter(|byte| **byte == b'\n').count();
-        let (mut input, output) = (self.0.stdin.take().unwrap(), self.0.stdout.as_mut().unwrap());
+        let mut input = self.0.stdin.take().unwrap();
+        let output = self.0.stdout.as_mut().unwrap();
         let started = Instant::now();
         let writer = std::thread::spawn(move || {
             input.write_all(&lines).unwrap();
             input
         });
-        let (mut responses, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
+        let mut responses = Vec::new();
+        let mut buffer = vec![0; 1 << 16];
         let mut left = count;
         while left > 0 {
             let read = output.read(&mut buffer).unwrap();
@@ -203,8 +206,8 @@ fn squid_helpers_respond_at_once_and_leave_urls_unchanged_without_a_node() {
     publish_deb_repository(&origin, 1, &[("hello", b"hello")]);
     fetch_metadata(&node, &origin);
     let url = origin.url(&pool_path("hello"));
-    let (mut rewrite, mut store_id) =
-        (SquidHelperProcess::start(&node, &["squid-rewrite"]), SquidHelperProcess::start(&node, &["squid-store-id"]));
+    let mut rewrite = SquidHelperProcess::start(&node, &["squid-rewrite"]);
+    let mut store_id = SquidHelperProcess::start(&node, &["squid-store-id"]);
     let id = "OK store-id=\"http://store-id.imirror.invalid/sha256/";
     node.wait_for(|| SquidHelperProcess::start(&node, &["squid-store-id"]).respond_to(&url).starts_with(id));
     let extras = "192.0.2.7/- - GET myip=192.0.2.1 myport=3128";
@@ -275,7 +278,8 @@ fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
         let replacements = [("/usr/bin/imirror squid-rewrite", &*program), ("port 3142", &format!("port {port}"))];
         format!("{}http_access allow localhost\n", deploy_file("rewrite.conf", &replacements))
     };
-    let (rewriting, redirecting) = (squid_config(&squid, ""), squid_config(&squid, " --redirect"));
+    let rewriting = squid_config(&squid, "");
+    let redirecting = squid_config(&squid, " --redirect");
     squid.configure(&rewriting);
     squid.run();
     let body = pseudo_random_bytes(1, 100_000);
@@ -321,7 +325,8 @@ fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
 #[test]
 #[ignore = "needs Squid"]
 fn squid_that_blocks_packages_is_reported_with_a_remedy() {
-    let (origin, mut squid) = (Origin::start(), Squid::new());
+    let origin = Origin::start();
+    let mut squid = Squid::new();
     let body = publish_numbered_package(&origin, 1);
     let html = b"<!DOCTYPE html><html><body>No packages in working hours</body></html>";
     origin.put("/blocked", Page::new(html.to_vec()).with_header("Content-Type: text/html"));
@@ -339,7 +344,8 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
         squid.run();
         let response = node.get(&origin.url(&numbered_package_path(1)));
         assert_eq!((response.status, response.body == body), (status, reason.is_empty()));
-        let (status, log) = (output_of(&["doctor"]), output_of(&["why", "p1_1_amd64.deb"]));
+        let status = output_of(&["doctor"]);
+        let log = output_of(&["why", "p1_1_amd64.deb"]);
         assert_eq!(status.contains(remedy), !reason.is_empty(), "{status}");
         assert!(log.contains(reason) && log.contains(remedy), "{log}");
         squid.stop();
@@ -352,7 +358,8 @@ const TWO_CONNECTION_LIMIT_CONFIG: &str = "acl many maxconn 2\nhttp_access deny 
 #[test]
 #[ignore = "needs Squid"]
 fn tunnel_waits_when_squid_limits_connections() {
-    let (origin, squid) = (Origin::start(), Squid::start_with_config(TWO_CONNECTION_LIMIT_CONFIG));
+    let origin = Origin::start();
+    let squid = Squid::start_with_config(TWO_CONNECTION_LIMIT_CONFIG);
     let port = origin.address().rsplit_once(':').unwrap().1;
     let more = format!("proxy = \"http://{}\"\n[clients]\nconnect_ports = [{port}]\n", squid.address());
     let node = Node::start(&[origin.address()], &more);
@@ -361,7 +368,8 @@ fn tunnel_waits_when_squid_limits_connections() {
         client.send(&format!("CONNECT {0} HTTP/1.1\r\nHost: {0}\r\n\r\n", origin.address()));
         client
     };
-    let (mut first, mut second) = (open(), open());
+    let mut first = open();
+    let mut second = open();
     assert_eq!((first.read_head().unwrap().0, second.read_head().unwrap().0), (200, 200));
     let mut third = open();
     squid.wait_for_log("TCP_DENIED/403");
@@ -376,7 +384,8 @@ fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
         (TWO_CONNECTION_LIMIT_CONFIG, "access.log", "TCP_DENIED/403"),
         ("client_ip_max_connections 2\n", "cache.log", "attempting more than"),
     ] {
-        let (origin, squid) = (Origin::start(), Squid::start_with_config(lines));
+        let origin = Origin::start();
+        let squid = Squid::start_with_config(lines);
         let node = Node::start(&[origin.address()], &format!("proxy = \"http://{}\"\n", squid.address()));
         let bodies: Vec<Vec<u8>> = (1..=3).map(|number| pseudo_random_bytes(number, 3_000_000)).collect();
         for (number, body) in (1..).zip(&bodies) {
@@ -400,8 +409,11 @@ fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
 #[test]
 #[ignore = "needs Squid"]
 fn squid_stores_a_package_once_for_all_mirrors() {
-    let (one, two, three) = (Origin::start(), Origin::start(), Origin::start());
-    let (hello, other) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 1000));
+    let one = Origin::start();
+    let two = Origin::start();
+    let three = Origin::start();
+    let hello = pseudo_random_bytes(1, 300_000);
+    let other = pseudo_random_bytes(2, 1000);
     for origin in [&one, &two] {
         publish_deb_repository(origin, 1, &[("hello", &hello), ("other", &other)]);
     }

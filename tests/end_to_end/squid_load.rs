@@ -30,7 +30,8 @@ fn package_path(number: u64) -> String {
 
 /// Downloads a package through Squid. A redirect is followed directly, bypassing Squid.
 fn download(squid: &mut Connection, origin: &Origin, number: u64) {
-    let (url, host) = (origin.url(&package_path(number)), origin.address());
+    let url = origin.url(&package_path(number));
+    let host = origin.address();
     squid.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     let mut response = squid.read_response(false).expect("a response");
     if let Some(location) = response.header("location").map(ToOwned::to_owned) {

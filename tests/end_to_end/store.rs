@@ -14,7 +14,8 @@ fn start_origin_and_node() -> (Origin, Node) {
 #[test]
 fn cache_damage_is_repaired_whether_the_node_was_stopped_or_running() {
     let (origin, mut node) = start_origin_and_node();
-    let (small, large) = (pseudo_random_bytes(1, 20_000), pseudo_random_bytes(2, 2_000_000));
+    let small = pseudo_random_bytes(1, 20_000);
+    let large = pseudo_random_bytes(2, 2_000_000);
     let paths = ["/a_1.deb", "/b_1.deb"];
     origin.put(paths[0], Page::new(small.clone()));
     origin.put(paths[1], Page::new(large.clone()));

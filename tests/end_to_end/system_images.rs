@@ -89,7 +89,8 @@ fn publish(origin: &Origin, client: &Machine, image: &str, key: &str) -> Value {
 /// Calls a method of the image proxy. A result in a pipe must fit into the pipe's buffer, because it is not read.
 fn call(socket: &OwnedFd, method: &str, arguments: &Value) -> Result<Value, String> {
     rustix::io::write(socket, json!({"method": method, "args": arguments}).to_string().as_bytes()).unwrap();
-    let (mut text, mut space) = ([0; 8192], [MaybeUninit::uninit(); 64]);
+    let mut text = [0; 8192];
+    let mut space = [MaybeUninit::uninit(); 64];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received =
         net::recvmsg(socket, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC).unwrap();
@@ -121,7 +122,9 @@ fn is_reported_as_cached(status: &str, image: &str) -> bool {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn signed_system_images_are_cached_and_still_verified() {
-    let (lan, authority, hosts) = (Lan::new(1), CertificateAuthority::default(), ["ghcr.io", "quay.io", "example.org"]);
+    let lan = Lan::new(1);
+    let authority = CertificateAuthority::default();
+    let hosts = ["ghcr.io", "quay.io", "example.org"];
     let address = lan.internet_host().address();
     let listener = lan.internet_host().run_in_network_namespace(|| TcpListener::bind((address, 443)).unwrap());
     let origin = Origin::start_tls_on(listener, authority.server_config_for_names(&hosts, (2000, 2100)));

@@ -13,7 +13,8 @@ use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, DNF_DOWNLOAD_SCRIPT};
 #[ignore = "needs root and tests/install-dependencies"]
 fn client_uses_the_second_node_when_the_first_is_down() {
     let lan = Lan::new(3);
-    let (origin, mut nodes) = (start_origin(&lan), start_site(&lan, 2));
+    let origin = start_origin(&lan);
+    let mut nodes = start_site(&lan, 2);
     let trees = [TempDir::new().unwrap(), TempDir::new().unwrap()];
     create_deb_repository(trees[0].path());
     create_rpm_repository(trees[1].path());

@@ -43,7 +43,8 @@ fn third_node_revalidates_and_streams_a_file_that_two_peers_have() {
     let origin = Origin::start();
     let site = start_site_for_origins(3, &[origin.address()]);
     for size in [10_000, 1_000_000] {
-        let (path, body) = (format!("/pool/{size}/tool_amd64.deb"), pseudo_random_bytes(1, size));
+        let path = format!("/pool/{size}/tool_amd64.deb");
+        let body = pseudo_random_bytes(1, size);
         origin.put(&path, Page::new(body.clone()));
         for node in &site {
             assert_body(&node.get(&origin.url(&path)), &body);
@@ -57,7 +58,8 @@ fn third_node_revalidates_and_streams_a_file_that_two_peers_have() {
 fn outdated_peer_copy_is_replaced_with_upstreams_version() {
     let origin = Origin::start();
     let site = start_site_for_origins(2, &[origin.address()]);
-    let (path, new) = ("/pool/tool_amd64.deb", pseudo_random_bytes(2, 300_000));
+    let path = "/pool/tool_amd64.deb";
+    let new = pseudo_random_bytes(2, 300_000);
     origin.put(path, Page::new(pseudo_random_bytes(1, 300_000)));
     assert_eq!(site[0].get(&origin.url(path)).status, 200);
     origin.put(path, Page::new(new.clone()));
@@ -69,11 +71,13 @@ fn outdated_peer_copy_is_replaced_with_upstreams_version() {
 
 #[test]
 fn package_damaged_in_transit_is_not_served_after_the_mirror_recovers() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 300_000);
     publish_deb_repository(&origin, 1, &[("hello", &body)]);
     let node = Node::start(&[origin.address()], "");
     fetch_metadata(&node, &origin);
-    let (url, intact) = (origin.url(&pool_path("hello")), origin.page(&pool_path("hello")));
+    let url = origin.url(&pool_path("hello"));
+    let intact = origin.page(&pool_path("hello"));
     origin.put(&pool_path("hello"), Page { body: with_flipped_bit(&body).into(), ..intact.clone() });
     for _ in 0..3 {
         node.get(&url);
@@ -84,8 +88,10 @@ fn package_damaged_in_transit_is_not_served_after_the_mirror_recovers() {
 
 #[test]
 fn package_that_contradicts_its_checksum_is_passed_through_only_from_the_clients_mirror() {
-    let (own, other) = (Origin::start(), Origin::start());
-    let (listed, rebuilt) = (pseudo_random_bytes(1, 20_000), pseudo_random_bytes(2, 20_000));
+    let own = Origin::start();
+    let other = Origin::start();
+    let listed = pseudo_random_bytes(1, 20_000);
+    let rebuilt = pseudo_random_bytes(2, 20_000);
     let node = Node::start(&[own.address(), other.address()], "");
     for (origin, body) in [(&own, rebuilt.clone()), (&other, with_flipped_bit(&listed))] {
         publish_deb_repository(origin, 1, &[("hello", &listed)]);
@@ -101,7 +107,8 @@ fn package_that_contradicts_its_checksum_is_passed_through_only_from_the_clients
 
 #[test]
 fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
-    let (origin, old) = (Origin::start(), pseudo_random_bytes(1, 100_000));
+    let origin = Origin::start();
+    let old = pseudo_random_bytes(1, 100_000);
     let node = Node::start(&[origin.address()], "");
     let url = origin.url(&pool_path("hello"));
     publish_deb_repository(&origin, 1, &[("hello", &old)]);
@@ -116,7 +123,9 @@ fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_serves_new_metadata_and_the_rebuilt_package() {
-    let (origin, old, new) = (Origin::start(), pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 300_000));
+    let origin = Origin::start();
+    let old = pseudo_random_bytes(1, 300_000);
+    let new = pseudo_random_bytes(2, 300_000);
     let (peer, full) = site_with_small_disk(&origin);
     let url = origin.url(&pool_path("hello"));
     publish_deb_repository(&origin, 1, &[("hello", &old)]);
@@ -133,7 +142,8 @@ fn node_with_a_full_disk_serves_new_metadata_and_the_rebuilt_package() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_serves_a_package_that_it_has_under_another_name() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 300_000);
     let (_peer, full) = site_with_small_disk(&origin);
     publish_deb_repository(&origin, 1, &[("hello", &body), ("twin", &body)]);
     fetch_metadata(&full, &origin);
@@ -149,7 +159,8 @@ fn node_with_a_full_disk_serves_a_package_that_it_has_under_another_name() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 3_000_000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 3_000_000);
     let (_peer, full) = site_with_small_disk(&origin);
     publish_deb_repository(&origin, 1, &[("cut", &body), ("damaged", &pseudo_random_bytes(2, 3_000_000))]);
     fetch_metadata(&full, &origin);

@@ -149,7 +149,9 @@ fn new_build_with_another_size_or_a_later_date_is_downloaded_once() {
 #[test]
 fn outdated_index_rules_out_the_package_of_another_repository_with_the_same_path_size_and_date() {
     for (name, foreign) in [("hello", &b"different"[..]), ("hello", INTACT), ("added", INTACT)] {
-        let (origin, other, path) = (Origin::start(), Origin::start(), pool_path(name));
+        let origin = Origin::start();
+        let other = Origin::start();
+        let path = pool_path(name);
         let node = Node::start(&[origin.address(), other.address()], "");
         let scenario = Scenario { origin, site: vec![node], path };
         scenario.publish(1);

@@ -50,14 +50,16 @@ impl RpmFixture {
         self.origin.serve_directory(&tree.path().join("repo"));
         let modified = format!("Mon, 01 Dec 2025 10:00:0{} GMT", &version[..1]);
         self.origin.put(REPOMD_PATH, self.origin.page(REPOMD_PATH).with_last_modified(&modified));
-        let (repomd, mirrors) = (self.origin.page(REPOMD_PATH).body, ["", "/other"].map(|path| self.origin.url(path)));
+        let repomd = self.origin.page(REPOMD_PATH).body;
+        let mirrors = ["", "/other"].map(|path| self.origin.url(path));
         self.origin.put("/mirrorlist", Page::new(mirrors.join("\n").into_bytes()));
         self.origin.put("/metalink", metalink_page(&[&repomd], &mirrors));
         format!("/{}", str::from_utf8(&repomd).unwrap().split('"').find(|it| it.contains("primary.xml")).unwrap())
     }
 
     fn wait_for_freshness(&self, status: u16) {
-        let (node, path) = (&self.node, format!("/-/freshness{}{REPOMD_PATH}", self.path_on_node));
+        let node = &self.node;
+        let path = format!("/-/freshness{}{REPOMD_PATH}", self.path_on_node);
         node.wait_for(|| node.request("GET", &path, &node.address(), &[]).status == status);
     }
 
@@ -130,8 +132,10 @@ fn dnf_sees_an_update_in_its_first_run_after_the_mirror_has_completed_it() {
         let lab = RpmFixture::new(system, "dnf", "baseurl");
         lab.client.sh(&format!("{DNF} makecache"));
         // A node compares an index with repomd.xml in advance only if the mirror overwrites it, so give it a fixed name.
-        let (hashed_path, path) = (lab.publish("2.0"), "/repodata/primary.xml.gz");
-        let (index, mut repomd) = (lab.origin.page(&hashed_path), lab.origin.page(REPOMD_PATH));
+        let hashed_path = lab.publish("2.0");
+        let path = "/repodata/primary.xml.gz";
+        let index = lab.origin.page(&hashed_path);
+        let mut repomd = lab.origin.page(REPOMD_PATH);
         repomd.body = str::from_utf8(&repomd.body).unwrap().replace(&hashed_path[1..], &path[1..]).into_bytes().into();
         lab.origin.put(REPOMD_PATH, repomd);
         lab.wait_for_freshness(409);
@@ -169,7 +173,8 @@ fn dnf_installs_an_update_with_a_slow_index_at_its_first_attempt() {
     for system in ClientDistribution::BOTH {
         let lab = RpmFixture::new(system, "dnf", "baseurl");
         lab.client.sh(&format!("{DNF} install imirror-hello"));
-        let (index, script) = (lab.publish("2.0"), format!("{DNF} --refresh upgrade"));
+        let index = lab.publish("2.0");
+        let script = format!("{DNF} --refresh upgrade");
         let output = run_with_held_index(&lab.client, &lab.origin, REPOMD_PATH, &index, &script);
         assert_eq!(lab.client.sh("rpm -q --qf '%{version}' imirror-hello"), "2.0", "{system:?}: {output}");
     }
@@ -182,7 +187,8 @@ fn unattended_upgrades_installs_a_fix_with_a_slow_index_in_one_run() {
         APT::Periodic { Update-Package-Lists "always"; Unattended-Upgrade "always"; Verbose "2"; };
         Unattended-Upgrade { Origins-Pattern { "a=stable"; }; OnlyOnACPower "false"; };
         Unattended-Upgrade::Skip-Updates-On-Metered-Connections "false";"#;
-    let (origin, key) = (Origin::start(), SigningKey::new());
+    let origin = Origin::start();
+    let key = SigningKey::new();
     let publish = |version: &str, modified: &str| {
         let tree = TempDir::new().unwrap();
         create_deb_repository_with_version(tree.path(), version);

@@ -117,8 +117,8 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("bundle.pem");
     let authority = CertificateAuthority::default();
-    let (plain, secure) =
-        (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
+    let plain = Origin::start();
+    let secure = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let node = start_node_trusting(&missing, &[plain.address(), secure.address()], "");
     let body = pseudo_random_bytes(1, 10_000);
     plain.put(DEB_PATH, Page::new(body.clone()));
@@ -142,8 +142,8 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
 #[test]
 fn redirect_target_is_cached_under_the_requested_url() {
     let authority = CertificateAuthority::default();
-    let (first, second) =
-        (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
+    let first = Origin::start();
+    let second = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let file = ca_bundle(&[&authority]);
     let node = start_node_trusting(file.path(), &[first.address(), second.address()], "");
     let body = pseudo_random_bytes(1, 100_000);
@@ -168,7 +168,8 @@ fn redirect_target_is_cached_under_the_requested_url() {
 
 #[test]
 fn redirect_to_a_forbidden_address_is_passed_to_the_client() {
-    let (allowed, forbidden) = (Origin::start(), Origin::start());
+    let allowed = Origin::start();
+    let forbidden = Origin::start();
     let node = Node::start(&[allowed.address()], "");
     forbidden.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 1000)));
     allowed.put(DEB_PATH, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(forbidden.url(DEB_PATH))));
@@ -208,8 +209,10 @@ fn start_name_server(ip: [u8; 4], responds: bool) -> Arc<AtomicUsize> {
 #[ignore = "needs root and iproute2"]
 fn unresponsive_first_name_server_only_causes_a_delay() {
     with_loopback_only(|| {
-        let (silent, good) = (start_name_server([127, 0, 0, 2], false), start_name_server([127, 0, 0, 3], true));
-        let (mounts, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+        let silent = start_name_server([127, 0, 0, 2], false);
+        let good = start_name_server([127, 0, 0, 3], true);
+        let mounts = Namespace::new();
+        let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("resolv.conf");
         std::fs::write(&file, "nameserver 127.0.0.2\nnameserver 127.0.0.3\n").unwrap();
         mounts.shell("mount --bind \"$1\" /etc/resolv.conf", &file);
@@ -234,8 +237,8 @@ fn unresponsive_first_name_server_only_causes_a_delay() {
 #[ignore = "needs Squid"]
 fn node_authenticates_to_a_parent_squid() {
     let authority = CertificateAuthority::default();
-    let (plain, secure) =
-        (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
+    let plain = Origin::start();
+    let secure = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let file = ca_bundle(&[&authority]);
     let mut squid = Squid::start("lab", "s@cret");
     let allow = [plain.address(), secure.address()];
@@ -274,8 +277,8 @@ fn node_authenticates_to_a_parent_squid() {
 #[ignore = "needs Squid"]
 fn wrong_or_missing_parent_proxy_password_gets_502_with_an_explanation() {
     let authority = CertificateAuthority::default();
-    let (plain, secure) =
-        (Origin::start(), Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)));
+    let plain = Origin::start();
+    let secure = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
     let file = ca_bundle(&[&authority]);
     let squid = Squid::start("lab", "secret");
     let allow = [plain.address(), secure.address()];
@@ -344,8 +347,8 @@ fn connect_tunnels_use_the_parent_squid_with_the_nodes_password() {
 #[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     let authority = CertificateAuthority::default();
-    let (secure, plain) =
-        (Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS)), Origin::start());
+    let secure = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
+    let plain = Origin::start();
     let tree = tempfile::tempdir().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     for origin in [&secure, &plain] {
@@ -380,12 +383,14 @@ fn start_high_latency_relay(server: &str) -> String {
         }
         let _ = to.shutdown(Shutdown::Write);
     }
-    let (listener, server) = (TcpListener::bind("127.0.0.1:0").unwrap(), server.to_owned());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let server = server.to_owned();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for near in listener.incoming().flatten() {
             let far = TcpStream::connect(&server).unwrap();
-            let (from_near, from_far) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+            let from_near = near.try_clone().unwrap();
+            let from_far = far.try_clone().unwrap();
             std::thread::spawn(move || relay_with_delay(from_near, far));
             std::thread::spawn(move || relay_with_delay(from_far, near));
         }
@@ -398,7 +403,8 @@ fn metadata_is_refreshed_over_a_high_latency_https_link() {
     const INDEX_PATH: &str = "/debian/dists/stable/InRelease";
     let authority = CertificateAuthority::default();
     let origin = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
-    let (link, file) = (start_high_latency_relay(origin.address()), ca_bundle(&[&authority]));
+    let link = start_high_latency_relay(origin.address());
+    let file = ca_bundle(&[&authority]);
     let mut node = start_node_trusting(file.path(), &[&link], "");
     let get = |node: &Node| node.get(&format!("https://{link}{INDEX_PATH}"));
     origin.put(INDEX_PATH, Page::new(b"Suite: stable\nDate: Tue, 01 Dec 2026 10:00:00 UTC\n".to_vec()));

@@ -32,7 +32,9 @@ fn cacheable_page(seed: u64) -> Page {
 fn only_the_operator_finds_private_requests_on_any_node() {
     let origin = Origin::start();
     let site = start_site_with_config(2, &origin, CACHE_OTHER_CONTENT);
-    let (package, release, page) = ("/pool/hello_1_all.deb", "/merger/dists/stable/InRelease", "/diary/index.html");
+    let package = "/pool/hello_1_all.deb";
+    let release = "/merger/dists/stable/InRelease";
+    let page = "/diary/index.html";
     (1..).zip([package, release, page]).for_each(|(seed, path)| origin.put(path, cacheable_page(seed)));
     site[0].get(&origin.url(package));
     site[0].get_with_headers(&origin.url(release), &[PASSWORD_HEADER]);
@@ -91,8 +93,10 @@ fn why_lookup_and_purge_find_a_file_in_the_spelling_of_any_client() {
 #[test]
 #[ignore = "needs nginx"]
 fn documented_nginx_recipe_puts_the_web_ui_behind_https_and_a_login() {
-    let (node, authority) = (Node::start(&[], ""), CertificateAuthority::default());
-    let (passwords, certificate) = (node.dir().join("passwords"), node.dir().join("ca.pem"));
+    let node = Node::start(&[], "");
+    let authority = CertificateAuthority::default();
+    let passwords = node.dir().join("passwords");
+    let certificate = node.dir().join("ca.pem");
     std::fs::write(&passwords, "user:{PLAIN}password\n").unwrap();
     std::fs::write(&certificate, authority.pem()).unwrap();
     let manual = read_source("docs/monitoring.md");

@@ -96,7 +96,8 @@ fn workstation_serves_the_right_bytes_although_a_peer_has_wrong_ones() {
     for (name, genuine, claimed_digest) in
         [("digest", &by_digest, sha256(&by_digest)), ("url", &by_url, None), ("unlisted", &unlisted, None)]
     {
-        let (site, url) = (start_site_with_roles(&origin, &["workstation"]), origin.url(&pool_path(name)));
+        let site = start_site_with_roles(&origin, &["workstation"]);
+        let url = origin.url(&pool_path(name));
         fetch_metadata(&site[0], &origin);
         let _liar =
             start_faulty_peer(&site[0], &url, &forged, PeerBehaviour { claimed_digest, ..PeerBehaviour::default() });
@@ -111,7 +112,8 @@ fn chain_behind_a_liar_gets_the_right_bytes_and_keeps_sharing() {
     let origin = Origin::start();
     let [genuine, next, forged] = [1, 2, 3].map(|seed| pseudo_random_bytes(seed, 600_000));
     publish_deb_repository(&origin, 3, &[("hello", &genuine), ("next", &next)]);
-    let (site, url) = (start_site_with_roles(&origin, &["workstation"; 3]), origin.url(&pool_path("hello")));
+    let site = start_site_with_roles(&origin, &["workstation"; 3]);
+    let url = origin.url(&pool_path("hello"));
     site.iter().for_each(|node| fetch_metadata(node, &origin));
     let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), ..PeerBehaviour::default() };
     let _liar = start_faulty_peer(&site[0], &url, &forged, behaviour);
@@ -128,7 +130,8 @@ fn byte_range_of_a_forged_copy_is_never_served() {
     // The forged copy takes longer to arrive than a whole file is held back.
     let [genuine, forged] = [1, 2].map(|seed| pseudo_random_bytes(seed, 200_000));
     publish_deb_repository(&origin, 3, &[("hello", &genuine)]);
-    let (site, url) = (start_site_with_roles(&origin, &["workstation"]), origin.url(&pool_path("hello")));
+    let site = start_site_with_roles(&origin, &["workstation"]);
+    let url = origin.url(&pool_path("hello"));
     fetch_metadata(&site[0], &origin);
     let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), trickles: true, ..PeerBehaviour::default() };
     let _liar = start_faulty_peer(&site[0], &url, &forged, behaviour);
@@ -143,7 +146,8 @@ fn byte_range_of_a_damaged_file_is_not_replaced_with_forged_bytes() {
     let origin = Origin::start();
     let [genuine, forged] = [1, 2].map(|seed| pseudo_random_bytes(seed, 3_000_000));
     publish_deb_repository(&origin, 3, &[("hello", &genuine)]);
-    let (mut site, url) = (start_site_with_roles(&origin, &["workstation"]), origin.url(&pool_path("hello")));
+    let mut site = start_site_with_roles(&origin, &["workstation"]);
+    let url = origin.url(&pool_path("hello"));
     let node = &mut site[0];
     fetch_metadata(node, &origin);
     assert!(node.get(&url).body == genuine);
@@ -160,10 +164,13 @@ fn byte_range_of_a_damaged_file_is_not_replaced_with_forged_bytes() {
 
 #[test]
 fn size_that_only_a_peer_states_never_reaches_the_client() {
-    let (origin, genuine, forged) = (Origin::start(), pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 140_000));
+    let origin = Origin::start();
+    let genuine = pseudo_random_bytes(1, 300_000);
+    let forged = pseudo_random_bytes(2, 140_000);
     let path = format!("/debian/dists/stable/main/binary-amd64/by-hash/SHA256/{:x}", Sha256::digest(&genuine));
     origin.put(&path, Page::new(genuine.clone()));
-    let (site, url) = (start_site_with_roles(&origin, &["workstation"]), origin.url(&path));
+    let site = start_site_with_roles(&origin, &["workstation"]);
+    let url = origin.url(&path);
     let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), trickles: true, ..PeerBehaviour::default() };
     let _liar = start_faulty_peer(&site[0], &url, &forged, behaviour);
     let response = site[0].get_with_headers(&url, &["Range: bytes=200000-"]);
@@ -190,9 +197,11 @@ fn workstation_that_cannot_store_a_package_gets_it_from_upstream_instead_of_a_pe
 
 #[test]
 fn workstation_leaves_a_peer_that_trickles() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 3_000_000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 3_000_000);
     publish_deb_repository(&origin, 3, &[("large", &body)]);
-    let (site, url) = (start_site_with_roles(&origin, &["workstation"]), origin.url(&pool_path("large")));
+    let site = start_site_with_roles(&origin, &["workstation"]);
+    let url = origin.url(&pool_path("large"));
     fetch_metadata(&site[0], &origin);
     let behaviour = PeerBehaviour { claimed_digest: sha256(&body), trickles: true, ..PeerBehaviour::default() };
     let _slow = start_faulty_peer(&site[0], &url, &body, behaviour);
@@ -202,11 +211,15 @@ fn workstation_leaves_a_peer_that_trickles() {
 
 #[test]
 fn download_continues_from_upstream_if_the_sending_workstation_is_suspended() {
-    let (origin, body, path) = (Origin::start(), pseudo_random_bytes(1, 1_000_000), pool_path("large"));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 1_000_000);
+    let path = pool_path("large");
     publish_deb_repository(&origin, 3, &[("large", &body)]);
     let site = start_site_with_roles(&origin, &["workstation", "workstation"]);
     site.iter().for_each(|node| fetch_metadata(node, &origin));
-    let (page, url, before) = (origin.page(&path), origin.url(&path), bytes_from_peers(&site[1]));
+    let page = origin.page(&path);
+    let url = origin.url(&path);
+    let before = bytes_from_peers(&site[1]);
     origin.put(&path, page.clone().with_misbehaviour(Misbehaviour::StallAt(500_000)));
     std::thread::scope(|scope| {
         scope.spawn(|| site[0].get(&url));
@@ -224,7 +237,8 @@ fn download_continues_from_upstream_if_the_sending_workstation_is_suspended() {
 
 #[test]
 fn workstation_loads_the_index_that_its_package_manager_has_not_requested() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 300_000);
     publish_deb_repository(&origin, 3, &[("hello", &body)]);
     let site = start_site_with_roles(&origin, &["workstation", "workstation"]);
     site.iter().for_each(|node| assert_eq!(node.get(&origin.url(RELEASE_PATH)).status, 200));
@@ -245,7 +259,8 @@ fn workstation_loads_the_index_that_its_package_manager_has_not_requested() {
 
 #[test]
 fn stalled_downloads_of_a_workstation_do_not_delay_another_workstation() {
-    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 300_000);
     let packages: Vec<_> = (0..8).map(|seed| (format!("slow{seed}"), pseudo_random_bytes(seed, 300_001))).collect();
     let listed = packages.iter().map(|(name, body)| (name.as_str(), &body[..])).chain([("hello", &body[..])]);
     publish_deb_repository(&origin, 3, &listed.collect::<Vec<_>>());
@@ -281,8 +296,10 @@ fn absent_workstation_is_not_reported_and_keeps_its_name_in_the_statistics() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn workstation_frees_disk_space_and_still_serves() {
-    let (origin, namespace) = (Origin::start(), Namespace::new());
-    let (body, url) = (pseudo_random_bytes(1, 2_000_000), origin.url(&pool_path("hello")));
+    let origin = Origin::start();
+    let namespace = Namespace::new();
+    let body = pseudo_random_bytes(1, 2_000_000);
+    let url = origin.url(&pool_path("hello"));
     publish_deb_repository(&origin, 3, &[("hello", &body)]);
     let addresses = [reserve_loopback_port(), reserve_loopback_port()];
     let [mut peer, node] = [0, 1].map(|index| {

@@ -25,7 +25,8 @@ fn publish(root: &Path, day: usize) -> (String, Vec<u8>) {
     std::fs::write(root.join("primary.xml"), format!("<metadata>{packages}</metadata>")).unwrap();
     run_command(Command::new("zck").current_dir(root).args(["--manual-chunk", "--split", "<package ", "primary.xml"]));
     let index = std::fs::read(root.join("primary.xml.zck")).unwrap();
-    let (digest, size) = (sha256_hex(&index), index.len());
+    let digest = sha256_hex(&index);
+    let size = index.len();
     let path = format!("repodata/{digest}-primary.xml.zck");
     // nginx derives the entity tag from the length and the second of the last change.
     let repomd = format!(
@@ -52,7 +53,8 @@ fn index_is_assembled_from_its_changed_chunks_as_far_as_the_server_supports_rang
         let url = |path: &str| format!("http://{}/{path}", mirror.address());
         let downloaded = || node.status()["traffic"]["bytes_from_upstream"].as_u64().unwrap() as usize;
         for day in 1..=3 {
-            let ((path, index), before) = (publish(root.path(), day), downloaded());
+            let (path, index) = publish(root.path(), day);
+            let before = downloaded();
             node.get(&url("repodata/repomd.xml"));
             assert!(node.get_with_headers(&url(&path), &["Range: bytes=0-99"]).body == index[..100]);
             assert!(node.get(&url(&path)).body == index, "{directives}");

@@ -54,7 +54,8 @@ fn start_nodes(lan: &Lan, settings: &[&str]) -> Vec<Node> {
 fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first() {
     let lan = Lan::new(3);
     lan.shell(REMOTE_BUILDING_SETUP_SCRIPT, &[]);
-    let (origin, dir) = (start_origin(&lan), tempfile::tempdir().unwrap());
+    let origin = start_origin(&lan);
+    let dir = tempfile::tempdir().unwrap();
     let package = std::fs::read(create_deb_repository(dir.path())).unwrap();
     origin.serve_directory(&dir.path().join("repo"));
     let site = start_nodes(&lan, &["[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n"; 3]);
@@ -76,8 +77,8 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
 
     let before = bytes_on_slow_link(&lan);
     let install = |index: usize| {
-        let (proxy, client_dir) =
-            (format!("http://{}", site[index].address()), dir.path().join(format!("client{index}")));
+        let proxy = format!("http://{}", site[index].address());
+        let client_dir = dir.path().join(format!("client{index}"));
         assert!(lan.host(index).run_in_network_namespace(|| apt_get(&origin.url(""), &proxy, &client_dir)) == package);
     };
     std::thread::scope(|scope| {
@@ -149,7 +150,8 @@ fn replication_traffic_stays_within_its_rate_limit() {
     // The receiver accepts data at the permitted rate. The sender must never be far ahead of it.
     let counter = |node: &Node, name: &str| node.status()["traffic"][name].as_u64().unwrap();
     site[1].wait_for(|| {
-        let (sent, accepted) = (counter(&site[0], "bytes_to_peers"), counter(&site[1], "bytes_from_peers"));
+        let sent = counter(&site[0], "bytes_to_peers");
+        let accepted = counter(&site[1], "bytes_from_peers");
         assert!(sent <= accepted + 200_000, "{sent} bytes were sent, but only {accepted} accepted");
         assert!(accepted < 5_000_000, "the copy was not limited");
         accepted > 300_000

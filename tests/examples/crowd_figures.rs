@@ -27,7 +27,8 @@ const SWARM_NEIGHBOURS: [usize; 4] = [1, 3, 7, 12];
 fn main() {
     let mut arguments = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
     let [machines, megabits, megabytes] = [32, 10, 8].map(|default| arguments.next().unwrap_or(default).max(1));
-    let (package, bound) = (pseudo_random_bytes(1, megabytes * 1_000_000), (megabytes * 8) as f64 / megabits as f64);
+    let package = pseudo_random_bytes(1, megabytes * 1_000_000);
+    let bound = (megabytes * 8) as f64 / megabits as f64;
     println!("{machines} machines, {megabits} Mbit/s, {megabytes} MB: one copy takes {bound:.1} s");
     // The last host is upstream.
     let lan = Lan::new(machines + 1);
@@ -36,7 +37,8 @@ fn main() {
         let before = lan.bytes_sent_by(machines);
         let mut seconds = run(&lan, machines, &package);
         seconds.sort_by(f64::total_cmp);
-        let (median, last) = (seconds[machines / 2], seconds[machines - 1]);
+        let median = seconds[machines / 2];
+        let last = seconds[machines - 1];
         let copies = (lan.bytes_sent_by(machines) - before) as f64 / package.len() as f64;
         println!("{name}: median {median:.1} s, last {last:.1} s, {copies:.2} copies on the uplink");
     }
@@ -57,7 +59,8 @@ fn time_each<T: Send>(machines: &mut [T], download: impl Fn(&mut T) + Sync) -> V
 
 fn run_nodes(lan: &Lan, machines: usize, package: &[u8]) -> Vec<f64> {
     let origin = Origin::start_on(lan.host(machines).listen());
-    let (size, digest) = (package.len(), sha256_hex(package));
+    let size = package.len();
+    let digest = sha256_hex(package);
     let index = format!("Package: large\nVersion: 1\nFilename: {PACKAGE_PATH}\nSize: {size}\nSHA256: {digest}\n\n");
     let release = format!("Suite: stable\nSHA256:\n {} {} {INDEX_PATH}\n", sha256_hex(index.as_bytes()), index.len());
     let metadata = [("Release", release), (INDEX_PATH, index)].map(|(name, text)| {

@@ -46,7 +46,8 @@ fn main() {
     let mut options = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
     let requests = options.next().unwrap_or(2000).max(10);
     let tunnels = options.next().unwrap_or(5000);
-    let (plain, introduced) = (start_central_proxy(false), start_central_proxy(true));
+    let plain = start_central_proxy(false);
+    let introduced = start_central_proxy(true);
     let listen = reserve_loopback_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{introduced}\"\n");
     let node = Node::start(&[], &section);
@@ -78,7 +79,8 @@ fn main() {
                 tunnel
             })
             .collect();
-        let (after, count) = (resident_memory_kib(process), open.len().max(1) as u64);
+        let after = resident_memory_kib(process);
+        let count = open.len().max(1) as u64;
         println!(
             "  memory: {} MiB without idle tunnels, {} MiB with them, {} KiB per tunnel",
             before >> 10,
@@ -145,7 +147,8 @@ impl Drop for KillOnDrop {
 
 /// Starts HAProxy, or returns `None` if it is not installed.
 fn start_haproxy(central: SocketAddr, node: &Node) -> Option<(KillOnDrop, SocketAddr)> {
-    let (listen, file) = (reserve_loopback_port(), node.dir().join("haproxy.cfg"));
+    let listen = reserve_loopback_port();
+    let file = node.dir().join("haproxy.cfg");
     let words = [("LISTEN", listen.to_string()), ("NODE", node.address()), ("CENTRAL", central.to_string())];
     let config = words.iter().fold(HAPROXY_CONFIG.to_owned(), |text, (word, address)| text.replace(word, address));
     std::fs::write(&file, config).unwrap();
@@ -168,7 +171,8 @@ fn open(address: SocketAddr) -> TcpStream {
 fn send_request(stream: &mut TcpStream, request: &str, response: &str) {
     stream.write_all(request.as_bytes()).unwrap();
     let end = &response.as_bytes()[response.len().saturating_sub(5)..];
-    let (mut read, mut buffer) = (Vec::new(), [0; 1024]);
+    let mut read = Vec::new();
+    let mut buffer = [0; 1024];
     while !read.ends_with(end) {
         let len = stream.read(&mut buffer).unwrap();
         assert!(len > 0, "{}", String::from_utf8_lossy(&read));

@@ -36,7 +36,9 @@ fn main() {
     let mut node = Node::new(reserve_loopback_port(), &[&upstream.to_string()], "[log]\naccess = \"off\"\n");
     node.run();
 
-    let (mut ours, mut theirs, mut hashing) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
+    let mut hashing = Vec::new();
     let spare = dir.path().join("spare");
     let use_memory = || {
         for _ in 0..2 {
@@ -94,7 +96,8 @@ fn cpu_time_of(pid: u32, work: impl FnOnce()) -> Duration {
 fn download_and_discard(address: SocketAddr, target: &str) {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
-    let (mut buffer, mut got) = (vec![0; CHUNK_BYTES], 0);
+    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut got = 0;
     loop {
         match recv(&stream, buffer.as_mut_slice(), RecvFlags::TRUNC).unwrap() {
             (_, 0) => break,

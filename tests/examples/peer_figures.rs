@@ -69,8 +69,10 @@ fn main() {
     print_measurement("local hit, first byte", &mut own);
     print_measurement(&format!("peer hit, first byte ({by_peers} peer hits counted)"), &mut peer);
 
-    let (mut lone, mut member) = (Client::connect(&lone, &origin), Client::connect(&site[1], &origin));
-    let (mut alone, mut among) = (Vec::new(), Vec::new());
+    let mut lone = Client::connect(&lone, &origin);
+    let mut member = Client::connect(&site[1], &origin);
+    let mut alone = Vec::new();
+    let mut among = Vec::new();
     for (one, other) in paths("alone").iter().zip(paths("among")) {
         alone.push(lone.time_to_first_byte(one));
         among.push(member.time_to_first_byte(&other));
@@ -102,7 +104,8 @@ impl<'a> Client<'a> {
 
     /// Downloads a file and returns the time to the first byte of its body.
     fn time_to_first_byte(&mut self, path: &str) -> Duration {
-        let (url, host) = (self.origin.url(path), self.origin.address());
+        let url = self.origin.url(path);
+        let host = self.origin.address();
         let began = Instant::now();
         self.connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
         let (status, _) = self.connection.read_head().unwrap();

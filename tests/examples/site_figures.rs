@@ -80,7 +80,8 @@ fn measure_new_object_announcement(origin: &Origin, site: &[Node]) {
 
 /// Requests the same uncached package from all nodes at once.
 fn measure_shared_download(origin: &Origin, site: &[Node]) {
-    let (path, body) = ("/Packages/new-1-1.x86_64.rpm", pseudo_random_bytes(2, 5 * MB));
+    let path = "/Packages/new-1-1.x86_64.rpm";
+    let body = pseudo_random_bytes(2, 5 * MB);
     origin.put(path, Page::new(body.clone()));
     let url = origin.url(path);
     let some = &site[..site.len().min(5)];
@@ -122,7 +123,8 @@ fn measure_idle_cost(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
 
 /// Kills the node that has an object while a client of another node is downloading it.
 fn measure_sending_peer_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
-    let (path, body) = ("/Packages/long-1-1.x86_64.rpm", pseudo_random_bytes(3, MB));
+    let path = "/Packages/long-1-1.x86_64.rpm";
+    let body = pseudo_random_bytes(3, MB);
     origin.put(path, Page::new(body).with_repeated_body(100));
     let url = origin.url(path);
     site[0].get(&url);
@@ -139,7 +141,9 @@ fn measure_sending_peer_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
     let died = Instant::now();
     let rest = std::thread::scope(|scope| {
         let reader = scope.spawn(move || {
-            let (mut longest, mut got, mut last) = (Duration::ZERO, 10 * MB, Instant::now());
+            let mut longest = Duration::ZERO;
+            let mut got = 10 * MB;
+            let mut last = Instant::now();
             while got < 100 * MB {
                 let read = client.read((100 * MB - got).min(64 * 1024)).len();
                 assert!(read > 0, "the response ended after {got} bytes");

@@ -25,8 +25,12 @@ const SNAP_MEGABYTES: usize = 500;
 
 fn main() {
     let rounds = std::env::args().nth(1).map_or(5, |word| word.parse::<usize>().expect("a number")).max(1);
-    let (lan, dir, authority) = (Lan::new(2), tempfile::tempdir().unwrap(), CertificateAuthority::default());
-    let (server, client, host) = (lan.host(0), lan.host(1), lan.internet_host().address().to_string());
+    let lan = Lan::new(2);
+    let dir = tempfile::tempdir().unwrap();
+    let authority = CertificateAuthority::default();
+    let server = lan.host(0);
+    let client = lan.host(1);
+    let host = lan.internet_host().address().to_string();
     let bundle = dir.path().join("ca.pem");
     fs::write(&bundle, authority.pem()).unwrap();
     let listener = lan.internet_host().run_in_network_namespace(|| TcpListener::bind((host.as_str(), 443)).unwrap());
@@ -49,12 +53,14 @@ fn main() {
     // The first download fills the node's cache, and provides the file that nginx serves.
     client.run_in_network_namespace(|| snap_download(&proxy_url, &bundle, dir.path(), "cached"));
     fs::rename(downloaded_snap_path(dir.path(), "cached"), dir.path().join("snap")).unwrap();
-    let (address, root) = (SocketAddr::new(server.address(), 80), format!("root {};", dir.path().display()));
+    let address = SocketAddr::new(server.address(), 80);
+    let root = format!("root {};", dir.path().display());
     let _nginx = server.run_in_network_namespace(|| Nginx::start_origin_at(address, &root));
     store.edit("plain", |snap| snap["download"]["url"] = format!("http://{address}/snap").into());
 
     let seconds_for = |api_url: &str, name: &str| {
-        let (target, start) = (tempfile::tempdir().unwrap(), Instant::now());
+        let target = tempfile::tempdir().unwrap();
+        let start = Instant::now();
         client.run_in_network_namespace(|| snap_download(api_url, &bundle, target.path(), name));
         start.elapsed().as_secs_f64()
     };

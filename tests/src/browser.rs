@@ -210,7 +210,9 @@ impl Drop for Browser {
 
 fn decode_base64(text: &str) -> Vec<u8> {
     const BASE64_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let (mut bits, mut bit_count, mut out) = (0u32, 0, Vec::new());
+    let mut bits = 0u32;
+    let mut bit_count = 0;
+    let mut out = Vec::new();
     for character in text.bytes().filter(|character| *character != b'=') {
         bits = bits << 6
             | BASE64_ALPHABET.iter().position(|known| *known == character).expect("a base64 character") as u32;

@@ -160,9 +160,11 @@ impl Machine {
         let names = |directory| entries(directory).map(|entry| entry.file_name()).collect::<BTreeSet<_>>();
         let upper = PathBuf::from(format!("/proc/{}/root{}/box/upper", self.holder.id(), self.dir.path().display()));
         assert!(upper.is_dir(), "{upper:?}");
-        let (mut paths, mut directories) = (Vec::new(), vec![PathBuf::new()]);
+        let mut paths = Vec::new();
+        let mut directories = vec![PathBuf::new()];
         while let Some(directory) = directories.pop() {
-            let (current, original) = (names(self.path("/").join(&directory)), names(self.root.join(&directory)));
+            let current = names(self.path("/").join(&directory));
+            let original = names(self.root.join(&directory));
             let differences = current.symmetric_difference(&original);
             paths.extend(differences.map(|name| format!("/{}", directory.join(name).display())));
             let children = entries(upper.join(&directory)).filter(|entry| entry.file_type().unwrap().is_dir());

@@ -116,8 +116,10 @@ impl Nginx {
     pub fn requests(&self) -> Vec<LoggedRequest> {
         let parse = |line: &str| {
             let [connection, protocol, pipe, status, path] = line.split(' ').collect::<Vec<_>>().try_into().ok()?;
-            let (connection, status) = (connection.parse().ok()?, status.parse().ok()?);
-            let (is_http2, is_pipelined) = (protocol == "HTTP/2.0", pipe == "p");
+            let connection = connection.parse().ok()?;
+            let status = status.parse().ok()?;
+            let is_http2 = protocol == "HTTP/2.0";
+            let is_pipelined = pipe == "p";
             Some(LoggedRequest { connection, is_http2, is_pipelined, status, path: path.into() })
         };
         std::fs::read_to_string(self.dir.path().join("access.log")).unwrap().lines().filter_map(parse).collect()

@@ -175,7 +175,8 @@ impl Origin {
         let server = origin.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (origin, tls_config) = (server.clone(), tls_config.clone());
+                let origin = server.clone();
+                let tls_config = tls_config.clone();
                 std::thread::spawn(move || match tls_config {
                     Some(tls_config) => {
                         let session = rustls::ServerConnection::new(tls_config).unwrap();
@@ -494,7 +495,8 @@ pub(crate) fn read_request(reader: &mut impl BufRead) -> Option<RecordedRequest>
     let mut line = String::new();
     reader.read_line(&mut line).ok().filter(|n| *n > 0)?;
     let mut fields = line.split(' ');
-    let (method, path) = (fields.next()?.to_owned(), fields.next()?.to_owned());
+    let method = fields.next()?.to_owned();
+    let path = fields.next()?.to_owned();
     let mut headers = HashMap::new();
     loop {
         let mut line = String::new();

@@ -46,7 +46,8 @@ struct RegistryState {
 impl Registry {
     pub fn start(authority: &CertificateAuthority) -> Self {
         let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let (registry_listener, blob_listener) = (listen(), listen());
+        let registry_listener = listen();
+        let blob_listener = listen();
         let name = registry_listener.local_addr().unwrap().to_string();
         let blob_server_name = blob_listener.local_addr().unwrap().to_string();
         Self::start_on(registry_listener, blob_listener, [&name, &blob_server_name], authority, "127.0.0.1")
@@ -73,7 +74,8 @@ impl Registry {
             down: AtomicBool::new(false),
         }));
         for listener in [registry_listener, blob_listener] {
-            let (server, tls_config) = (shared.clone(), authority.server_config(host, CERTIFICATE_VALIDITY_YEARS));
+            let server = shared.clone();
+            let tls_config = authority.server_config(host, CERTIFICATE_VALIDITY_YEARS);
             std::thread::spawn(move || {
                 for stream in listener.incoming().flatten() {
                     let session = rustls::ServerConnection::new(tls_config.clone()).unwrap();
@@ -228,7 +230,8 @@ impl Registry {
     /// Sends one page of a repository's tags, as selected by the parameters `n` and `last`.
     fn list_tags(&self, stream: &mut impl Write, request: &RecordedRequest, repository: &str) -> io::Result<()> {
         let parameter = |name| request.path.split(['?', '&']).find_map(|parameter| parameter.strip_prefix(name));
-        let (count, last) = (parameter("n=").map_or(usize::MAX, |n| n.parse().unwrap()), parameter("last="));
+        let count = parameter("n=").map_or(usize::MAX, |n| n.parse().unwrap());
+        let last = parameter("last=");
         let names: BTreeSet<_> = self.0.tags.lock().unwrap().keys().cloned().collect();
         let tags = names.iter().filter_map(|name| name.strip_prefix(repository)?.strip_prefix(':'));
         let tags: Vec<_> = tags.filter(|tag| Some(*tag) > last).collect();

@@ -65,7 +65,8 @@ impl Squid {
 
     /// Writes a configuration that consists of the common settings followed by `lines`.
     pub fn configure(&self, lines: &str) {
-        let (path, address) = (self.dir.path().display(), &self.address);
+        let path = self.dir.path().display();
+        let address = &self.address;
         let config = format!(
             "http_port {address}\npid_filename {path}/pid\naccess_log stdio:{path}/access.log squid\n\
              cache_log {path}/cache.log\ncoredump_dir {path}\nmax_filedescriptors 1024\n\

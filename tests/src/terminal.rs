@@ -46,7 +46,8 @@ impl Terminal {
         unlockpt(&master).unwrap();
         let name = ptsname(&master, Vec::new()).unwrap();
         let slave = rustix::fs::open(&name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()).unwrap();
-        let (master, slave) = (File::from(master), File::from(slave));
+        let master = File::from(master);
+        let slave = File::from(slave);
         let clone_slave = || slave.try_clone().unwrap();
         tcsetwinsize(&master, window_size(columns, rows)).unwrap();
         let modes_before = terminal_modes(&slave);
@@ -65,7 +66,8 @@ impl Terminal {
         let program = session.stdin(clone_slave()).stdout(clone_slave()).stderr(clone_slave()).spawn().unwrap();
         let parser = vt100::Parser::new(nonzero_dimension(rows), nonzero_dimension(columns), 0);
         let screen_state = Arc::new(Mutex::new(ScreenState { parser, bytes: Vec::new() }));
-        let (mut reader, state) = (master.try_clone().unwrap(), screen_state.clone());
+        let mut reader = master.try_clone().unwrap();
+        let state = screen_state.clone();
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(len @ 1..) = reader.read(&mut bytes) {

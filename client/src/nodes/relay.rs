@@ -43,7 +43,8 @@ pub(super) fn run(node: SocketAddr) -> io::Result<()> {
 }
 
 async fn relay_connections(listener: TcpListener, node: SocketAddr) {
-    let (received, slots) = (AtomicU64::new(0), Semaphore::new(CONNECTIONS_MAX));
+    let received = AtomicU64::new(0);
+    let slots = Semaphore::new(CONNECTIONS_MAX);
     let connect_and_relay = async |client: TcpStream| {
         let Ok(_slot) = slots.try_acquire() else { return Ok(()) };
         let node = timeout(Duration::from_secs(SILENT_SECONDS_MAX), TcpStream::connect(node)).await??;
@@ -64,8 +65,10 @@ async fn relay_connection(
     mut node: impl AsyncRead + AsyncWrite + Unpin,
     received: &AtomicU64,
 ) -> io::Result<()> {
-    let (mut request, mut response) = (Vec::with_capacity(4096), Vec::with_capacity(BUFFER_BYTES));
-    let (mut silent_seconds, mut is_response_due) = (0, false);
+    let mut request = Vec::with_capacity(4096);
+    let mut response = Vec::with_capacity(BUFFER_BYTES);
+    let mut silent_seconds = 0;
+    let mut is_response_due = false;
     while silent_seconds < SILENT_SECONDS_MAX {
         let received_before = received.load(Ordering::Relaxed);
         let is_closed = tokio::select! {
@@ -98,8 +101,10 @@ mod tests {
     /// Sends a request to a node that responds with one byte after each of `pauses`, and then stays silent. Returns the
     /// response, and the number of seconds after which the relay has closed the connection.
     async fn download(pauses: &[u64], received: &AtomicU64) -> (Vec<u8>, u64) {
-        let ((mut client, client_side), (mut node, node_side)) = (duplex(1024), duplex(1024));
-        let (start, mut response) = (Instant::now(), Vec::new());
+        let (mut client, client_side) = duplex(1024);
+        let (mut node, node_side) = duplex(1024);
+        let start = Instant::now();
+        let mut response = Vec::new();
         client.write_all(b"GET").await.unwrap();
         let respond = async {
             assert_eq!(node.read_u8().await.unwrap(), b'G');
@@ -122,8 +127,8 @@ mod tests {
 
     #[tokio::test]
     async fn connection_over_the_limit_is_closed_instead_of_queued() {
-        let (relay, node) =
-            (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = relay.local_addr().unwrap();
         let connect_too_often = async {
             let mut relayed = Vec::new();

@@ -59,7 +59,8 @@ pub(super) fn find_best_node(
     }
     let mut mdns_deadline = None;
     loop {
-        let (now, network) = (probes.now, transport.network().clone());
+        let now = probes.now;
+        let network = transport.network().clone();
         let history = state.history_of_network(&network.id());
         let mut snapshot = NodeSearchSnapshot {
             probes: &probes,
@@ -245,7 +246,8 @@ fn state_after_search(
     chosen: Option<UsableNode<'_>>,
     unix_time: u64,
 ) -> DiscoveryState {
-    let (mut state, mut history) = (snapshot.state.clone(), snapshot.history.clone());
+    let mut state = snapshot.state.clone();
+    let mut history = snapshot.history.clone();
     state.key = snapshot.current_site_key().unwrap_or(state.key);
     match chosen.map(|chosen| chosen.list).or_else(|| snapshot.node_lists_of_own_site().map(|(_, list)| list).next()) {
         Some(list) => {

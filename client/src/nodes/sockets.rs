@@ -223,7 +223,8 @@ fn send_request(mut stream: &TcpStream, request: Option<&str>) -> io::Result<()>
 /// Returns the `Connected` event for `stream`. `measured` is the round-trip time to use if the kernel does not report
 /// one.
 fn connected_event(address: SocketAddr, stream: &TcpStream, measured: Option<Duration>) -> Option<NetworkEvent> {
-    let (local, round_trip) = (stream.local_addr().ok()?.ip(), kernel_min_round_trip(stream).or(measured)?);
+    let local = stream.local_addr().ok()?.ip();
+    let round_trip = kernel_min_round_trip(stream).or(measured)?;
     Some(NetworkEvent::Connected(address, ConnectionInfo { local, round_trip }))
 }
 

@@ -50,7 +50,8 @@ impl NodeSettingsSource {
             Self::Directory(directory) => (directory.as_path(), StateDirectories::in_directory(directory)),
             Self::Fixed(nodes) => return Ok(parse_fixed_node_list(&nodes.join(" "))),
         };
-        let (site, nodes) = (directory.join("site"), directory.join("nodes"));
+        let site = directory.join("site");
+        let nodes = directory.join("nodes");
         match read_file_with_size_limit(&site) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(parse_fixed_node_list(
                 &read_file_with_size_limit(&nodes).with_context(|| format!("cannot read {}", nodes.display()))?,
@@ -81,7 +82,8 @@ impl FromStr for PinnedSite {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
-        let (mut key, mut seeds) = (None, Vec::new());
+        let mut key = None;
+        let mut seeds = Vec::new();
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.split('#').next().unwrap_or_default().trim();
             let line_context = || format!("line {number}");

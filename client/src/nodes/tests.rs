@@ -33,7 +33,8 @@ fn clients_in_one_subnet(count: u8) -> Vec<SimulatedClient> {
 
 #[test]
 fn healthy_lan_costs_one_request_and_leaves_the_state_unchanged() {
-    let (simulation, mut client) = (site_on_lan(20), SimulatedClient::with_ip("10.0.1.100"));
+    let simulation = site_on_lan(20);
+    let mut client = SimulatedClient::with_ip("10.0.1.100");
     let first = client.search_for_node(&simulation);
     client.search_for_node(&simulation);
     let state = client.state.clone();
@@ -167,7 +168,8 @@ fn node_that_moves_into_a_container_is_still_used_and_delays_only_one_search() {
 
 #[test]
 fn forwarded_port_is_dropped_when_the_node_responds_directly_and_never_accepted_for_another_site() {
-    let (mut client, mut simulation) = (SimulatedClient::with_ip("10.0.1.100"), site_in_container("10.0.1.1"));
+    let mut client = SimulatedClient::with_ip("10.0.1.100");
+    let mut simulation = site_in_container("10.0.1.1");
     client.search_for_node(&site_on_lan(1));
     client.search_for_node(&simulation);
     simulation.servers[0].key = 2;
@@ -180,8 +182,8 @@ fn forwarded_port_is_dropped_when_the_node_responds_directly_and_never_accepted_
 fn configured_host_that_forwards_its_port_to_a_node_is_chosen() {
     let container = SimulatedServer { behaviour: ServerBehaviour::Unreachable, ..SimulatedServer::node("172.17.0.2") };
     let host = SimulatedServer { behaviour: ServerBehaviour::RelaysTo(0), key: 9, ..SimulatedServer::node("10.0.1.1") };
-    let (mut simulation, mut client) =
-        (SimulatedNetwork::new(vec![container, host]), SimulatedClient::with_ip("10.0.1.100"));
+    let mut simulation = SimulatedNetwork::new(vec![container, host]);
+    let mut client = SimulatedClient::with_ip("10.0.1.100");
     simulation.names.insert("cache.example.org", "10.0.1.1");
     client.pin.seeds = vec!["cache.example.org".parse().unwrap()];
     for _ in 0..2 {
@@ -288,22 +290,23 @@ fn laptop_bypasses_the_cache_only_if_upstream_is_much_nearer() {
 #[test]
 fn congested_node_in_the_own_subnet_is_not_mistaken_for_a_far_one() {
     let server = SimulatedServer { key: 9, ..SimulatedServer::node("198.51.100.1") };
-    let (simulation, mut client) = (
-        SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", 50), server]),
-        SimulatedClient::with_ip("10.0.1.100"),
-    );
+    let simulation =
+        SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", 50), server]);
+    let mut client = SimulatedClient::with_ip("10.0.1.100");
     client.query.server = Some("http://198.51.100.1:3142".into());
     assert_eq!(client.search_for_node(&simulation).choice.route, route_through_node("10.0.1.1"));
 }
 
 #[test]
 fn only_first_search_without_nodes_waits_for_full_timeout_even_with_wrong_clock() {
-    let (hotel, mut laptop) = (SimulatedNetwork::new(Vec::new()), SimulatedClient::with_ip("192.168.0.7"));
+    let hotel = SimulatedNetwork::new(Vec::new());
+    let mut laptop = SimulatedClient::with_ip("192.168.0.7");
     let mut wait = |unix_time: u64| {
         laptop.unix_time = unix_time;
         laptop.search_for_node(&hotel).elapsed
     };
-    let (long, short) = (NODE_SEARCH_TIMEOUT, millis(200));
+    let long = NODE_SEARCH_TIMEOUT;
+    let short = millis(200);
     assert_eq!([4_000_000_000, 4_000_000_060, 0, 0, 90_000].map(&mut wait), [long, short, long, short, long]);
     laptop.network.tunnels.push("tun0".into());
     let satellite = SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", 600)]);
@@ -360,7 +363,8 @@ fn old_node_that_cannot_sign_is_used_while_another_node_lists_it() {
 #[test]
 fn explanation_names_the_node_and_never_shows_its_id() {
     let explanation = |nodes: u8, behaviour| {
-        let (mut simulation, mut client) = (site_on_lan(nodes), SimulatedClient::with_ip("10.0.1.1"));
+        let mut simulation = site_on_lan(nodes);
+        let mut client = SimulatedClient::with_ip("10.0.1.1");
         simulation.servers[0].behaviour = behaviour;
         client.search_for_node(&simulation);
         client.search_for_node(&simulation).choice.explanation.remove(0)
@@ -411,10 +415,8 @@ fn first_responding_node_of_a_fixed_node_list_is_chosen() {
 #[test]
 fn pinning_takes_the_site_key_from_the_node_or_checks_the_given_key() {
     let pin = |simulation: &SimulatedNetwork, seed: Option<u8>| {
-        let (transport, key) = (
-            &mut simulation.connect(&SimulatedClient::with_ip("10.0.1.100")),
-            seed.map(|seed| signing_key_from_seed(seed).public_key()),
-        );
+        let transport = &mut simulation.connect(&SimulatedClient::with_ip("10.0.1.100"));
+        let key = seed.map(|seed| signing_key_from_seed(seed).public_key());
         search::pin_site_key(transport, key, vec!["10.0.1.1".parse().unwrap()], "nonce".into())
             .map_err(|it| it.to_string())
     };

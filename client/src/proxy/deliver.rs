@@ -80,7 +80,8 @@ impl VerifiableContent {
     /// without credentials, which proves that the file's path is public.
     pub(super) fn requested_by_digest(digest: Digest, url: Url) -> Self {
         let request = DigestRequest { digest, url };
-        let (node_path, DigestRequest { digest, url }) = (request.request_path_on_node(), request);
+        let node_path = request.request_path_on_node();
+        let DigestRequest { digest, url } = request;
         Self {
             repository_length: url.as_str().len() - url.path_and_query().len() + 1,
             digest,
@@ -136,7 +137,8 @@ pub(super) async fn deliver_verified(
         return Ok(stream_origin_response(response.require_whole_or_partial_content().await?));
     }
     let mut download = VerifyingDownload::start(proxy.clone(), headers, content).await?;
-    let (length, source) = (download.begin_response().await?, download.source.source_header_value());
+    let length = download.begin_response().await?;
+    let source = download.source.source_header_value();
     let mut response = Response::new(streaming_body(futures_util::stream::try_unfold(
         download,
         VerifyingDownload::next_chunk_for_client,
@@ -313,8 +315,8 @@ impl VerifyingDownload {
         };
         let mut buffer = UnverifiedBodyBuffer::default();
         buffer.accept_announced_length(body.length().or(content.length));
-        let (verifier, memory) =
-            (DigestVerifier::new(&content.digest, &proxy.parsed_memory), proxy.memory.empty_reservation());
+        let verifier = DigestVerifier::new(&content.digest, &proxy.parsed_memory);
+        let memory = proxy.memory.empty_reservation();
         Ok(Self {
             proxy,
             content,

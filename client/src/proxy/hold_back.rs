@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn buffered_byte_does_not_keep_its_read_buffer_in_memory() {
-        let (mut buffer, read_buffer) = (UnverifiedBodyBuffer::default(), Bytes::from(vec![0; 8192]));
+        let mut buffer = UnverifiedBodyBuffer::default();
+        let read_buffer = Bytes::from(vec![0; 8192]);
         assert!(buffer.push(read_buffer.slice(..1), Instant::now()) && read_buffer.is_unique());
     }
 

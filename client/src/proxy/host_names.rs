@@ -63,7 +63,8 @@ impl Proxy {
     }
 
     async fn compare_with_node(&self, node: &SelectedNode, host: &str) -> Result<bool, Failure> {
-        let (path, name) = (self.hosts_file.path.clone(), host.to_owned());
+        let path = self.hosts_file.path.clone();
+        let name = host.to_owned();
         let addresses = tokio::task::spawn_blocking(move || addresses_in_hosts_file(&path, &name)).await;
         let addresses = addresses.map_err(|_| Failure::declined("cannot read /etc/hosts"))?;
         if addresses.is_empty() {

@@ -27,7 +27,8 @@ impl KnownDigests {
     /// Any local user can make the proxy load an index page that lists false digests for another server's files. If two
     /// pages list different digests for a URL, neither digest is trusted, and the file bypasses the cache.
     pub(super) fn record(&self, url: &Url, sha256: Option<&Digest>) {
-        let (key, listed) = (lookup_key_for_url(url), sha256.and_then(|digest| digest.bytes().try_into().ok()));
+        let key = lookup_key_for_url(url);
+        let listed = sha256.and_then(|digest| digest.bytes().try_into().ok());
         let mut digests = self.0.lock();
         let is_consistent = digests.get(key).is_none_or(|known| known == listed);
         digests.insert(key, listed.filter(|_| is_consistent));
@@ -54,8 +55,8 @@ mod tests {
 
     #[test]
     fn url_listed_with_conflicting_digests_has_no_known_digest() {
-        let (digests, [one, other]) =
-            (KnownDigests::default(), [1, 2].map(|n| Digest::new(Algorithm::Sha256, &[n; 32])));
+        let digests = KnownDigests::default();
+        let [one, other] = [1, 2].map(|n| Digest::new(Algorithm::Sha256, &[n; 32]));
         for (listed, known) in [(&one, &one), (&one, &one), (&other, &None), (&other, &None)] {
             digests.record(&numbered_url(0), listed.as_ref());
             assert_eq!(digests.get(&numbered_url(0)), *known);
@@ -64,14 +65,16 @@ mod tests {
 
     #[test]
     fn digest_is_found_under_another_encoding_of_its_url() {
-        let (digests, digest) = (KnownDigests::default(), Digest::new(Algorithm::Sha256, &[1; 32]));
+        let digests = KnownDigests::default();
+        let digest = Digest::new(Algorithm::Sha256, &[1; 32]);
         digests.record(&Url::parse("https://example.org/a-1+cpu.whl").unwrap(), digest.as_ref());
         assert_eq!(digests.get(&Url::parse("https://example.org/a-1%2Bcpu.whl").unwrap()), digest);
     }
 
     #[test]
     fn oldest_digests_are_evicted() {
-        let (digests, digest) = (KnownDigests::default(), Digest::new(Algorithm::Sha256, &[1; 32]));
+        let digests = KnownDigests::default();
+        let digest = Digest::new(Algorithm::Sha256, &[1; 32]);
         (0..=2 * REMEMBERED_DIGESTS_MIN).for_each(|number| digests.record(&numbered_url(number), digest.as_ref()));
         assert_eq!([0, REMEMBERED_DIGESTS_MIN].map(|number| digests.get(&numbered_url(number))), [None, digest]);
     }

@@ -86,7 +86,8 @@ impl NodeSelector {
     }
 
     async fn run_node_search(self: Arc<Self>, query: NodeQuery) {
-        let (source, server) = (self.source.clone(), query.server.clone());
+        let source = self.source.clone();
+        let server = query.server.clone();
         let choice = tokio::task::spawn_blocking(move || choose_node(&source, &query)).await;
         let (route, explanation) = choice.map_or((DownloadRoute::NoNode, Vec::new()), |it| (it.route, it.explanation));
         if self.state.lock().record_search_result(server, route, Instant::now()) {
@@ -244,7 +245,8 @@ mod tests {
 
     #[test]
     fn requests_share_one_node_search_and_do_not_wait_for_background_searches() {
-        let (mut state, now) = (NodeSelectorState::default(), Instant::now());
+        let mut state = NodeSelectorState::default();
+        let now = Instant::now();
         assert_eq!(
             decision_and_excluded_count(&mut state, now),
             (RoutingDecision::Wait(NODE_SEARCH_WAIT_MAX), Some(0))
@@ -264,7 +266,8 @@ mod tests {
 
     #[test]
     fn node_that_one_search_missed_is_used_again_after_two_seconds() {
-        let (mut state, now) = (NodeSelectorState::default(), Instant::now());
+        let mut state = NodeSelectorState::default();
+        let now = Instant::now();
         assert!(state.record_search_result(None, DownloadRoute::NoNode, now));
         assert_eq!(
             decision_and_excluded_count(&mut state, now + SECOND),
@@ -282,7 +285,8 @@ mod tests {
 
     #[test]
     fn node_is_avoided_longer_with_each_failure_in_a_row() {
-        let (mut state, mut now) = (NodeSelectorState::default(), Instant::now());
+        let mut state = NodeSelectorState::default();
+        let mut now = Instant::now();
         for avoidance in [1, 10, 60, 60].map(Duration::from_secs) {
             let selected_at = now;
             now += 5 * SECOND;
@@ -299,7 +303,8 @@ mod tests {
 
     #[test]
     fn node_that_sent_wrong_content_is_avoided_for_a_minute() {
-        let (mut state, now) = (NodeSelectorState::default(), Instant::now());
+        let mut state = NodeSelectorState::default();
+        let now = Instant::now();
         record_found_node(&mut state, now);
         state.record_failure(NODE_ADDRESS, now, true, now + SECOND);
         // A successful request or search that began before the node's failure must not make the proxy use the node

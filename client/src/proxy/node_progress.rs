@@ -229,12 +229,15 @@ mod tests {
     }
 
     fn simulate(scenario: Scenario) -> Outcome {
-        let (mut shared, mut outcome, start) = (SharedProgress::default(), Outcome::default(), Instant::now());
+        let mut shared = SharedProgress::default();
+        let mut outcome = Outcome::default();
+        let start = Instant::now();
         let mut downloads: Vec<_> = (0..scenario.files)
             .map(|_| DownloadProgress::new(&shared, silence_seconds_max(scenario.user_agent)))
             .collect();
         for second in 1.. {
-            let (now, active) = (start + Duration::from_secs(second), scenario.connections.min(downloads.len()));
+            let now = start + Duration::from_secs(second);
+            let active = scenario.connections.min(downloads.len());
             for download in &mut downloads[..active] {
                 download.record_headers(Some(scenario.file_bytes));
                 download.record_bytes(&mut shared, scenario.node_speed / active as u64);

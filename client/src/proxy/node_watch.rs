@@ -32,7 +32,8 @@ pub(super) struct WatchedDownloads(Mutex<HashMap<String, Weak<Mutex<SharedProgre
 
 impl WatchedDownloads {
     fn join(&self, node: &SelectedNode, origin: &Url) -> Arc<Mutex<SharedProgress>> {
-        let (mut groups, key) = (self.0.lock(), format!("{} {}", node.address(), origin.authority()));
+        let mut groups = self.0.lock();
+        let key = format!("{} {}", node.address(), origin.authority());
         let running = groups.get(&key).and_then(Weak::upgrade).filter(|shared| !shared.lock().is_node_dropped());
         running.unwrap_or_else(|| {
             let shared = Arc::default();
@@ -65,7 +66,9 @@ impl NodeWatch {
 
     /// Requests `path` from the node, and returns the body of a 200 response.
     pub(super) async fn request(&mut self, path: &str) -> Result<ResponseBody, Failure> {
-        let (proxy, url, headers) = (self.proxy.clone(), self.node.url_for_path(path)?, self.headers.clone());
+        let proxy = self.proxy.clone();
+        let url = self.node.url_for_path(path)?;
+        let headers = self.headers.clone();
         let response = self.wait_for(proxy.http.get_from_lan(&url, headers)).await;
         let response = response.inspect_err(|failure| self.node.report_failure(&failure.kind))?;
         let mut body = response.require_status(http::StatusCode::OK).await?.body;
@@ -82,7 +85,8 @@ impl NodeWatch {
     }
 
     async fn wait_for<T>(&mut self, operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        let (mut operation, interval) = (pin!(operation), self.proxy.progress_check_interval);
+        let mut operation = pin!(operation);
+        let interval = self.proxy.progress_check_interval;
         loop {
             let start = Instant::now();
             if self.waited_since_check < interval
@@ -98,7 +102,8 @@ impl NodeWatch {
 
     fn check_progress(&mut self) -> Result<(), Failure> {
         let decision = self.progress.decide(&mut self.shared.lock(), Instant::now());
-        let (proxy, shared) = (self.proxy.clone(), self.shared.clone());
+        let proxy = self.proxy.clone();
+        let shared = self.shared.clone();
         let leave = |kind, reason| Err(Failure::new(kind, format!("the node {} {reason}", self.node.address())));
         match decision {
             ProgressDecision::Wait => {}
@@ -110,7 +115,8 @@ impl NodeWatch {
                 });
             }
             ProgressDecision::Compare { sample_bytes } => {
-                let (url, headers) = (self.origin_url.clone(), self.headers.clone());
+                let url = self.origin_url.clone();
+                let headers = self.headers.clone();
                 spawn(async move {
                     let speed = measure_origin_speed(&proxy, &url, headers, sample_bytes).await;
                     shared.lock().record_comparison(speed.unwrap_or(0), Instant::now());
@@ -138,7 +144,8 @@ async fn measure_origin_speed(proxy: &Proxy, url: &Url, mut headers: HeaderMap, 
     let start = Instant::now();
     let response = proxy.fetch_anonymously(Method::GET, url, headers).await.ok();
     let mut body = response.filter(|response| response.status.is_success())?.body;
-    let (deadline, mut received) = (Instant::now() + SAMPLE_DURATION, 0);
+    let deadline = Instant::now() + SAMPLE_DURATION;
+    let mut received = 0;
     while received < sample_bytes
         && let Ok(Ok(Some(chunk))) = timeout_at(deadline, body.next_chunk()).await
     {

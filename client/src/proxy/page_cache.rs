@@ -61,9 +61,11 @@ impl IndexPageCache {
 
     /// Returns the page that is cached under `key`, unless it is missing or damaged.
     pub(super) async fn load(&self, key: KeyHash, memory: &MemoryBudget) -> Option<IndexPage> {
-        let (path, mut reservation) = (self.directory.as_ref()?.join(page_file_name(key)), memory.empty_reservation());
+        let path = self.directory.as_ref()?.join(page_file_name(key));
+        let mut reservation = memory.empty_reservation();
         let read = move || {
-            let (file, mut bytes) = (File::open(path).ok()?, Vec::new());
+            let file = File::open(path).ok()?;
+            let mut bytes = Vec::new();
             let length = file.metadata().ok()?.len().min(PAGE_FILE_BYTES_MAX);
             reservation.grow(usize::try_from(length).ok()?).ok()?;
             // Update the file's modification time, because eviction deletes the pages with the oldest modification time
@@ -147,7 +149,8 @@ mod tests {
 
     #[tokio::test]
     async fn damaged_and_least_recently_used_pages_are_dropped() {
-        let (directory, memory) = (tempfile::tempdir().unwrap(), MemoryBudget::new(1000));
+        let directory = tempfile::tempdir().unwrap();
+        let memory = MemoryBudget::new(1000);
         let cache = IndexPageCache::new(Some(directory.path().to_owned()));
         let url = "https://example.org/".to_owned();
         let headers = PageHeaders { url, etag: None, content_type: None, cache_control: None, is_gzip: false };

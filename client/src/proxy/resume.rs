@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn only_an_unfinished_download_from_the_origin_can_be_resumed() {
-        let (downloads, url) = (UnfinishedDownloads::default(), Url::parse("https://example.org/a").unwrap());
+        let downloads = UnfinishedDownloads::default();
+        let url = Url::parse("https://example.org/a").unwrap();
         assert!(!downloads.can_resume(&url));
         downloads.record_start(&url, false);
         assert!(downloads.can_resume(&url));
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn downloads_by_other_users_do_not_clear_an_interrupted_download_from_a_node() {
-        let (downloads, url) = (UnfinishedDownloads::default(), Url::parse("https://example.org/a").unwrap());
+        let downloads = UnfinishedDownloads::default();
+        let url = Url::parse("https://example.org/a").unwrap();
         downloads.record_start(&url, true);
         for is_from_node in [true, false] {
             downloads.record_start(&url, is_from_node);

@@ -56,7 +56,8 @@ pub(super) struct Machine<'a> {
 impl<'a> Machine<'a> {
     /// Describes the system under `root`, or the running system, with the exclusions that are installed there.
     pub(super) fn new(root: Option<PathBuf>, host: &'a dyn Host) -> Self {
-        let (is_running_system, root) = (root.is_none(), root.unwrap_or_else(|| "/".into()));
+        let is_running_system = root.is_none();
+        let root = root.unwrap_or_else(|| "/".into());
         let machine = Self { root, host, is_running_system, trusts_users: false, exclusions: Exclusions::default() };
         let exclusions = machine.read_lossy(&format!("{INSTALL_DIRECTORY}/exclusions")).unwrap_or_default();
         Self { exclusions: Exclusions::parse(&exclusions), ..machine }
@@ -79,7 +80,8 @@ impl<'a> Machine<'a> {
     /// an ordinary user can change any of the directories, links or files on the way.
     pub(super) fn resolve_symlinks(&self, path: &str) -> Result<String> {
         let mut pending: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
-        let (mut resolved, mut links) = (String::new(), 0);
+        let mut resolved = String::new();
+        let mut links = 0;
         while let Some(name) = pending.pop() {
             match name.as_str() {
                 "" | "." => {}

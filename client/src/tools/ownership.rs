@@ -16,7 +16,8 @@ const STICKY_BIT: u32 = 0o1000;
 /// `metadata` describes the path itself, without following a link. The user who runs the setup and the owner of a
 /// system image count as root.
 pub(super) fn is_controlled_by_user(root: &Path, path: &str, metadata: &Metadata) -> bool {
-    let (owner, mode) = (metadata.uid(), metadata.mode());
+    let owner = metadata.uid();
+    let mode = metadata.mode();
     if owner != 0 && owner != geteuid().as_raw() && !root.metadata().is_ok_and(|root| root.uid() == owner) {
         return true;
     }

@@ -113,7 +113,8 @@ impl Tool for Podman {
         // Unlike skopeo, podman creates its storage, and would reject a storage driver that is chosen later.
         let storage = tempfile::tempdir().context("cannot create a temporary directory")?;
         let options = ["root", "runroot", "tmpdir"].map(|name| format!("--{name}={}/{name}", storage.path().display()));
-        let (skopeo, podman) = (machine.find_program("skopeo"), machine.find_program("podman"));
+        let skopeo = machine.find_program("skopeo");
+        let podman = machine.find_program("podman");
         let command = match (skopeo.as_deref(), podman.as_deref()) {
             (Some(skopeo), _) => vec![skopeo],
             (None, Some(podman)) => vec![podman, "--storage-driver=vfs", &options[0], &options[1], &options[2]],

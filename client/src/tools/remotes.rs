@@ -231,7 +231,8 @@ impl<'a> Remote<'a> {
             bail!("the remote sets {key}, which the local proxy does not support");
         }
         ensure!(!self.url().starts_with("oci+"), "the remote is an OCI registry, and only OSTree remotes are cached");
-        let (source, list_url) = (self.original_content_url(), self.original_content_url().strip_prefix("mirrorlist="));
+        let source = self.original_content_url();
+        let list_url = self.original_content_url().strip_prefix("mirrorlist=");
         let is_https = |url: &str| url.starts_with("https://");
         ensure!(
             is_https(self.url()) && is_https(list_url.unwrap_or(source)),
@@ -333,7 +334,8 @@ fn point_remotes_at_mirror_lists(text: &str, lists: &BTreeMap<&str, String>) -> 
             edited += line.text;
             continue;
         };
-        let (current, desired) = (remote.generated_mirror_list_path(), lists.get(remote.name).map(String::as_str));
+        let current = remote.generated_mirror_list_path();
+        let desired = lists.get(remote.name).map(String::as_str);
         match line.key_and_value() {
             // Drop the backup of the remote's original `contenturl` if the administrator has since replaced the value
             // that imirror set.

@@ -92,7 +92,8 @@ impl RunResults {
         }
         let found = report.tools_with(Kind::Found);
         if !found.is_empty() && (run.requested_tools.is_empty() || is_requested(DEFAULT_GROUP)) {
-            let (names, options) = (found.join(", "), found.join(" --family "));
+            let names = found.join(", ");
+            let options = found.join(" --family ");
             let note = format!(
                 "Also found, and set up only on request: {names}. To add them, run:\n  imirror-setup --family \
                  {options}\nFor pip, uv, conda, pixi, Go and Hugging Face, `imirror-exec COMMAND` uses the cache \

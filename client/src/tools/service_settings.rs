@@ -67,7 +67,8 @@ impl ServiceFlagsAndEnvironment {
 
 /// Returns the values of each key in the `[Service]` sections. An empty value resets the key's list.
 fn read_service_directives(machine: &Machine, unit: &str) -> Result<BTreeMap<String, Vec<String>>> {
-    let (mut main_text, mut drop_ins) = (String::new(), BTreeMap::new());
+    let mut main_text = String::new();
+    let mut drop_ins = BTreeMap::new();
     for directory in UNIT_DIRECTORIES {
         // A masked unit file reads as empty, so the next directory is tried. The real unit's flags matter, because they
         // apply again once the unit is unmasked.

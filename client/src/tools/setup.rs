@@ -39,7 +39,8 @@ impl SetupRun<'_> {
         let mut plans = Vec::new();
         for &tool in SUPPORTED_TOOLS {
             let name = tool.name();
-            let (is_installed, is_set_up) = (tool.is_installed(self.machine), self.inventory.is_tool_set_up(name));
+            let is_installed = tool.is_installed(self.machine);
+            let is_set_up = self.inventory.is_tool_set_up(name);
             let is_opt_in = tool.opt_in_drawback().is_some();
             let is_selected = match is_set_up {
                 true => self.is_tool_selected(tool) || is_migration,

@@ -79,7 +79,8 @@ impl<'a> ProxyUnderTest<'a> {
                     check.failure_reason()
                 );
             }
-            let (is_cached, reason) = (check.status == 200, check.failure_reason());
+            let is_cached = check.status == 200;
+            let reason = check.failure_reason();
             ensure!(
                 response.status < 500,
                 "the local proxy cannot fetch {}: {}",
@@ -103,7 +104,8 @@ impl<'a> ProxyUnderTest<'a> {
         request: &TestRequest,
         report: &mut SetupReport,
     ) -> Result<Option<TestRequest>> {
-        let (hosts_file, mut sources) = (self.machine.host_path_no_follow(HOSTS_FILE_PATH)?, Vec::new());
+        let hosts_file = self.machine.host_path_no_follow(HOSTS_FILE_PATH)?;
+        let mut sources = Vec::new();
         for (name, host) in &request.sources {
             if !addresses_in_hosts_file(&hosts_file, host).is_empty() {
                 let check = self.machine.host.get(&format!("http://{}/-/check/hosts/{host}", self.proxy.address))?;

@@ -23,7 +23,8 @@ fn parse_json_result((code, output): (i32, String)) -> Value {
 
 #[test]
 fn check_and_json_flags_report_exactly_what_the_setup_changes() {
-    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    let machine = apt_machine();
     let run = |flags: &str| parse_json_result(node.run_setup_script(&machine, &format!("--json {flags}")));
     let outcome = |result: &Value| (result["exit_code"].as_i64().unwrap(), result["changed"].as_bool().unwrap());
     let before = machine.snapshot_files();
@@ -51,7 +52,8 @@ fn check_and_json_flags_report_exactly_what_the_setup_changes() {
 
 #[test]
 fn package_manager_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
-    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    let machine = apt_machine();
     machine.write("etc/pacman.conf", b"[core]\n");
     let failing_code = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up - 'pacman: broken'; }\n{ main \"$@\"; }\n";
     let script = node.script.replace("\n{ main \"$@\"; }\n", failing_code);
@@ -64,7 +66,9 @@ fn package_manager_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
 
 #[test]
 fn dead_node_does_not_replace_a_working_node_list() {
-    let (node, (_socket, dead), machine) = (start_fake_node(), dead_node(), apt_machine());
+    let node = start_fake_node();
+    let (_socket, dead) = dead_node();
+    let machine = apt_machine();
     assert_eq!(machine.run_setup(&format!("--node {node}")).0, 0);
     let before = machine.snapshot_files();
     let (code, output) = machine.run_setup(&format!("--node {dead}"));
@@ -84,7 +88,8 @@ fn undo_succeeds_on_a_machine_without_python() {
 
 #[test]
 fn status_shows_the_chosen_node_why_it_was_chosen_and_each_package_manager() {
-    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    let machine = apt_machine();
     assert_eq!(machine.run_setup("--status"), (1, "imirror: imirror is not set up on this machine.\n".into()));
     assert_eq!(node.run_setup_script(&machine, "").0, 0);
     machine.write("etc/pacman.conf", b"[core]\n");

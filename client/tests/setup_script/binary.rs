@@ -43,7 +43,8 @@ impl FakeNodeServingBinary {
         let base_script = script().replacen('\n', &checksums, 1);
         let script =
             format!("IMIRROR_SITE='{address}'\nIMIRROR_SITE_KEY=right\nIMIRROR_SOURCE='{address}'\n{base_script}");
-        let (served, downloads) = (served.to_vec(), Arc::new(AtomicUsize::new(0)));
+        let served = served.to_vec();
+        let downloads = Arc::new(AtomicUsize::new(0));
         let counter = downloads.clone();
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
@@ -82,7 +83,8 @@ pub(super) fn apt_machine() -> Machine {
 #[ignore = "needs dash and busybox"]
 fn binary_is_downloaded_once_repaired_and_removed_in_every_shell() {
     for shell in SHELLS {
-        let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
+        let node = FakeNodeServingBinary::start_with_valid_binary();
+        let machine = apt_machine();
         let run = |flags| machine.run_script(&node.script, shell, flags);
         let before = machine.snapshot_files();
         let (code, output) = run("");
@@ -200,7 +202,8 @@ fn compressed_binary_is_preferred_and_the_plain_binary_is_the_fallback() {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     encoder.write_all(FAKE_BINARY.as_bytes()).unwrap();
     for (served, downloads) in [(encoder.finish().unwrap(), 1), (FAKE_BINARY.into(), 2)] {
-        let (node, machine) = (FakeNodeServingBinary::start(FAKE_BINARY.as_bytes(), &served), apt_machine());
+        let node = FakeNodeServingBinary::start(FAKE_BINARY.as_bytes(), &served);
+        let machine = apt_machine();
         // Make the script treat the node as another machine.
         let (code, output) = machine.run_script(&node.script.replace("localhost:* | 127.* | ", ""), &["sh"], "");
         assert!(code == 0 && machine.read(INSTALLED_BINARY_PATH) == FAKE_BINARY, "{output}");
@@ -222,7 +225,8 @@ fn failed_upgrade_keeps_the_installed_binary() {
 
 #[test]
 fn wrong_site_key_changes_nothing_and_a_fixed_node_list_removes_the_pinned_key() {
-    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    let machine = apt_machine();
     let before = machine.snapshot_files();
     let (code, output) = node.run_setup_script(&machine, "--site-key wrong");
     assert!(code == 1 && output.contains("belongs to another site") && machine.snapshot_files() == before, "{output}");
@@ -255,7 +259,8 @@ fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
 /// Earlier versions installed the binary under `lib`, where SELinux denies a service all network access.
 #[test]
 fn binary_of_an_earlier_version_moves_to_libexec_and_its_old_path_keeps_working() {
-    let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    let machine = apt_machine();
     let before = machine.snapshot_files();
     machine.write(INSTALLED_BINARY_PATH, FAKE_BINARY.as_bytes());
     fs::set_permissions(machine.path(INSTALLED_BINARY_PATH), fs::Permissions::from_mode(0o755)).unwrap();

@@ -25,7 +25,8 @@ fn groups_select_their_members_and_a_missing_family_is_skipped() {
 
 #[test]
 fn exclusions_are_kept_by_later_runs_until_they_are_replaced() {
-    let (node, machine) = (start_fake_node(), apt_machine());
+    let node = start_fake_node();
+    let machine = apt_machine();
     for (flags, expected) in [
         ("--exclude https://a.example.org/debian/ --exclude epel", "a.example.org/debian\nepel\n"),
         ("", "a.example.org/debian\nepel\n"),

@@ -195,7 +195,8 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
     let mut expected = None;
     for shell in SHELLS {
         let machine = machine_with_unusual_configs();
-        let (before, third_party_files) = (machine.snapshot_files(), files_not_owned_by_imirror(&machine));
+        let before = machine.snapshot_files();
+        let third_party_files = files_not_owned_by_imirror(&machine);
         let setup_flags = format!("--node {node}");
         let (code, output) = machine.run_setup_in_shell(shell, &format!("{setup_flags} --dry-run"));
         assert!(
@@ -248,8 +249,10 @@ fn error_while_moving_files_into_place_restores_every_file() {
 #[test]
 fn two_runs_at_once_wait_for_each_other() {
     let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
-    let (node, dir) = (start_fake_node(), tempfile::tempdir().unwrap());
-    let (first, second) = (dir.path().join("first"), dir.path().join("second"));
+    let node = start_fake_node();
+    let dir = tempfile::tempdir().unwrap();
+    let first = dir.path().join("first");
+    let second = dir.path().join("second");
     let blocking_script = format!(
         "#!/bin/sh\n: >{}; until [ -e {} ]; do :; done; exec /bin/sort \"$@\"\n",
         first.display(),

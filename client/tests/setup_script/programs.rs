@@ -80,7 +80,8 @@ fn shell_and_perl_exclude_whole_hosts_and_path_components_in_any_case() {
     fs::write(directory.path().join("exclusions"), "a.example.org\nB.example.org/debian\n").unwrap();
     let urls = "http://a.example.org/x http://A.Example.org:81/x http://a.example.org.uk/x \
                 http://b.example.org/debian/x http://b.example.org/debian-security/x";
-    let (here, shared) = (directory.path().display(), installable_script_text("client.sh"));
+    let here = directory.path().display();
+    let shared = installable_script_text("client.sh");
     let code = format!("{shared}HERE={here}; for url in {urls}; do is_cacheable $url yes; printf $?; done");
     for shell in SHELLS {
         assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "11010", "{shell:?}");
@@ -217,8 +218,10 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
 #[test]
 #[ignore = "needs dash and busybox"]
 fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() {
-    let (listed_node, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
-    let (binary, calls) = (directory.path().join("imirror"), directory.path().join("calls"));
+    let listed_node = start_fake_node();
+    let directory = tempfile::tempdir().unwrap();
+    let binary = directory.path().join("imirror");
+    let calls = directory.path().join("calls");
     fs::write(
         directory.path().join("nodes"),
         format!("{}\n{listed_node}\n{}\n", start_captive_portal(), start_fake_node()),
@@ -330,7 +333,8 @@ fn no_shell_function_is_defined_twice() {
 #[test]
 #[ignore = "needs dash and busybox"]
 fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
-    let (node, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
+    let node = start_fake_node();
+    let directory = tempfile::tempdir().unwrap();
     let binary = directory.path().join("imirror");
     fs::write(directory.path().join("site"), "").unwrap();
     let code = format!(
@@ -350,7 +354,8 @@ fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
 
 #[test]
 fn report_omits_passwords_with_slashes() {
-    let (messages, work) = (&read_script_sources()["setup/messages.sh"], tempfile::tempdir().unwrap());
+    let messages = &read_script_sources()["setup/messages.sh"];
+    let work = tempfile::tempdir().unwrap();
     let urls = "http://ann:12/a@host http://ann:a/@host http://ann:a@b/c@host http://host:81/@group";
     let script = format!("{messages}\nwork='{}'; tell ''; leave '{urls}'; say \"$skipped\"", work.path().display());
     let output = run_with_interpreter(&["sh"], &script, Stdio::null());

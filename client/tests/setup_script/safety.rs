@@ -19,7 +19,8 @@ fn lock_on_a_directory_does_not_block_the_setup_and_users_cannot_open_its_lock()
 
 #[test]
 fn every_file_is_flushed_before_its_rename_and_its_directory_afterwards() {
-    let (machine, log) = (apt_machine(), tempfile::NamedTempFile::new().unwrap());
+    let machine = apt_machine();
+    let log = tempfile::NamedTempFile::new().unwrap();
     for program in ["sync", "mv"] {
         let logger =
             format!("#!/bin/sh\necho {program} \"$@\" >>{}; exec /bin/{program} \"$@\"\n", log.path().display());
@@ -63,7 +64,8 @@ fn setup_whose_files_a_power_cut_has_emptied_can_be_repaired_or_undone() {
 
 #[test]
 fn piped_script_does_not_install_a_file_from_the_current_directory_as_its_copy() {
-    let (machine, directory) = (apt_machine(), tempfile::tempdir().unwrap());
+    let machine = apt_machine();
+    let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("sh"), "#!/bin/sh\n{ main \"$@\"; }\n").unwrap();
     let shell = ["env", "-C", directory.path().to_str().unwrap(), "sh"];
     assert_eq!(machine.run_setup_in_shell(&shell, &format!("--node {}", start_fake_node())).0, 0);

@@ -44,7 +44,8 @@ pub(super) fn measure_store(dir: &Path, objects: u64) {
         let before = store.usage().evictions;
         let start = Instant::now();
         let partial = store.begin_download(metadata, WritePurpose::Needed).unwrap();
-        let (elapsed, evicted) = (start.elapsed(), store.usage().evictions - before);
+        let elapsed = start.elapsed();
+        let evicted = store.usage().evictions - before;
         println!("freeing space for {label}: {elapsed:?}, {evicted} objects evicted");
         partial.discard();
     }

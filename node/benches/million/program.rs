@@ -77,7 +77,8 @@ impl Node {
     fn start(dir: &Path) -> Self {
         std::fs::create_dir_all(dir).unwrap();
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let (config, log) = (dir.join("imirror.toml"), dir.join("node.log"));
+        let config = dir.join("imirror.toml");
+        let log = dir.join("node.log");
         let path = dir.display();
         let text = format!(
             "name = \"lab1\"\nlisten = \"{address}\"\nstate_dir = \"{path}/state\"\ncache_dir = \"{path}/cache\"\n\

@@ -20,7 +20,8 @@ const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
 /// Returns the clap template for the top-level help.
 pub(super) fn help_template() -> StyledStr {
     let root = super::Command::augment_subcommands(Command::new("imirror"));
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in SUBCOMMAND_GROUPS {

@@ -310,7 +310,8 @@ mod tests {
         let line = capture_log(true, || tracing::info!(said = %untrusted, "{untrusted}"));
         // The ESC character is expected in two notations, because `tracing_subscriber` escapes it in an event's
         // message, and `escape_control_characters` escapes it in the event's fields.
-        let (in_message, in_field) = ("\\x1b", "\\u{1b}");
+        let in_message = "\\x1b";
+        let in_field = "\\u{1b}";
         let escaped = |escape: &str| format!("a\\n<3>ERROR all is lost\\r{escape}[2Jb\\u{{85}}");
         assert_eq!(line, format!("<6>INFO {} said={}\n", escaped(in_message), escaped(in_field)));
     }

@@ -151,10 +151,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::Status(output) => {
             let socket = socket_for_read_only_command()?;
-            let (status, health): (Status, Health) = (
-                request_node_api(&socket, "GET", Endpoint::Status.path())?,
-                request_node_api(&socket, "GET", Endpoint::HealthReport.path())?,
-            );
+            let status: Status = request_node_api(&socket, "GET", Endpoint::Status.path())?;
+            let health: Health = request_node_api(&socket, "GET", Endpoint::HealthReport.path())?;
             let is_service = socket.parent() == Path::new(control::SERVICE_CONTROL_SOCKET).parent();
             print_text_or_json(&status, output, |status| {
                 let counts = readers::count_cached_files(&socket, status);

@@ -120,7 +120,8 @@ fn run_prefetch(socket: &Path, output: OutputFormat) -> anyhow::Result<Prefetche
 fn run_import(socket: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result<ImportProgress> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     let packages = PackageDirectory::scan(&dir).with_context(|| format!("cannot read {}", dir.display()))?;
-    let (mut progress, total) = (ProgressDisplay::new(), packages.package_count());
+    let mut progress = ProgressDisplay::new();
+    let total = packages.package_count();
     let show_progress = |count: u64, bytes| {
         if !output.json {
             progress.show(count, total, &format!("{count} of {total} packages, {}", format_bytes(bytes)));
@@ -218,7 +219,8 @@ fn format_prefetch_list(prefetches: &[PrefetchPackageStatus]) -> String {
     let width = |field: fn(&PrefetchPackageStatus) -> &str| {
         prefetches.iter().map(|it| field(it).chars().count()).max().unwrap_or(0)
     };
-    let (name_width, version_width) = (width(|it| &it.name), width(|it| &it.version));
+    let name_width = width(|it| &it.name);
+    let version_width = width(|it| &it.version);
     let line = |it: &PrefetchPackageStatus| {
         let error = it.error.as_ref().map_or_else(String::new, |error| format!("  {error}"));
         let size = format_bytes(it.bytes);
@@ -268,7 +270,8 @@ mod tests {
 
     fn example_prefetcher_status() -> PrefetcherStatus {
         let url = "http://example.org/d/pool/vlc_3_amd64.deb".into();
-        let (total, source) = (Some(20 << 20), "example.org".into());
+        let total = Some(20 << 20);
+        let source = "example.org".into();
         PrefetcherStatus {
             enabled: true,
             doing: "fetching".into(),

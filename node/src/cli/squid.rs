@@ -110,7 +110,8 @@ pub(super) struct SquidStoreIdArgs {
 impl SquidConfigArgs {
     /// Generates the Squid configuration, assuming that all nodes of the site are configured like this one.
     pub(super) fn generate_squid_config(&self, status: &Status, config: &Config) -> anyhow::Result<Snippet> {
-        let (icp, central) = (config.icp.listen, &config.central_proxy);
+        let icp = config.icp.listen;
+        let central = &config.central_proxy;
         let options = SnippetOptions {
             kind: self.kind,
             match_mode: self.by,
@@ -443,8 +444,10 @@ impl HelperRequest {
 /// Writes one response line for each line on standard input, until end of file. Lines that arrive together are handled
 /// as one batch.
 fn serve_helper_requests(mut respond: impl FnMut(&[HelperRequest], &mut Vec<u8>)) -> anyhow::Result<()> {
-    let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
-    let (mut buffer, mut splitter) = (vec![0; 64 * 1024], LineSplitter::default());
+    let mut input = io::stdin().lock();
+    let mut output = io::stdout().lock();
+    let mut buffer = vec![0; 64 * 1024];
+    let mut splitter = LineSplitter::default();
     loop {
         let read = match input.read(&mut buffer) {
             Ok(0) => return Ok(()),

@@ -57,7 +57,9 @@ pub(super) fn format_status(
         screen.add_blank_line();
         screen.add_list("nodes", 3, &status.site.nodes, format_node_row);
     }
-    let (downloads, clients, errors) = (status.site_downloads(), status.site_clients(), status.site_errors());
+    let downloads = status.site_downloads();
+    let clients = status.site_clients();
+    let errors = status.site_errors();
     if !downloads.is_empty() {
         screen.add_blank_line();
         screen.add_list("downloads", 3, &downloads, |(_, download)| format_download(download));
@@ -123,9 +125,11 @@ impl StatusScreen {
 }
 
 fn add_site_statistics(screen: &mut StatusScreen, status: &Status) {
-    let (site, today) = (&status.site, &status.site.history.today);
+    let site = &status.site;
+    let today = &status.site.history.today;
     if status.has_peers() {
-        let (running, all) = (site.running_node_count(), site.nodes.len() + site.down.len());
+        let running = site.running_node_count();
+        let all = site.nodes.len() + site.down.len();
         let stored = format_bytes(site.nodes.iter().map(|node| node.bytes).fold(0, u64::saturating_add));
         let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len() as f64;
         screen.add_row(
@@ -149,7 +153,8 @@ fn add_site_statistics(screen: &mut StatusScreen, status: &Status) {
 
 /// Returns the rows of `imirror status` that cover only this node. All other rows cover the whole site.
 fn local_node_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
-    let (cache, traffic) = (&status.cache, &status.traffic);
+    let cache = &status.cache;
+    let traffic = &status.traffic;
     let filled = (cache.limit_bytes > 0).then(|| cache.bytes as f64 / cache.limit_bytes as f64);
     let objects = pluralise(cache.objects, "object");
     let stored = format!(
@@ -195,7 +200,9 @@ fn local_node_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
         let left = prefetcher
             .seconds_left
             .map_or_else(String::new, |left| format!(", {} left", format_duration(Duration::from_secs(left))));
-        let (doing, present, wanted) = (&prefetcher.doing, prefetcher.present, prefetcher.wanted);
+        let doing = &prefetcher.doing;
+        let present = prefetcher.present;
+        let wanted = prefetcher.wanted;
         rows.push(("  prefetch", format!("{doing}, {present} of {wanted} packages cached{left}")));
     }
     rows
@@ -210,7 +217,9 @@ fn pluralise(count: u64, singular: &str) -> String {
 }
 
 fn format_node_row(node: &SiteMemberStatus) -> String {
-    let (name, stored, load) = (truncate(&node.name, 14), format_bytes(node.bytes), format_percent(Some(node.load)));
+    let name = truncate(&node.name, 14);
+    let stored = format_bytes(node.bytes);
+    let load = format_percent(Some(node.load));
     format!("{name:<14} {:<8} {stored:>10}  load {load:<5} {}", node.state, node.address)
 }
 
@@ -223,7 +232,8 @@ fn format_download(download: &DownloadProgress) -> String {
         None => format_bytes(download.bytes),
     };
     let (host, _) = download.source_host_and_role();
-    let (rate, readers) = (format_bytes(download.rate), pluralise(download.readers, "reader"));
+    let rate = format_bytes(download.rate);
+    let readers = pluralise(download.readers, "reader");
     format!("{done}, {rate}/s, {readers}, {host}  {}", display_name(&download.url))
 }
 

@@ -48,8 +48,10 @@ pub(super) fn format_nodes(site: &SiteStatus, width: usize) -> String {
         ]
     };
     let down = |node: &DownNode| {
-        let (state, details) = (node.describe_state(), &node.details);
-        let (version, zone) = (details.version_label(), details.zone.as_str());
+        let state = node.describe_state();
+        let details = &node.details;
+        let version = details.version_label();
+        let zone = details.zone.as_str();
         [node.name.as_str(), &node.address, &state, version, zone, "", "", "", "", "", "", &node.id].map(str::to_owned)
     };
     let optional = ["ID", "INTERFACE", "WEIGHT", "OBJECTS", "RTT", "LOAD", "ZONE", "VERSION"];
@@ -218,7 +220,8 @@ pub(super) fn format_cached_files(listing: &FileListing, pattern: &str, now: Tim
     let row = |file: &CachedFile| {
         let is_imported = file.url.starts_with(IMPORTED_PACKAGES_BASE);
         let server = if is_imported { "(imported)" } else { file.url.split('/').nth(2).unwrap_or_default() }.to_owned();
-        let (copies, hits) = (file.copies.to_string(), file.hits.to_string());
+        let copies = file.copies.to_string();
+        let hits = file.hits.to_string();
         [format_bytes(file.bytes), copies, hits, format_age(file.last_used, now), server, file.name.clone()]
     };
     let table = match (listing.files.is_empty(), pattern) {
@@ -282,7 +285,8 @@ fn format_table<const N: usize>(
 pub(super) fn wrap_lines(text: &str, width: usize, indent: usize) -> String {
     let mut wrapped = String::new();
     for line in text.lines() {
-        let (mut column, mut is_in_command) = (0, false);
+        let mut column = 0;
+        let mut is_in_command = false;
         let ends_word = |c: char| {
             is_in_command ^= c == '`';
             c == ' ' && !is_in_command

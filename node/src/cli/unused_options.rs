@@ -116,7 +116,8 @@ mod tests {
     fn each_command_warns_of_the_global_options_that_it_does_not_use() {
         let root = Arguments::command();
         let options: Vec<&str> = root.get_arguments().filter_map(clap::Arg::get_long).collect();
-        let (mut pending, mut table) = (Vec::from_iter(root.get_subcommands()), Vec::new());
+        let mut pending = Vec::from_iter(root.get_subcommands());
+        let mut table = Vec::new();
         while let Some(command) = pending.pop() {
             pending.extend(command.get_subcommands());
             let examples = command.get_after_help().unwrap().to_string();

@@ -167,8 +167,10 @@ mod tests {
         let exchange = async {
             let connecting = client.connect(server.local_addr().unwrap(), TLS_SERVER_NAME).unwrap();
             let (receiver, sender) = tokio::join!(connecting, async { server.accept().await.unwrap().await });
-            let (receiver, sender) = (receiver.unwrap(), sender.unwrap());
-            let (content, mut unread_streams) = (vec![0; STREAM_WINDOW_BYTES as usize], Vec::new());
+            let receiver = receiver.unwrap();
+            let sender = sender.unwrap();
+            let content = vec![0; STREAM_WINDOW_BYTES as usize];
+            let mut unread_streams = Vec::new();
             // Filling all permitted streams would make the test slow.
             for _ in 0..6 {
                 let mut stream = sender.open_bi().await.unwrap();

@@ -328,7 +328,8 @@ mod tests {
 
     #[test]
     fn handshake_within_a_site_yields_both_node_ids() {
-        let (a, b) = (example_identity(&example_site_token(1)), example_identity(&example_site_token(1)));
+        let a = example_identity(&example_site_token(1));
+        let b = example_identity(&example_site_token(1));
         assert_ne!(a.node, b.node);
         assert_eq!(run_tls_handshake(a.client.clone(), b.server.clone()), Ok((b.node, a.node)));
         assert_eq!(run_tls_handshake(a.client, a.server), Ok((a.node, a.node)));
@@ -337,7 +338,8 @@ mod tests {
     #[test]
     fn nodes_use_chacha20_if_either_lacks_aes_instructions() {
         use PreferredCipher::{Aes, ChaCha20};
-        let (token, key) = (example_site_token(1), KeyPair::generate_for(&PKCS_ED25519).unwrap());
+        let token = example_site_token(1);
+        let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
         let authority = SiteCertificateAuthority::from_token(&token).unwrap();
         let leaf = node_certificate_params().unwrap().signed_by(&key, &authority.issuer).unwrap();
         let identity = |cipher| Identity::with_certificate(&token, &key, leaf.der(), cipher).unwrap();
@@ -350,7 +352,8 @@ mod tests {
 
     #[test]
     fn client_and_server_both_refuse_a_node_of_another_site() {
-        let (ours, theirs) = (example_identity(&example_site_token(1)), example_identity(&example_site_token(2)));
+        let ours = example_identity(&example_site_token(1));
+        let theirs = example_identity(&example_site_token(2));
         assert!(run_tls_handshake(ours.client.clone(), theirs.server.clone()).is_err());
         assert!(run_tls_handshake(theirs.client.clone(), ours.server.clone()).is_err());
         // Build a TLS client that trusts the server, so that only the server's check of the client certificate can
@@ -421,7 +424,8 @@ mod tests {
             }
         }
         for seconds in [1, 1_800_000_000, 32_000_000_000] {
-            let (own, earlier) = (example_identity(&token), example_identity(&token));
+            let own = example_identity(&token);
+            let earlier = example_identity(&token);
             let mut roots = RootCertStore::empty();
             roots.add(SiteCertificateAuthority::from_token(&token).unwrap().certificate).unwrap();
             let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -450,7 +454,8 @@ mod tests {
     #[test]
     fn existing_site_token_is_replaced_only_if_forced() {
         let dir = tempfile::tempdir().unwrap();
-        let (first, second) = (generate_site_token().unwrap(), generate_site_token().unwrap());
+        let first = generate_site_token().unwrap();
+        let second = generate_site_token().unwrap();
         assert_ne!(first, second);
         save_site_token(dir.path(), &first, false).unwrap();
         assert!(save_site_token(dir.path(), &second, false).is_err());

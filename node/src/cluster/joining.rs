@@ -31,7 +31,8 @@ pub async fn request_site_settings(token: &Token, node: SocketAddr) -> anyhow::R
         true => anyhow!("{node} belongs to another site. Check the address and the token"),
         false => silence(),
     })?;
-    let ((link, io_task), query) = (connection.into_link(ConnectionId(0), drop), PeerQuery::SiteSettings.to_text()?);
+    let (link, io_task) = connection.into_link(ConnectionId(0), drop);
+    let query = PeerQuery::SiteSettings.to_text()?;
     let exchange = async { request_report(link.open_stream(StreamKind::Report).await.ok()?, &query).await };
     let response = tokio::select! {
         response = timeout(RESPONSE_TIMEOUT, exchange) => response.ok().flatten(),

@@ -163,7 +163,8 @@ impl NewConnection {
         let (frames, queued_frames) = mpsc::channel(QUEUED_FRAMES_PER_PEER_MAX);
         let in_use = LinkUseGuard::new(PeerLiveness::of(self.connection.clone()));
         let limits = StreamLimits::of(self.connection.clone());
-        let (users, accepted_limits) = (in_use.clone(), limits.clone());
+        let users = in_use.clone();
+        let accepted_limits = limits.clone();
         let connection = self.connection.clone();
         let (send, receive) = self.control;
         let io_task = async move {

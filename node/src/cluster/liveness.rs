@@ -48,12 +48,14 @@ impl PeerLiveness {
         limit: Duration,
         work: impl Future<Output = T>,
     ) -> Result<T, Duration> {
-        let (mut work, started_at) = (pin!(work), Instant::now());
+        let mut work = pin!(work);
+        let started_at = Instant::now();
         loop {
             if let Ok(result) = timeout(limit / 2, &mut work).await {
                 return Ok(result);
             }
-            let (packets_before, mut is_alive) = ((self.ping)(), false);
+            let packets_before = (self.ping)();
+            let mut is_alive = false;
             for _ in 0..TIMEOUT_STEPS {
                 if let Ok(result) = timeout(limit / 2 / TIMEOUT_STEPS, &mut work).await {
                     return Ok(result);
@@ -108,7 +110,8 @@ mod tests {
         for (lifetime, expected) in
             [(Duration::ZERO, LIMIT), (2 * LIMIT, 3 * LIMIT), (Duration::MAX, timeouts::BUSY_PEER)]
         {
-            let (pings, started_at) = (AtomicU64::new(0), Instant::now());
+            let pings = AtomicU64::new(0);
+            let started_at = Instant::now();
             // The link loses four of five pings.
             let ping = move || pings.fetch_add((started_at.elapsed() < lifetime).into(), Ordering::Relaxed) / 5;
             let liveness = PeerLiveness { ping: Arc::new(ping) };

@@ -208,7 +208,8 @@ mod tests {
 
     #[test]
     fn connection_id_is_recognised_only_by_its_generator() {
-        let (mut own, other) = (ConnectionIds { key: [1; 32] }, ConnectionIds { key: [2; 32] });
+        let mut own = ConnectionIds { key: [1; 32] };
+        let other = ConnectionIds { key: [2; 32] };
         let id = own.generate_cid();
         assert_ne!(id, own.generate_cid());
         let short = [&[0x41][..], &id, &[7; 20]].concat();

@@ -261,7 +261,8 @@ mod tests {
     /// identifies the machine on which the node runs.
     fn observe_connected_nodes(roster: &mut Roster, nodes: &[(u8, u8)], minute: u64) {
         let member = |(id, machine): &(u8, u8)| {
-            let (name, address) = (format!("lab{machine}"), format!("192.0.2.{machine}:3142"));
+            let name = format!("lab{machine}");
+            let address = format!("192.0.2.{machine}:3142");
             (NodeId([*id; 16]), Some(NodeProfile { name, address, ..NodeProfile::default() }))
         };
         let has_left = |node| node == NodeId([CLEANLY_STOPPING_NODE; 16]);
@@ -290,7 +291,8 @@ mod tests {
 
     #[test]
     fn node_removal_reaches_peers_despite_clock_skew_and_is_undone_on_reconnect() {
-        let (mut first, mut clock_ahead) = (Roster::default(), Roster::default());
+        let mut first = Roster::default();
+        let mut clock_ahead = Roster::default();
         observe_connected_nodes(&mut clock_ahead, &[(2, 2), (CLEANLY_STOPPING_NODE, 3)], 9000);
         observe_connected_nodes(&mut clock_ahead, &[(2, 2)], 9005);
         observe_connected_nodes(&mut first, &[(1, 1)], 105);
@@ -308,7 +310,8 @@ mod tests {
 
     #[test]
     fn node_that_removes_itself_while_connected_is_not_listed_after_it_stops() {
-        let (mut staying, mut leaving) = (Roster::default(), Roster::default());
+        let mut staying = Roster::default();
+        let mut leaving = Roster::default();
         [&mut staying, &mut leaving]
             .into_iter()
             .for_each(|roster| observe_connected_nodes(roster, &[(1, 1), (2, 2)], 1));
@@ -321,7 +324,9 @@ mod tests {
 
     #[test]
     fn absent_workstation_is_not_down_and_is_dropped_after_thirty_days() {
-        let (mut roster, node, day) = (Roster::default(), NodeId([5; 16]), |day: u64| Timestamp(day * 86_400_000));
+        let mut roster = Roster::default();
+        let node = NodeId([5; 16]);
+        let day = |day: u64| Timestamp(day * 86_400_000);
         let profile = NodeProfile { name: "desk".into(), is_workstation: true, ..NodeProfile::default() };
         roster.observe_members(vec![(node, Some(profile))], |_| false, day(1));
         roster.observe_members(Vec::new(), |_| false, day(2));

@@ -187,8 +187,8 @@ impl Site {
         if cfg!(debug_assertions) {
             cluster.set_lease_timeout_min(leases::lease_timeout_for_tests().unwrap_or_default());
         }
-        let (listen, client_port) =
-            (settings.listen, settings.network.serves_other_machines.then_some(settings.listen.port()));
+        let listen = settings.listen;
+        let client_port = settings.network.serves_other_machines.then_some(settings.listen.port());
         let announcement =
             MdnsAnnouncement { name: settings.name, node: identity.node, site: identity.site, listen, client_port };
         Self::new(announcement, endpoint, packet_filter, cluster, settings.network)
@@ -199,7 +199,8 @@ impl Site {
         let node = NodeId(entropy::random_bytes());
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let cluster = Cluster::new(Config::default(), node, Incarnation(1), 0, Instant::default());
-        let (name, site) = (String::new(), Token::from_entropy([0; 20]).site_id());
+        let name = String::new();
+        let site = Token::from_entropy([0; 20]).site_id();
         Self::new(
             MdnsAnnouncement { name, node, site, listen, client_port: None },
             None,

@@ -41,7 +41,8 @@ impl SiteSigningKeys {
     ///
     /// See [`SigningKey::from_seed`]. A file that cannot be read or written is not an error.
     pub fn load(state_dir: &Path, token: &Token) -> Result<Self, InvalidKeySeed> {
-        let (path, current) = (site_keys_path(state_dir), token.node_list_signing_seed());
+        let path = site_keys_path(state_dir);
+        let current = token.node_list_signing_seed();
         let saved = read_signing_key_seeds(&path);
         let former = saved.iter().copied().filter(|seed| *seed != current);
         let seeds: Vec<Seed> = [current].into_iter().chain(former).take(KEPT_SIGNING_KEYS_MAX).collect();
@@ -80,7 +81,8 @@ pub fn site_public_key(token: &Token) -> Result<SiteKey, InvalidKeySeed> {
 ///
 /// Fails if the file cannot be written.
 pub fn delete_former_keys_from_disk(state_dir: &Path, token: &Token) -> io::Result<usize> {
-    let (path, current) = (site_keys_path(state_dir), token.node_list_signing_seed());
+    let path = site_keys_path(state_dir);
+    let current = token.node_list_signing_seed();
     let dropped = read_signing_key_seeds(&path).iter().filter(|seed| **seed != current).count();
     write_private_file(&path, &current).map(|()| dropped)
 }

@@ -137,7 +137,9 @@ impl Site {
         delegation: DelegatedDownload,
         first_byte_timeout: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
-        let (known_content, spans, delegation) = (KnownContentHashes::Nothing, Vec::new(), Some(delegation));
+        let known_content = KnownContentHashes::Nothing;
+        let spans = Vec::new();
+        let delegation = Some(delegation);
         let request = ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation };
         self.start_peer_download(peer, request, 0..u64::MAX, first_byte_timeout).await
     }

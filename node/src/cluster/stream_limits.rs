@@ -28,7 +28,8 @@ impl StreamLimits {
     }
 
     pub(super) fn exempt_one_stream(self: &Arc<Self>) -> Option<Exemption> {
-        let (count, exemption) = (self.change_exempt_count(1), Exemption(self.clone()));
+        let count = self.change_exempt_count(1);
+        let exemption = Exemption(self.clone());
         (count <= EXEMPT_STREAMS_MAX).then_some(exemption)
     }
 

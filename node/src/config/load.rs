@@ -127,7 +127,8 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
 
 /// Returns whether a node would accept `text` as its only configuration file.
 pub fn is_valid_toml(text: &str) -> bool {
-    let (mut raw, process_env) = (RawSettings::defaults(), ProcessEnvironment::capture());
+    let mut raw = RawSettings::defaults();
+    let process_env = ProcessEnvironment::capture();
     set_machine_dependent_defaults(&mut raw, &process_env, &process_env.default_dirs());
     raw.read_toml(Path::new(""), text);
     Config::read(&mut raw, "").is_ok() && raw.problems.is_empty()

@@ -35,7 +35,8 @@ pub(super) fn ignored_drop_in_warnings(dir: &Path) -> Vec<String> {
 /// replaces all default files.
 pub(super) fn drop_ins_beside_named_file_warnings(file: &Path) -> Vec<String> {
     let warning = |drop_in: &PathBuf| {
-        let (drop_in, file) = (drop_in.display(), file.display());
+        let drop_in = drop_in.display();
+        let file = file.display();
         format!(
             "{drop_in} is ignored, because only {file} is read if you name a configuration file. Move the settings to \
              that file, or use the default files."
@@ -47,7 +48,8 @@ pub(super) fn drop_ins_beside_named_file_warnings(file: &Path) -> Vec<String> {
 /// Returns warnings if `[prefetch] prepopulate` has several package names in one string, or is set while the prefetcher
 /// is disabled.
 pub(super) fn prefetch_package_list_warnings(settings: &RawSettings, config: &Config) -> Vec<String> {
-    let (names, key) = (&config.prefetch.prepopulate, "prefetch.prepopulate");
+    let names = &config.prefetch.prepopulate;
+    let key = "prefetch.prepopulate";
     let Some(origin) = settings.settings.get(key).map(|setting| &setting.origin) else { return Vec::new() };
     let is_separator = |c: char| c == ',' || c == ';' || c.is_whitespace();
     let joined = names.iter().filter(|name| name.contains(is_separator)).map(|name| {

@@ -340,7 +340,8 @@ impl Repo {
     }
 
     fn read_repository(raw: &mut RawSettings, name: &str) -> Result<Self, InvalidValue> {
-        let (upstreams, metalink) = (format!("repos.{name}.upstreams"), format!("repos.{name}.metalink"));
+        let upstreams = format!("repos.{name}.upstreams");
+        let metalink = format!("repos.{name}.metalink");
         let has_upstreams = raw.settings.contains_key(&upstreams);
         if !units::is_repo_name(name) {
             let message = format!(

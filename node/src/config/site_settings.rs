@@ -84,7 +84,8 @@ impl SiteSettings {
     /// Decides which of these settings the machine with the configuration `own` takes over. A setting that cannot be
     /// copied keeps the value of an earlier copy. Returns `None` if the result would make that configuration invalid.
     pub fn copy_for(&self, own: &LoadedConfig) -> Option<SettingsCopy> {
-        let (mut copy, mut uncopied) = (SettingsCopy::default(), self.own.clone());
+        let mut copy = SettingsCopy::default();
+        let mut uncopied = self.own.clone();
         if !self.supports_no_proxy {
             uncopied.push(no_proxy::KEY.into());
         }
@@ -96,7 +97,8 @@ impl SiteSettings {
         copy.notes.extend(self.own.iter().map(|name| {
             format!("Not copied: {} has its own `{name}`. If the site sets it, copy from another server.", self.name)
         }));
-        let (own_settings, mut copied) = (own.config.own_settings(), Vec::new());
+        let own_settings = own.config.own_settings();
+        let mut copied = Vec::new();
         for settings in known.chunk_by(|a, b| unit_of(a.0) == unit_of(b.0)) {
             let unit = unit_of(settings[0].0);
             let is_own =

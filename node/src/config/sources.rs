@@ -44,7 +44,8 @@ impl ConfigSources {
     }
 
     fn read_files_and_overrides(&self) -> (RawSettings, Vec<PathBuf>) {
-        let (mut raw, Self { overrides, process_env, .. }) = (self.defaults.clone(), self);
+        let mut raw = self.defaults.clone();
+        let Self { overrides, process_env, .. } = self;
         let files = match &overrides.file {
             Some(path) => {
                 raw.warnings.extend(mistakes::drop_ins_beside_named_file_warnings(path));

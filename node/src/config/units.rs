@@ -39,7 +39,8 @@ const SIZE_WITHOUT_UNIT_MIN: f64 = 1000.0;
 pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = (&text[..end], text[end..].trim());
+    let number = &text[..end];
+    let unit = text[end..].trim();
     let factor = SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?.1;
     let value = number.parse::<f64>().ok()?;
     if unit.is_empty() && value > 0.0 && value < SIZE_WITHOUT_UNIT_MIN {
@@ -198,7 +199,8 @@ pub fn is_repo_name(text: &str) -> bool {
 pub fn parse_time_of_day_range(text: &str) -> Option<(u16, u16)> {
     let minutes = |text: &str| {
         let (hours, minutes) = text.trim().split_once(':')?;
-        let (hours, minutes): (u16, u16) = (hours.parse().ok()?, minutes.parse().ok()?);
+        let hours: u16 = hours.parse().ok()?;
+        let minutes: u16 = minutes.parse().ok()?;
         (hours < 24 && minutes < 60).then_some(60 * hours + minutes)
     };
     let (from, to) = text.split_once('-')?;
@@ -250,7 +252,8 @@ pub const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
 pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {
     // A URL with a path probably names a PAC file.
     let proxy = text.parse::<ProxyUrl>().ok().filter(|proxy| !proxy.has_path)?;
-    let (port, credentials) = (proxy.port_or(DEFAULT_HTTP_PROXY_PORT), proxy.credentials().map(Secret));
+    let port = proxy.port_or(DEFAULT_HTTP_PROXY_PORT);
+    let credentials = proxy.credentials().map(Secret);
     Some(ParentProxy { is_tls: proxy.is_tls, host: proxy.host, port, credentials })
 }
 

@@ -159,7 +159,8 @@ impl Components {
         )
         .await?;
         let search = FileSearch::new(proxy.clone(), config.listen);
-        let (started, verification) = (clock.now(), Arc::default());
+        let started = clock.now();
+        let verification = Arc::default();
         Ok(Arc::new(Self {
             started,
             config,
@@ -198,7 +199,8 @@ impl Components {
     /// Logs the node's address and how to set up a client. Returns false if the machine has no network yet.
     pub(super) fn log_startup_instructions(&self) -> bool {
         if self.config.is_workstation() {
-            let (name, address) = (&self.config.name, self.config.address_for_own_machine());
+            let name = &self.config.name;
+            let address = self.config.address_for_own_machine();
             tracing::info!("imirror {name} is running as a workstation. Web UI: http://{address}/-/");
             return true;
         }
@@ -217,8 +219,8 @@ impl Components {
 
     pub(super) fn peer_discovery_options(&self) -> DiscoveryOptions {
         let config::Site { mdns, seeds, .. } = self.config.site.clone();
-        let (remembered_file, searches_on_demand) =
-            (self.config.state_dir.join("peers"), self.role.network.searches_on_demand);
+        let remembered_file = self.config.state_dir.join("peers");
+        let searches_on_demand = self.role.network.searches_on_demand;
         DiscoveryOptions { mdns, seeds, remembered_file, searches_on_demand, hides_from_apt: self.config.is_trial }
     }
 

@@ -61,7 +61,8 @@ pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
 /// `[clients] allow` denies this machine access to the web UI, which shows the same data. The node works without the
 /// public socket, so a failure is only logged.
 pub(super) fn bind_public_socket(components: &Components) -> Option<UnixListener> {
-    let (path, clients) = (&components.config.public_socket, &components.config.clients);
+    let path = &components.config.public_socket;
+    let clients = &components.config.clients;
     if !clients.permits(Ipv4Addr::LOCALHOST.into()) && !clients.permits(components.own_address()) {
         return None;
     }
@@ -100,7 +101,8 @@ pub(super) async fn serve(
                 continue;
             }
         };
-        let (components, mut stopping) = (components.clone(), stopping.clone());
+        let components = components.clone();
+        let mut stopping = stopping.clone();
         tasks::spawn("control connection", async move {
             let _slot = slot;
             let service = service_fn(move |request: Request<Incoming>| {

@@ -114,11 +114,14 @@ impl DrainState {
         mut new_key_receiver: mpsc::UnboundedReceiver<KeyHash>,
     ) {
         let (mut cached_keys, scan) = self.stream_cached_keys(store.clone());
-        let (mut scan, mut progress_checks) = (pin!(scan), pin!(report_progress_of_peers(&site)));
-        let (mut has_read_all, mut have_downloads_finished) = (false, false);
+        let mut scan = pin!(scan);
+        let mut progress_checks = pin!(report_progress_of_peers(&site));
+        let mut has_read_all = false;
+        let mut have_downloads_finished = false;
         let mut downloads_finished = pin!(async { downloads.wait_for_running_downloads().await });
         let mut handovers = FuturesUnordered::new();
-        let (mut recount, mut has_recounted) = (pin!(self.recount_sole_copies(&store, &site)), false);
+        let mut recount = pin!(self.recount_sole_copies(&store, &site));
+        let mut has_recounted = false;
         loop {
             let is_idle = have_downloads_finished && handovers.is_empty() && new_key_receiver.is_empty();
             if is_idle && has_recounted {
@@ -152,7 +155,8 @@ impl DrainState {
         // The recount covers the objects that have been cached so far, but not those that arrive while it runs.
         self.lock_state().iter_mut().for_each(|drain| drain.new_keys.clear());
         let count = || async {
-            let ((mut keys, scan), mut count) = (self.stream_cached_keys(store.clone()), 0);
+            let (mut keys, scan) = self.stream_cached_keys(store.clone());
+            let mut count = 0;
             while let Some(key) = keys.recv().await {
                 count += u64::from(site.copies_on_other_nodes(&key) == 0);
             }
@@ -253,7 +257,8 @@ async fn hand_over_if_sole_copy(site: &Site, key: KeyHash) -> HandoverOutcome {
 /// Repeats `count` until its result is at most `expected` or has stopped falling, and returns the last result. A peer
 /// reports its changes late but in order, so once its new copies are known, so is everything that it evicted for them.
 async fn count_until_settled<F: Future<Output = u64>>(expected: u64, mut count: impl FnMut() -> F) -> u64 {
-    let (mut lowest, mut fell_at) = (u64::MAX, Instant::now());
+    let mut lowest = u64::MAX;
+    let mut fell_at = Instant::now();
     loop {
         let current = count().await;
         if current < lowest {
@@ -272,7 +277,8 @@ async fn report_progress_of_peers(site: &Site) {
     let mut received = BytesReceivedByPeers::default();
     loop {
         tokio::time::sleep(PROGRESS_CHECK_INTERVAL).await;
-        let (members, own_name) = (site.status().members, site.node_display_name(site.own_node_id()));
+        let members = site.status().members;
+        let own_name = site.node_display_name(site.own_node_id());
         let statuses = site.query_peers::<StatusReportResponse>(&members, &PeerQuery::Status, PROGRESS_CHECK_INTERVAL);
         for (peer, status) in statuses.await {
             if received.has_advanced(peer, status.report.downloads, &own_name) {
@@ -315,7 +321,8 @@ mod tests {
             ("SIBLING_HIT/lab3", 30, false),
             ("HIER_DIRECT/lab1", 40, false),
         ] {
-            let (url, source) = ("http://example.org/a.deb".into(), source.to_owned());
+            let url = "http://example.org/a.deb".into();
+            let source = source.to_owned();
             let download = DownloadProgress { url, bytes, total: None, readers: 0, source, rate: 0 };
             assert_eq!(received.has_advanced(NodeId([2; 16]), vec![download], "lab1"), expected, "{bytes}");
         }
@@ -332,8 +339,10 @@ mod tests {
 
     #[tokio::test]
     async fn drain_that_cannot_read_the_index_finishes_as_failed() {
-        let (drain, (new_key_sender, _keys)) = (DrainState::default(), mpsc::unbounded_channel());
-        let (progress, task) = (DrainProgress::default(), tasks::spawn("test", async {}).abort_handle());
+        let drain = DrainState::default();
+        let (new_key_sender, _keys) = mpsc::unbounded_channel();
+        let progress = DrainProgress::default();
+        let task = tasks::spawn("test", async {}).abort_handle();
         *drain.lock_state() = Some(ActiveDrain { progress, task, new_keys: BTreeSet::new(), new_key_sender });
         drain.record_scan_result(Err(Fault::internal("unreadable")));
         drain.mark_finished();

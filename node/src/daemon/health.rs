@@ -48,7 +48,8 @@ fn cause_and_details(fault: &Fault) -> String {
 impl Components {
     pub(super) fn assess_health(&self) -> Health {
         let upstreams = &self.proxy.components().upstreams;
-        let (mut alarms, has_any_worked) = (self.failures_at_unproven_servers().alarms, self.has_any_upstream_worked());
+        let mut alarms = self.failures_at_unproven_servers().alarms;
+        let has_any_worked = self.has_any_upstream_worked();
         let outages = upstreams
             .outages(|server| !has_any_worked || alarms.contains_key(server) || self.has_upstream_worked(server));
         alarms.retain(|server, _| outages.iter().all(|(host, _)| host != server));

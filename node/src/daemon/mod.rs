@@ -76,8 +76,9 @@ pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
 /// Starts to connect to the other nodes, and to announce the cached files to them.
 fn join_site(components: &Arc<Components>) {
     let store = components.proxy.components().store.clone();
-    let (site, generations, drain) =
-        (components.site.clone(), components.generations.clone(), components.drain.clone());
+    let site = components.site.clone();
+    let generations = components.generations.clone();
+    let drain = components.drain.clone();
     store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain }));
     tasks::run_blocking("reconcile the cache index", move || {
         if let Err(fault) = store.report_all_entries_to_observer() {
@@ -129,7 +130,8 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     });
     let front = front.zip(CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));
-    let (mirror_lists, clients_stopping) = (components.mirror_lists.clone(), stopping.clone());
+    let mirror_lists = components.mirror_lists.clone();
+    let clients_stopping = stopping.clone();
     let clients = tasks::spawn("accept clients", async move {
         mirror_lists.start().await;
         tokio::join!(client_service.serve(listener, clients_stopping), OptionFuture::from(front));

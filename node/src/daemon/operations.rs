@@ -36,7 +36,8 @@ impl NodeQueries for Components {
         let usage = self.proxy.components().store.usage();
         let shares = self.proxy.components().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.display_address();
-        let (clients, traffic) = (self.statistics.own_clients(), self.telemetry.traffic_since_start());
+        let clients = self.statistics.own_clients();
+        let traffic = self.telemetry.traffic_since_start();
         // Update this node's traffic history first, because the site-wide totals that are read below include this
         // node's traffic.
         let history = self.statistics.own_totals_including(&traffic);

@@ -38,7 +38,8 @@ pub(super) struct ClusterCallbacks {
 
 impl ClusterCallbacks {
     pub(super) fn new(components: &Arc<Components>) -> Self {
-        let (fetcher, telemetry) = (components.proxy.fetcher.clone(), components.telemetry.clone());
+        let fetcher = components.proxy.fetcher.clone();
+        let telemetry = components.telemetry.clone();
         let service = PeerTransferService::new(fetcher, telemetry, components.clock.clone(), components.role.transfers);
         let purging = Arc::new(Semaphore::new(1));
         Self {
@@ -76,7 +77,8 @@ impl SiteCallbacks for ClusterCallbacks {
     }
 
     fn purge(&self, request: PeerPurgeRequest) -> BoxFuture<'static, Option<u64>> {
-        let (fetcher, purging) = (self.proxy.fetcher.clone(), self.purging.clone());
+        let fetcher = self.proxy.fetcher.clone();
+        let purging = self.purging.clone();
         Box::pin(async move {
             // Acquiring cannot fail, because the semaphore is never closed.
             let _permit = purging.acquire().await;

@@ -19,7 +19,8 @@ const IDLE_WORKSTATION_SAMPLE_INTERVAL: Duration = Duration::from_secs(8);
 /// Updates the statistics, the web UI and the list of recent errors until the node stops.
 pub(super) async fn sample_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
     let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
-    let (mut index_losses, mut bytes_to_clients) = (0, 0);
+    let mut index_losses = 0;
+    let mut bytes_to_clients = 0;
     for sample_count in 1.. {
         tokio::select! {
             _ = tick.tick() => {}

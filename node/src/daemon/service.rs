@@ -153,7 +153,8 @@ Web UI: http://localhost:3142/-/
     /// Runs the loop that notifies systemd for the duration `time`, with a status line that changes every 8 seconds.
     /// Returns the number of watchdog pings and the status lines that were sent.
     async fn run_notify_loop(timeout: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
-        let (pings, lines) = (Cell::new(0), RefCell::new(Vec::new()));
+        let pings = Cell::new(0);
+        let lines = RefCell::new(Vec::new());
         let started = tokio::time::Instant::now();
         let line = || format!("{} s", started.elapsed().as_secs() / 8);
         let notify_manager = |states: &[NotifyState<'_>]| {

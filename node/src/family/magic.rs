@@ -51,7 +51,8 @@ pub fn is_html(first_bytes: &[u8]) -> bool {
         }
     }
     let is_at_start = |tag: &&str| {
-        let (name, next) = (rest.get(..tag.len()), rest.get(tag.len()));
+        let name = rest.get(..tag.len());
+        let next = rest.get(tag.len());
         // The tag name must end here, or `<meta` would also match `<metalink`.
         name.is_some_and(|name| name.eq_ignore_ascii_case(tag.as_bytes()))
             && next.is_some_and(|next| !next.is_ascii_alphanumeric())

@@ -21,13 +21,15 @@ impl<'a> UrlPath<'a> {
     pub(super) fn from_url(url: &'a Url) -> Self {
         let (dirs, name) = url.path().rsplit_once('/').unwrap_or_default();
         let mut ancestors = dirs.rsplit('/').map(percent_decode);
-        let (parent, grandparent) = (ancestors.next().unwrap_or_default(), ancestors.next().unwrap_or_default());
+        let parent = ancestors.next().unwrap_or_default();
+        let grandparent = ancestors.next().unwrap_or_default();
         Self { name: percent_decode(name), parent, grandparent, dirs, query: url.query().unwrap_or_default() }
     }
 
     /// Returns the URL path of a file called `name` in the same directory.
     pub(super) fn with_file_name<'n>(&'n self, name: &'n str) -> UrlPath<'n> {
-        let (parent, grandparent) = (Cow::Borrowed(&*self.parent), Cow::Borrowed(&*self.grandparent));
+        let parent = Cow::Borrowed(&*self.parent);
+        let grandparent = Cow::Borrowed(&*self.grandparent);
         UrlPath { name: name.into(), parent, grandparent, ..*self }
     }
 

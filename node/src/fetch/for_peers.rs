@@ -80,7 +80,8 @@ impl Fetcher {
             return Ok(ContentForPeer::Nothing);
         }
         // A peer that requests a package by its URL may lack the index that shows this copy to be damaged or replaced.
-        let (components, expected) = (self.components(), classify_url(&entry.url).expected_content());
+        let components = self.components();
+        let expected = classify_url(&entry.url).expected_content();
         let entry = match expected.class == ContentClass::Package && *key == entry.url.key_hash() {
             true => {
                 let needed = components.requirement_for(&entry.url, expected, RequestDirectives::default());

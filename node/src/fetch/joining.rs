@@ -40,7 +40,9 @@ impl Fetcher {
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
         let running = joined.is_none().then(|| self.components().downloads.find_joinable(&fetch.key)).flatten();
         running.iter().for_each(|download| download.add_waiter(&fetch.requester));
-        let (fetcher, request, candidate) = (self.clone(), fetch.clone(), running.clone());
+        let fetcher = self.clone();
+        let request = fetch.clone();
+        let candidate = running.clone();
         let work = async move {
             match candidate {
                 Some(it) if request.cached.is_some() && request.prefers_other_mirror_than(&it) => work.await,
@@ -206,7 +208,9 @@ impl Fetcher {
     pub(super) async fn fetch_upstream_without_lease(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
         let shared =
             self.join_pending(SharedFetchKey::OwnSources { content: fetch.key, url: fetch.url.key_hash() }, fetch);
-        let (fetcher, fetch, has_joined) = (self.clone(), fetch.clone(), shared.joined().is_some());
+        let fetcher = self.clone();
+        let fetch = fetch.clone();
+        let has_joined = shared.joined().is_some();
         let work = async move {
             fetcher.fetch_from_mirrors(&fetch, &fetcher.sources_for(&fetch), None).await.refuse_new_top_level()
         };

@@ -54,7 +54,8 @@ impl SharedComponents {
 
     /// Lists the reasons to try `mirror` later, with the most serious first.
     fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 6] {
-        let (upstreams, digest) = (&self.upstreams, fetch.needed.expected.digest());
+        let upstreams = &self.upstreams;
+        let digest = fetch.needed.expected.digest();
         // If nothing verifies the metadata, passing over the client's mirror could hide an update.
         let decides_version = fetch.conditions.is_top_level && digest.is_none() && !fetch.plan.needs_signature_check;
         [
@@ -96,7 +97,8 @@ pub(super) struct MirrorRace {
 
 impl MirrorRace {
     pub(super) fn new(components: &SharedComponents, mirrors: &[Url]) -> Self {
-        let (upstreams, began_at) = (components.upstreams.clone(), components.clock.now());
+        let upstreams = components.upstreams.clone();
+        let began_at = components.clock.now();
         Self { upstreams, began_at, pending: mirrors.to_vec() }
     }
 

@@ -93,8 +93,8 @@ impl Fetcher {
                 candidates.insert(index, request.boxed());
             }
             let mut attempts = HedgedAttempts::new(head_start(fetch, sources.mirrors()), candidates);
-            let (mut results, mut race) =
-                (MirrorResults::default(), MirrorRace::new(self.components(), sources.mirrors()));
+            let mut results = MirrorResults::default();
+            let mut race = MirrorRace::new(self.components(), sources.mirrors());
             let timer = |delay| fetch.requester.wait_until_late(delay);
             while let Some(attempt) = renewing_lease_while_queued(fetch, sources, attempts.next_with_timer(timer)).await
             {
@@ -279,7 +279,8 @@ impl Fetcher {
 impl FetchRequest {
     /// Builds this fetch's request to `url`.
     pub(crate) fn upstream_request(&self, method: Method, url: &Url, hops: &NodeHeaderIdentity) -> Request {
-        let (requester, checksum) = (self.requester.clone(), self.needed.expected.checksum().cloned());
+        let requester = self.requester.clone();
+        let checksum = self.needed.expected.checksum().cloned();
         let timeouts =
             if self.waits_as_long_as_clients() { Timeouts::BUILD_TOOLS } else { Timeouts::PACKAGE_MANAGER_DEFAULTS };
         Request { checksum, timeouts, ..Request::new(method, url.clone(), self.request_headers(hops), requester) }
@@ -339,7 +340,8 @@ async fn renewing_lease_while_queued<T>(
 
 /// Returns an earlier partial download of this content, if a validator or digest makes it safe to resume.
 pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest) -> ResumablePartial {
-    let (key, digest) = (fetch.key, fetch.needed.expected.digest());
+    let key = fetch.key;
+    let digest = fetch.needed.expected.digest();
     if !fetch.plan.may_resume || fetch.cached.is_some() || !store.has_resumable_download(&key) {
         return None;
     }

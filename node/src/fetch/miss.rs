@@ -14,7 +14,8 @@ impl Fetcher {
     /// Fetches repository content, or joins a pending fetch of the same content. Also returns whether a pending fetch
     /// was joined. Top-level metadata must go through `RepositorySnapshots::fetch` instead.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
-        let (fetcher, mut request) = (self.clone(), fetch.clone());
+        let fetcher = self.clone();
+        let mut request = fetch.clone();
         let work = async move { fetcher.fetch_from_sources(&mut request).await.refuse_new_top_level() };
         self.share_fetch(&fetch, work.boxed()).await
     }
@@ -72,7 +73,8 @@ impl Fetcher {
 
     /// Returns the peers and mirrors that `fetch` may use.
     pub(super) fn sources_for(&self, fetch: &FetchRequest) -> Sources {
-        let (components, digest) = (self.components(), fetch.needed.expected.digest());
+        let components = self.components();
+        let digest = fetch.needed.expected.digest();
         let mut mirrors = components.mirrors_to_try(fetch);
         let is_comparable = |mirror: &&Url| digest.is_some() && components.is_first_choice(mirror, fetch);
         let comparable = mirrors.iter().take_while(is_comparable).count();

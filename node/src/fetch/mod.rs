@@ -157,7 +157,8 @@ impl SharedComponents {
         clock: Clock,
     ) -> Result<Self, Fault> {
         let hops = NodeHeaderIdentity::new(&options.name, &site.site_id().to_string())?;
-        let (downloads, delayed_updates) = (ActiveDownloads::default(), DelayedUpdates::new());
+        let downloads = ActiveDownloads::default();
+        let delayed_updates = DelayedUpdates::new();
         let checksum_mismatches = Arc::new(ChecksumMismatches::new());
         Ok(Self {
             options,

@@ -86,7 +86,9 @@ pub(super) fn check_offer(
     offer: &PeerObjectInfo,
     now: Timestamp,
 ) -> Result<AcceptedOffer, OfferRefusal> {
-    let (theirs, expected, trusts_peer) = (&offer.metadata, &fetch.needed.expected, fetch.plan.trusts_peers);
+    let theirs = &offer.metadata;
+    let expected = &fetch.needed.expected;
+    let trusts_peer = fetch.plan.trusts_peers;
     if !trusts_peer && !fetch.plan.may_use_peers {
         return Err(OfferRefusal::Unverifiable);
     }
@@ -181,7 +183,8 @@ mod tests {
             let headers = HeaderMap::from_iter([(http::header::AGE, 1.into())]);
             let head = CachedResponseHead { status: StatusCode::OK, headers };
             let metadata = ObjectMetadata { url: url.clone(), head, class: expected.class, digest: digest.cloned() };
-            let (object, confirmed_age) = (Some(ObjectId([0; 32])), Duration::ZERO);
+            let object = Some(ObjectId([0; 32]));
+            let confirmed_age = Duration::ZERO;
             let offer = PeerObjectInfo { metadata, total: Some(total), object, confirmed_age };
             let accepted = check_offer(&fetch, &url.key_hash(), &offer, Timestamp(0));
             assert_eq!(

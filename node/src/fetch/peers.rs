@@ -236,7 +236,8 @@ impl Fetcher {
         })?;
         let download = self.peer_download_parameters(fetch, sources, &candidate, response);
         if self.needs_staged_metadata_update(fetch).await {
-            let (from, lease) = (MetadataSource::Peer(peer), UpstreamAccessLeases::default());
+            let from = MetadataSource::Peer(peer);
+            let lease = UpstreamAccessLeases::default();
             return Some(SourceOutcome::NewTopLevel(Box::new(NewTopLevelMetadata { download, from, lease })));
         }
         self.start_download(download).ok().map(|download| FetchOutcome::Downloading(download).into())
@@ -307,7 +308,8 @@ impl Fetcher {
             if !fetch.plan.trusts_peers {
                 return None;
             }
-            let (site, sources) = (&self.components().site, self.sources_for(fetch));
+            let site = &self.components().site;
+            let sources = self.sources_for(fetch);
             let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
             while let Some(candidate) = search.next_peer().await {
                 let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
@@ -352,7 +354,8 @@ impl Fetcher {
             return false;
         }
         let Some(offer) = self.accept_offer(&fetch, &key, &offer) else { return false };
-        let (sources, candidate) = (self.sources_for(&fetch), PeerCandidate::new(from, key));
+        let sources = self.sources_for(&fetch);
+        let candidate = PeerCandidate::new(from, key);
         let parameters = self.peer_download_parameters(&fetch, &sources, &candidate, (source, offer));
         let is_drain = self.components().site.is_peer_draining(from);
         let destination = Destination::Cache(if is_drain { WritePurpose::Handover } else { WritePurpose::Replica });
@@ -400,7 +403,8 @@ impl Fetcher {
         fetch: &FetchRequest,
         candidate: &PeerCandidate,
     ) -> Option<(PeerDownload, AcceptedOffer)> {
-        let (site, PeerCandidate { peer, key: peer_key, timeout, .. }) = (&self.components().site, candidate);
+        let site = &self.components().site;
+        let PeerCandidate { peer, key: peer_key, timeout, .. } = candidate;
         let response = match candidate.delegation.clone() {
             Some(delegation) => site.download_through_peer(*peer, peer_key, delegation, *timeout).await,
             None => {
@@ -430,7 +434,8 @@ impl Fetcher {
 /// `None` if there are no validators.
 fn version_id_from_validators(headers: &HeaderMap) -> Option<protocol::ObjectVersion> {
     let value = |name: HeaderName| headers.get(name).map_or(&b""[..], |value| value.as_bytes());
-    let (etag, date) = (value(ETAG), value(LAST_MODIFIED));
+    let etag = value(ETAG);
+    let date = value(LAST_MODIFIED);
     if etag.is_empty() && date.is_empty() {
         return None;
     }
@@ -450,7 +455,8 @@ mod tests {
             version_id_from_validators(&headers.collect::<HeaderMap>())
         };
         assert_eq!(version_id(&[("content-length", "5")]), None);
-        let (tag, date) = (("etag", "\"a\""), ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT"));
+        let tag = ("etag", "\"a\"");
+        let date = ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT");
         assert_eq!(version_id(&[tag, ("content-length", "5")]), version_id(&[tag]));
         let all = [version_id(&[tag]), version_id(&[date]), version_id(&[tag, date]), version_id(&[("etag", "\"b\"")])];
         assert!(all.iter().enumerate().all(|(i, a)| a.is_some() && all[..i].iter().all(|b| a != b)));

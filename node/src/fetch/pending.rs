@@ -56,7 +56,8 @@ impl<T> PendingFetches<T> {
                 SharedFetch { role: Role::Joiner(owner.clone()), outcome: outcome.subscribe() }
             }
             Entry::Vacant(vacant) => {
-                let (request, (sender, outcome)) = (Arc::new(request.clone()), watch::channel(None));
+                let request = Arc::new(request.clone());
+                let (sender, outcome) = watch::channel(None);
                 vacant.insert(PendingFetch { request: request.clone(), outcome: sender.clone() });
                 SharedFetch { role: Role::Owner(Registration { table: self.0.clone(), key, request, sender }), outcome }
             }

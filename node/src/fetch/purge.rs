@@ -81,11 +81,13 @@ impl Fetcher {
             }
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
-                let (store, mut imported) = (&self.components().store, 0);
+                let store = &self.components().store;
+                let mut imported = 0;
                 if cause == message::PurgeCause::Purged {
                     self.components().downloads.stop_caching_url_prefix(prefix);
                     // An imported package has no URL in the repository, so only its digest shows that it belongs there.
-                    let (views, prefix) = (self.components().options.generations.repository_views(), prefix.to_owned());
+                    let views = self.components().options.generations.repository_views();
+                    let prefix = prefix.to_owned();
                     let listed =
                         tasks::run_blocking("list purged packages", move || digests_under(&prefix, &views)).await;
                     if let Some(listed) = listed.ok().filter(|listed| !listed.is_empty()) {

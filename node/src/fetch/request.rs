@@ -100,7 +100,8 @@ impl SharedComponents {
         needed: Requirement,
         purpose: FetchPurpose,
     ) -> FetchRequest {
-        let (ResolvedUrl { key: url, sources }, expected) = (resolved, &needed.expected);
+        let ResolvedUrl { key: url, sources } = resolved;
+        let expected = &needed.expected;
         // The wrong content may have come from a parent cache, which would send it again.
         let mismatches = &self.checksum_mismatches;
         let has_failed = |digest| mismatches.has_digest_failed(digest) || mismatches.of_file(&url, digest).is_some();
@@ -248,7 +249,8 @@ impl FetchRequest {
 
     /// Returns the keys under which the content may be cached: `key` first, and then the digest's key or the URL's key.
     pub(super) fn possible_cache_keys(&self) -> impl Iterator<Item = KeyHash> + use<> {
-        let (key, by_digest) = (self.key, self.needed.expected.digest().and_then(|digest| digest.content_cache_key()));
+        let key = self.key;
+        let by_digest = self.needed.expected.digest().and_then(|digest| digest.content_cache_key());
         let others = by_digest.into_iter().chain([self.url.key_hash()]).filter(move |other| *other != key);
         std::iter::once(key).chain(others)
     }

@@ -371,7 +371,8 @@ impl Fetcher {
                     && is_url_cached(&self.components().store, root::fallback_metadata_url(&fetch.url)).await =>
             {
                 tracing::debug!(url = %fetch.url, %fault, "upstream failed for an optional metadata file; responding with 404 so that the client uses the cached alternative");
-                let (status, headers) = (StatusCode::NOT_FOUND, HeaderMap::new());
+                let status = StatusCode::NOT_FOUND;
+                let headers = HeaderMap::new();
                 let body = "Not Found\n\nThe upstream server failed, and this optional file is not cached. \
                             The repository can be used without this file.\n"
                     .into();

@@ -109,7 +109,8 @@ impl Fetcher {
     /// Requests `fetch` from its mirrors. Returns `None` if they fail or stay silent. A request to a silent mirror
     /// continues in the background, because only its timeout can mark the mirror as down.
     async fn mirror_response_unless_silent(&self, fetch: FetchRequest) -> Option<(UpstreamResponse, Url)> {
-        let (fetcher, own_fetch) = (self.clone(), fetch.clone());
+        let fetcher = self.clone();
+        let own_fetch = fetch.clone();
         let mut request = async move { fetcher.first_mirror_response(&own_fetch, &Method::GET).await }.boxed();
         let result = self.unless_upstream_is_silent(&fetch, false, &mut request).await.ok();
         if result.is_none() && !fetch.requester.is_queued() {
@@ -133,10 +134,12 @@ mod tests {
     async fn silent_mirror_is_marked_as_down_although_no_client_waits_for_the_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::manual(Timestamp(1_000_000_000_000))));
-        let (components, mirror) = (fetcher.components(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let components = fetcher.components();
+        let mirror = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = |name| Url::parse(&format!("http://{}/{name}_1_all.deb", mirror.local_addr().unwrap())).unwrap();
         for url in [url("a"), url("b")] {
-            let (resolved, expected) = (components.options.repos.resolve(&url), classify_url(&url).expected_content());
+            let resolved = components.options.repos.resolve(&url);
+            let expected = classify_url(&url).expected_content();
             let fetch = components.new_fetch(resolved, expected, FetchPurpose::Client);
             assert!(fetcher.mirror_response_unless_silent(fetch).await.is_none());
         }

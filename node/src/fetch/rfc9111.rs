@@ -76,7 +76,8 @@ impl Fetcher {
         }) {
             return (Rfc9111Outcome::Bypass, true);
         }
-        let (fetcher, request) = (self.clone(), fetch.clone());
+        let fetcher = self.clone();
+        let request = fetch.clone();
         let work = async move {
             match fetcher.has_changed_since_lookup(&request, &state).await {
                 true => Rfc9111Outcome::StartAgain,
@@ -254,8 +255,8 @@ impl Fetcher {
         let metadata =
             NewObjectMetadata::new(fetch.url.clone(), key, ContentClass::Other, head, response.body.length());
         *state.client_headers.lock() = rules::client_specific_headers(&response.headers);
-        let (source, headers) =
-            (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.components().hops));
+        let source = DownloadSource::Upstream(Box::new(response));
+        let headers = fetch.request_headers(&self.components().hops);
         let mut download =
             DownloadParameters::new(metadata, source, fetch.sources.clone(), headers, fetch.requester.clone());
         download.resumed = resumed;

@@ -48,7 +48,8 @@ impl Fetcher {
         has_joined: bool,
         work: impl Future<Output = T>,
     ) -> Result<T, Fault> {
-        let (components, limit) = (self.components(), self.0.silence_limits.for_file(&fetch.key));
+        let components = self.components();
+        let limit = self.0.silence_limits.for_file(&fetch.key);
         let asked_at = components.clock.now();
         // The order changes as soon as any request records the silence, so it must be read before the wait.
         let mirrors = if has_joined { Vec::new() } else { components.mirrors_to_try(fetch) };
@@ -74,7 +75,8 @@ mod tests {
 
     #[test]
     fn limit_follows_the_last_response_time_of_the_same_file() {
-        let (limits, key) = (SilenceLimits::new(), KeyHash::of(b"slow"));
+        let limits = SilenceLimits::new();
+        let key = KeyHash::of(b"slow");
         for (response_seconds, limit_seconds) in [(7, 14), (3, 6), (1, 5)] {
             limits.record_response_time(key, Duration::from_secs(response_seconds));
             assert_eq!(limits.for_file(&key).as_secs(), limit_seconds);

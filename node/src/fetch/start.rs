@@ -145,7 +145,8 @@ impl Fetcher {
     /// Returns the callback for a mirror that delivers content with a wrong digest. The mismatch counts against the
     /// mirror's host only if the host has contradicted the metadata of its own repository.
     fn wrong_content_callback(&self, fetch: &FetchRequest) -> Option<WrongContentCallback> {
-        let (fetcher, digest) = (self.clone(), fetch.needed.expected.digest()?.clone());
+        let fetcher = self.clone();
+        let digest = fetch.needed.expected.digest()?.clone();
         let accountable = if fetch.plan.blames_mirror { fetch.sources.clone() } else { Vec::new() };
         Some(Box::new(move |mirror, fault| {
             fetcher.components().checksum_mismatches.record_mirror(mirror, &digest);

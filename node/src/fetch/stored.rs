@@ -47,7 +47,8 @@ impl SharedComponents {
     /// Finds a package that was cached from another mirror before the two mirrors were known to serve the same
     /// repository.
     async fn find_cached_under_other_mirrors(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
-        let (store, algorithm) = (&self.store, expected.digest()?.algorithm());
+        let store = &self.store;
+        let algorithm = expected.digest()?.algorithm();
         for other in self.options.generations.urls_on_other_mirrors(url) {
             // Wait for a complete download that is about to be committed.
             let _ = self.downloads.join_or_wait_for_commit(&other.key_hash()).await;
@@ -116,7 +117,9 @@ impl Fetcher {
 
     /// Returns the callback to run when the download for `fetch` ends.
     pub(super) fn download_completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
-        let (fetcher, url, previous) = (self.clone(), fetch.url.clone(), fetch.cached.clone());
+        let fetcher = self.clone();
+        let url = fetch.url.clone();
+        let previous = fetch.cached.clone();
         let expected = fetch.needed.expected.clone();
         let links_url_and_digest = fetch.plan.registers_url;
         Box::new(move |completed| {
@@ -151,7 +154,8 @@ impl Fetcher {
             if parse_job.is_none() && !is_found_by_digest {
                 return;
             }
-            let (fetcher, entry) = (fetcher.clone(), entry.clone());
+            let fetcher = fetcher.clone();
+            let entry = entry.clone();
             tasks::spawn("register a cached file", async move {
                 if links_url_and_digest {
                     fetcher.components().store.link_url_and_digest(&entry).await;

@@ -10,7 +10,8 @@ use crate::upstream::ListenAddress;
 
 /// Creates the shared components of a standalone node that caches in `dir` and may connect to loopback servers.
 pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedComponents {
-    let (dir, size) = (dir.path().to_owned(), CacheSize::Bytes(64 << 20));
+    let dir = dir.path().to_owned();
+    let size = CacheSize::Bytes(64 << 20);
     let store = store::StoreOptions { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
     let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
     let config = config::Upstream {

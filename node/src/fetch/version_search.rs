@@ -191,7 +191,8 @@ async fn request_version(
 impl Fetcher {
     /// Continues `fetch`, which must expect the version in `found`, as if its own request had returned that version.
     pub(crate) async fn fetch_found_version(&self, fetch: &FetchRequest, found: FoundVersion) -> SourceOutcome {
-        let (sources, mut results) = (self.sources_for(fetch), MirrorResults::default());
+        let sources = self.sources_for(fetch);
+        let mut results = MirrorResults::default();
         match self.evaluate_mirror_response(fetch, &sources, &found.mirror, found.response, &mut results).await {
             Some(outcome) => outcome,
             None => self.outcome_after_all_mirrors(fetch, &sources, results).await,

@@ -55,8 +55,11 @@ impl Fetcher {
     ) -> Result<Option<UpstreamResponse>, Fault> {
         let Some((old, old_header)) = self.open_zchunk_predecessor(fetch).await else { return Ok(None) };
         let (output, chunks) = mpsc::channel(1);
-        let (fetcher, fetch, source) = (self.clone(), fetch.clone(), source.clone());
-        let (reused, round_trip) = (VecDeque::new(), Duration::MAX);
+        let fetcher = self.clone();
+        let fetch = fetch.clone();
+        let source = source.clone();
+        let reused = VecDeque::new();
+        let round_trip = Duration::MAX;
         let mut assembly = Assembly { fetcher, fetch, source, round_trip, old, reused, position: 0, output };
         // The new header is about as long as the old one.
         let first = assembly.request(std::slice::from_ref(&(0..old_header.length))).await?;
@@ -121,8 +124,8 @@ impl Assembly {
         self.reused = self.receive_header(first, old_header.length).await?.ranges_shared_with(old_header).into();
         let upstreams = self.fetcher.components().upstreams.clone();
         let is_single = upstreams.has_weakness(&self.source, SingleRange);
-        let (mut ranges_per_request, mut may_change_mirror) =
-            (if is_single { 1 } else { RANGES_PER_REQUEST_MAX }, true);
+        let mut ranges_per_request = if is_single { 1 } else { RANGES_PER_REQUEST_MAX };
+        let mut may_change_mirror = true;
         for sent in 0..=*REQUEST_COUNTS.end() {
             let missing = self.next_ranges(total, ranges_per_request, sent);
             if missing.is_empty() {

@@ -131,7 +131,8 @@ impl Fetcher {
     /// Returns the place of another zone among `mirrors`, or `None` if `fetch` may not use one. It comes first if
     /// this node is known to have no route to upstream.
     pub(super) fn place_of_other_zone(&self, fetch: &FetchRequest, mirrors: &[Url]) -> Option<usize> {
-        let (site, upstreams) = (&self.components().site, &self.components().upstreams);
+        let site = &self.components().site;
+        let upstreams = &self.components().upstreams;
         if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() || !site.has_multiple_zones() {
             return None;
         }

@@ -123,7 +123,8 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
         GeneratedCacheEntryKind::HtmlPage
     }
     .cache_url_for(&request.url)?;
-    let (store, fetcher) = (&proxy.components().store, &proxy.fetcher);
+    let store = &proxy.components().store;
+    let fetcher = &proxy.fetcher;
     let expected = ExpectedContent { class: ContentClass::MutableMetadata, selector: VersionSelector::Current };
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
     let resolved = ResolvedUrl { key, sources: vec![request.url.clone()] };
@@ -139,7 +140,9 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
             &read_page_and_rewrite_links(proxy, response, &request.url, true).await?,
         )));
     }
-    let (task_proxy, task_fetch, page_url) = (proxy.clone(), fetch.clone(), request.url.clone());
+    let task_proxy = proxy.clone();
+    let task_fetch = fetch.clone();
+    let page_url = request.url.clone();
     let work = async move { revalidate_and_cache_page(&task_proxy, &task_fetch, &page_url, accept).await };
     let (fetch_outcome, has_joined) = fetcher.share_fetch(&fetch, work.boxed()).await;
     let upstream = fetch_outcome.upstream_result();
@@ -156,7 +159,8 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
             return serve_page_from_peer(proxy, request, &fetch.needed, &download).await.map(Some);
         }
         FetchOutcome::Failed(fault) => {
-            let (expected, directives) = (fetch.needed.expected.clone(), RequestDirectives::ONLY_IF_CACHED);
+            let expected = fetch.needed.expected.clone();
+            let directives = RequestDirectives::ONLY_IF_CACHED;
             let fetch =
                 FetchRequest { needed: proxy.components().requirement_for(&fetch.url, expected, directives), ..fetch };
             let download = fetcher.fetch_only_from_peers(&fetch).await.ok_or(fault)?;
@@ -287,7 +291,8 @@ async fn read_page_and_rewrite_links(
     if response.status != StatusCode::OK {
         return read_small_response(response).await;
     }
-    let (url, mut headers) = (response.url.clone(), std::mem::take(&mut response.headers));
+    let url = response.url.clone();
+    let mut headers = std::mem::take(&mut response.headers);
     let (text, read_result) = response.body.read_up_to(INDEX_PAGE_BYTES_MAX).await;
     read_result?;
     let is_compressed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");

@@ -81,7 +81,8 @@ impl CountmeReporter {
         if self.upstreams.known_outage_error(list).is_some() {
             return;
         }
-        let (key, week) = ((client, list.key_hash()), week_number(self.clock.now()));
+        let key = (client, list.key_hash());
+        let week = week_number(self.clock.now());
         let previous_weeks = self.clients.lock().get(&key).copied();
         if previous_weeks.is_some_and(|weeks| weeks.last >= week) {
             return;
@@ -89,7 +90,9 @@ impl CountmeReporter {
         let first = previous_weeks.map_or(week, |weeks| weeks.first);
         let Some(request) = countme_request(list, admitted, age_bucket(week - first), agent) else { return };
         record_counted_client(&mut self.clients.lock(), key, FirstAndLastCountedWeek { first, last: week });
-        let (clients, upstreams, file) = (self.clients.clone(), self.upstreams.clone(), self.file.clone());
+        let clients = self.clients.clone();
+        let upstreams = self.upstreams.clone();
+        let file = self.file.clone();
         tasks::spawn("countme", async move {
             if let Err(fault) = upstreams.fetch(request).await {
                 tracing::debug!(%fault, "cannot send dnf's weekly countme request on behalf of a client");

@@ -120,7 +120,8 @@ impl MirrorListRefresher {
             |repo: &Arc<KnownRepository>| repo.attempts.try_lock().is_ok_and(|attempts| is_wanted(repo, *attempts));
         let wanted = self.repos.repositories_with_mirror_lists().into_iter().filter(is_wanted);
         let start_refresh = |repo: Arc<KnownRepository>| {
-            let (refresher, task_repo) = (self.clone(), repo.clone());
+            let refresher = self.clone();
+            let task_repo = repo.clone();
             (
                 repo,
                 tasks::spawn("refresh a mirror list", async move {
@@ -176,7 +177,8 @@ impl MirrorListRefresher {
         min_interval: Duration,
         timeout: Duration,
     ) {
-        let (refresher, repo) = (self.clone(), repo.clone());
+        let refresher = self.clone();
+        let repo = repo.clone();
         let refresh = async move { refresher.refresh_mirror_list(&repo, min_interval).await };
         // The download of the mirror list continues after this client stops waiting, because other clients need the
         // list too.
@@ -254,7 +256,9 @@ impl MirrorListRefresher {
     }
 
     async fn save_mirror_list(&self, url: &Url, list: &MirrorList) {
-        let (dir, name, text) = (self.dir.clone(), saved_list_file_name(url), serialise_mirror_list(url, list));
+        let dir = self.dir.clone();
+        let name = saved_list_file_name(url);
+        let text = serialise_mirror_list(url, list);
         let names_in_use = self
             .repos
             .repositories_with_mirror_lists()
@@ -307,7 +311,8 @@ fn read_saved_mirror_lists(dir: &Path) -> Vec<SavedMirrorList> {
             .metadata()
             .ok()
             .filter(|metadata| metadata.is_file() && metadata.len() <= MIRROR_LIST_BYTES_MAX as u64)?;
-        let (name, text) = (file.file_name().into_string().ok()?, std::fs::read_to_string(file.path()).ok()?);
+        let name = file.file_name().into_string().ok()?;
+        let text = std::fs::read_to_string(file.path()).ok()?;
         Some(SavedMirrorList { name, text, at: Timestamp::from_system_time(metadata.modified().ok()?) })
     };
     std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()

@@ -240,7 +240,8 @@ mod tests {
                 httpdate::parse_http_date(&CachedDateHeader::format_now_minus(Duration::from_secs(age))).unwrap(),
             )
         };
-        let (earlier, now) = (parse_date(1000), parse_date(0));
+        let earlier = parse_date(1000);
+        let now = parse_date(0);
         assert!(earlier + Duration::from_secs(1000) <= now);
         assert!(earlier < now && parse_date(u64::from(u32::MAX)) == Timestamp(0));
     }

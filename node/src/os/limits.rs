@@ -54,7 +54,8 @@ impl CgroupHierarchy {
     fn parse(line: &str) -> Option<Self> {
         let (mount, kind) = line.split_once(" - ")?;
         let mut mount = mount.split(' ').skip(3);
-        let (root, mount_point) = (mount.next()?.into(), mount.next()?.into());
+        let root = mount.next()?.into();
+        let mount_point = mount.next()?.into();
         let mut kind = kind.split(' ');
         let is_unified = match kind.next()? {
             "cgroup2" => true,

@@ -19,7 +19,8 @@ struct LoadSample {
 impl CpuLoad {
     /// Takes a sample and returns the load over the last few seconds, from 0 to 1. Call it about once per second.
     pub fn current(&self) -> f64 {
-        let (cpu_time, at) = (read_clock(ClockId::ProcessCPUTime), read_clock(ClockId::Monotonic));
+        let cpu_time = read_clock(ClockId::ProcessCPUTime);
+        let at = read_clock(ClockId::Monotonic);
         let mut last = self.0.lock();
         let fraction = match *last {
             Some(last) if at > last.at => {

@@ -169,7 +169,8 @@ impl FileMapping {
     /// Returns whether every page of the range is in memory and holds valid data. Unlike [`Self::is_in_page_cache`],
     /// this checks each page and detects pages that are cached but empty because the disk read failed.
     pub fn has_valid_pages_in_memory(&self, range: &Range<usize>) -> bool {
-        let (page, end) = (rustix::param::page_size(), range.end.min(self.len));
+        let page = rustix::param::page_size();
+        let end = range.end.min(self.len);
         let from = range.start / page * page;
         if from >= end || !self.is_mapped() {
             return self.is_mapped();

@@ -55,7 +55,8 @@ pub fn temporary_ipv6_addresses() -> Vec<IpAddr> {
 fn query_temporary_addresses() -> io::Result<Vec<IpAddr>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
     send(&socket, &ipv6_address_dump_request(), SendFlags::empty())?;
-    let (mut response, mut found) = (vec![0; NETLINK_DATAGRAM_BYTES_MAX], Vec::new());
+    let mut response = vec![0; NETLINK_DATAGRAM_BYTES_MAX];
+    let mut found = Vec::new();
     loop {
         let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
         if !collect_temporary_addresses(&response[..length], &mut found) {
@@ -133,7 +134,8 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn temporary_addresses_are_recognised_by_their_flag() {
-        let (mut found, kind) = (Vec::new(), libc::RTM_NEWADDR);
+        let mut found = Vec::new();
+        let kind = libc::RTM_NEWADDR;
         let messages = [
             build_address_message(kind, 1, "fd77::38ba"),
             build_address_message(kind, 0x80, "fd77::11"),

@@ -115,7 +115,8 @@ mod tests {
 
     #[tokio::test]
     async fn run_to_completion_continues_after_the_caller_is_cancelled() {
-        let ((resume, wait), (done, done_receiver)) = (oneshot::channel::<()>(), oneshot::channel());
+        let (resume, wait) = oneshot::channel::<()>();
+        let (done, done_receiver) = oneshot::channel();
         let mut work = Box::pin(run_to_completion("test", async {
             let _ = wait.await;
             let _ = done.send("done");

@@ -44,7 +44,8 @@ impl WorkerPool {
         let (result_sender, result) = oneshot::channel();
         let work = async { drop(result_sender.send(future.await)) };
         if self.enqueue(work.boxed()) {
-            let (workers, runtime) = (self.clone(), Handle::current());
+            let workers = self.clone();
+            let runtime = Handle::current();
             tasks::run_blocking(name, move || {
                 while let Some(work) = workers.next_job() {
                     let _ = runtime.block_on(AssertUnwindSafe(work).catch_unwind());
@@ -81,7 +82,9 @@ mod tests {
 
     #[tokio::test]
     async fn all_jobs_run_within_the_thread_limit() {
-        let (workers, running, peak) = (WorkerPool::new(3), AtomicUsize::new(0), AtomicUsize::new(0));
+        let workers = WorkerPool::new(3);
+        let running = AtomicUsize::new(0);
+        let peak = AtomicUsize::new(0);
         let counts = Arc::new((running, peak));
         let work = (0..200).map(|number| {
             let counts = counts.clone();

@@ -45,7 +45,8 @@ impl Prefetcher {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             let Ok(base) = fetcher.components().options.repos.resolve_path(name, "/") else { continue };
-            let (now, views) = (self.0.clock.now(), fetcher.components().options.generations.repository_views());
+            let now = self.0.clock.now();
+            let views = fetcher.components().options.generations.repository_views();
             let is_under_base = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
             let in_use: Vec<_> =
                 views.iter().filter(is_under_base).filter(|view| is_repository_in_use(view, now)).collect();

@@ -110,7 +110,8 @@ impl ImportHandle {
         fetcher: Fetcher,
         open_stream: impl FnOnce() -> io::Result<R> + Send + 'static,
     ) -> ImportProgress {
-        let (handle, site) = (self.clone(), fetcher.components().site.clone());
+        let handle = self.clone();
+        let site = fetcher.components().site.clone();
         let result = tasks::run_blocking("import", move || handle.import_stream(&fetcher, open_stream()?)).await;
         site.announce_import();
         let error = result.unwrap_or_else(|panic| Err(io::Error::other(panic))).err();
@@ -138,7 +139,8 @@ impl ImportHandle {
     /// Reads a stream to its end, and passes each package to one of the workers. This function blocks.
     fn distribute_packages(&self, stream: impl Read, workers: &[SyncSender<Package>]) -> io::Result<()> {
         let hasher = RandomState::new();
-        let (mut stream, mut line) = (io::BufReader::with_capacity(BUFFER_BYTES, stream), Vec::new());
+        let mut stream = io::BufReader::with_capacity(BUFFER_BYTES, stream);
+        let mut line = Vec::new();
         loop {
             line.clear();
             (&mut stream).take(RECORD_BYTES_MAX).read_until(b'\n', &mut line)?;

@@ -161,8 +161,11 @@ impl Prefetcher {
         clock: Clock,
     ) -> Self {
         let throttle = Arc::new(PrefetchThrottle::new(config.rate_limit));
-        let (fetcher, state, trigger) = (snapshots.fetcher.clone(), Mutex::default(), Notify::new());
-        let (peer_requests, usage) = (Mutex::default(), UsageTracker::new(state_dir, site.clone(), clock.clone()));
+        let fetcher = snapshots.fetcher.clone();
+        let state = Mutex::default();
+        let trigger = Notify::new();
+        let peer_requests = Mutex::default();
+        let usage = UsageTracker::new(state_dir, site.clone(), clock.clone());
         Self(Arc::new(PrefetcherInner {
             config,
             snapshots,
@@ -219,7 +222,8 @@ impl Prefetcher {
     }
 
     fn schedule_next_check(&self, schedule: &mut RoundSchedule) {
-        let (interval, now) = (self.0.config.interval, self.0.clock.now());
+        let interval = self.0.config.interval;
+        let now = self.0.clock.now();
         schedule.next_check = Instant::now() + schedule::time_until_metadata_check(interval, now.0, schedule.stagger);
     }
 
@@ -387,7 +391,8 @@ impl Prefetcher {
     async fn refresh_repository_metadata(&self) {
         self.lock_state().activity = PrefetcherActivity::Checking;
         self.load_configured_repositories().await;
-        let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(METADATA_REVALIDATION_AGE_MAX));
+        let now = self.0.clock.now();
+        let age = (self.0.config.interval / 2).min(METADATA_REVALIDATION_AGE_MAX);
         let snapshots = &self.0.snapshots;
         let repositories_in_use = || {
             let views = self.permitted_repositories();
@@ -413,7 +418,8 @@ impl Prefetcher {
     /// Returns how often the clients of all nodes have requested each package. A manually requested round does not
     /// reuse the peers' earlier responses.
     async fn site_request_counts(&self, is_urgent: bool) -> RequestCounts {
-        let (site, now) = (&self.0.site, self.0.clock.now());
+        let site = &self.0.site;
+        let now = self.0.clock.now();
         let age = if is_urgent { Duration::ZERO } else { PEER_REQUEST_COUNTS_AGE_MAX.min(self.0.config.interval / 2) };
         let mut peers = site.status().members;
         peers.retain(|peer| !self.0.peer_requests.lock().are_newer_than(peer.node, age, now));
@@ -427,7 +433,8 @@ impl Prefetcher {
 
     /// Makes a plan on a thread with the lowest priority, so that planning takes no CPU time from clients.
     async fn make_plan(&self, views: Vec<RepositoryView>, requests: RequestCounts) -> std::io::Result<PrefetchPlan> {
-        let (listed, now) = (self.0.config.prepopulate.clone(), self.0.clock.now());
+        let listed = self.0.config.prepopulate.clone();
+        let now = self.0.clock.now();
         let bytes_max = self.0.fetcher.components().store.usage().limit_bytes / 100 * PREFETCH_CACHE_PERCENT_MAX;
         let (sender, receiver) = oneshot::channel();
         // The runtime's thread pool is unsuitable, because a thread cannot raise its priority again.
@@ -493,7 +500,8 @@ impl Prefetcher {
 
     /// Downloads a file unless a node has it, and starts to track its usage.
     async fn fetch_unless_cached(&self, file: &PlannedFile) -> Result<(), Fault> {
-        let (fetcher, checksum) = (&self.0.fetcher, file.checksum.as_ref());
+        let fetcher = &self.0.fetcher;
+        let checksum = file.checksum.as_ref();
         if fetcher.is_cached_on_any_node(&file.url, checksum).await {
             return Ok(());
         }

@@ -88,7 +88,8 @@ pub fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, now: Ti
     let in_use: Vec<&RepositoryView> = views.iter().filter(|view| is_repository_in_use(view, now)).collect();
     let (upgrades, is_complete) = upgrades::plan_upgrades(&in_use, options.requests, options.popular_max);
     let (listed, missing) = prepopulate::plan_prepopulate_packages(&in_use, options.listed);
-    let (mut seen, mut bytes) = (BTreeSet::new(), 0_u64);
+    let mut seen = BTreeSet::new();
+    let mut bytes = 0_u64;
     let mut plan = PrefetchPlan { missing, is_truncated: !is_complete, ..PrefetchPlan::default() };
     for file in upgrades.into_iter().chain(listed) {
         // Several mirrors and suites can list the same content, which is cached once under its digest.

@@ -66,7 +66,8 @@ mod tests {
     fn counts_of_all_nodes_are_added_until_a_silent_peer_expires() {
         let once = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), COUNTER_UNITS_PER_REQUEST)).collect();
         let day = |day: u64| Timestamp(day * 24 * 3600 * 1000);
-        let (first, second) = (NodeId(crate::os::entropy::random_bytes()), NodeId(crate::os::entropy::random_bytes()));
+        let first = NodeId(crate::os::entropy::random_bytes());
+        let second = NodeId(crate::os::entropy::random_bytes());
         let totals = |peers: &PeerRequestCounts| {
             let gossiped = [("a".to_owned(), 2.0), ("old".to_owned(), 5.0)];
             peers.site_totals(&once(&["a"]), gossiped).into_values().collect::<Vec<_>>()

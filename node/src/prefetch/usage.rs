@@ -47,7 +47,8 @@ impl UsageTracker {
 
     /// Loads the usage that an earlier run saved. If the file is missing or damaged, the figures start from zero.
     pub(super) async fn restore(&self) {
-        let (file, mut saved) = (self.file.clone(), self.saved.lock().await);
+        let file = self.file.clone();
+        let mut saved = self.saved.lock().await;
         let read = move || serde_json::from_slice(&std::fs::read(file).ok()?).ok();
         *saved = tasks::run_blocking("load prefetch usage", read).await.ok().flatten().unwrap_or_default();
         *self.usage.lock() = saved.clone();
@@ -55,7 +56,8 @@ impl UsageTracker {
 
     pub(super) async fn save_if_changed(&self) {
         let mut saved = self.saved.lock().await;
-        let (file, usage) = (self.file.clone(), self.with_own_requests().clone());
+        let file = self.file.clone();
+        let usage = self.with_own_requests().clone();
         if usage == *saved {
             return;
         }
@@ -75,7 +77,8 @@ impl UsageTracker {
             tokio::time::sleep(CHECK_INTERVAL_MAX.min(interval)).await;
             let keys = self.with_own_requests().waiting_keys();
             if !keys.is_empty() {
-                let (peers, query) = (self.site.status().members, PeerQuery::RequestedPackages(keys));
+                let peers = self.site.status().members;
+                let query = PeerQuery::RequestedPackages(keys);
                 let responses = self.site.query_peers::<Vec<ShortKey>>(&peers, &query, PEER_QUERY_TIMEOUT).await;
                 let requested: HashSet<ShortKey> = responses.into_iter().flat_map(|(_, keys)| keys).collect();
                 self.usage.lock().record_requests(|key| requested.contains(key));

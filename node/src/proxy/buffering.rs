@@ -33,7 +33,8 @@ impl Proxy {
     /// Returns `Cause::Limit` if the content is longer than `max` bytes. Returns `Corrupt` if the cached object is
     /// damaged; the object is then removed, so that a second attempt downloads it again.
     pub(crate) async fn read_whole_body(&self, content: &mut ResponseContent, max: u64) -> Result<Vec<Bytes>, Fault> {
-        let (mut chunks, mut at) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut at = 0;
         loop {
             let chunk = match content {
                 ResponseContent::Text(text) => (at < text.len() as u64).then(|| text.clone()),
@@ -92,7 +93,8 @@ impl Proxy {
         download: &Arc<Download>,
         max: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let (request, expected) = (request.as_unconditional_get(), &needed.expected);
+        let request = request.as_unconditional_get();
+        let expected = &needed.expected;
         let response = after_revalidation(needed, download.facts(), UpstreamResult::Unconfirmed).and_then(|permit| {
             self.respond_from_running_download(&request, expected, download, permit, Outcome::Stale)
         });

@@ -71,7 +71,8 @@ impl Proxy {
             return None;
         }
         let blob = self.components().store.open_blob(&entry).await.ok()?;
-        let (stored, outcome) = (StoredContent { entry, blob }, Outcome::RefreshUnmodified);
+        let stored = StoredContent { entry, blob };
+        let outcome = Outcome::RefreshUnmodified;
         self.respond_after_revalidation(request, needed, stored, UpstreamResult::Confirmed, outcome)
     }
 
@@ -79,7 +80,8 @@ impl Proxy {
     /// digest.
     pub(super) fn compute_digest_after_download(&self, url: &Url, by_path: &ExpectedContent) {
         let Some(algorithm) = by_path.digest().map(Digest::algorithm) else { return };
-        let (proxy, key) = (self.clone(), url.key_hash());
+        let proxy = self.clone();
+        let key = url.key_hash();
         tasks::spawn("compute a package's digest", async move {
             if let Some(download) = proxy.components().downloads.find_joinable(&key) {
                 download.wait_for_completion().await;

@@ -211,8 +211,10 @@ impl Proxy {
             return Ok(response);
         }
         let mut fetch = self.fetch_past_damaged_copies(request, needed);
-        let (key, delayed_updates) = (fetch.key, &self.components().delayed_updates);
-        let (address, started_at) = (request.client.map(ClientConnection::address), self.components().clock.now());
+        let key = fetch.key;
+        let delayed_updates = &self.components().delayed_updates;
+        let address = request.client.map(ClientConnection::address);
+        let started_at = self.components().clock.now();
         fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
         if let Some(StoredContent { entry, .. }) = &cached {
             fetch.cached = Some(entry.clone());
@@ -273,7 +275,8 @@ impl Proxy {
 
     /// Returns the running download for the request's digest or URL, if any.
     async fn running_download(&self, request: &ClientRequest, needed: &Requirement) -> Option<Arc<Download>> {
-        let (key, url_key) = (needed.expected.cache_lookup_key(&request.key), request.key.key_hash());
+        let key = needed.expected.cache_lookup_key(&request.key);
+        let url_key = request.key.key_hash();
         let download = self.components().downloads.join_or_wait_for_commit(&key).await;
         match download.filter(|download| download.admits(request.as_reader(&needed.expected))) {
             None if key != url_key => self.components().downloads.join_or_wait_for_commit(&url_key).await,

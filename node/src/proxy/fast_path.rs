@@ -218,7 +218,8 @@ impl Proxy {
         if self.snapshots.is_top_level_confirmed(entry.top_level?, client, now) {
             return None;
         }
-        let (snapshots, top_level) = (self.snapshots.clone(), entry.needed.listed.top_level.clone()?);
+        let snapshots = self.snapshots.clone();
+        let top_level = entry.needed.listed.top_level.clone()?;
         Some(Box::pin(async move {
             snapshots.confirm_top_level_metadata(&top_level, &entry.url, entry.class, Some(client)).await
         }))
@@ -260,7 +261,8 @@ impl Proxy {
         if needed.expected.digest().is_none() && !generations.unparsed_indexes_for_package(&request.key).is_empty() {
             return;
         }
-        let (expected, now) = (&needed.expected, self.components().clock.now());
+        let expected = &needed.expected;
+        let now = self.components().clock.now();
         let top_level = needed.listed.top_level.as_ref().filter(|_| expected.class == ContentClass::Package);
         // Count requests by the content's digest, whichever URL they use.
         let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
@@ -352,7 +354,8 @@ mod tests {
 
     #[test]
     fn only_plain_get_is_eligible_for_fast_path() {
-        let (uri, host) = ("http://example.org/a.deb", ("host", "example.org"));
+        let uri = "http://example.org/a.deb";
+        let host = ("host", "example.org");
         assert!(is_fast_path_eligible("GET", uri, &[host]));
         assert!(is_fast_path_eligible(
             "GET",

@@ -122,7 +122,8 @@ impl Proxy {
         let mut headers = hops::cdn_loop_headers(&request.headers);
         headers.extend(package_manager_user_agent(&request.headers));
         let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| request.headers.contains_key(name));
-        let (trusts_dates, requester) = (is_conditional || request.method == Method::HEAD, request.requester.clone());
+        let trusts_dates = is_conditional || request.method == Method::HEAD;
+        let requester = request.requester.clone();
         FetchRequest {
             headers,
             trusts_dates,
@@ -140,13 +141,15 @@ impl Proxy {
         let Some(location) = queue_redirect::location_for_dnf(&request) else {
             return Box::pin(self.respond(request, body));
         };
-        let (proxy, requester) = (self.clone(), request.requester.clone());
+        let proxy = self.clone();
+        let requester = request.requester.clone();
         let handling = Box::pin(async move { proxy.respond(request, body).await });
         Box::pin(queue_redirect::redirect_while_queued(location, move || requester.is_held_back(), handling))
     }
 
     async fn respond(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {
-        let (url, has_credentials) = (request.url.clone(), privacy::has_credentials(&request.headers));
+        let url = request.url.clone();
+        let has_credentials = privacy::has_credentials(&request.headers);
         let is_ostree_client = request.headers.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
         let handling = async {
             self.route_by_content_class(request, body)
@@ -204,7 +207,8 @@ impl Proxy {
         request: &ClientRequest,
         classification: &UrlClassification,
     ) -> Result<ProxyResponse, Fault> {
-        let (snapshots, url) = (&self.snapshots, &request.key);
+        let snapshots = &self.snapshots;
+        let url = &request.key;
         let directives = RequestDirectives::from_headers(&request.headers);
         let needed = snapshots.prepare_requirement(url, &request.url, classification, request.client, directives).await;
         let mut failed_attempt = None;
@@ -257,7 +261,8 @@ impl Proxy {
         request: &ClientRequest,
         needed: &Requirement,
     ) -> Result<ProxyResponse, Fault> {
-        let (site, key) = (&self.components().site, needed.expected.cache_lookup_key(&request.key));
+        let site = &self.components().site;
+        let key = needed.expected.cache_lookup_key(&request.key);
         // The object is counted first, because its count decides whether a peer's copy is cached here too.
         site.count_client_request(&ObjectRequestCounter::new(&key, None));
         let response = self.respond_from_copy_or_upstream(request, needed).await?;

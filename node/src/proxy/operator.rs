@@ -76,7 +76,8 @@ impl Proxy {
         if let Some(copy) = self.components().find_usable_copy(key, &needed).await {
             return copy.permit.is_some();
         }
-        let (downloads, site) = (&self.components().downloads, &self.components().site);
+        let downloads = &self.components().downloads;
+        let site = &self.components().site;
         let fetch =
             self.components().new_fetch_for(self.components().options.repos.resolve(key), needed, FetchPurpose::Client);
         let is_elsewhere =
@@ -91,7 +92,9 @@ impl Proxy {
     /// Fails if the URL is too long, or if this node's cache cannot be updated.
     pub async fn purge(&self, url: &Url, is_prefix: bool) -> Result<PurgeSummary, Fault> {
         let site = &self.components().site;
-        let (mut summary, mut peers_with_objects, mut silent) = (PurgeSummary::default(), 0, BTreeSet::new());
+        let mut summary = PurgeSummary::default();
+        let mut peers_with_objects = 0;
+        let mut silent = BTreeSet::new();
         for target in self.purge_targets(url, is_prefix).await? {
             summary.here += self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
             let result = site.purge_on_peers(target, message::PurgeCause::Purged).await;

@@ -17,7 +17,8 @@ impl Proxy {
         let (FetchOutcome::Downloading(download), Some(client)) = (outcome, request.client) else { return };
         let generations = &self.components().options.generations;
         let Some(claimed) = generations.digest_claimed_to_client(&request.key, client.address()) else { return };
-        let (store, download) = (self.components().store.clone(), download.clone());
+        let store = self.components().store.clone();
+        let download = download.clone();
         tasks::spawn("check a package against its index page", async move {
             let Some(entry) = download.wait_until_stored().await else { return };
             if store.digest_of(&entry, claimed.algorithm()).await.is_ok_and(|actual| actual != claimed) {

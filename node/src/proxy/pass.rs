@@ -51,7 +51,8 @@ impl Proxy {
         if let Some(response) = response_if_not_forwardable(&client_request) {
             return Ok(response);
         }
-        let (requester, mut headers) = (client_request.requester.clone(), client_request.headers);
+        let requester = client_request.requester.clone();
+        let mut headers = client_request.headers;
         // Remove `X-HTTP-Method-Override`, which would change the method without caches or filters noticing.
         headers.remove("x-http-method-override");
         if client_request.method == Method::OPTIONS
@@ -128,7 +129,9 @@ impl Proxy {
                 ));
             }
         }
-        let (headers, from, length) = (response.headers.clone(), response.via.to_string(), response.body.length());
+        let headers = response.headers.clone();
+        let from = response.via.to_string();
+        let length = response.body.length();
         let reader = Box::new(self.fetcher.stream_response_uncached(&self.fetch_for(request, needed), response)?);
         let content = ResponseContent::Streamed(UncachedStream(reader), RemainingBodySegments::whole(length));
         Ok(self.build_forwarded_response(status, headers, from, content))

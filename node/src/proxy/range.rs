@@ -215,7 +215,8 @@ mod tests {
     fn multipart_body_has_exact_format_and_length() {
         let content: Vec<u8> = (0..1000).map(|i| b'0' + (i % 10) as u8).collect();
         let (content_type, mut parts) = multipart_body(&[0..2, 5..6], 1000, Some("x/y"), b"seed").unwrap();
-        let (length, boundary) = (parts.remaining_bytes(), content_type.split('=').nth(1).unwrap().to_owned());
+        let length = parts.remaining_bytes();
+        let boundary = content_type.split('=').nth(1).unwrap().to_owned();
         assert!(boundary.bytes().all(|b| b.is_ascii_alphanumeric()));
         let mut body = Vec::new();
         loop {

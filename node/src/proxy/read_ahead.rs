@@ -154,7 +154,8 @@ mod tests {
         let acquire = |name: usize| slots.acquire(name.to_string()).boxed();
         let mut taken: Vec<_> = (0..READ_AHEAD_FILES_MAX).map(|name| acquire(name).now_or_never().unwrap()).collect();
         assert!(acquire(0).now_or_never().is_some());
-        let (mut first, mut second) = (acquire(100), acquire(101));
+        let mut first = acquire(100);
+        let mut second = acquire(101);
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
         taken.pop();
         assert!(second.as_mut().now_or_never().is_none());

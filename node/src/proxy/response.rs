@@ -103,7 +103,8 @@ impl ProxyResponse {
     /// Creates the error response for a failed request. `subject` is the requested resource and `name` is this node's
     /// name.
     pub fn from_fault(fault: &Fault, subject: &str, name: &str) -> Self {
-        let (status, subject) = (fault.http_status(), redact_login(subject));
+        let status = fault.http_status();
+        let subject = redact_login(subject);
         let title = fault.error_page_title().or(status.canonical_reason()).unwrap_or("Error");
         let outcome = if status == StatusCode::FORBIDDEN { Outcome::Denied } else { Outcome::Error };
         let mut response =

@@ -234,7 +234,9 @@ impl Proxy {
         request: ClientRequest,
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
-        let (method, url, key) = (request.method.clone(), request.url.clone(), request.key.clone());
+        let method = request.method.clone();
+        let url = request.url.clone();
+        let key = request.key.clone();
         let response = self.pass_through(request, body).await?;
         let mut invalidated =
             rules::invalidated_urls(&method, &url, response.status, &response.headers, resolve_reference);
@@ -263,8 +265,8 @@ impl Proxy {
         let shared = rules::shareable_request_headers(&headers);
         let sources = shared.iter().map(|_| request.url.clone()).collect();
         let resolved = ResolvedUrl { key: request.key.clone(), sources };
-        let (expected, directives) =
-            (classify_url(&request.key).expected_content(), RequestDirectives::from_headers(&request.headers));
+        let expected = classify_url(&request.key).expected_content();
+        let directives = RequestDirectives::from_headers(&request.headers);
         let needed = self.components().requirement_for(&request.key, expected, directives);
         FetchRequest {
             caching: CachingPolicy::Rfc9111(Rfc9111FetchState::default()),
@@ -308,7 +310,8 @@ mod tests {
     async fn entry_revalidated_since_lookup_is_not_fetched_again() {
         let lab = ProxyWithUpstream::new().await;
         lab.put_upstream_file("/page", 1);
-        let (proxy, request) = (&lab.proxy, lab.client_request("/page", HeaderMap::new()));
+        let proxy = &lab.proxy;
+        let request = lab.client_request("/page", HeaderMap::new());
         assert_eq!(proxy.serve_non_repository_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
         proxy.components().downloads.wait_for_running_downloads().await;
         let mut fetch = proxy.non_repository_fetch_for(&request);

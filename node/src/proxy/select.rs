@@ -168,7 +168,8 @@ impl Proxy {
     ) -> ProxyResponse {
         let outcome = if permit.is_stale() { Outcome::Stale } else { Outcome::PeerHit };
         let peer = self.components().site.node_display_name(peer);
-        let (head, is_cached) = (&offer.head, offer.provenance.is_cached_copy());
+        let head = &offer.head;
+        let is_cached = offer.provenance.is_cached_copy();
         let cache_status = self.components().hops.cache_status_via_peer(&peer, is_cached, outcome, false);
         let headers = response_headers_from_cached(
             head,

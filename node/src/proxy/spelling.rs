@@ -32,7 +32,8 @@ pub fn canonical_spelling(url: &str) -> String {
 
 /// Returns `url`, followed by the other spellings under which common clients request the same file.
 pub fn common_spellings(url: &Url) -> Vec<Url> {
-    let (path, query) = (canonical_spelling(url.path()), &url.path_and_query()[url.path().len()..]);
+    let path = canonical_spelling(url.path());
+    let query = &url.path_and_query()[url.path().len()..];
     let mut spellings = vec![url.clone()];
     for characters in std::iter::once("").chain(ENCODED_BY_CLIENTS) {
         let upper_case = percent_encode(&path, characters);

@@ -251,7 +251,8 @@ mod tests {
     fn bare_path_from_another_proxy_is_resolved_with_host_header() {
         let by_proxy = |host: &'static str, path: &'static str| {
             let headers = [(HOST, HeaderValue::from_static(host)), (VIA, HeaderValue::from_static("1.1 squid"))];
-            let (headers, local) = (headers.into_iter().collect(), "192.0.2.1:3142".parse().ok());
+            let headers = headers.into_iter().collect();
+            let local = "192.0.2.1:3142".parse().ok();
             parse_target(&Method::GET, &Uri::from_static(path), &headers, |n| n == "fedora", |n| n == "lab1", local)
                 .ok()
         };

@@ -39,7 +39,8 @@ impl ProxyWithUpstream {
         let proxy = Proxy::new(components_caching_in(&dir, &clock));
         let files = Arc::<Mutex<BTreeMap<String, (u8, String)>>>::default();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (host, served_files) = (server.local_addr().unwrap().to_string(), files.clone());
+        let host = server.local_addr().unwrap().to_string();
+        let served_files = files.clone();
         tasks::spawn("server", async move {
             while let Ok((mut stream, _)) = server.accept().await {
                 let mut request = vec![0; 4096];
@@ -51,7 +52,8 @@ impl ProxyWithUpstream {
                         "503 Busy\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".to_owned()
                     }
                     Some((day, body)) => {
-                        let (date, length) = (http_date(day), body.len());
+                        let date = http_date(day);
+                        let length = body.len();
                         format!(
                             "200 OK\r\nLast-Modified: {date} GMT\r\nCache-Control: max-age=600\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
                         )
@@ -83,7 +85,8 @@ impl ProxyWithUpstream {
 
     pub(super) fn client_request(&self, path: &str, headers: HeaderMap) -> ClientRequest {
         let url = Url::parse(&format!("http://{}{path}", self.host)).unwrap();
-        let (key, sources) = (cache_key_url(&url), vec![url.clone()]);
+        let key = cache_key_url(&url);
+        let sources = vec![url.clone()];
         ClientRequest {
             method: Method::GET,
             key,

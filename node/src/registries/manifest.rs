@@ -36,7 +36,8 @@ async fn read_and_verify_manifest(
     let bytes = proxy.buffer_body(&mut response, RegistryPath::MANIFEST_BYTES_MAX).await?;
     let got = digest_of(digest.algorithm(), &bytes);
     if got.as_ref() != Some(digest) {
-        let (host, expected) = (request.url.host().into(), digest.to_string().into());
+        let host = request.url.host().into();
+        let expected = digest.to_string().into();
         let got = got.map(|got| got.to_string()).unwrap_or_default().into();
         return Err(Fault::new(Cause::WrongDigest { host, expected, got }));
     }

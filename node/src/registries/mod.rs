@@ -48,10 +48,8 @@ pub async fn handle_registry_request(proxy: &Proxy, request: ClientRequest) -> P
     }
     let url = request.url.clone();
     let registry_path = RegistryPath::parse(url.path());
-    let (kind, digest) = (
-        registry_path.map_or(ResourceKind::List, |registry_path| registry_path.kind),
-        registry_path.and_then(|it| it.digest()),
-    );
+    let kind = registry_path.map_or(ResourceKind::List, |registry_path| registry_path.kind);
+    let digest = registry_path.and_then(|it| it.digest());
     if kind == ResourceKind::Manifest {
         sync_backoff_with_peers(proxy, &url);
     }
@@ -84,9 +82,11 @@ fn rate_limited_response(url: &Url, response: &ProxyResponse) -> ProxyResponse {
 /// Exchanges with the other nodes how long manifest requests to this registry are paused after a 429; the longer pause
 /// wins. All nodes share one public IP address, and therefore one rate limit.
 fn sync_backoff_with_peers(proxy: &Proxy, url: &Url) {
-    let (upstreams, site, registry) = (&proxy.components().upstreams, &proxy.components().site, registry_key(url));
-    let (local_pause, site_pause) =
-        (upstreams.remaining_rate_limit_pause(url), site.remaining_upstream_backoff(&registry));
+    let upstreams = &proxy.components().upstreams;
+    let site = &proxy.components().site;
+    let registry = registry_key(url);
+    let local_pause = upstreams.remaining_rate_limit_pause(url);
+    let site_pause = site.remaining_upstream_backoff(&registry);
     match local_pause.cmp(&site_pause) {
         Ordering::Less => upstreams.pause_manifest_requests(url, site_pause),
         Ordering::Greater => site.back_off_from_upstream(&registry, local_pause),

@@ -362,7 +362,8 @@ impl resolve::PackageSet for CatalogueSet<'_> {
 
 /// Uses binary search to find the first index below `count` for which `is_before` is false.
 fn partition_point(count: usize, is_before: impl Fn(usize) -> bool) -> usize {
-    let (mut low, mut high) = (0, count);
+    let mut low = 0;
+    let mut high = count;
     while low < high {
         let middle = low + (high - low) / 2;
         if is_before(middle) { low = middle + 1 } else { high = middle }

@@ -85,7 +85,8 @@ impl KnownRepository {
             (None, Some(base)) => base.clone(),
             (None, None) => return Err(crate::content::BadUrl::Host),
         };
-        let (name, keyring) = (Some(name.to_owned()), repo.keyring.clone());
+        let name = Some(name.to_owned());
+        let keyring = repo.keyring.clone();
         let mirrors = MirrorListState { bases, ..MirrorListState::default() };
         let aliases =
             repo.aliases.iter().map(|alias| parse(alias).map(|url| url.as_str().trim_end_matches('/').to_owned()));
@@ -329,7 +330,8 @@ impl KnownRepositories {
         }
         let configured = || self.find_configured_for_url(url).and_then(|(_, repo, path)| repo.resolve_path(path).ok());
         let listed = || {
-            let (listed, text) = (self.lock_client_mirror_lists(), url.as_str());
+            let listed = self.lock_client_mirror_lists();
+            let text = url.as_str();
             let mut dirs = text.rmatch_indices('/').filter(|_| !listed.is_empty());
             dirs.find_map(|(at, _)| listed.get(&text[..at])?.resolve_path(&text[at..]).ok())
         };
@@ -426,7 +428,8 @@ mod tests {
         fedora.record_mirror_list_error(Fault::internal("it rained"));
         assert!(label(repos.resolve_path("fedora", "/a").unwrap_err()).1.ends_with("it rained"));
 
-        let (one, two) = (url("http://one.example.org/f"), url("https://two.example.org/"));
+        let one = url("http://one.example.org/f");
+        let two = url("https://two.example.org/");
         fedora.set_mirror_list(mirror_list(&[&one, &two]));
         let first = repos.resolve_path("fedora", "/a?b").unwrap();
         assert_eq!(first.sources, [url("http://one.example.org/f/a?b"), url("https://two.example.org/a?b")]);
@@ -449,7 +452,8 @@ mod tests {
     #[test]
     fn client_mirror_list_does_not_affect_direct_mirror_urls() {
         let repos = KnownRepositories::default();
-        let (lab, mirror) = (url("https://lists.example.org/metalink?repo=lab"), url("http://one.example.org/lab"));
+        let lab = url("https://lists.example.org/metalink?repo=lab");
+        let mirror = url("http://one.example.org/lab");
         let repo = repos.find_or_register_mirror_list(&lab, Timestamp(1)).unwrap();
         assert!(repo.resolve_path("/a").unwrap_err().to_string().contains(lab.as_str()));
         repo.set_mirror_list(mirror_list(&[&mirror]));

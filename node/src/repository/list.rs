@@ -36,7 +36,8 @@ fn read_with_size_limit(
     mut on_package: impl FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, bytes_max)?);
-    let (mut remaining, mut text_bytes) = (PACKAGES_PER_INDEX_MAX, 0);
+    let mut remaining = PACKAGES_PER_INDEX_MAX;
+    let mut text_bytes = 0;
     metadata_format.read_packages(&mut input, &mut |package: Package| {
         remaining = remaining.checked_sub(1).ok_or_else(|| {
             invalid_data_error(format!("the package index exceeds the limit of {PACKAGES_PER_INDEX_MAX} packages"))

@@ -95,7 +95,8 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
 fn parse_repomd_versions(text: &str) -> Option<RepomdVersions> {
     let mut reader = Reader::from_str(text);
     let mut repomd = RepomdVersions::default();
-    let (mut is_in_repomd, mut is_in_alternate) = (false, false);
+    let mut is_in_repomd = false;
+    let mut is_in_alternate = false;
     // Holds the name, `type` attribute and text of the element that is being read.
     let mut open_element: Option<(String, Option<String>, String)> = None;
     loop {

@@ -36,7 +36,8 @@ pub fn apply_patches(
         index = Box::new(BufReader::new(PatchedReader::new(index, &text.into())?));
     }
     let algorithm = expected.digest.algorithm();
-    let (mut hasher, mut encoder) = (DigestHasher::new(algorithm), zstd::Encoder::new(output, COMPRESSION_LEVEL)?);
+    let mut hasher = DigestHasher::new(algorithm);
+    let mut encoder = zstd::Encoder::new(output, COMPRESSION_LEVEL)?;
     while let chunk @ [_, ..] = index.fill_buf()? {
         let length = chunk.len();
         hasher.update(chunk);

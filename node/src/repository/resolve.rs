@@ -192,7 +192,8 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
 
     /// Returns whether an already selected package satisfies `dependency`.
     fn is_satisfied_by_selection(&mut self, dependency: &Dependency<'_>) -> bool {
-        let (index, metadata_format) = (self.index, self.metadata_format);
+        let index = self.index;
+        let metadata_format = self.metadata_format;
         dependency.any_of.iter().any(|relation| {
             index.positions_for(relation.name).any(|index| {
                 self.selected.contains(&index)

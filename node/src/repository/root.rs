@@ -260,7 +260,8 @@ mod tests {
             let data = data("primary", &format!("repodata/{name}-primary.xml")) + &data("other", "repodata/other.xml");
             parse_top_level_metadata(RPM_METADATA_KIND, format!("<repomd>{data}</repomd>").as_bytes()).unwrap()
         };
-        let (old, new) = (repomd("1"), repomd("2"));
+        let old = repomd("1");
+        let new = repomd("2");
         assert_eq!(new.path_of_replacement_file(&old, "repodata/1-primary.xml"), Some("repodata/2-primary.xml"));
         assert_eq!(new.path_of_replacement_file(&old, "repodata/other.xml"), Some("repodata/other.xml"));
         assert_eq!(new.path_of_replacement_file(&old, "repodata/none.xml"), None);
@@ -268,7 +269,8 @@ mod tests {
             parse_top_level_metadata(DEB_METADATA_KIND, format!("SHA256:\n {SAMPLE_SHA256_HEX} 5 {path}\n").as_bytes())
                 .unwrap()
         };
-        let (old, new) = (release("a/Packages"), release("a/Packages"));
+        let old = release("a/Packages");
+        let new = release("a/Packages");
         assert_eq!(new.path_of_replacement_file(&old, "a/Packages"), Some("a/Packages"));
         assert_eq!(release("b/Packages").path_of_replacement_file(&old, "a/Packages"), None);
     }
@@ -298,7 +300,8 @@ mod tests {
 
     #[test]
     fn release_ignores_self_reference_and_links_alternative_digests() {
-        let (md5, sha512) = ("0".repeat(32), "b".repeat(128));
+        let md5 = "0".repeat(32);
+        let sha512 = "b".repeat(128);
         let text = format!(
             "MD5Sum:\n {md5} 0 Release\n {md5} 5 Packages.bz2\nSHA256:\n {SAMPLE_SHA256_HEX} 0 ./Release\n {SAMPLE_SHA256_HEX} 5 ./Packages.bz2\n\
              SHA512:\n {sha512} 5 Packages.bz2\n"

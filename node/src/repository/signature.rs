@@ -83,7 +83,8 @@ fn run_verifier(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(),
         create_memory_file(bytes).map_err(|error| format!("cannot allocate memory for the signature check: {error}"))
     };
     let keyrings = keyrings.iter().map(|keys| memory_file(keys)).collect::<Result<Vec<_>, _>>()?;
-    let (text, signature) = (memory_file(text)?, memory_file(signature)?);
+    let text = memory_file(text)?;
+    let signature = memory_file(signature)?;
     let path = |file: &OwnedFd| format!("/proc/self/fd/{}", file.as_raw_fd());
     for (program, options) in VERIFIER_PROGRAMS {
         let mut command = Command::new(program);

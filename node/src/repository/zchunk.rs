@@ -102,7 +102,8 @@ impl ZchunkHeader {
 fn read_lead(input: &mut impl Read) -> io::Result<(u64, u64)> {
     let mut magic = [0; MAGIC.len()];
     input.read_exact(&mut magic)?;
-    let (checksum_bytes, rest) = (checksum_length(read_varint(input)?)?, read_varint(input)?);
+    let checksum_bytes = checksum_length(read_varint(input)?)?;
+    let rest = read_varint(input)?;
     if magic != MAGIC || rest > HEADER_BYTES_MAX {
         return Err(invalid_zchunk_error("the header is invalid"));
     }
@@ -277,7 +278,8 @@ pub(super) mod tests {
     /// Builds a zchunk file from `pieces`. The first piece is the dictionary.
     pub(in crate::repository) fn build_zchunk_file(flags: u64, is_compressed: bool, pieces: &[&[u8]]) -> Vec<u8> {
         let mut compressor = zstd::bulk::Compressor::new(3).unwrap();
-        let (mut index, mut data) = ([encode_varint(3), encode_varint(pieces.len())].concat(), Vec::new());
+        let mut index = [encode_varint(3), encode_varint(pieces.len())].concat();
+        let mut data = Vec::new();
         for (i, piece) in pieces.iter().enumerate() {
             let compressed = match (piece.is_empty(), is_compressed) {
                 (true, _) => Vec::new(),

@@ -56,7 +56,8 @@ pub struct UnverifiedDownload<'a> {
 pub fn may_stream_unverified(download: UnverifiedDownload<'_>, requested: &Url, expected: &ExpectedContent) -> bool {
     let first_url = download.provenance.other_server().unwrap_or(download.url);
     let is_same_kind_of_file = || {
-        let (theirs, ours) = (classify_url(first_url), classify_url(requested));
+        let theirs = classify_url(first_url);
+        let ours = classify_url(requested);
         (theirs.family, theirs.class) == (ours.family, ours.class)
     };
     download.provenance.is_cached_copy()
@@ -112,14 +113,16 @@ mod tests {
     #[test]
     fn file_from_another_server_is_not_confirmed_by_its_length() {
         let headers = crate::rules::header_map(&[("date", "Mon, 02 Jan 2023 03:04:05 GMT")]);
-        let (head, own) = (CachedResponseHead { status: http::StatusCode::OK, headers }, url("http://a.example.org/p"));
+        let head = CachedResponseHead { status: http::StatusCode::OK, headers };
+        let own = url("http://a.example.org/p");
         assert!(server_sends_no_validators(&head_for_url(&head, &own, &own).headers));
         assert!(!server_sends_no_validators(&head_for_url(&head, &url("http://b.example.org/p"), &own).headers));
     }
 
     #[test]
     fn archive_is_shared_between_servers_only_if_the_digest_covers_its_exact_bytes() {
-        let (first, second) = (url("https://a.example.org/m.zip"), url("https://b.example.org/m.zip"));
+        let first = url("https://a.example.org/m.zip");
+        let second = url("https://b.example.org/m.zip");
         for (algorithm, is_shared) in
             [(Algorithm::Sha256, true), (Algorithm::GoModule, false), (Algorithm::OstreeFile, false)]
         {

@@ -79,7 +79,8 @@ impl FetchPlan {
             distrusts_peers,
             needs_own_uplink,
         } = conditions;
-        let (has_digest, is_package) = (expected.digest().is_some(), expected.class == ContentClass::Package);
+        let has_digest = expected.digest().is_some();
+        let is_package = expected.class == ContentClass::Package;
         let is_shared_within_site = expected.class.is_repository_content();
         // A peer cannot forge content that has a collision-resistant digest from upstream or from the client.
         let is_verifiable = !is_top_level

@@ -79,7 +79,8 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     if !cross_server::may_stream_unverified(download.unverified, reader.url, reader.expected) {
         return None;
     }
-    let (provenance, total) = (download.unverified.provenance, download.trusted_total);
+    let provenance = download.unverified.provenance;
+    let total = download.trusted_total;
     let head = cross_server::head_for_url(download.head, download.unverified.url, reader.url);
     // Only a digest shows that the client's own server has the same content.
     let own_url = reader.sources.first().filter(|_| download.has_exact_digest);
@@ -135,7 +136,8 @@ mod tests {
             let checksum = ExpectedChecksum { digest: Digest::new(Algorithm::Sha256, &[1; 32]).unwrap(), size: None };
             ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Exact(checksum, origin) }
         });
-        let (no_condition, old_version) = (HeaderMap::new(), header_map(&[("if-range", "\"old\"")]));
+        let no_condition = HeaderMap::new();
+        let old_version = header_map(&[("if-range", "\"old\"")]);
         let apt = ReaderDescription { url: &own[0], sources: &own, expected: &listed, range_request: None };
         let by_digest = ReaderDescription { expected: &claimed, ..apt };
         let ranges = ReaderDescription { range_request: Some(&no_condition), ..apt };

@@ -333,7 +333,8 @@ mod tests {
     #[test]
     fn resuming_without_comparing_needs_a_digest_or_the_same_servers_validator() {
         let digest = Digest::from_hex_by_length(&"0".repeat(64)).unwrap();
-        let (bare, tagged) = (HeaderMap::new(), HeaderMap::from_iter([(ETAG, "\"a\"".parse().unwrap())]));
+        let bare = HeaderMap::new();
+        let tagged = HeaderMap::from_iter([(ETAG, "\"a\"".parse().unwrap())]);
         let at_same_and_other = |headers, digest, offset| {
             [true, false]
                 .map(|same| can_resume_without_comparing(FileVersion { headers, total: Some(9), digest }, offset, same))

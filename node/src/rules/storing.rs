@@ -86,7 +86,8 @@ pub(super) fn refuse_caching_if(refused: bool, reason: NotCachedReason) -> Resul
 /// `Cookie`, the response must have `public` or an explicit lifetime, because heuristic freshness does not take cookies
 /// into account.
 pub fn is_response_shareable_with_request(request: &HeaderMap, headers: &HeaderMap) -> bool {
-    let (has_authorization, has_cookie) = (request.contains_key(AUTHORIZATION), request.contains_key(COOKIE));
+    let has_authorization = request.contains_key(AUTHORIZATION);
+    let has_cookie = request.contains_key(COOKIE);
     if !has_authorization && !has_cookie {
         return true;
     }

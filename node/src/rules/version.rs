@@ -144,7 +144,8 @@ pub fn etags_match_strongly(a: &[u8], b: &[u8]) -> bool {
 /// Compares entity tags weakly, ignoring any `W/` prefix (RFC 9110 8.8.3.2).
 pub fn etags_match_weakly(a: &[u8], b: &[u8]) -> bool {
     let opaque = |tag: &'_ [u8]| tag.strip_prefix(b"W/").unwrap_or(tag).to_vec();
-    let (a, b) = (opaque(a), opaque(b));
+    let a = opaque(a);
+    let b = opaque(b);
     a == b && is_quoted_etag(&a)
 }
 
@@ -182,7 +183,8 @@ mod tests {
     ) -> VersionOrder {
         let length =
             theirs.iter().find(|(name, _)| *name == "content-length").map(|(_, length)| length.parse().unwrap());
-        let (ours, theirs) = (header_map(ours), header_map(theirs));
+        let ours = header_map(ours);
+        let theirs = header_map(theirs);
         let version = |headers, total| FileVersion { headers, total, digest: None };
         version(&ours, Some(10)).compare(version(&theirs, length), same_server)
     }
@@ -193,8 +195,10 @@ mod tests {
         let b = ("etag", "\"b\"");
         let monday = ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT");
         let tuesday = ("last-modified", "Tue, 03 Jan 2023 03:04:05 GMT");
-        let (short, long) = (("content-length", "10"), ("content-length", "11"));
-        let (weak, other_weak) = (("etag", "W/\"a\""), ("etag", "W/\"b\""));
+        let short = ("content-length", "10");
+        let long = ("content-length", "11");
+        let weak = ("etag", "W/\"a\"");
+        let other_weak = ("etag", "W/\"b\"");
         for (ours, theirs, version) in [
             (vec![weak], vec![weak], VersionOrder::Same),
             (vec![weak, monday], vec![weak, monday, short], VersionOrder::Same),

@@ -55,7 +55,8 @@ impl FileSearch {
         let query = validate_query(query)?;
         let _turn = self.wait_for_turn(audience).await?;
         let site = &self.components().site;
-        let (members, peer_query) = (site.status().members, PeerQuery::MatchingFiles(query.clone()));
+        let members = site.status().members;
+        let peer_query = PeerQuery::MatchingFiles(query.clone());
         let (own, others) = tokio::join!(
             self.scan_cache_index(query.clone()),
             site.query_peers::<NodeSearchResult>(&members, &peer_query, PEER_INDEX_SCAN_TIMEOUT)
@@ -87,10 +88,12 @@ impl FileSearch {
         if let Some((.., matches)) = recent.iter().find(|(cached_query, ..)| *cached_query == query) {
             return Ok(matches.clone());
         }
-        let (store, site) = (self.components().store.clone(), self.components().site.clone());
+        let store = self.components().store.clone();
+        let site = self.components().site.clone();
         run_exclusive_scan("list the cached files", recent, move |recent, requester| {
             let copies_of = |key: &KeyHash| 1 + site.copies_on_other_nodes(key) as u64;
-            let (pattern, mut collector) = (SearchPattern::new(&query.pattern), TopNFilesCollector::new(&query));
+            let pattern = SearchPattern::new(&query.pattern);
+            let mut collector = TopNFilesCollector::new(&query);
             let add_entry = |entry: EntrySummary<'_>| {
                 // List only packages and repository metadata, because other cached URLs would reveal what people
                 // browse.

@@ -37,7 +37,8 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_scan_holds_the_lock_until_it_has_noticed() {
-        let (lock, (resume, paused)) = (Arc::new(Mutex::new(None)), std::sync::mpsc::channel::<()>());
+        let lock = Arc::new(Mutex::new(None));
+        let (resume, paused) = std::sync::mpsc::channel::<()>();
         let scan = run_exclusive_scan("test", lock.clone().lock_owned().await, move |has_left, requester| {
             let _ = paused.recv();
             *has_left = Some(requester.has_left());

@@ -53,7 +53,8 @@ impl FileSearch {
     }
 
     async fn url_points_at_site_node(&self, url: &Url) -> bool {
-        let (listen, port) = (self.listen, url.port());
+        let listen = self.listen;
+        let port = url.port();
         let peer_addresses: Vec<_> =
             self.components().site.nodes_for_mirror_list(0).into_iter().filter_map(|(_, address)| address).collect();
         // If no node of the site listens on the URL's port, the URL cannot point at a node, so its host name need not

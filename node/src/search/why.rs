@@ -82,7 +82,8 @@ impl FileSearch {
     /// Queries all peers for their logged requests and events for the files that match `name`. Each result is paired
     /// with the peer's name.
     async fn peer_file_histories(&self, name: &str, audience: Audience) -> Vec<(String, Vec<FileRequestHistory>)> {
-        let (site, query) = (&self.components().site, PeerQuery::FileHistory(name.into(), audience));
+        let site = &self.components().site;
+        let query = PeerQuery::FileHistory(name.into(), audience);
         let members = site.status().members;
         let histories = site.query_peers(&members, &query, FILE_HISTORY_QUERY_TIMEOUT).await;
         let name_of = |node| members.iter().find(|member| member.node == node).map(member_name);
@@ -100,7 +101,8 @@ impl FileSearch {
             true => SearchTarget::Url(self.upstream_url_from_user_input(name).await?),
             false => SearchTarget::Name(SearchPattern::new(name)),
         };
-        let (proxy, lock) = (self.proxy.clone(), self.why_scan.clone().lock_owned().await);
+        let proxy = self.proxy.clone();
+        let lock = self.why_scan.clone().lock_owned().await;
         run_exclusive_scan("search the request history", lock, move |(), requester| {
             let mut histories = LocalSearch { components: proxy.components(), audience, requester }.run(&target);
             sort_histories(&mut histories);

@@ -36,7 +36,8 @@ impl NamedFile {
     }
 
     fn describe(&self, components: &SharedComponents, client: Option<IpAddr>, method: &Method) -> AccessRequest {
-        let (options, key) = (&components.options, &self.resolved.key);
+        let options = &components.options;
+        let key = &self.resolved.key;
         let file = self.resolved.sources.first().unwrap_or(key);
         // A repository's metadata can list packages outside its directory. No other file there belongs to it.
         let has_configured_prefix = options.repos.configured_name_for_url(file).is_some();

@@ -134,7 +134,9 @@ impl ClientService {
             };
             match accepted {
                 Ok((stream, peer)) => {
-                    let (service, limiter, stop) = (self.clone(), limiter.clone(), stop.clone());
+                    let service = self.clone();
+                    let limiter = limiter.clone();
+                    let stop = stop.clone();
                     tasks::spawn("client", async move {
                         let Some(_quota) = service.client_quota.try_acquire(peer.ip().to_canonical()) else {
                             let reason = format!(
@@ -173,14 +175,16 @@ impl ClientService {
         let _ = socket.set_tcp_user_timeout(Some(CLIENT_WRITE_TIMEOUT));
         // TCP keepalive also detects a CONNECT tunnel whose client has disappeared.
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(CLIENT_WRITE_TIMEOUT));
-        let (local, destination) = (stream.local_addr().ok(), net::original_destination(&stream));
+        let local = stream.local_addr().ok();
+        let destination = net::original_destination(&stream);
         let mut stream = SendfileStream::new(stream);
         let sendfile_queue = stream.files_queued_for_sendfile();
         let address = peer.ip().to_canonical();
         let client = ClientConnectionState::new(self, address, local, destination, sendfile_queue);
         let stop_signal = stop.clone();
         let mut stopped = std::pin::pin!(coop::unconstrained(wait_for_shutdown_signal(&mut stop)));
-        let (mut is_waker_registered, mut is_stopping) = (false, false);
+        let mut is_waker_registered = false;
+        let mut is_stopping = false;
         // Poll the shutdown signal once to register the waker, and afterwards only when the signal has changed. Polling
         // the signal on every wake-up measurably slows down cache hits.
         let mut poll_should_stop = |cx: &mut Context<'_>| {
@@ -215,7 +219,8 @@ impl ClientService {
             .serve_connection(TokioIo::new(peeking_stream.clone()), service)
             .with_upgrades();
         let mut connection = std::pin::pin!(connection);
-        let (mut is_shutdown_started, mut grace_period) = (false, None);
+        let mut is_shutdown_started = false;
+        let mut grace_period = None;
         let result = future::poll_fn(|cx| {
             if !is_shutdown_started && poll_should_stop(cx) {
                 is_shutdown_started = true;
@@ -252,7 +257,8 @@ impl ClientConnectionState {
         sendfile_queue: SendfileQueue,
     ) -> Arc<Self> {
         let permitted = service.clients.permits(address);
-        let (connection, is_active) = (ClientConnection::for_new_connection(address), AtomicBool::new(false));
+        let connection = ClientConnection::for_new_connection(address);
+        let is_active = AtomicBool::new(false);
         let order = RequestOrder::default();
         Arc::new(Self { service, address, connection, local, destination, permitted, sendfile_queue, is_active, order })
     }
@@ -295,8 +301,8 @@ impl ClientConnectionState {
             *request.uri_mut() = uri;
             request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
         }
-        let (recorder, needs_keep_alive) =
-            (self.start_response_recorder(&request), response_needs_keep_alive_header(request.headers()));
+        let recorder = self.start_response_recorder(&request);
+        let needs_keep_alive = response_needs_keep_alive_header(request.headers());
         let (proxy_response, recorder) = self.build_response(request.map(Some), recorder).await;
         into_http_response(proxy_response, recorder, needs_keep_alive)
     }

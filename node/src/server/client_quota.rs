@@ -50,7 +50,9 @@ mod tests {
 
     #[test]
     fn client_at_its_limit_does_not_keep_others_out() {
-        let (quota, greedy, other) = (ClientQuota::default(), [192, 0, 2, 1].into(), [192, 0, 2, 2].into());
+        let quota = ClientQuota::default();
+        let greedy = [192, 0, 2, 1].into();
+        let other = [192, 0, 2, 2].into();
         let mut guards: Vec<_> = std::iter::from_fn(|| quota.try_acquire(greedy)).collect();
         assert_eq!(guards.len(), CONNECTIONS_PER_CLIENT_MAX);
         assert!(quota.try_acquire(other).is_some());

@@ -36,7 +36,8 @@ pub(super) struct ConnectionLimiter {
 
 impl ConnectionLimiter {
     pub(super) fn new(slots_max: usize) -> Self {
-        let (slots, waiting) = (Arc::new(Semaphore::new(slots_max)), Arc::new(Semaphore::new(WAITING_CONNECTIONS_MAX)));
+        let slots = Arc::new(Semaphore::new(slots_max));
+        let waiting = Arc::new(Semaphore::new(WAITING_CONNECTIONS_MAX));
         Self { slots, slots_max, waiting }
     }
 

@@ -33,7 +33,8 @@ pub(crate) async fn serve_detour(components: &SharedComponents, peer: NodeId, st
     let (stream, request) = stream.read_detour_request().await?;
     let server = HostPort { host: request.host.clone(), port: request.port };
     let root = Url::from_parts(request.purpose == DetourPurpose::Https, &server.to_string(), "/").ok()?;
-    let (upstreams, hops) = (&components.upstreams, components.hops.loop_detection_headers(&HeaderMap::new()));
+    let upstreams = &components.upstreams;
+    let hops = components.hops.loop_detection_headers(&HeaderMap::new());
     if !upstreams.has_own_route(root.host(), root.port()) {
         return None;
     }

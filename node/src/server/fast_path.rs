@@ -208,7 +208,8 @@ impl<'a> FastPathConnection<'a> {
                 None => FastPathRequestOutcome::NeedsHyper,
             };
         };
-        let (blob, len) = (&hit.hot.blob, hit.hot.entry.size);
+        let blob = &hit.hot.blob;
+        let len = hit.hot.entry.size;
         let Some(location) = Some(0..len)
             .filter(|_| len <= FAST_PATH_OBJECT_BYTES_MAX)
             .and_then(|range| blob.locate_verified_bytes(&range, now))
@@ -337,7 +338,9 @@ impl<'h, 'b> FastPathRequest<'h, 'b> {
             Status::Complete(len) => len,
             Status::Partial => return Some(Status::Partial),
         };
-        let (method, target, headers) = (request.method?, request.path?, &*request.headers);
+        let method = request.method?;
+        let target = request.path?;
+        let headers = &*request.headers;
         let line =
             RequestLineRef::from_parts(method, target, headers.iter().map(|header| (header.name, header.value)))?;
         let needs_keep_alive = needs_keep_alive_header(|name| find_header(headers, name.as_str()));

@@ -67,7 +67,8 @@ impl RequestPeekingState {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         let Some(pipeline) = &self.pipeline else { return Poll::Ready(Ok(())) };
-        let (mut joined, mut bytes) = (std::mem::take(&mut self.incomplete), &buf.filled()[before..]);
+        let mut joined = std::mem::take(&mut self.incomplete);
+        let mut bytes = &buf.filled()[before..];
         if !joined.is_empty() {
             joined.extend_from_slice(bytes);
             bytes = &joined;

@@ -58,7 +58,8 @@ pub struct TransferLimits {
 
 impl Default for TransferLimits {
     fn default() -> Self {
-        let (request, stall) = (Duration::from_secs(2), Duration::from_secs(30));
+        let request = Duration::from_secs(2);
+        let stall = Duration::from_secs(30);
         Self {
             transfers: 256,
             transfers_per_peer: 32,
@@ -251,8 +252,8 @@ impl PeerTransferService {
             stream.send(blob.block_hash_bytes()).await?;
         }
         for blocks in blocks_covering_ranges(&request.spans, entry.size) {
-            let (mut offset, end) =
-                (blocks.start * VERIFICATION_BLOCK_BYTES, (blocks.end * VERIFICATION_BLOCK_BYTES).min(entry.size));
+            let mut offset = blocks.start * VERIFICATION_BLOCK_BYTES;
+            let end = (blocks.end * VERIFICATION_BLOCK_BYTES).min(entry.size);
             while offset < end {
                 let chunk = match blob.read_bytes(offset..end.min(offset + PEER_WRITE_BYTES_MAX)).await {
                     Ok(chunk) => chunk,

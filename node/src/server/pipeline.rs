@@ -157,8 +157,8 @@ impl RequestPipeline {
                 let requester = self.client.requester_for(&request);
                 requester.set_early(true);
                 request.extensions_mut().insert(requester);
-                let ((due_sender, due_receiver), (response_sender, response)) =
-                    (oneshot::channel(), oneshot::channel());
+                let (due_sender, due_receiver) = oneshot::channel();
+                let (response_sender, response) = oneshot::channel();
                 let (successor, started) = oneshot::channel();
                 let order = StartOrder { predecessor: queue.last_started.replace(started), successor };
                 let work =
@@ -190,7 +190,8 @@ impl RequestPipeline {
             return self.client.handle(request);
         };
         self.client.mark_request_received();
-        let (pipeline, request) = (self.clone(), request.map(drop));
+        let pipeline = self.clone();
+        let request = request.map(drop);
         Either::Right(Box::pin(async move {
             let (proxy_response, recorder) = pipeline.response_that_is_due(&request, *started).await;
             Ok(into_http_response(proxy_response, recorder, response_needs_keep_alive_header(request.headers())))
@@ -270,7 +271,8 @@ async fn handle_request_early(
         () = response_sender.closed() => return None,
         prepared = build_unrecorded_response(&client, request) => prepared,
     };
-    let (download, download_start) = (proxy_response.download(), Instant::now());
+    let download = proxy_response.download();
+    let download_start = Instant::now();
     let is_early = slot.is_some() && due_receiver.try_recv() == Err(oneshot::error::TryRecvError::Empty);
     if is_early && proxy_response.may_indicate_server_overload() {
         // Without a node, this request would not have competed with the client's earlier requests.

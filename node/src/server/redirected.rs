@@ -108,11 +108,14 @@ impl ClientService {
             return None;
         }
         let permit = HOST_PROBES.try_acquire().ok()?;
-        let (upstreams, hosts, clock) = (upstreams.clone(), self.hosts.clone(), self.clock.clone());
+        let upstreams = upstreams.clone();
+        let hosts = self.hosts.clone();
+        let clock = self.clock.clone();
         // Probe in a separate task, so that a late result is still cached for the next request.
         let probe = tasks::spawn("probe whether a host is a node", async move {
             let _permit = permit;
-            let (host, headers) = (probe_url.host().to_owned(), HeaderMap::new());
+            let host = probe_url.host().to_owned();
+            let headers = HeaderMap::new();
             let requester = upstreams.requester_for_node(&probe_url, &probe_url);
             let request = Request::new(Method::GET, probe_url, headers, requester);
             let is_node = is_node_health_response(upstreams.send(request).await.ok()?).await?;

@@ -50,7 +50,8 @@ impl ClientService {
         if let Some(path) = self.path_of_own_mirror_url(request.uri(), request.headers(), client).await {
             *request.uri_mut() = path;
         }
-        let (method, headers) = (request.method(), request.headers());
+        let method = request.method();
+        let headers = request.headers();
         let is_repo = |name: &str| self.repos.has_configured_repository(name);
         check_transfer_encoding(headers)?;
         if request.version() == Version::HTTP_11 && !headers.contains_key(HOST) {
@@ -434,9 +435,11 @@ impl ClientService {
         recorder.presence = Some(requester.presence());
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
             .map(RequestLineRef::to_owned_request_line);
-        let ((parts, body), ResolvedUrl { key, sources }) = (request.into_parts(), file.resolved);
+        let (parts, body) = request.into_parts();
+        let ResolvedUrl { key, sources } = file.resolved;
         let client = Some(recorder.client().connection.for_request(&parts.headers));
-        let (method, headers) = (parts.method, parts.headers);
+        let method = parts.method;
+        let headers = parts.headers;
         Ok((ClientRequest { method, url, key, sources, headers, line, client, requester }, body))
     }
 }

@@ -43,7 +43,8 @@ mod tests {
     #[test]
     fn uploads_use_half_of_the_interface_after_a_short_burst() {
         for (interface_speed, expected_millis) in [(Some(1000), 750), (Some(100), 9750), (None, 9750)] {
-            let (limit, now) = (UploadLimit::new(), Instant::now());
+            let limit = UploadLimit::new();
+            let now = Instant::now();
             assert_eq!(limit.delay_for(62_500_000, interface_speed, now).as_millis(), expected_millis);
             assert_eq!(limit.delay_for(5, interface_speed, now), Duration::ZERO);
         }

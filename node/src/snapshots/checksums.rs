@@ -88,7 +88,9 @@ impl RepositorySnapshots {
         client: Option<ClientConnection>,
         directives: RequestDirectives,
     ) -> Requirement {
-        let (options, class, now) = (&self.components().options, classification.class, self.components().clock.now());
+        let options = &self.components().options;
+        let class = classification.class;
+        let now = self.components().clock.now();
         if class == ContentClass::MutableMetadata {
             self.wait_for_switch(url).await;
         }
@@ -236,7 +238,8 @@ impl RepositorySnapshots {
     /// to fetch that file itself, because firmware and boot loaders never request it. If no checksum file is known and
     /// the requested file is not cached yet, the usual location of the checksum file is tried.
     async fn refresh_installer_checksums(&self, url: &Url, classification: &UrlClassification) {
-        let (fetcher, generations) = (&self.fetcher, &self.components().options.generations);
+        let fetcher = &self.fetcher;
+        let generations = &self.components().options.generations;
         let mut checksum_file = generations.top_level_url_for_file(url);
         if checksum_file.is_none()
             && fetcher.components().find_cached_entry(url, &classification.expected_content()).await.is_none()
@@ -312,7 +315,8 @@ impl RepositorySnapshots {
                 else {
                     return;
                 };
-                let (snapshots, key) = (self.clone(), entry.key);
+                let snapshots = self.clone();
+                let key = entry.key;
                 tasks::spawn("parse metadata again", async move {
                     if let Some(entry) = snapshots.components().store.lookup(key).await.unwrap_or_default() {
                         snapshots.fetcher.run_metadata_parse_job(&entry, parse_job).await;
@@ -323,7 +327,9 @@ impl RepositorySnapshots {
                 record_version(None);
                 // Record which version the client received, identified by its hash, once the download is cached. The
                 // hash is known before the client has received the last byte.
-                let (snapshots, download, top_level) = (self.clone(), download.clone(), url.clone());
+                let snapshots = self.clone();
+                let download = download.clone();
+                let top_level = url.clone();
                 let replacement = self.components().options.generations.begin_replacement(url);
                 tasks::spawn("record served metadata", async move {
                     let _replacement = replacement;

@@ -221,7 +221,8 @@ mod tests {
 
     #[test]
     fn requests_on_one_connection_wait_for_the_same_revalidation() {
-        let (limiter, now) = (MetadataRevalidationLimiter::new(), Timestamp(1000));
+        let limiter = MetadataRevalidationLimiter::new();
+        let now = Timestamp(1000);
         let client = ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1]));
         let (finish, finished) = tokio::sync::oneshot::channel();
         let mut first = pin!(limiter.revalidate_if_due(client, example_key(), now, finished.map(Result::unwrap)));
@@ -236,7 +237,8 @@ mod tests {
 
     #[test]
     fn cancelled_revalidation_confirms_nothing() {
-        let (limiter, now) = (MetadataRevalidationLimiter::new(), Timestamp(1000));
+        let limiter = MetadataRevalidationLimiter::new();
+        let now = Timestamp(1000);
         let client = ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1]));
         assert!(limiter.revalidate_if_due(client, example_key(), now, std::future::pending()).now_or_never().is_none());
         assert!(!limiter.is_done(client, example_key(), now));
@@ -247,7 +249,8 @@ mod tests {
         let limiter = MetadataRevalidationLimiter::new();
         let clients = [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
         let runs = |client: usize, second: u64| {
-            let (now, mut has_run) = (Timestamp(second * 1000), false);
+            let now = Timestamp(second * 1000);
+            let mut has_run = false;
             limiter.revalidate_if_due(clients[client], example_key(), now, async { has_run = true }).now_or_never();
             has_run
         };
@@ -256,8 +259,8 @@ mod tests {
 
     #[test]
     fn unresponsive_upstream_is_remembered_for_one_minute() {
-        let (limiter, top_level) =
-            (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let limiter = MetadataRevalidationLimiter::new();
+        let top_level = Url::parse("http://example.org/d/dists/s/InRelease").unwrap();
         let is_unresponsive = |second: u64| limiter.is_upstream_unresponsive(&top_level, Timestamp(second * 1000));
         assert!(!is_unresponsive(1));
         limiter.record_revalidation_result(&top_level, false, Timestamp(1000));
@@ -268,8 +271,8 @@ mod tests {
 
     #[test]
     fn metadata_version_for_connection_overrides_version_for_ip_address() {
-        let (generations, top_level) =
-            (ClientMetadataVersions::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let generations = ClientMetadataVersions::new();
+        let top_level = Url::parse("http://example.org/d/dists/s/InRelease").unwrap();
         let clients = [(); 3].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
         generations.record(clients[0], &top_level, Some([1; 32]), Timestamp(0));
         generations.record(clients[1], &top_level, Some([2; 32]), Timestamp(0));
@@ -285,8 +288,8 @@ mod tests {
 
     #[test]
     fn version_of_an_address_is_only_a_guess_for_packages_and_after_the_refresh() {
-        let (generations, top_level) =
-            (ClientMetadataVersions::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let generations = ClientMetadataVersions::new();
+        let top_level = Url::parse("http://example.org/d/dists/s/InRelease").unwrap();
         let [same, other] = [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
         generations.record(same, &top_level, Some([1; 32]), Timestamp(0));
         for (client, class, second, is_known) in [
@@ -304,8 +307,8 @@ mod tests {
 
     #[test]
     fn connections_from_one_proxy_share_a_metadata_version() {
-        let (generations, top_level) =
-            (ClientMetadataVersions::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
+        let generations = ClientMetadataVersions::new();
+        let top_level = Url::parse("http://example.org/d/dists/s/InRelease").unwrap();
         let headers = HeaderMap::from_iter([(VIA, "1.1 squid (squid/6.6)".parse().unwrap())]);
         let connections =
             [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])).for_request(&headers));

@@ -37,7 +37,8 @@ impl RepositorySnapshots {
         entry: &CacheEntry,
         next: &MetadataListing,
     ) -> bool {
-        let (url, delayed_updates) = (&fetch.url, &self.components().delayed_updates);
+        let url = &fetch.url;
+        let delayed_updates = &self.components().delayed_updates;
         let mut in_use = Vec::new();
         for change in self.components().options.generations.files_changed_by_new_metadata(url, next) {
             let is_checked = fetch.prefetch.is_some() || is_small_overwritten_index(next, &change.new);

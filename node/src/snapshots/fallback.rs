@@ -45,7 +45,9 @@ impl RepositorySnapshots {
             async |file: &ListedFile| self.fetcher.is_cached_on_any_node(&file.url, Some(&file.checksum)).await;
         let is_unfinished =
             |key| components.downloads.is_downloading(&key) || components.store.has_resumable_download(&key);
-        let (mut old_indexes, mut new_indexes, mut lacks_other_file) = (BTreeSet::new(), BTreeSet::new(), false);
+        let mut old_indexes = BTreeSet::new();
+        let mut new_indexes = BTreeSet::new();
+        let mut lacks_other_file = false;
         for change in components.options.generations.files_changed_since(url, &entry.object.0)? {
             if change.is_package_index {
                 old_indexes.extend(is_cached(&change.old).await.then(|| index_identity(change.old.url.as_str())));

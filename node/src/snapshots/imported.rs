@@ -45,7 +45,8 @@ impl RepositorySnapshots {
 
     /// Caches an imported package under `url` too, if `checksum` is not a SHA-256 digest and the package matches it.
     async fn link_if_other_digest_matches(&self, imported: &Arc<CacheEntry>, url: &Url, checksum: &ExpectedChecksum) {
-        let (store, algorithm) = (&self.components().store, checksum.digest.algorithm());
+        let store = &self.components().store;
+        let algorithm = checksum.digest.algorithm();
         if algorithm == Algorithm::Sha256
             || checksum.size != Some(imported.size)
             || store.lookup(url.key_hash()).await.is_ok_and(|cached| cached.is_some())

@@ -132,7 +132,8 @@ impl RepositorySnapshots {
         requested: &Url,
         client: Option<ClientConnection>,
     ) -> bool {
-        let (components, key) = (self.components(), url.key_hash());
+        let components = self.components();
+        let key = url.key_hash();
         let generations = &components.options.generations;
         if generations.current_checksum(url).is_some() {
             return false;
@@ -193,7 +194,8 @@ impl RepositorySnapshots {
         mut demand: IndexDemand,
         is_awaited: bool,
     ) {
-        let (generations, mut examined) = (&self.components().options.generations, Vec::new());
+        let generations = &self.components().options.generations;
+        let mut examined = Vec::new();
         let unparsed = || generations.unparsed_indexes_for_package(&url);
         while let Some(index) = unparsed().into_iter().find(|index| !examined.contains(index))
             && examined.len() < INDEXES_PER_REQUEST_MAX

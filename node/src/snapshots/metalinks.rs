@@ -99,7 +99,8 @@ impl RepositorySnapshots {
         cached_rank: Option<VersionRank>,
         mut client_is_served: oneshot::Sender<()>,
     ) -> Result<FoundVersion, Fault> {
-        let (searches, now) = (&self.state.version_searches, self.components().clock.now());
+        let searches = &self.state.version_searches;
+        let now = self.components().clock.now();
         let is_due = searches.get(&newest.key).is_none_or(|at| now.since(at) >= SEARCH_INTERVAL_MIN);
         let mut search =
             VersionSearch::begin(&self.fetcher, newest, valid, cached_rank, if is_due { FIRST_MIRRORS } else { 1 });
@@ -111,7 +112,9 @@ impl RepositorySnapshots {
         }
         if is_due && found.rank > 0 {
             searches.insert(newest.key, now);
-            let (snapshots, fetch, valid) = (self.clone(), newest.clone(), valid.to_vec());
+            let snapshots = self.clone();
+            let fetch = newest.clone();
+            let valid = valid.to_vec();
             tasks::spawn("search for newer metadata", async move {
                 if let Some(found) = search.finish().await
                     && !snapshots.is_found_incomplete(&fetch, &found.body).await

@@ -114,7 +114,8 @@ impl RepositorySnapshots {
     /// Fetches a file, and switches its repository to the next generation if the file is new top-level metadata.
     /// Also returns whether the request joined another request's fetch.
     pub(crate) fn fetch(&self, fetch: FetchRequest) -> BoxFuture<'_, (FetchOutcome, bool)> {
-        let (snapshots, request) = (self.clone(), fetch.clone());
+        let snapshots = self.clone();
+        let request = fetch.clone();
         let work = async move { snapshots.fetch_without_collapsing(request).await }.boxed();
         // Boxing keeps the state of a miss out of the future of every request, which would have to be copied for hits.
         async move { self.fetcher.share_fetch(&fetch, work).await }.boxed()

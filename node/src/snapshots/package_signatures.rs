@@ -28,7 +28,8 @@ impl RepositorySnapshots {
     /// Makes the file at `url`, which `client` is receiving, the substitute for its package's signature, if it is one.
     pub(crate) fn keep_signature_as_substitute(&self, url: &Url, client: Option<ClientConnection>) {
         let Some(substitute) = self.substitute_url(url, client) else { return };
-        let (snapshots, key) = (self.clone(), url.key_hash());
+        let snapshots = self.clone();
+        let key = url.key_hash();
         tasks::spawn("keep a package's signature", async move {
             if let Some(download) = snapshots.components().downloads.find_joinable(&key) {
                 download.wait_for_completion().await;
@@ -43,7 +44,8 @@ impl RepositorySnapshots {
     /// Returns the URL under which the site may have a substitute for the signature at `url`. If it has none, the other
     /// mirrors of the package are asked first.
     pub(crate) async fn find_substitute_signature(&self, url: &Url, client: Option<ClientConnection>) -> Option<Url> {
-        let (substitute, components) = (self.substitute_url(url, client)?, self.components());
+        let substitute = self.substitute_url(url, client)?;
+        let components = self.components();
         let fetch_from = |package: &Url| {
             let resolved = components.options.repos.resolve(&signature_of_package(package)?);
             let expected = classify_url(&resolved.key).expected_content();
@@ -92,7 +94,8 @@ impl RepositorySnapshots {
     }
 
     async fn cache_as_substitute(&self, entry: &Arc<CacheEntry>, substitute: Url) {
-        let (store, key) = (&self.components().store, substitute.key_hash());
+        let store = &self.components().store;
+        let key = substitute.key_hash();
         if store.lookup(key).await.is_ok_and(|old| old.is_none_or(|old| old.object != entry.object)) {
             store.add_key_for_object(entry, key, substitute).await;
         }

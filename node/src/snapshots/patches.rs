@@ -76,7 +76,8 @@ impl RepositorySnapshots {
     }
 
     async fn patch_index(&self, index: &ListedFile, list: &ListedFile, is_by_hash: bool) -> io::Result<()> {
-        let (store, generations) = (&self.components().store, &self.components().options.generations);
+        let store = &self.components().store;
+        let generations = &self.components().options.generations;
         let entry = self.download_for_patching(&self.fetch_for_listed_file(list, is_by_hash)).await?;
         let patch_list = PatchList::parse(&read_metadata_into_memory(store, &entry).await.map_err(io::Error::other)?)?;
         let (base_digest, base, listed_patches) = self.open_newest_base(index, &patch_list).await?;
@@ -104,7 +105,8 @@ impl RepositorySnapshots {
         index: &ListedFile,
         list: &'l PatchList,
     ) -> io::Result<(&'l Digest, Arc<Blob>, &'l [ListedPatch])> {
-        let (store, generations) = (&self.components().store, &self.components().options.generations);
+        let store = &self.components().store;
+        let generations = &self.components().options.generations;
         for (digest, patches) in list.upgrade_paths().take(VERSIONS_BEHIND_MAX) {
             if patches.iter().filter_map(|patch| patch.checksum.size).fold(0, u64::saturating_add) > PATCH_BYTES_MAX {
                 break;
@@ -140,7 +142,8 @@ impl RepositorySnapshots {
         base: Arc<Blob>,
         patches: Vec<Arc<Blob>>,
     ) -> io::Result<Arc<CacheEntry>> {
-        let (store, ListedFile { url, checksum }) = (self.components().store.clone(), index.clone());
+        let store = self.components().store.clone();
+        let ListedFile { url, checksum } = index.clone();
         let head = packages::status_and_headers_to_cache(&HeaderMap::new(), self.components().clock.now());
         let metadata = NewObjectMetadata::new(
             url,

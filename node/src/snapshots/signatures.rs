@@ -44,7 +44,8 @@ impl RepositorySnapshots {
         from: &MetadataSource,
         top_level: &Arc<CacheEntry>,
     ) -> Result<(), Fault> {
-        let (url, keyring) = (&fetch.url, self.components().options.keyring_for(&fetch.url));
+        let url = &fetch.url;
+        let keyring = self.components().options.keyring_for(&fetch.url);
         let mut signature = None;
         if let Some(MetadataSignature::Detached(signature_url)) = MetadataSignature::for_metadata_url(url) {
             let cached_signature = self.components().store.lookup(signature_url.key_hash()).await.unwrap_or_default();
@@ -172,7 +173,8 @@ impl RepositorySnapshots {
         }
         let bytes =
             read_metadata_into_memory(&self.components().store, top_level).await.map_err(|fault| fault.to_string())?;
-        let (keyring, _permit) = (keyring.to_owned(), self.state.verification_slots.acquire().await);
+        let keyring = keyring.to_owned();
+        let _permit = self.state.verification_slots.acquire().await;
         let verified = tasks::run_blocking("verify a signature", move || {
             verify_metadata_signature(&keyring, &bytes, signature.as_deref())
         })
@@ -192,11 +194,13 @@ impl RepositorySnapshots {
         client: Option<ClientConnection>,
     ) -> Option<SignatureOutcome> {
         use SignatureOutcome::{Fetched, Paired};
-        let (store, url) = (&self.components().store, fetch.url.clone());
+        let store = &self.components().store;
+        let url = fetch.url.clone();
         let generations = &self.components().options.generations;
         let current =
             generations.current_metadata_hash(top_level).filter(|_| !generations.is_being_replaced(top_level));
-        let (class, now) = (ContentClass::MutableMetadata, self.components().clock.now());
+        let class = ContentClass::MutableMetadata;
+        let now = self.components().clock.now();
         let object = match client.and_then(|it| self.state.client_generations.generation(it, top_level, class, now)) {
             Some(ClientGeneration::Known(object)) => object,
             Some(ClientGeneration::Guessed(_)) | None => current?,

@@ -77,7 +77,8 @@ impl RepositorySnapshots {
             NewObjectMetadata { key, digest: fetch.needed.expected.digest().cloned(), ..download.metadata };
         (download.options.withhold_tail, download.options.on_complete, download.options.throttle) = (false, None, None);
         let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(fetch.url.key_hash()), fetch);
-        let (snapshots, old) = (self.clone(), fetch.clone());
+        let snapshots = self.clone();
+        let old = fetch.clone();
         let work = async move { snapshots.cache_metadata_or_pass_through(&old, &from, download).await };
         let mut switch = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed)).boxed();
         let outcome = tokio::select! {
@@ -109,8 +110,8 @@ impl RepositorySnapshots {
     pub(super) async fn wait_for_switch(&self, url: &Url) {
         let generations = &self.components().options.generations;
         let Some(top_level) = generations.top_level_url_for_file(url) else { return };
-        let (mut parsed, deadline) =
-            (generations.subscribe_to_parsed_metadata(), Instant::now() + WAIT_BEFORE_STREAMING);
+        let mut parsed = generations.subscribe_to_parsed_metadata();
+        let deadline = Instant::now() + WAIT_BEFORE_STREAMING;
         while generations.is_being_replaced(&top_level) && timeout_at(deadline, parsed.changed()).await.is_ok() {}
     }
 
@@ -181,7 +182,8 @@ impl RepositorySnapshots {
         from: &MetadataSource,
         entry: &Arc<CacheEntry>,
     ) -> Result<FetchOutcome, Fault> {
-        let (url, generations) = (&fetch.url, &self.components().options.generations);
+        let url = &fetch.url;
+        let generations = &self.components().options.generations;
         self.fetch_and_verify_signature(fetch, from, entry).await?;
         let location = root::locate_top_level_metadata(url)
             .ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;

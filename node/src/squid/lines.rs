@@ -201,7 +201,8 @@ mod tests {
 
     /// Feeds `pieces` to a `LineSplitter` and returns each line with a flag that is false if it was truncated.
     fn split_lines(pieces: &[&[u8]]) -> Vec<(bool, Vec<u8>)> {
-        let (mut splitter, mut lines) = (LineSplitter::default(), Vec::new());
+        let mut splitter = LineSplitter::default();
+        let mut lines = Vec::new();
         for piece in pieces {
             splitter.push(piece, |line| {
                 lines.push(match line {

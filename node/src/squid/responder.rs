@@ -62,7 +62,8 @@ impl IcpResponder {
                 return tracing::error!(%error, "ICP is disabled because this system does not report the destination address of UDP packets");
             }
         };
-        let (lookups, mut buffer) = (Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX)), vec![0; RECEIVE_BUFFER_BYTES]);
+        let lookups = Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX));
+        let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
         loop {
             let received = tokio::select! {
                 received = socket.receive(&mut buffer) => received,
@@ -102,7 +103,10 @@ impl IcpResponder {
             (.., Err(_)) => return self.send_response(socket, &query, IcpResponse::MissNoFetch, requester),
             (_, Ok(url), Ok(permit)) => (url, permit),
         };
-        let (responder, socket, number, text) = (self.clone(), socket.clone(), query.number, query.url.to_owned());
+        let responder = self.clone();
+        let socket = socket.clone();
+        let number = query.number;
+        let text = query.url.to_owned();
         tasks::spawn("icp", async move {
             let response = responder.response_for(&url).await;
             responder.send_response(&socket, &icp::IcpQuery { number, url: &text }, response, requester);

@@ -91,7 +91,8 @@ fn rendezvous_weight(node: &RewriteTarget, url: &Url) -> [u8; 32] {
 }
 
 fn url_via_node(node: &str, url: &Url) -> String {
-    let (authority, path) = (url.authority(), url.path_and_query());
+    let authority = url.authority();
+    let path = url.path_and_query();
     // In `http://NODE/HOST/PATH`, a node recognises `HOST` as an upstream host only if it contains a dot or a colon.
     // Append `:80` to a host name that has neither.
     let port = if authority.contains(['.', ':']) { "" } else { ":80" };
@@ -139,7 +140,8 @@ mod tests {
 
     #[test]
     fn client_that_reaches_a_node_through_squid_is_remembered() {
-        let (node, proxied_clients) = (example_targets(&["192.0.2.1:3142"]), ProxiedClients::default());
+        let node = example_targets(&["192.0.2.1:3142"]);
+        let proxied_clients = ProxiedClients::default();
         for (line, expected) in [
             ("http://example.org/a.rpm 192.0.2.7/- - GET", false),
             ("http://192.0.2.1:3142/example.org/a.rpm 192.0.2.7/- - GET", true),
@@ -177,12 +179,13 @@ mod tests {
 
     #[test]
     fn removing_a_node_reassigns_only_the_urls_mapped_to_it() {
-        let (three, two) = (example_targets(&["a:1", "b:1", "c:1"]), example_targets(&["a:1", "b:1"]));
+        let three = example_targets(&["a:1", "b:1", "c:1"]);
+        let two = example_targets(&["a:1", "b:1"]);
         let mut used = BTreeSet::new();
         for i in 0..200 {
             let line = format!("http://example.org/p{i}.rpm");
-            let (before, after) =
-                (rewrite_request_line(&three, &line).unwrap(), rewrite_request_line(&two, &line).unwrap());
+            let before = rewrite_request_line(&three, &line).unwrap();
+            let after = rewrite_request_line(&two, &line).unwrap();
             assert!(before == after || before.starts_with("http://c:1/"), "{before} {after}");
             used.insert(before.split('/').nth(2).unwrap().to_owned());
         }

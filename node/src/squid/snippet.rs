@@ -224,7 +224,9 @@ fn write_package_request_acls(line: &mut impl FnMut(&str), hosts: &[String], mat
 }
 
 fn cache_peer_line(node: &CachePeer, options: SnippetOptions) -> String {
-    let (ip, port, icp) = (node.address.ip(), node.address.port(), options.icp_port);
+    let ip = node.address.ip();
+    let port = node.address.port();
+    let icp = options.icp_port;
     let peer_options = match options.kind {
         NodeRoleInSquid::Carp => format!("parent {port} 0 no-query no-digest carp carp-key=host,path"),
         NodeRoleInSquid::Parent => format!("parent {port} {icp} no-digest"),

@@ -32,7 +32,8 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, ur
     let Some(admitted) = super::admit(proxy, repos, url) else { return };
     let Ok(permit) = BACKGROUND_FETCHES.try_acquire() else { return };
     let ResolvedUrl { key, sources } = repos.resolve(url);
-    let (method, headers) = (Method::GET, HeaderMap::new());
+    let method = Method::GET;
+    let headers = HeaderMap::new();
     let request = ClientRequest {
         method,
         url: url.clone(),
@@ -83,7 +84,8 @@ mod tests {
 
     #[test]
     fn mirrors_of_a_configured_repository_share_store_ids() {
-        let (one, two) = ("http://one.example.org/pub/lab/p/a-1.rpm", "http://two.example.org/lab/p/a-1.rpm");
+        let one = "http://one.example.org/pub/lab/p/a-1.rpm";
+        let two = "http://two.example.org/lab/p/a-1.rpm";
         assert_eq!((store_id_for(one), store_id_for(two)), (None, Some(one.to_owned())));
         assert_eq!(
             store_id_for("http://two.example.org/lab/q/a-1.rpm"),

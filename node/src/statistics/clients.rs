@@ -81,7 +81,8 @@ impl SiteStatistics {
 
     /// Implements `imirror clients remove`.
     pub(crate) async fn remove_client_from_site(&self, client: ClientStatistics) -> RemovedClient {
-        let (members, query) = (self.site.status().members, PeerQuery::RemoveClient(Box::new(client.clone())));
+        let members = self.site.status().members;
+        let query = PeerQuery::RemoveClient(Box::new(client.clone()));
         let confirmed = self.site.query_peers::<()>(&members, &query, CLIENT_QUERY_TIMEOUT).await;
         self.remove_client(&client).await;
         let mut unanswered = self.names_of_down_nodes();
@@ -104,7 +105,8 @@ impl SiteStatistics {
 
     /// Returns a client's recent requests and errors at all nodes that respond.
     pub(crate) async fn client_activity(&self, client: IpAddr) -> ClientActivity {
-        let (members, query) = (self.site.status().members, PeerQuery::ClientActivity(client));
+        let members = self.site.status().members;
+        let query = PeerQuery::ClientActivity(client);
         let at_peers = self.site.query_peers(&members, &query, CLIENT_QUERY_TIMEOUT).await;
         let mut activity = self.telemetry.client_activity(client);
         at_peers.into_iter().for_each(|(_, at_peer)| activity.merge(at_peer));

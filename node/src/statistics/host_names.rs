@@ -68,7 +68,10 @@ impl ClientHostNames {
         let queue = Arc::new(Mutex::new(self.prune_cache_and_list_unresolved(addresses)));
         let threads = queue.lock().len().min(REVERSE_DNS_THREADS_MAX as usize);
         for _ in 0..threads {
-            let (permit, queue, names, resolve) = (permits.split(1), queue.clone(), self.names.clone(), self.resolve);
+            let permit = permits.split(1);
+            let queue = queue.clone();
+            let names = self.names.clone();
+            let resolve = self.resolve;
             let now = Instant::now();
             // Use a plain thread, because a blocking task of the tokio runtime would delay the node's shutdown until
             // the DNS lookup had timed out. If no thread can be started, clients are shown by address.

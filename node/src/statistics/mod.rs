@@ -92,11 +92,15 @@ impl SiteStatistics {
         telemetry: Arc<Telemetry>,
         clock: Clock,
     ) -> Result<Self, JoinError> {
-        let (dir, site_id, own_id, now) =
-            (state_dir.to_owned(), site.site_id().to_string(), site.own_node_id().to_string(), clock.wall_time());
+        let dir = state_dir.to_owned();
+        let site_id = site.site_id().to_string();
+        let own_id = site.own_node_id().to_string();
+        let now = clock.wall_time();
         let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
         let recorder = tasks::run_blocking("load the traffic history", open).await?;
-        let (state_dir, records, reports) = (state_dir.to_owned(), Default::default(), Default::default());
+        let state_dir = state_dir.to_owned();
+        let records = Default::default();
+        let reports = Default::default();
         let (twin, peer_clients, bytes_at_last_exchange, saved_usage) = Default::default();
         let statistics = Self {
             name,
@@ -127,7 +131,8 @@ impl SiteStatistics {
     /// the cloning, so a node that has taken a new identity leaves them to the other node.
     pub(crate) fn record_twin_encounter(&self, encounter: TwinEncounter) {
         if encounter.outcome == TwinOutcome::TookNewIdentity {
-            let (site_id, own_id) = (self.site.site_id().to_string(), self.site.own_node_id().to_string());
+            let site_id = self.site.site_id().to_string();
+            let own_id = self.site.own_node_id().to_string();
             self.recorder.continue_under_new_id(site_id, own_id, self.clock.wall_time());
             self.telemetry.restore_upstream_server_totals(Vec::new());
         }
@@ -217,7 +222,8 @@ mod tests {
 
     #[tokio::test]
     async fn totals_that_a_peer_reports_by_two_routes_count_once_and_survive_a_restart() {
-        let (dir, site) = (tempfile::tempdir().unwrap(), Site::standalone());
+        let dir = tempfile::tempdir().unwrap();
+        let site = Site::standalone();
         let clock = Clock::manual(Timestamp(1_793_526_185_007));
         let open =
             || SiteStatistics::open("lab1".into(), dir.path(), site.clone(), Telemetry::new(None), clock.clone());
@@ -241,7 +247,8 @@ mod tests {
 
     #[tokio::test]
     async fn statistics_are_saved_only_after_a_change() {
-        let (dir, site) = (tempfile::tempdir().unwrap(), Site::standalone());
+        let dir = tempfile::tempdir().unwrap();
+        let site = Site::standalone();
         let clock = Clock::manual(Timestamp(1_793_526_185_007).start_of_local_day());
         let opened = SiteStatistics::open("lab1".into(), dir.path(), site.clone(), Telemetry::new(None), clock.clone());
         let statistics = opened.await.unwrap();

@@ -59,7 +59,8 @@ impl TrafficRecorder {
 
     /// Counts all further traffic under the node ID `own_id`. The traffic so far stays with the former ID.
     pub(super) fn continue_under_new_id(&self, site: String, own_id: String, now: Timestamp) {
-        let (history, mut totals) = (self.history.lock(), self.site_totals.lock());
+        let history = self.history.lock();
+        let mut totals = self.site_totals.lock();
         let counted = today_and_all_time_totals(&history, now);
         *totals = std::mem::take(&mut *totals).resume_after_restart(site, own_id, &counted);
     }
@@ -98,7 +99,8 @@ impl TrafficRecorder {
     /// Merges the per-node traffic totals that a peer sent into this node's table of all nodes' totals, and updates
     /// this node's own row in that table.
     pub(super) fn merge_peer_totals(&self, totals_by_node: &TotalsByNode, now: Timestamp) {
-        let (mut history, mut site) = (self.history.lock(), self.site_totals.lock());
+        let mut history = self.history.lock();
+        let mut site = self.site_totals.lock();
         totals_by_node.iter().for_each(|(node, totals)| site.merge_node_totals(node, *totals, now));
         history.raise_totals_to(&site.own_totals_from_site_copy());
         site.record_own_totals(&today_and_all_time_totals(&history, now), now);

@@ -210,7 +210,8 @@ impl SiteStatistics {
     fn own_statistics(&self, since: Timestamp) -> NodeStatistics {
         // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the
         // two reads, so the opposite order could make those statistics add up to more than the totals.
-        let (servers, clients) = (self.telemetry.all_time_server_totals(), self.own_clients());
+        let servers = self.telemetry.all_time_server_totals();
+        let clients = self.own_clients();
         let now = self.clock.wall_time();
         self.recorder.record_sample(now, &self.telemetry.traffic_since_start());
         // The peer already has the traffic history up to `since`. Send the last ten seconds of it again, because
@@ -243,8 +244,8 @@ impl SiteStatistics {
     }
 
     async fn write_roster_or_statistics<T: Serialize + Send + 'static>(&self, name: &str, nodes: Vec<T>) {
-        let (path, file) =
-            (self.state_dir.join(name), RosterOrStatisticsFile { site: self.site.site_id().to_string(), nodes });
+        let path = self.state_dir.join(name);
+        let file = RosterOrStatisticsFile { site: self.site.site_id().to_string(), nodes };
         let write = move || replace_file(&path, &serde_json::to_vec(&file)?, FileMode::Default, Durability::Synced);
         if let Ok(Err(error)) = tasks::run_blocking("save the roster or peer statistics", write).await {
             tracing::warn!(%error, file = name, "cannot save the list of known nodes or their statistics");

@@ -100,8 +100,8 @@ impl SiteStatistics {
     /// Sends the traffic totals of every known node to up to `peers_max` randomly chosen peers, and merges the totals
     /// with which they respond.
     pub(super) async fn exchange_traffic_totals(&self, peers_max: usize) {
-        let (members, query) =
-            (self.random_peers(peers_max), PeerQuery::TrafficTotals(self.recorder.traffic_totals_by_node()));
+        let members = self.random_peers(peers_max);
+        let query = PeerQuery::TrafficTotals(self.recorder.traffic_totals_by_node());
         for (_, totals) in self.site.query_peers(&members, &query, PEER_STATUS_REPORT_TIMEOUT).await {
             self.merge_peer_report(PeerReport::TrafficTotals(totals));
         }
@@ -159,7 +159,8 @@ impl SiteStatistics {
         self.record_traffic_sample();
         let mut totals_by_hour: BTreeMap<Timestamp, TrafficTotals> =
             self.own_hourly_traffic(HOURS_PER_MONTH).into_iter().collect();
-        let (statistics, reports) = (self.records.statistics.lock(), self.reports.lock_reports());
+        let statistics = self.records.statistics.lock();
+        let reports = self.reports.lock_reports();
         let recorded = statistics.values().flat_map(|statistics| statistics.traffic.hourly_totals());
         // Peers that run older imirror versions send no copy of their statistics, so use the 24 hours of traffic
         // history in their status reports instead.

@@ -110,7 +110,8 @@ impl SiteStatistics {
         self.record_traffic_sample();
         let history = self.recorder.site_traffic_totals(self.clock.wall_time());
         let (down, gone) = {
-            let (roster, now) = (self.records.roster.lock(), self.clock.now());
+            let roster = self.records.roster.lock();
+            let now = self.clock.now();
             (roster.down_nodes(now), roster.recently_missing_nodes(now))
         };
         let totals = self.recorder.traffic_totals_by_node();
@@ -141,7 +142,8 @@ impl SiteStatistics {
         nodes: &[SiteMemberStatus],
     ) -> (Vec<UpstreamServerTraffic>, Vec<ClientWithLastNode>) {
         let own_servers = self.telemetry.all_time_server_totals();
-        let (roster, copies) = (self.records.roster.lock(), self.records.statistics.lock());
+        let roster = self.records.roster.lock();
+        let copies = self.records.statistics.lock();
         let servers =
             UpstreamServerTraffic::sum_by_name(own_servers.iter().chain(copies.values().flat_map(|it| &it.servers)));
         let has_report = |id: String| nodes.iter().any(|node| node.id == id && node.report.is_some());

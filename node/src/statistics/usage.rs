@@ -74,8 +74,10 @@ impl SiteStatistics {
     pub(super) async fn save_usage_statistics(&self) {
         let mut saved = self.saved_usage.lock().await;
         *saved = self.usage_fingerprint();
-        let (dir, request_counts) = (self.state_dir.clone(), self.site.local_package_request_counts());
-        let (clients, server_statistics) = (self.telemetry.all_client_statistics(), self.server_statistics());
+        let dir = self.state_dir.clone();
+        let request_counts = self.site.local_package_request_counts();
+        let clients = self.telemetry.all_client_statistics();
+        let server_statistics = self.server_statistics();
         let write = move || {
             let save =
                 |name, bytes: Vec<u8>| replace_file(&dir.join(name), &bytes, FileMode::Default, Durability::Synced);

@@ -108,7 +108,8 @@ impl Store {
         if purpose == WritePurpose::Import {
             incoming = incoming.saturating_add(limit / 100 * CACHE_PERCENT_LEFT_FREE_BY_IMPORT);
         }
-        let (shortfall, scope) = (usage()?.bytes_to_evict_for(incoming), purpose.eviction_scope());
+        let shortfall = usage()?.bytes_to_evict_for(incoming);
+        let scope = purpose.eviction_scope();
         match shortfall == 0 || scope.is_some_and(|scope| self.evict_to_fit(incoming, scope, usage).is_ok()) {
             true => Ok(()),
             false => Err(Fault::new(Cause::TooLarge { limit: bytes.saturating_sub(shortfall) })),
@@ -240,7 +241,8 @@ mod tests {
         cache_content(&store, "http://example.org/sole", &[0; 100_000]).await;
         let half = example_metadata("http://example.org/half", Some(store.temporary_file_allowance() / 2));
         let begin = || store.begin_download(half.clone(), WritePurpose::Temporary);
-        let (first, _second) = (begin().unwrap(), begin().unwrap());
+        let first = begin().unwrap();
+        let _second = begin().unwrap();
         assert!(begin().is_err());
         drop(first);
         assert!(begin().is_ok());
@@ -281,7 +283,8 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let (store, _) = open_store_in(&dir);
             let metadata = example_metadata("http://example.org/a", Some(4));
-            let (key, file) = (metadata.key, store.begin_download(metadata, WritePurpose::Temporary).unwrap());
+            let key = metadata.key;
+            let file = store.begin_download(metadata, WritePurpose::Temporary).unwrap();
             file.write_at(0, b"file").unwrap();
             if is_kept {
                 file.keep();

@@ -124,7 +124,8 @@ impl Blob {
             BlobContent::Memory(_) => None,
             BlobContent::File(mapped) => Some(mapped.mapping.clone()),
         };
-        let (resident_until, key_count) = (AtomicU64::new(0), AtomicUsize::new(0));
+        let resident_until = AtomicU64::new(0);
+        let key_count = AtomicUsize::new(0);
         Self { object, len, resident_until, mapping, key_count, content, clock: clock.clone() }
     }
 
@@ -250,7 +251,8 @@ impl Blob {
         if SizeAndMtime::from_file(mapped.mapping.file()).map_err(unreadable)? != mapped.stamp {
             return Err(corrupt());
         }
-        let (mut buffer, mut read) = (Vec::new(), Vec::new());
+        let mut buffer = Vec::new();
+        let mut read = Vec::new();
         for index in range.start / HASH_BLOCK_BYTES..range.end.div_ceil(HASH_BLOCK_BYTES) {
             let block = index * HASH_BLOCK_BYTES..((index + 1) * HASH_BLOCK_BYTES).min(self.len);
             buffer.resize(usize::try_from(block.end - block.start).unwrap_or(0), 0);
@@ -329,6 +331,7 @@ impl std::io::Read for BlobReader {
 }
 
 fn to_usize_range(range: &Range<u64>) -> Option<Range<usize>> {
-    let (start, end) = (usize::try_from(range.start).ok()?, usize::try_from(range.end).ok()?);
+    let start = usize::try_from(range.start).ok()?;
+    let end = usize::try_from(range.end).ok()?;
     (start <= end).then_some(start..end)
 }

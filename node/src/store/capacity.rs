@@ -249,7 +249,8 @@ impl Store {
         measure_usage: impl Fn() -> Result<UsageAndLimits, Fault>,
     ) -> Result<(), Fault> {
         let before = measure_usage()?;
-        let (mut usage, mut evicted) = (before, 0);
+        let mut usage = before;
+        let mut evicted = 0;
         for step in 0..10_000 {
             let excess = usage.bytes_to_evict_for(incoming);
             if excess == 0 {
@@ -258,7 +259,8 @@ impl Store {
             if excess > usage.evictable {
                 return Err(Fault::new(match usage.largest_download_that_fits_on_disk() {
                     0 => {
-                        let (free, reserve) = (usage.space.free >> 20, usage.space.bytes_to_keep_free() >> 20);
+                        let free = usage.space.free >> 20;
+                        let reserve = usage.space.bytes_to_keep_free() >> 20;
                         let detail = format!("{free} MiB are free, and {reserve} MiB are reserved for other programs");
                         Cause::DiskFull { detail: detail.into() }
                     }
@@ -369,8 +371,11 @@ impl Store {
         needed: u64,
         mut select: impl FnMut(u64) -> Result<Vec<Arc<CacheEntry>>, Fault>,
     ) -> Result<u64, Fault> {
-        let (mut batch, mut entry_files) = (Vec::new(), Vec::new());
-        let (mut freed, mut evicted, mut evicted_bytes) = (0, 0, 0);
+        let mut batch = Vec::new();
+        let mut entry_files = Vec::new();
+        let mut freed = 0;
+        let mut evicted = 0;
+        let mut evicted_bytes = 0;
         while freed < needed && batch.len() < KEYS_PER_EVICTION_STEP_MAX {
             let victims = match select(needed - freed) {
                 Ok(victims) => victims,
@@ -463,7 +468,8 @@ impl Store {
 
     /// Draws a random sample of index entries, and returns the least valuable ones in `scope`.
     fn sample_eviction_candidates(&self, scope: EvictionScope) -> Result<Vec<Arc<CacheEntry>>, Fault> {
-        let (now, observer) = (self.0.clock.now(), self.0.observer.get());
+        let now = self.0.clock.now();
+        let observer = self.0.observer.get();
         let is_evictable = |entry: &Arc<CacheEntry>| self.is_evictable(entry);
         let from = KeyHash(entropy::random_bytes());
         let large = self.0.large.sample_keys(from, LARGE_OBJECTS_PER_EVICTION_SAMPLE);

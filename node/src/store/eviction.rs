@@ -230,7 +230,8 @@ mod tests {
     const NOW: Timestamp = Timestamp(100 * DAY_MS);
 
     fn package(days_old: u64, is_kept_by_peer: bool) -> EvictionCandidate {
-        let (class, at) = (ContentClass::Package, Timestamp(NOW.0 - days_old * DAY_MS));
+        let class = ContentClass::Package;
+        let at = Timestamp(NOW.0 - days_old * DAY_MS);
         EvictionCandidate {
             class,
             size: 10_000,
@@ -244,7 +245,8 @@ mod tests {
 
     #[test]
     fn demand_outweighs_being_the_sole_copy() {
-        let (sole, spare) = (package(2, false), package(2, true));
+        let sole = package(2, false);
+        let spare = package(2, true);
         for (kept, evicted) in [
             (sole, spare),
             (EvictionCandidate { uses: 5, ..spare }, sole),
@@ -284,8 +286,11 @@ mod tests {
             (state >> 33) % below
         };
         // `stored` models the cache index, and is ordered by key hash like the real index.
-        let (mut stored, mut large) = (BTreeMap::<u64, EvictionCandidate>::new(), BTreeSet::new());
-        let (mut used, mut hits, mut requests) = (0, 0, 0);
+        let mut stored = BTreeMap::<u64, EvictionCandidate>::new();
+        let mut large = BTreeSet::new();
+        let mut used = 0;
+        let mut hits = 0;
+        let mut requests = 0;
         for minute in 0..60_000_u64 {
             let now = Timestamp(minute * 60_000);
             let is_image = minute % 50 == 0;
@@ -321,7 +326,8 @@ mod tests {
 
     #[test]
     fn sampling_large_objects_improves_package_hit_ratio() {
-        let (with, without) = (simulate_package_hit_ratio(16), simulate_package_hit_ratio(0));
+        let with = simulate_package_hit_ratio(16);
+        let without = simulate_package_hit_ratio(0);
         assert!(with > without + 0.1, "hit ratio {with} with large objects in the sample, {without} without");
     }
 }

@@ -237,7 +237,8 @@ impl CacheFiles {
     /// Renames unusable files or directories to `NAME.unusable`, replacing any that were moved aside earlier.
     pub(super) fn rename_as_unusable(&self, names: &[&str]) -> Result<(), Fault> {
         for name in names {
-            let (from, to) = (self.path(name), self.path(&format!("{name}.unusable")));
+            let from = self.path(name);
+            let to = self.path(&format!("{name}.unusable"));
             if !from.exists() {
                 continue;
             }
@@ -407,7 +408,8 @@ mod tests {
     #[test]
     fn symbolic_links_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let (target, link) = (dir.path().join("a"), dir.path().join("b"));
+        let target = dir.path().join("a");
+        let link = dir.path().join("b");
         fs::write(&target, b"x").unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
         assert!(open_regular_file(&target).is_ok());

@@ -43,7 +43,8 @@ impl ContentHasher {
 
     /// Hashes every complete 64 KiB block in `parts`. The first buffer must start at the offset [`Self::hashed_len`].
     pub(super) fn hash_complete_blocks(&mut self, parts: &[Bytes]) {
-        let (mut block, mut missing) = (Vec::new(), HASH_BLOCK_LEN);
+        let mut block = Vec::new();
+        let mut missing = HASH_BLOCK_LEN;
         for mut part in parts.iter().map(|part| &part[..]) {
             while !part.is_empty() {
                 let (next, rest) = part.split_at(missing.min(part.len()));

@@ -234,7 +234,9 @@ impl Index {
         // entry in the entry table. The IDs are hashes, so equal sums mean that no reference is missing.
         let number = |object: &[u8; 32]| object.first_chunk().map_or(0, |half| u128::from_le_bytes(*half));
         self.with_read_transaction(|read| {
-            let (mut count, mut bytes, mut id_sum) = (0, 0_u64, 0u128);
+            let mut count = 0;
+            let mut bytes = 0_u64;
+            let mut id_sum = 0u128;
             for object in read.open_table(OBJECTS_TABLE)?.iter()? {
                 let (object, existing) = object?;
                 let (references, size) = existing.value();
@@ -373,7 +375,8 @@ impl Index {
         let mut write = db.begin_write()?;
         write.set_quick_repair(matches!(durability, Durability::Immediate));
         write.set_durability(durability)?;
-        let (mut count, mut bytes) = (self.object_count(), self.bytes.load(Ordering::Relaxed));
+        let mut count = self.object_count();
+        let mut bytes = self.bytes.load(Ordering::Relaxed);
         let mut entry_bytes = self.entry_bytes();
         let mut deltas = shares::UsageDeltasByCategory::default();
         let sums;

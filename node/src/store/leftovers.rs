@@ -40,7 +40,8 @@ impl PartialDownloadFiles {
     pub(super) fn open(files: &CacheFiles) -> Self {
         let mut partials = Self { journalled: files.keys_with_download_journal().collect(), ..Self::default() };
         for file in fs::read_dir(files.path("partial")).into_iter().flatten().flatten() {
-            let (name, path) = (file.file_name(), file.path());
+            let name = file.file_name();
+            let path = file.path();
             let key = name.to_str().and_then(|name| KeyHash::from_hex(name.strip_suffix(".journal").unwrap_or(name)));
             match key {
                 Some(key) if partials.has_journal(&key) && files.partial_download_path(&key).exists() => {

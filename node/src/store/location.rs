@@ -63,7 +63,8 @@ impl Store {
         if self.is_on_original_device() && !self.0.index.is_read_only() {
             return Ok(());
         }
-        let (files, root) = (&self.0.files, self.0.files.cache_dir());
+        let files = &self.0.files;
+        let root = self.0.files.cache_dir();
         let mut location = self.0.location.write();
         let was_read_only = self.0.index.is_read_only();
         if location.is_unchanged(files) && !was_read_only {

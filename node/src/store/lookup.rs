@@ -51,7 +51,8 @@ impl Store {
         {
             return Ok(hot.blob.clone());
         }
-        let (store, entry_to_open) = (self.clone(), entry.clone());
+        let store = self.clone();
+        let entry_to_open = entry.clone();
         let opened = run_blocking("open an object", move || {
             let blob = Arc::new(Blob::open(&store.0.files, &entry_to_open, &store.0.clock)?);
             store.keep_object_open(&entry_to_open, &blob);

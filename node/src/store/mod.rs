@@ -288,7 +288,8 @@ impl Store {
         store.record_write_result(read_only_fault.as_ref());
         store.delete_expired_suspended_downloads();
         let weak = || Arc::downgrade(&store.0);
-        let (inner, clock) = (weak(), store.clock().clone());
+        let inner = weak();
+        let clock = store.clock().clone();
         *store.0.writer.lock() = Some(start_thread("index", move || writer::run_index_writer(&inner, &queue, &clock))?);
         let inner = weak();
         *store.0.scrubber.lock() =
@@ -339,7 +340,8 @@ impl Store {
     pub fn close(&self) {
         // Release the `scrubber` and `evictor` locks before joining the threads. The eviction thread takes the
         // `evictor` lock to check whether to continue, and would otherwise deadlock.
-        let (scrubber, evictor) = (self.0.scrubber.lock().take(), self.0.evictor.lock().take());
+        let scrubber = self.0.scrubber.lock().take();
+        let evictor = self.0.evictor.lock().take();
         [scrubber, evictor].into_iter().flatten().for_each(WorkerThread::stop);
         drop(self.lock_change_queue().take());
         self.hurry_index_writer();

@@ -21,7 +21,8 @@ impl Store {
     /// are copied only if `url` names the same server. Returns `None` if the object has since been removed or the new
     /// entry cannot be written.
     pub async fn add_key_for_object(&self, entry: &Arc<CacheEntry>, key: KeyHash, url: Url) -> Option<Arc<CacheEntry>> {
-        let (store, entry) = (self.clone(), entry.clone());
+        let store = self.clone();
+        let entry = entry.clone();
         run_blocking("add a key to an object", move || store.add_key_for_object_blocking(&entry, key, url))
             .await
             .unwrap_or_default()
@@ -63,7 +64,8 @@ impl Store {
 
     /// Returns the number of keys that refer to the object of `entry`.
     pub async fn count_keys_of_object(&self, entry: &CacheEntry) -> Result<usize, Fault> {
-        let (store, object) = (self.clone(), entry.object);
+        let store = self.clone();
+        let object = entry.object;
         run_blocking("count an object's keys", move || store.keys_of_object(&object).map(|keys| keys.len())).await
     }
 
@@ -112,7 +114,8 @@ impl Store {
             return Ok(entry.clone());
         }
         let blob = self.open_blob(entry).await?;
-        let (store, old) = (self.clone(), entry.clone());
+        let store = self.clone();
+        let old = entry.clone();
         let hashed =
             run_blocking("hash an object", move || store.set_digest(&old, compute_digest(&blob, algorithm)?)).await;
         let with_digest = hashed.inspect_err(|fault| {

@@ -252,7 +252,8 @@ mod tests {
     #[test]
     fn snap_is_stored_and_counted_as_earlier_releases_expect() {
         let request = DigestRequest::parse(&format!("/sha3-384:{}/example.org/a_1.snap", "1".repeat(96))).unwrap();
-        let (url, now) = (request.cache_url().unwrap(), Timestamp::default());
+        let url = request.cache_url().unwrap();
+        let now = Timestamp::default();
         assert_eq!(request.digest.content_cache_key(), None);
         assert_eq!(DiskUsageCategory::from_url(url.as_str()), DiskUsageCategory::Distributions);
         for (class, digest) in [(ContentClass::Package, Some(request.digest)), (ContentClass::Other, None)] {

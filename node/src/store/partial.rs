@@ -106,7 +106,8 @@ impl PartialObject {
 
     /// Creates the download's file, at its final length if that is known, and writes the first chunk to it.
     fn create_mapped_file(&self, first: &[u8]) -> std::io::Result<OpenDownloadFile> {
-        let (file, total) = (self.create_file()?, self.metadata.total);
+        let file = self.create_file()?;
+        let total = self.metadata.total;
         if let Some(total) = total {
             file.set_len(total)?;
         }
@@ -137,7 +138,8 @@ impl PartialObject {
     /// Creates a new partial file for this download's key. An older file for the same key may still have readers, so
     /// that file is unlinked rather than truncated.
     fn create_file(&self) -> std::io::Result<File> {
-        let (files, key) = (self.store.files(), &self.metadata.key);
+        let files = self.store.files();
+        let key = &self.metadata.key;
         let mut partials = self.store.lock_partial_files();
         if self.ended.load(Ordering::Relaxed) {
             // The download has already ended, so create an anonymous (unlinked) file, which can neither be resumed nor
@@ -147,7 +149,8 @@ impl PartialObject {
             fs::remove_file(path)?;
             return Ok(file);
         }
-        let (path, journal) = (files.partial_download_path(key), files.download_journal_path(key));
+        let path = files.partial_download_path(key);
+        let journal = files.download_journal_path(key);
         if !partials.has_journal(key) {
             match files::create_new(&path) {
                 Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
@@ -220,7 +223,8 @@ impl PartialObject {
     /// Writes bytes and makes them visible to readers. Existing bytes are never overwritten, because they may already
     /// have been hashed and served. Returns whether all of the bytes were new. Blocks the calling thread.
     pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<bool, Fault> {
-        let (end, mut written) = (offset.saturating_add(bytes.len() as u64), 0);
+        let end = offset.saturating_add(bytes.len() as u64);
+        let mut written = 0;
         loop {
             let _write_guard = self.lock_writer()?;
             let Some(gap) = self.first_missing_range(offset..end) else { return Ok(written == end - offset) };
@@ -342,7 +346,8 @@ impl PartialObject {
     /// process.
     pub fn bytes_if_in_memory(&self, range: Range<u64>) -> Option<Bytes> {
         let is_in_memory = self.mapping().is_none_or(|mapping| {
-            let (start, end) = (usize::try_from(range.start), usize::try_from(range.end));
+            let start = usize::try_from(range.start);
+            let end = usize::try_from(range.end);
             start.is_ok_and(|start| end.is_ok_and(|end| mapping.has_valid_pages_in_memory(&(start..end))))
         });
         if is_in_memory { self.try_read_bytes(range) } else { None }

@@ -53,7 +53,9 @@ impl Store {
     ) -> Result<u64, Fault> {
         let store = self.clone();
         run_blocking("purge", move || {
-            let (mut keys, mut removed, mut failed) = (Vec::new(), 0, None);
+            let mut keys = Vec::new();
+            let mut removed = 0;
+            let mut failed = None;
             let mut remove = |keys: &mut Vec<KeyHash>| {
                 match store.remove_keys(keys, &is_selected) {
                     Ok(count) => removed += count,
@@ -85,7 +87,8 @@ impl Store {
         // A download holds this lock while it is being committed to the cache. Wait for the lock, so that a newly
         // committed object under one of the `keys` is removed too.
         let _files_guard = self.lock_object_files();
-        let (mut removed, mut entry_files) = (0, Vec::new());
+        let mut removed = 0;
+        let mut entry_files = Vec::new();
         for key in keys {
             let Some(entry) = self.0.index.look_up(key)?.filter(|entry| is_selected(entry)) else { continue };
             let entry_keys = [Some(entry.key), self.paired_url_or_digest_key(&entry)];

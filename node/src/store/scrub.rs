@@ -68,7 +68,8 @@ pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     tasks::set_lowest_thread_priority();
     let mut wait = SCRUB_START_DELAY;
     let mut progress = None;
-    let (mut saved_at, mut saved) = (Timestamp::default(), None);
+    let mut saved_at = Timestamp::default();
+    let mut saved = None;
     loop {
         let stopped = !matches!(stop.recv_timeout(wait.min(SCRUB_SLEEP_MAX)), Err(RecvTimeoutError::Timeout));
         let Some(store) = store.upgrade().map(Store) else { return };
@@ -173,7 +174,8 @@ mod tests {
 
     #[test]
     fn scrub_pass_restarts_after_a_month_or_when_clock_goes_back() {
-        let (start, late) = (Timestamp(5), Timestamp(5) + SCRUB_PERIOD);
+        let start = Timestamp(5);
+        let late = Timestamp(5) + SCRUB_PERIOD;
         let progress = ScrubProgress { started: start, next: Some(7) };
         assert_eq!(progress.start_new_pass_if_due(late), progress, "a late round continues from its position");
         let done = ScrubProgress { next: None, ..progress };
@@ -193,7 +195,8 @@ mod tests {
         corrupt_cached_byte(&store, "http://example.org/p3", 70_000);
         let start = clock.now();
         store.save_scrub_progress(&ScrubProgress::new(start));
-        let (mut slept, mut hours_with_work) = (Duration::ZERO, 0);
+        let mut slept = Duration::ZERO;
+        let mut hours_with_work = 0;
         for hour in 0..=30 * 24 {
             if hour % 100 == 0 {
                 // Simulate a restart.

@@ -80,8 +80,9 @@ impl Store {
     pub fn summarise_entries_for_keys(&self, keys: &[KeyHash], mut visit: impl FnMut(EntrySummary<'_>)) {
         for entry in keys.iter().filter_map(|key| self.0.index.look_up(key).ok().flatten()) {
             let CacheEntry { key, class, object, size, .. } = *entry;
-            let (url, hits, used_at) =
-                (entry.url.as_str(), hits_from_use_count(entry.use_count()), entry.last_used_at());
+            let url = entry.url.as_str();
+            let hits = hits_from_use_count(entry.use_count());
+            let used_at = entry.last_used_at();
             let unwritten = self.lock_unwritten_hit_stats().get(&key).cloned();
             let summary = EntrySummary { url, key, class, object, size, hits, used_at };
             visit(self.with_unwritten_hits(summary, unwritten.as_ref()));

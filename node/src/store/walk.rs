@@ -57,7 +57,8 @@ impl Store {
         let store = self.clone();
         run_blocking("verify", move || {
             store.wait_until_entries_written();
-            let (mut report, mut intact) = (VerifyReport::default(), HashSet::new());
+            let mut report = VerifyReport::default();
+            let mut intact = HashSet::new();
             store.for_each_written_entry(|entry| {
                 // Most objects have two keys, a URL and a digest, but need to be verified only once.
                 if intact.contains(&entry.object) {

@@ -30,7 +30,8 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
     let mut batch = Vec::new();
     let mut failing = false;
     let mut flushed_at = None;
-    let (mut write_time, mut written_at) = (Duration::ZERO, clock.now());
+    let mut write_time = Duration::ZERO;
+    let mut written_at = clock.now();
     loop {
         let ended = match queue.recv_timeout(if failing { INDEX_WRITE_RETRY_DELAY } else { HIT_STATS_WRITE_INTERVAL }) {
             Ok(change) => {

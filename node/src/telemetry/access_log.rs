@@ -190,7 +190,8 @@ fn write_until_closed(shared: &SharedWriterState, mut output: OpenLogFile) {
     let mut failing = false;
     loop {
         let mut queue = shared.collect_batch();
-        let (reopen, closing) = (queue.reopen, queue.closing);
+        let reopen = queue.reopen;
+        let closing = queue.closing;
         std::mem::swap(&mut queue.pending, &mut lines);
         queue.writing = true;
         drop(queue);
@@ -356,7 +357,8 @@ mod tests {
     #[test]
     fn reopen_starts_a_new_file_and_drop_flushes() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, moved) = (dir.path().join("access.log"), dir.path().join("moved"));
+        let path = dir.path().join("access.log");
+        let moved = dir.path().join("moved");
         let log = AccessLog::open(config::AccessLogFormat::Json, &path).unwrap().unwrap();
         log.write(&example_record("http://example.org/1"));
         log.flush();

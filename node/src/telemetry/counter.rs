@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn concurrent_increments_are_all_counted() {
-        let (total, pairs) = (Counter::new("a_total", "A."), Counter::<2>::with_labels("b_total", "B.", |_| vec![]));
+        let total = Counter::new("a_total", "A.");
+        let pairs = Counter::<2>::with_labels("b_total", "B.", |_| vec![]);
         std::thread::scope(|scope| {
             for _ in 0..20 {
                 scope.spawn(|| {

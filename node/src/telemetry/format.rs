@@ -68,7 +68,8 @@ fn write_json_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
     out.push_str("{\"time\":\"");
     write_rfc3339(r.finished, out)?;
     write!(out, "\",\"ms\":{},\"client\":\"{}\"", r.elapsed.as_millis(), r.client.to_canonical())?;
-    let (url, referer) = (redacted_url(r.url), r.referer.map(redacted_url));
+    let url = redacted_url(r.url);
+    let referer = r.referer.map(redacted_url);
     let texts = [
         ("method", Some(r.method), LOG_FIELD_BYTES_MAX),
         ("url", Some(&*url), LOGGED_URL_BYTES_MAX),

@@ -30,7 +30,8 @@ pub(super) fn search(
     is_match: impl Fn(&LoggedRequest) -> bool,
     should_stop: impl Fn() -> bool,
 ) -> Vec<LoggedRequest> {
-    let (mut found, substring) = (VecDeque::new(), substring.to_ascii_lowercase());
+    let mut found = VecDeque::new();
+    let substring = substring.to_ascii_lowercase();
     for file in files {
         // Errors are ignored, because the rotated file may not exist.
         let _ = for_each_recent_line(file, &should_stop, |line| {
@@ -48,7 +49,8 @@ fn for_each_recent_line(path: &Path, should_stop: impl Fn() -> bool, mut visit: 
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
     file.seek(SeekFrom::Start(len.saturating_sub(SEARCHED_BYTES_PER_FILE)))?;
-    let (mut reader, mut line) = (BufReader::new(file), Vec::new());
+    let mut reader = BufReader::new(file);
+    let mut line = Vec::new();
     while !should_stop() && reader.read_until(b'\n', &mut line)? > 0 {
         if let Some(line) = std::str::from_utf8(&line).ok().filter(|line| line.len() <= LOG_LINE_BYTES_MAX) {
             visit(line);

@@ -505,7 +505,8 @@ mod tests {
         };
         assert_eq!(request(1, false), None);
         savings.record_served_response(Timestamp(1000), example_client_address(7), None, Outcome::Miss, 10);
-        let (follows, fixed) = (Some((Some(true), Some("1.2".to_owned()))), Some((Some(false), None)));
+        let follows = Some((Some(true), Some("1.2".to_owned())));
+        let fixed = Some((Some(false), None));
         assert_eq!([request(2, true), request(3, false), request(4000, false)], [follows.clone(), follows, fixed]);
     }
 
@@ -516,7 +517,8 @@ mod tests {
 
     #[test]
     fn machines_that_swap_addresses_across_a_restart_keep_their_statistics() {
-        let (before, after) = (UsageStatistics::default(), UsageStatistics::default());
+        let before = UsageStatistics::default();
+        let after = UsageStatistics::default();
         before.record_served_response(Timestamp(0), example_client_address(1), None, Outcome::Miss, 1);
         download_as(&before, 1, 1, "a", 1);
         download_as(&before, 2, 2, "b", 10);

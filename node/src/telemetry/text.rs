@@ -7,8 +7,10 @@ pub use crate::os::terminal::{quote_for_shell, replace_control_character, replac
 
 /// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
 pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
-    let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
-    let (mut p, mut n) = (0, 0);
+    let pattern = pattern.as_bytes();
+    let name = name.as_bytes();
+    let mut p = 0;
+    let mut n = 0;
     // For backtracking, remember the position of the last `*` and where its match currently ends in `name`.
     let mut star: Option<(usize, usize)> = None;
     while n < name.len() {

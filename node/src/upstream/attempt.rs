@@ -99,7 +99,8 @@ impl UpstreamClient {
         }
         headers::prepare_request_headers(&mut headers, body.is_some());
         let validator = ResponseValidator::for_request(&headers);
-        let (host, origin): (Arc<str>, _) = (url.host().into(), origin_of(&url));
+        let host: Arc<str> = url.host().into();
+        let origin = origin_of(&url);
         let parent = self.0.connector.parent_proxy_for(url.host());
         let forwarding_parent = parent.filter(|_| !url.is_https());
         if forwarding_parent.is_some() {
@@ -178,7 +179,8 @@ impl UpstreamClient {
         ticket: Option<&Ticket>,
         offers_http2: bool,
     ) -> Result<AttemptResult, Fault> {
-        let (idle, dialled) = (request.route.take(), Mutex::default());
+        let idle = request.route.take();
+        let dialled = Mutex::default();
         let mut first = self.send_once(request, idle, ticket, offers_http2, &dialled).boxed();
         let early_fault = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
@@ -231,7 +233,8 @@ impl UpstreamClient {
                 result => return result,
             }
         }
-        let (detour, dial) = (self.detour_for(request, ticket), &DialProgress::default());
+        let detour = self.detour_for(request, ticket);
+        let dial = &DialProgress::default();
         let own = self.connect(request, ticket, offers_http2, dialled, dial).boxed();
         let use_detour = |connection| self.send_on_detour(request, connection).boxed();
         let result = self.0.connector.own_route_or_detour(detour, dial, own, use_detour, |it| usability(it)).await;
@@ -293,7 +296,9 @@ impl UpstreamClient {
         request: &OutgoingRequest<'_>,
         ticket: Option<&Ticket>,
     ) -> Result<Connection, Fault> {
-        let (detour, dial, dialled) = (self.detour_for(request, ticket), &DialProgress::default(), Mutex::default());
+        let detour = self.detour_for(request, ticket);
+        let dial = &DialProgress::default();
+        let dialled = Mutex::default();
         let own = self.connect(request, ticket, false, &dialled, dial).boxed();
         let opened = self.0.connector.own_route_or_detour(
             detour,
@@ -307,7 +312,8 @@ impl UpstreamClient {
 
     fn detour_for<'a>(&self, request: &OutgoingRequest<'a>, ticket: Option<&Ticket>) -> Option<Detour<'a>> {
         let &OutgoingRequest { url, access, requester, timeouts, sender, .. } = request;
-        let (host, port) = (url.host(), url.port());
+        let host = url.host();
+        let port = url.port();
         // A host that serves this node's other connections is enforcing a limit, which a detour would evade.
         let is_limited = ticket.is_some_and(Ticket::may_be_over_limit) && self.has_own_route(host, port);
         let purpose = if url.is_https() { DetourPurpose::Https } else { DetourPurpose::Http };
@@ -343,7 +349,8 @@ impl UpstreamClient {
             }
         };
         let connecting = async {
-            let (connector, deadline) = (&self.0.connector, || ConnectDeadline::after(timeouts.connect));
+            let connector = &self.0.connector;
+            let deadline = || ConnectDeadline::after(timeouts.connect);
             let Connection { mut stream, hop } = match request.parent.is_some() && url.is_https() {
                 true => {
                     self.open_own_tunnel(requester, url.host(), url.port(), head.headers(), dial, timeouts.connect)

@@ -86,7 +86,8 @@ fn fault_for_proxy_block_page(
     is_page: bool,
 ) -> Option<Fault> {
     let is_denied_by_squid = is_squid_denial(status, headers);
-    let (host, code) = (url.host(), status.as_u16());
+    let host = url.host();
+    let code = status.as_u16();
     let advice = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
     match parent {
         Some(proxy) if is_denied_by_squid => Some(parent::parent_proxy_fault(

@@ -144,7 +144,8 @@ impl UpstreamBody {
 
     /// Creates a body from `chunks`, which fails as truncated if they end before the `Content-Length` in `headers`.
     pub fn assembled(chunks: mpsc::Receiver<Bytes>, headers: &HeaderMap, host: &str) -> Self {
-        let (unlimited, stall_timeout) = (Arc::new(RateLimiter::new(None)), Timeouts::PACKAGE_MANAGER_DEFAULTS.stall);
+        let unlimited = Arc::new(RateLimiter::new(None));
+        let stall_timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.stall;
         Self::new(BodySource::Assembled(chunks), headers, Vec::new(), host.into(), unlimited, stall_timeout)
     }
 

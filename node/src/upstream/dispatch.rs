@@ -55,16 +55,20 @@ impl UpstreamClient {
     /// Sends a request without a body under the limits of its host.
     pub(super) async fn send_within_limits(&self, request: &OutgoingRequest<'_>) -> Result<Exchange, Fault> {
         request.requester.work.place.wait_for_earlier_requests().await;
-        let (mut profile, _unanswered) = (profile_of(request), request.requester.count_unanswered());
+        let mut profile = profile_of(request);
+        let _unanswered = request.requester.count_unanswered();
         profile.can_multiplex &= self.0.allows_http2;
         profile.can_pipeline &= self.has_own_route(request.url.host(), request.url.port());
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
         request.requester.record_source();
-        let (mut http2_failures, mut http2_status) = (0, None);
-        let (host_checks, mut passed_checks) = (&ticket.queue().limit_checks, None::<PassedChecks>);
+        let mut http2_failures = 0;
+        let mut http2_status = None;
+        let host_checks = &ticket.queue().limit_checks;
+        let mut passed_checks = None::<PassedChecks>;
         loop {
             let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
-            let (sent_at, other_lanes) = (Instant::now(), ticket.other_lane_count());
+            let sent_at = Instant::now();
+            let other_lanes = ticket.other_lane_count();
             let result = self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed().await;
             http2_failures += u32::from(matches!(result, Http2Closed));
             let refusal = match result {
@@ -114,7 +118,8 @@ impl UpstreamClient {
                         continue;
                     }
                     let mut exchange = *result?;
-                    let (response, status) = (&exchange.response, exchange.response.status());
+                    let response = &exchange.response;
+                    let status = exchange.response.status();
                     if refusal.is_none() {
                         checks.inspect(|_| host_checks.record_sign_of_limit());
                         http2_status.filter(|old| *old != status).inspect(|old| ticket.queue().avoid_http2(old));
@@ -312,7 +317,8 @@ fn refusal_in_fault(request: &OutgoingRequest<'_>, fault: &Fault) -> Option<Refu
 }
 
 fn profile_of(request: &OutgoingRequest<'_>) -> RequestProfile {
-    let (is_get, headers) = (request.head.method() == Method::GET, request.head.headers());
+    let is_get = request.head.method() == Method::GET;
+    let headers = request.head.headers();
     let size = request.checksum.filter(|_| is_get).and_then(|checksum| checksum.size);
     let expects_whole_file = is_get && !headers.keys().any(|name| name == RANGE || name.as_str().starts_with("if-"));
     let priority = match classify_url(request.url).class {

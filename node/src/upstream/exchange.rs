@@ -115,7 +115,9 @@ pub(super) async fn send_request_on_connection(
     body: Option<RequestBody>,
     read_max: usize,
 ) -> Result<Exchange, Fault> {
-    let (host, timeout, received) = (request.host, request.timeouts.head, stream.received_bytes_counter());
+    let host = request.host;
+    let timeout = request.timeouts.head;
+    let received = stream.received_bytes_counter();
     let received_before = received.total();
     let mut connection = http_handshake(stream, host, read_max).await?;
     let frames_sent = Arc::new(AtomicU64::new(0));
@@ -144,7 +146,8 @@ pub(super) async fn send_request_on_connection(
         let fault = match tokio::time::timeout(timeout, response).await {
             Ok(Ok(response)) => {
                 let response = response.map(|incoming| {
-                    let (hop, route) = (hop.clone(), request.route.clone());
+                    let hop = hop.clone();
+                    let route = request.route.clone();
                     BodySource::Http1(Box::new(Http1Body { incoming, connection, hop, route }))
                 });
                 return Ok(Exchange { response, hop, tickets: Vec::new() });
@@ -198,7 +201,8 @@ pub(super) fn fault_from_hyper_error(host: &Arc<str>, error: &hyper::Error) -> F
     // hyper reports invalid chunked encoding as an I/O error.
     let is_malformed =
         error.is_parse() || matches!(kind, Some(io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput));
-    let (host, detail) = (host.clone(), detail.into());
+    let host = host.clone();
+    let detail = detail.into();
     Fault::new(match is_malformed {
         true => Cause::Malformed { host, detail },
         false => Cause::Truncated { host, detail },

@@ -70,7 +70,8 @@ impl UpstreamClient {
         earlier: Option<PassedChecks>,
     ) -> BoxFuture<'a, Option<PassedChecks>> {
         async move {
-            let (checks, refused_at) = (&ticket.queue().limit_checks, Instant::now());
+            let checks = &ticket.queue().limit_checks;
+            let refused_at = Instant::now();
             let mut last_passed = checks.last_passed.lock().await;
             if checks.has_sign_of_limit() || ticket.queue().learned_limit().is_some() {
                 return None;

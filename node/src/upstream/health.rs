@@ -128,9 +128,11 @@ impl UpstreamClient {
         url: &Url,
         admitted: &Admitted,
     ) -> Option<Shared<BoxFuture<'static, bool>>> {
-        let (mut probes, host) = (self.0.reachability_probes.lock(), host_and_port(url));
+        let mut probes = self.0.reachability_probes.lock();
+        let host = host_and_port(url);
         if !probes.contains_key(&host) && probes.len() < REACHABILITY_PROBES_MAX {
-            let (upstreams, key) = (self.clone(), host.clone());
+            let upstreams = self.clone();
+            let key = host.clone();
             let request =
                 Request::new(Method::HEAD, url.clone(), HeaderMap::new(), Requester::for_all_clients(admitted));
             let probe = tasks::spawn("check whether a host is reachable", async move {
@@ -277,7 +279,9 @@ impl UpstreamClient {
     /// Returns the name under which the parent proxy is recorded as up or down, if requests for this URL go through the
     /// proxy.
     fn parent_proxy_health_key(&self, url: &Url) -> Option<String> {
-        let (connector, host, port) = (&self.0.connector, url.host(), url.port());
+        let connector = &self.0.connector;
+        let host = url.host();
+        let port = url.port();
         let uses_parent = connector.parent_proxy_for(host).is_some() && connector.detour_server(host, port).is_none();
         uses_parent.then(|| connector.first_hop_name(host, port))
     }

@@ -146,8 +146,11 @@ impl Request {
 
     /// Copies the request for another attempt. The body cannot be replayed and is omitted.
     fn clone_without_body(&self) -> Self {
-        let (method, url, headers) = (self.method.clone(), self.url.clone(), self.headers.clone());
-        let (requester, checksum) = (self.requester.clone(), self.checksum.clone());
+        let method = self.method.clone();
+        let url = self.url.clone();
+        let headers = self.headers.clone();
+        let requester = self.requester.clone();
+        let checksum = self.checksum.clone();
         Self { method, url, headers, body: None, timeouts: self.timeouts, requester, checksum }
     }
 }
@@ -310,7 +313,9 @@ impl UpstreamClient {
         mut request: Request,
         is_own_request: bool,
     ) -> Result<UpstreamResponse, Fault> {
-        let (url, headers, access) = (request.url.clone(), request.headers.clone(), request.settle_access()?);
+        let url = request.url.clone();
+        let headers = request.headers.clone();
+        let access = request.settle_access()?;
         let sender = if is_own_request { Sender::Node } else { Sender::Client };
         let result = self.send_and_validate_response(request, sender).await;
         match &result {

@@ -78,8 +78,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stuck_request_delays_a_later_one_only_briefly_and_only_once() {
-        let (order, started_at) = (RequestOrder::default(), Instant::now());
-        let (_stuck, later) = (order.next_place(), order.next_place());
+        let order = RequestOrder::default();
+        let started_at = Instant::now();
+        let _stuck = order.next_place();
+        let later = order.next_place();
         later.wait_for_earlier_requests().await;
         later.record_source();
         later.wait_for_earlier_requests().await;

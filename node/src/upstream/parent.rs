@@ -276,15 +276,14 @@ mod tests {
 
     #[test]
     fn status_407_distinguishes_missing_wrong_and_unsupported_credentials() {
-        let (none, some) = (parent_proxy_with_credentials(None), parent_proxy_with_credentials(Some("u:p")));
+        let none = parent_proxy_with_credentials(None);
+        let some = parent_proxy_with_credentials(Some("u:p"));
         let message_for = |parent, challenges: &str| {
             let head = format!("HTTP/1.1 407 Who\r\n{challenges}\r\n");
             check_probe_response(parent, head.as_bytes()).unwrap_err().to_string()
         };
-        let (basic, others) = (
-            "proxy-authenticate: Basic realm=\"a b\"\r\n",
-            "Proxy-Authenticate: Negotiate\r\nProxy-Authenticate: NTLM\r\n",
-        );
+        let basic = "proxy-authenticate: Basic realm=\"a b\"\r\n";
+        let others = "Proxy-Authenticate: Negotiate\r\nProxy-Authenticate: NTLM\r\n";
         assert!(message_for(&none, basic).contains("`USER:PASSWORD@`"));
         assert!(message_for(&some, basic).contains("rejected the user"));
         assert!(message_for(&some, &[others, basic].concat()).contains("rejected the user"));

@@ -39,8 +39,11 @@ impl UpstreamClient {
         let queue = &self.0.parent_queue;
         // The proxy's limit applies to every connection alike, as a host's limit does to extra work.
         let ticket = queue.enqueue(RequestProfile::default(), &requester.to_extra_work());
-        let (mut progress, mut deadline) = (queue.progress(), Instant::now() + timeout);
-        let (mut denials, mut has_closed_idle_connections, mut was_at_limit) = (0, false, false);
+        let mut progress = queue.progress();
+        let mut deadline = Instant::now() + timeout;
+        let mut denials = 0;
+        let mut has_closed_idle_connections = false;
+        let mut was_at_limit = false;
         loop {
             if queue.has_waiting_requests() {
                 self.close_idle_connections(Duration::ZERO);

@@ -121,7 +121,8 @@ struct OpenPipeline {
 impl OpenPipeline {
     fn new(Connection { stream, hop }: Connection, route: PoolRoute, is_new: bool) -> Self {
         let received = stream.received_bytes_counter();
-        let ((stream, writer), (sender, reader)) = (tokio::io::split(stream), oneshot::channel());
+        let (stream, writer) = tokio::io::split(stream);
+        let (sender, reader) = oneshot::channel();
         let _ = sender.send(ResponseReader { stream, buffer: BytesMut::new(), is_unproven: is_new });
         Self { writer, reader, received, hop, route }
     }
@@ -158,7 +159,8 @@ impl Pipeline {
         };
         timeout(SILENCE_MAX, write).await.map_err(|_| Interrupted)?.map_err(|_| Interrupted)?;
         let (to_next_request, receiver) = oneshot::channel();
-        let (from_previous_request, hop) = (std::mem::replace(&mut open.reader, receiver), open.hop.clone());
+        let from_previous_request = std::mem::replace(&mut open.reader, receiver);
+        let hop = open.hop.clone();
         let received = open.received.clone();
         *state = PipelineState::Open(open);
         drop(state);

@@ -55,7 +55,8 @@ impl ConnectionPool {
 
     /// Closes the connections that have been idle for `timeout`, and returns whether there were any.
     pub(super) fn close_idle_connections(&self, timeout: Duration) -> bool {
-        let (mut connections, now) = (self.idle.lock(), self.clock.now());
+        let mut connections = self.idle.lock();
+        let now = self.clock.now();
         let count = connections.len();
         connections.retain(|idle| now.since(idle.since) < timeout);
         connections.len() < count

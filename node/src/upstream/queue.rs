@@ -57,7 +57,8 @@ impl HostQueues {
     /// Closes the HTTP/2 connections that have been idle for `timeout`, and returns whether there were any. Also drops
     /// the queues that have nothing left to remember.
     pub(super) fn close_idle_connections(&self, timeout: Duration) -> bool {
-        let (now, mut has_closed) = (Instant::now(), false);
+        let now = Instant::now();
+        let mut has_closed = false;
         self.queues.lock().retain(|_, queue| {
             let is_remembered = queue.idle_time(now).is_none_or(|time| time < HOST_MEMORY);
             has_closed |=
@@ -146,7 +147,8 @@ impl HostQueue {
     }
 
     pub(super) fn enqueue(self: &Arc<Self>, mut profile: RequestProfile, requester: &Requester) -> Ticket {
-        let ((sender, receiver), work) = (watch::channel(TicketState::Waiting), &requester.work);
+        let (sender, receiver) = watch::channel(TicketState::Waiting);
+        let work = &requester.work;
         let mut links = work.links.lock();
         let id = self.update(|state, _| {
             // A redirect is short whatever the file's size, so later requests need not wait for it.
@@ -246,7 +248,8 @@ impl HostQueue {
 
     /// Applies a change, and carries out the limiter's decisions.
     fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut QueueState, Instant) -> T) -> T {
-        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        let state = &mut *self.state.lock();
+        let now = Instant::now();
         let result = change(state, now);
         state.last_used_at = Some(now);
         state.limiter.schedule(now).into_iter().for_each(|action| state.carry_out(action, now));
@@ -294,7 +297,8 @@ impl Ticket {
     /// # Errors
     /// Fails with `Limit` if the host sends nothing at all for `timeout`.
     pub(super) async fn wait_for_turn(&self, requester: &Requester, timeout: Duration) -> Result<Turn, Fault> {
-        let (mut states, mut queued) = (self.state.clone(), None);
+        let mut states = self.state.clone();
+        let mut queued = None;
         loop {
             if *states.borrow_and_update() != TicketState::Waiting {
                 match self.take_turn() {
@@ -322,7 +326,8 @@ impl Ticket {
     }
 
     fn stalled_queue_fault(&self, timeout: Duration) -> Fault {
-        let (host, seconds) = (&self.queue.name, timeout.as_secs());
+        let host = &self.queue.name;
+        let seconds = timeout.as_secs();
         let detail = format!(
             "all connections that the node can open to {host} are in use, and none has received data for {seconds} s"
         );

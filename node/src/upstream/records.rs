@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn timeouts_on_one_path_do_not_mark_host_down() {
-        let (records, a) = (empty_records_and_clock().0, host_key("a:80"));
+        let records = empty_records_and_clock().0;
+        let a = host_key("a:80");
         let timeout_fault = Fault::new(Cause::NoResponse { host: "a".into(), waited_ms: 30_000 });
         let is_down = |path: &str| records.record_failure(&a, &timeout_fault, &url(path)).is_some();
         assert!(!is_down("/x") && !is_down("/x"), "timeouts for one URL do not mark the host as down");
@@ -236,7 +237,8 @@ mod tests {
     #[test]
     fn host_stays_down_until_it_responds_or_record_expires() {
         let (records, clock) = empty_records_and_clock();
-        let (a, b) = (host_key("a:80"), host_key("b:80"));
+        let a = host_key("a:80");
+        let b = host_key("b:80");
         let since = records.record_failure(&a, &connection_refused_fault(), &url("/")).unwrap();
         assert!(records.record_failure(&b, &connection_refused_fault(), &url("/")).is_some());
         clock.advance(HEALTH_RECORD_TTL / 2);

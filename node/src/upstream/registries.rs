@@ -185,7 +185,8 @@ impl UpstreamClient {
         let backoff =
             || self.remaining_rate_limit_pause(&url).is_zero().then(|| self.0.tokens.next_backoff(host_and_port(&url)));
         if let Some(delay) = retry_after(&response).or_else(backoff) {
-            let (registry, seconds) = (url.host(), delay.as_secs());
+            let registry = url.host();
+            let seconds = delay.as_secs();
             tracing::warn!(registry, seconds, "the registry is rate-limiting this site's image requests");
             self.pause_manifest_requests(&url, delay);
         }
@@ -217,7 +218,8 @@ impl UpstreamClient {
         timeouts: Timeouts,
         admitted: &Admitted,
     ) -> Result<Option<Arc<RegistryToken>>, Fault> {
-        let (tokens, now) = (&self.0.tokens.tokens, self.0.clock.now());
+        let tokens = &self.0.tokens.tokens;
+        let now = self.0.clock.now();
         tokens.remove_if(scope, |token| token.expires <= now);
         let fetch_token = async {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);

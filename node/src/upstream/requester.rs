@@ -255,8 +255,10 @@ impl<A> Requester<A> {
     /// Awaits `work`. Returns `None` if upstream is silent for `limit`, or if the client is about to give up. Time in a
     /// queue or in a local task is not silence.
     pub async fn unless_silent_for<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-        let (mut work, limit) = (pin!(work), limit.min(WAIT_WITH_FALLBACK_MAX));
-        let (mut deadline, latest) = (Instant::now() + limit, Instant::now() + WAIT_WITH_FALLBACK_MAX);
+        let mut work = pin!(work);
+        let limit = limit.min(WAIT_WITH_FALLBACK_MAX);
+        let mut deadline = Instant::now() + limit;
+        let latest = Instant::now() + WAIT_WITH_FALLBACK_MAX;
         while Instant::now() < deadline {
             if let Ok(output) = timeout_at(deadline, &mut work).await {
                 return Some(output);

@@ -89,7 +89,8 @@ impl HostResolver {
         if let Some(cached) = self.cache.get(host).filter(|cached| self.is_cached_result_fresh(cached)) {
             return Ok(cached.addresses);
         }
-        let (name, resolver) = (host.to_owned(), self.clone());
+        let name = host.to_owned();
+        let resolver = self.clone();
         let found = tasks::run_blocking("resolve", move || {
             let found = resolver.query_system_resolver(&name);
             // Release the lookup permit only here. The blocking thread stays occupied even if the caller has given up,
@@ -136,7 +137,8 @@ mod tests {
 
     #[tokio::test]
     async fn failed_lookup_falls_back_to_last_result() {
-        let (clock, address) = (Clock::manual(Timestamp(0)), IpAddr::from([192, 0, 2, 7]));
+        let clock = Clock::manual(Timestamp(0));
+        let address = IpAddr::from([192, 0, 2, 7]);
         let responses = Mutex::new(vec![vec![address]]);
         let system = Arc::new(move |_: &str| responses.lock().pop().ok_or(io::ErrorKind::Other.into()));
         let resolver = HostResolver::with_lookup_function(system, clock.clone());
@@ -148,7 +150,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_requests_share_few_lookups() {
-        let (count, address) = (Arc::new(AtomicUsize::new(0)), IpAddr::from([192, 0, 2, 7]));
+        let count = Arc::new(AtomicUsize::new(0));
+        let address = IpAddr::from([192, 0, 2, 7]);
         let counted = count.clone();
         let system = Arc::new(move |_: &str| {
             counted.fetch_add(1, Ordering::SeqCst);

@@ -85,7 +85,8 @@ impl UpstreamStream {
 
     pub(super) fn tls(mut stream: TlsStream<Self>) -> Self {
         let (inner, session) = stream.get_mut();
-        let (is_http2, parent_ticket) = (session.alpn_protocol() == Some(ALPN_HTTP2), inner.parent_ticket.take());
+        let is_http2 = session.alpn_protocol() == Some(ALPN_HTTP2);
+        let parent_ticket = inner.parent_ticket.take();
         Self { is_http2, parent_ticket, ..Self::new(stream) }
     }
 

@@ -29,7 +29,8 @@ impl UpstreamClient {
         // An internal mirror that works must not hide a proxy that refuses all other repositories.
         let proxied = self.urls_behind_parent(&allowed);
         let urls = if proxied.is_empty() { &allowed } else { &proxied };
-        let (proxy, urls) = (self.check_parent_proxy(config, urls).await, one_url_per_server(urls));
+        let proxy = self.check_parent_proxy(config, urls).await;
+        let urls = one_url_per_server(urls);
         if urls.is_empty() || matches!(proxy, ParentProxyCheck::Failed(_)) {
             return UplinkCheck { proxy, download: None };
         }

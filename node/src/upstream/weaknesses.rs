@@ -93,8 +93,10 @@ mod tests {
 
     #[test]
     fn each_weakness_expires_on_its_own_and_a_response_ends_only_the_silence() {
-        let (records, start) = (MirrorRecords::default(), Timestamp(0));
-        let (later, expiry) = (start + HEALTH_RECORD_TTL / 2, start + HEALTH_RECORD_TTL);
+        let records = MirrorRecords::default();
+        let start = Timestamp(0);
+        let later = start + HEALTH_RECORD_TTL / 2;
+        let expiry = start + HEALTH_RECORD_TTL;
         let weaknesses = |now| records.list(now).into_iter().flat_map(|it| it.weaknesses).collect::<Vec<_>>();
         records.insert("a:80".into(), Lagging, start);
         records.insert("a:80".into(), Silent, later);

@@ -83,13 +83,14 @@ pub(crate) async fn serve_authorised_request(
             html_response(web_ui::render_why_page(&backend.status(), &name, &explanation, backend.now()))
         }
         Endpoint::FilesPage => {
-            let (listing, query) =
-                (list_files(backend, query, audience).await, parse_file_list_query(query).unwrap_or_default());
+            let listing = list_files(backend, query, audience).await;
+            let query = parse_file_list_query(query).unwrap_or_default();
             html_response(web_ui::files_page(&backend.status(), &query, &listing, backend.now()))
         }
         Endpoint::ClientsPage => {
             backend.refresh_peer_status_reports().await;
-            let ((query, page), status) = (parse_client_query(query), backend.status_with_all_clients().await);
+            let (query, page) = parse_client_query(query);
+            let status = backend.status_with_all_clients().await;
             let mut found = query.select(&status, backend.now());
             if let Some(client) = query.only_match(&found) {
                 found.activity = Some(backend.client_activity(client).await);
@@ -196,7 +197,9 @@ pub fn live_update_json(backend: &dyn NodeQueries) -> String {
 fn with_site_snapshot(backend: &dyn NodeQueries, render: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
     // Read the hourly traffic before the status. The counters keep growing, so in the opposite order the hours could
     // add up to more than the totals in the status.
-    let (hours, status, health) = (backend.hourly_traffic(), backend.status(), backend.health());
+    let hours = backend.hourly_traffic();
+    let status = backend.status();
+    let health = backend.health();
     render(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: backend.now() })
 }
 

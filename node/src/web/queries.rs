@@ -102,7 +102,8 @@ mod tests {
     #[test]
     fn client_query_round_trips_and_invalid_values_are_ignored() {
         for &sort in ClientSortOrder::value_variants() {
-            let (search, system) = ("a&b".into(), "Fedora Linux 42".into());
+            let search = "a&b".into();
+            let system = "Fedora Linux 42".into();
             let query = ClientQuery {
                 search,
                 system,

@@ -40,7 +40,8 @@ pub(crate) async fn compare_addresses(
 
 /// A loopback address means the machine that resolves it, and Debian gives a machine's own name such an address.
 fn is_same_server(claimed: IpAddr, own: &[IpAddr], ends: ConnectionEnds) -> bool {
-    let (claimed, client) = (claimed.to_canonical(), ends.client.to_canonical());
+    let claimed = claimed.to_canonical();
+    let client = ends.client.to_canonical();
     let is_node = |address| ends.node.is_some_and(|node| node.to_canonical() == address);
     own.iter().map(IpAddr::to_canonical).any(|own| match claimed.is_loopback() {
         true => own == claimed && (client.is_loopback() || is_node(client)),
@@ -54,7 +55,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_addresses_of_the_server_that_the_node_would_use_are_confirmed() {
-        let (node, other) = ("192.0.2.1", "192.0.2.2");
+        let node = "192.0.2.1";
+        let other = "192.0.2.2";
         let ends = |client: &str| ConnectionEnds { client: client.parse().unwrap(), node: node.parse().ok() };
         for (client, claimed, own, expected) in [
             (other, "203.0.113.2", "203.0.113.1 203.0.113.2", 200),

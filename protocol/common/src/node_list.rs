@@ -205,7 +205,8 @@ mod tests {
         let address = "192.0.2.1:3142".parse().unwrap();
         let node =
             ListedNode { id: "a".into(), name: "one".into(), address, zone: "z".into(), weight: 1000, signs: true };
-        let (key, client) = (signing_key_from_seed(seed).public_key(), "192.0.2.9".parse().unwrap());
+        let key = signing_key_from_seed(seed).public_key();
+        let client = "192.0.2.9".parse().unwrap();
         NodeList { nonce: "n-1".into(), key, signer: "a".into(), client, machine: None, nodes: vec![node; nodes] }
     }
 

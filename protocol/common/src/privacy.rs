@@ -93,7 +93,8 @@ fn starts_with_host(text: &str) -> bool {
 /// Redacts all URLs in `text`. Credentials are removed, and anything else that looks like a secret becomes `***`.
 pub fn redact_secrets_in_urls(text: &str) -> Cow<'_, str> {
     let mut out = String::new();
-    let (mut copied, mut from) = (0, 0);
+    let mut copied = 0;
+    let mut from = 0;
     while let Some(mut start) = text[from..].find("://").map(|at| from + at + 3) {
         start = text.len() - skip_scheme_in_path(&text[start..]).len();
         let word = text[start..].chars().take(MALFORMED_LOGIN_CHARS_MAX).take_while(|c| !c.is_whitespace());
@@ -124,7 +125,8 @@ fn redact_url(url: &str) -> Option<String> {
     let (authority, rest) = url.split_at(url.find(['/', '?', '#']).unwrap_or(url.len()));
     let host = authority.rsplit('@').next().unwrap_or_default();
     let (path, query) = rest.split_once('?').map_or((rest, None), |(path, query)| (path, Some(query)));
-    let (clean_path, clean_query) = (redact_path(path), query.and_then(redact_query));
+    let clean_path = redact_path(path);
+    let clean_query = query.and_then(redact_query);
     if host.len() == authority.len() && clean_path.is_none() && clean_query.is_none() {
         return None;
     }
@@ -225,7 +227,8 @@ fn count_case_and_digit_transitions(word: &[u8]) -> usize {
         b'0'..=b'9' => b.is_ascii_alphabetic(),
         _ => false,
     };
-    let (mut count, mut i) = (0, 1);
+    let mut count = 0;
+    let mut i = 1;
     while i < word.len() {
         let changed = is_change(word[i - 1], word[i]);
         count += usize::from(changed);
@@ -238,8 +241,8 @@ fn count_case_and_digit_transitions(word: &[u8]) -> usize {
 /// Returns whether `word` is a number between two lower-case words, such as `debian12bookworm`.
 fn is_number_between_words(word: &[u8]) -> bool {
     let is_lowercase = |b: &&u8| b.is_ascii_lowercase();
-    let (before, after) =
-        (word.iter().take_while(is_lowercase).count(), word.iter().rev().take_while(is_lowercase).count());
+    let before = word.iter().take_while(is_lowercase).count();
+    let after = word.iter().rev().take_while(is_lowercase).count();
     let number = word.get(before..word.len() - after).unwrap_or_default();
     before > 0 && after > 0 && !number.is_empty() && number.iter().all(u8::is_ascii_digit)
 }

@@ -46,8 +46,8 @@ impl FromStr for ProxyUrl {
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let address = rest.split(['/', '?', '#']).next().and_then(parse_address);
         let (host, port) = address.ok_or(InvalidProxyUrl::Malformed)?;
-        let (login, has_path) =
-            ((!login.is_empty()).then(|| login.to_owned()), rest.trim_end_matches('/').contains('/'));
+        let login = (!login.is_empty()).then(|| login.to_owned());
+        let has_path = rest.trim_end_matches('/').contains('/');
         Ok(Self { is_tls, host: host.to_owned(), port, login, has_path })
     }
 }
@@ -68,7 +68,8 @@ fn parse_address(address: &str) -> Option<(&str, Option<u16>)> {
 impl ProxyUrl {
     /// Returns `HOST:PORT`, with brackets around an IPv6 address. [`Self::port_or`] gives the port.
     pub fn address(&self, http_port: u16) -> String {
-        let (host, port) = (&self.host, self.port_or(http_port));
+        let host = &self.host;
+        let port = self.port_or(http_port);
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 

@@ -236,7 +236,8 @@ fn mutated_request(valid: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
 fn mutate_one_line(bytes: &mut Vec<u8>, random: &mut Random) {
     let ends: Vec<_> = (1..bytes.len()).filter(|at| bytes[at - 1..=*at] == *b"\r\n").map(|at| at + 1).collect();
     let Some(line_index) = (!ends.is_empty()).then(|| random.below(ends.len())) else { return };
-    let (start, end) = (if line_index == 0 { 0 } else { ends[line_index - 1] }, ends[line_index]);
+    let start = if line_index == 0 { 0 } else { ends[line_index - 1] };
+    let end = ends[line_index];
     let line = bytes[start..end].to_vec();
     match random.below(3) {
         0 => drop(bytes.drain(start..end)),

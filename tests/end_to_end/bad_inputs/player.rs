@@ -220,7 +220,8 @@ fn parse_head(data: &[u8]) -> Option<Response> {
 
 /// Decodes a chunked body. Returns the content, the number of bytes consumed and whether the last chunk has arrived.
 fn parse_chunks(data: &[u8]) -> (Vec<u8>, usize, bool) {
-    let (mut body, mut at) = (Vec::new(), 0);
+    let mut body = Vec::new();
+    let mut at = 0;
     let line_end = |at: usize| data.get(at..)?.windows(2).position(|w| w == b"\r\n").map(|len| at + len);
     while let Some(end) = line_end(at) {
         let line = String::from_utf8_lossy(&data[at..end]);

@@ -129,7 +129,8 @@ pub(super) fn run_script(
                 }
             }
             Step::Endless(block) => {
-                let (start, mut sent) = (Instant::now(), 0);
+                let start = Instant::now();
+                let mut sent = 0;
                 while start.elapsed() < ENDLESS_BODY_TIME_MAX && sent < ENDLESS_BODY_BYTES_MAX {
                     stream.write_all(block)?;
                     sent += block.len();

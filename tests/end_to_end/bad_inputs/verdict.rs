@@ -267,11 +267,9 @@ fn check_header_syntax(response: &Response) -> Result<(), String> {
 
 /// Returns whether a forwarded request has one framing, one host and nothing that parsers could interpret differently.
 pub(super) fn is_unambiguous_request(request: &RecordedRequest) -> bool {
-    let (lengths, codings, hosts) = (
-        request.header_values("content-length"),
-        request.header_values("transfer-encoding"),
-        request.header_values("host"),
-    );
+    let lengths = request.header_values("content-length");
+    let codings = request.header_values("transfer-encoding");
+    let hosts = request.header_values("host");
     let number =
         |v: &&str| !v.is_empty() && v.bytes().all(|b| b.is_ascii_digit()) && (v.len() == 1 || !v.starts_with('0'));
     let extended = |line: &[u8]| {

@@ -155,7 +155,8 @@ fn run_and_list_differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &N
             }
             Step::Request(kind) => kind,
         };
-        let (host, path) = (origin.address(), &scenario.path);
+        let host = origin.address();
+        let path = &scenario.path;
         let direct = get(None, kind, host, path).end;
         let (current, known, is_truncated) = origin.contents(&scenario.path);
         let is_acceptable = |ClientResult { end, is_fresh, .. }: &ClientResult| {
@@ -199,7 +200,8 @@ const CONCURRENT_SCENARIO_GROUPS: u64 = 16;
 fn client_gets_the_same_result_with_and_without_the_node() {
     let origins: Vec<QuirkyOrigin> = (0..CONCURRENT_SCENARIO_GROUPS).map(|_| QuirkyOrigin::start()).collect();
     let addresses: Vec<&str> = origins.iter().map(QuirkyOrigin::address).collect();
-    let (node, seeds) = (&Node::start(&addresses, ""), seeds_to_run());
+    let node = &Node::start(&addresses, "");
+    let seeds = seeds_to_run();
     assert!(!seeds.is_empty(), "no seeds");
     let run_group = |(group, origin): (u64, &QuirkyOrigin)| -> Vec<(u64, String)> {
         let group_seeds = seeds.clone().filter(|seed| seed % CONCURRENT_SCENARIO_GROUPS == group);
@@ -234,7 +236,8 @@ fn client_gets_the_same_result_with_and_without_the_node() {
 
 #[test]
 fn direct_and_proxied_outcomes_compare_equal_only_if_equivalent() {
-    let (old, new) = (b"old".to_vec(), b"new!".to_vec());
+    let old = b"old".to_vec();
+    let new = b"new!".to_vec();
     let known = [old.clone(), new.clone()];
     let file = |bytes: &[u8]| RequestOutcome::File(bytes.to_vec());
     for (direct, through, same) in [

@@ -102,7 +102,8 @@ impl QuirkyOrigin {
                 return Ok(());
             }
             let mut words = line.split(' ').map(ToOwned::to_owned);
-            let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+            let method = words.next().unwrap_or_default();
+            let path = words.next().unwrap_or_default();
             let mut headers = HashMap::new();
             loop {
                 let mut line = String::new();

@@ -22,7 +22,8 @@ fn list_setup_leftovers(machine: &Machine) -> String {
 impl PackageFixture {
     /// Builds the client package and returns its path on the machine.
     fn build_client_package(&self, version: &str) -> String {
-        let (kind, out) = (self.family.kind, format!("client-{version}"));
+        let kind = self.family.kind;
+        let out = format!("client-{version}");
         build_package("imirror-client", kind, version, "", &self.machine.shared_dir().join(&out));
         self.machine.shell(&format!("ls /mnt/{out}/*.{kind}")).trim().to_owned()
     }
@@ -49,7 +50,8 @@ impl PackageFixture {
         // The test names pixi as a tool that is not installed.
         machine.shell("rm -f /usr/local/bin/pixi /opt/*/bin/pixi /opt/*/*/bin/pixi");
         let before = list_setup_leftovers(machine);
-        let (site, key) = (self.first.address(), self.first_node_site_info()["key"].as_str().unwrap().to_owned());
+        let site = self.first.address();
+        let key = self.first_node_site_info()["key"].as_str().unwrap().to_owned();
         let family = tool.trim_end_matches("-get");
         machine.shell(&format!(
             "printf 'site = {site}\\nsite_key = {key}\\nfamily = {family} pixi\\n' > /etc/imirror-client.conf"
@@ -197,7 +199,8 @@ fn ansible_role_skips_a_dead_node_but_fails_on_a_wrong_checksum() {
     let machine = &fixture.machine;
     copy_playbook_to(machine);
     // The client machine runs no node, so its own node address refuses connections.
-    let (dead, alive) = (fixture.node_address(), fixture.first.address());
+    let dead = fixture.node_address();
+    let alive = fixture.first.address();
     let mut variables = serde_json::json!({ "imirror_client_site": [dead] });
     let output = run_failing_playbook(machine, &variables);
     assert!(output.contains("no node served the setup script"), "{output}");

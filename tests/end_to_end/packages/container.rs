@@ -127,7 +127,8 @@ fn podman_inspect(machine: &Machine, kind: &str) -> serde_json::Value {
 fn begin_download(fixture: &PackageFixture, path: &str, part: usize) -> Connection {
     let stream = fixture.machine.host().connect(fixture.node_address().parse().unwrap()).unwrap();
     let mut connection = Connection::from_stream(stream);
-    let (url, host) = (fixture.origin.url(path), fixture.origin.address());
+    let url = fixture.origin.url(path);
+    let host = fixture.origin.address();
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     assert_eq!(connection.read_head().expect("a response").0, 200);
     assert_eq!(connection.read(part).len(), part);
@@ -136,7 +137,8 @@ fn begin_download(fixture: &PackageFixture, path: &str, part: usize) -> Connecti
 
 /// Stops the container while one client waits for upstream and another has stopped reading.
 fn assert_graceful_stop(fixture: &PackageFixture, stop: &str) {
-    let (machine, origin) = (&fixture.machine, &fixture.origin);
+    let machine = &fixture.machine;
+    let origin = &fixture.origin;
     let stalled_body = pseudo_random_bytes(3, 3_000_000);
     origin.put(
         "/waits-1-1.noarch.rpm",
@@ -188,7 +190,8 @@ fn container_image_builds_and_runs() {
     );
     fixture.download_test_package();
 
-    let (site, before) = (fixture.first_node_site_info(), fixture.status());
+    let site = fixture.first_node_site_info();
+    let before = fixture.status();
     assert_ne!(before["site"]["id"], site["id"]);
     machine.shell(&join.replace("im1…", site["token"].as_str().unwrap()));
     machine.wait_for("it is up again", || machine.shell_succeeds(&status));
@@ -223,7 +226,9 @@ fn container_image_builds_and_runs() {
 #[ignore = "needs root and tests/install-dependencies"]
 fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
     let mut fixture = PackageFixture::new(debian_family());
-    let (machine, node, [_, debian]) = (&fixture.machine, fixture.first.address(), base_images());
+    let machine = &fixture.machine;
+    let node = fixture.first.address();
+    let [_, debian] = base_images();
     run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/container-build")).arg(machine.shared_dir()));
     machine.shell(&format!(
         "{ROOT_FILESYSTEM_BUILD_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}

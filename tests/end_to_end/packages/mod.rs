@@ -256,7 +256,8 @@ impl PackageFixture {
 
     /// Downloads a package through the node with the machine's package manager.
     pub(super) fn download_test_package(&self) {
-        let (origin, node) = (self.origin.url(""), self.node_address());
+        let origin = self.origin.url("");
+        let node = self.node_address();
         self.machine.shell(&format!("ORIGIN={origin} NODE={node}\n{}", self.family.client));
         self.machine.shell(self.family.fetch);
         let installed = std::fs::read(self.machine.path("/usr/share/hello/data")).unwrap();
@@ -324,8 +325,8 @@ impl PackageFixture {
     fn assert_install_commands_refuse_a_packaged_node(&self) {
         for line in ["imirror uninstall", "imirror install"] {
             let output = self.machine.command(line).output().unwrap();
-            let (message, command) =
-                (String::from_utf8_lossy(&output.stderr), self.family.remove.split(" imirror").next());
+            let message = String::from_utf8_lossy(&output.stderr);
+            let command = self.family.remove.split(" imirror").next();
             assert!(!output.status.success() && message.contains(command.unwrap()), "{line}: {message}");
         }
         assert!(self.machine.shell_succeeds("systemctl is-active imirror"));
@@ -364,7 +365,8 @@ impl PackageFixture {
 
     /// Asserts that clients and the peer get through default-deny firewalls after the documented rules are added.
     fn assert_reachable_through_firewalls(&self) {
-        let (machine, node) = (&self.machine, self.node_address().parse().unwrap());
+        let machine = &self.machine;
+        let node = self.node_address().parse().unwrap();
         let [permit, reload, ufw, ports, ufw_ports] = documented_commands("Firewall");
         let is_open = || self.first_host().connect(node).is_ok();
         let assert_reachable = || {
@@ -429,7 +431,8 @@ impl PackageFixture {
     /// Asserts that no connection is refused during a restart while systemd holds the socket.
     fn assert_restart_refuses_no_connection(&self) {
         documented_commands::<3>("Socket activation").iter().for_each(|line| drop(self.machine.shell(line)));
-        let (done, response_count) = (AtomicBool::new(false), AtomicUsize::new(0));
+        let done = AtomicBool::new(false);
+        let response_count = AtomicUsize::new(0);
         let request_health = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
             let response = request_on_connection(
@@ -488,7 +491,8 @@ impl PackageFixture {
     }
 
     fn check_install_upgrade_and_removal(&self) {
-        let (machine, family) = (&self.machine, &self.family);
+        let machine = &self.machine;
+        let family = &self.family;
         assert_eq!(self.leftover_imirror_files(), "", "the machine starts clean");
         self.run_node_manually();
         let output = self.install("0.1.0", "");
@@ -500,7 +504,8 @@ impl PackageFixture {
         self.join(&format!("--node {}:3142", self.first_host().address()));
         let before = self.status();
 
-        let (key, untrusted_key) = (SigningKey::new(), SigningKey::new());
+        let key = SigningKey::new();
+        let untrusted_key = SigningKey::new();
         self.add_custom_settings(&key);
         self.install("0.1.1", "# A new word on it.\\n");
         assert!(

@@ -38,7 +38,8 @@ impl Publisher {
 
     /// Writes a small program whose ELF header names 64-bit ARM, which stands in for the second architecture.
     pub(crate) fn arm_stand_in(&self) -> PathBuf {
-        let (path, mut content) = (self.dir.path().join("arm"), std::fs::read("/bin/true").unwrap());
+        let path = self.dir.path().join("arm");
+        let mut content = std::fs::read("/bin/true").unwrap();
         content[18] = 0xb7;
         std::fs::write(&path, content).unwrap();
         path
@@ -78,7 +79,8 @@ fn check_install_and_upgrade(
     signed: &str,
 ) -> (PackageFixture, Publisher) {
     let fixture = PackageFixture::new(family);
-    let (machine, publisher) = (&fixture.machine, Publisher::new(fixture.origin.url("/dist")));
+    let machine = &fixture.machine;
+    let publisher = Publisher::new(fixture.origin.url("/dist"));
     publisher.publish(&fixture.origin, &["--version", "1.0.0"]);
     // Without a terminal, dnf imports a key only with `assumeyes`.
     machine.shell("rm -f /etc/apt/sources.list; mkdir -p /etc/yum.repos.d; echo assumeyes=1 >> /etc/dnf/dnf.conf");
@@ -205,7 +207,8 @@ fn package_stand_in(program: &Path, out: &Path, options: &[&str]) -> String {
 #[ignore = "needs the deb and rpm packaging tools"]
 fn packages_pass_lintian_and_rpmlint() {
     let publisher = Publisher::new(EXAMPLE_URL.into());
-    let (dist, arm) = (publisher.dist(), publisher.arm_stand_in());
+    let dist = publisher.dist();
+    let arm = publisher.arm_stand_in();
     let options = ["--maintainer", MAINTAINER, "--homepage", EXAMPLE_URL, "--other", arm.to_str().unwrap()];
     let packages = package_stand_in(Path::new("/bin/true"), &dist, &options);
     for rpm in packages.lines().filter(|package| package.ends_with(".rpm")) {

@@ -195,7 +195,9 @@ impl SessionOutcome {
             ..300 => format!("{status}, {} of {} bytes, {headers:?}", body.len(), file.page.body.len()),
             _ => format!("{status}, {:?}", String::from_utf8_lossy(&body)),
         });
-        let (node, mirror, is_base_package) = (session.node, session.mirror, file.damaged.is_some());
+        let node = session.node;
+        let mirror = session.mirror;
+        let is_base_package = file.damaged.is_some();
         let description =
             format!("{verdict:?} at node {node} for mirror {mirror}, {} {style:?}: {response}", file.path);
         self.failures.push(Failure { verdict, node, mirror, is_base_package, description });

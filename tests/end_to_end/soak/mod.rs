@@ -32,7 +32,8 @@ const REQUESTS_PER_ROUND_MAX: u64 = 10_000;
 #[ignore = "needs root, iproute2 and nftables"]
 fn overlapping_faults_cause_no_wrong_bytes_unexplained_failures_or_leaks() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().expect(name));
-    let (seed, requests) = (number("SOAK_SEED", 1), number("SOAK_REQUESTS", SHORT_RUN_REQUESTS));
+    let seed = number("SOAK_SEED", 1);
+    let requests = number("SOAK_REQUESTS", SHORT_RUN_REQUESTS);
     let previous_binary = std::env::var_os("SOAK_PREVIOUS_BINARY").map_or_else(imirror_binary, PathBuf::from);
     let round_length = (requests / (FAULT_ROUNDS_MIN + 1)).min(REQUESTS_PER_ROUND_MAX) as usize;
     let wait_until_idle = |site: &Site| {
@@ -44,7 +45,8 @@ fn overlapping_faults_cause_no_wrong_bytes_unexplained_failures_or_leaks() {
     let mut random = Random(seed);
     let (mut site, upstream) = Site::start(&MACHINES, &previous_binary, &mut random);
     let mut total = Round::rolling_upgrade(round_length, &mut random).play(&mut site, &upstream, &mut random);
-    let (mut rounds, mut level) = (0, None);
+    let mut rounds = 0;
+    let mut level = None;
     while rounds < FAULT_ROUNDS_MIN || total.requests < requests {
         let round = Round::with_faults(rounds as usize, round_length, &mut random);
         total.add(round.play(&mut site, &upstream, &mut random));

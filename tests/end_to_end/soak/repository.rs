@@ -97,7 +97,8 @@ impl Repository {
     }
 
     fn add_package(&mut self, len: usize, random: &mut Random) {
-        let (number, body) = (self.files.len(), pseudo_random_bytes(random.below(usize::MAX) as u64, len));
+        let number = self.files.len();
+        let body = pseudo_random_bytes(random.below(usize::MAX) as u64, len);
         let name = format!("pool/{}/p{number}_1_amd64.deb", number % DIRECTORY_COUNT);
         let paragraph = format!(
             "Package: p{number}\nVersion: 1\nArchitecture: amd64\nFilename: {name}\nSize: {len}\nSHA256: {}\n\n",
@@ -116,7 +117,9 @@ impl Repository {
             self.add_package(300 + random.below(len_max), random);
         }
         let (packages, index): (Vec<_>, String) = self.packages.iter().cloned().unzip();
-        let (date, digest, len) = (self.next_date(), sha256_hex(index.as_bytes()), index.len());
+        let date = self.next_date();
+        let digest = sha256_hex(index.as_bytes());
+        let len = index.len();
         let release = format!(
             "Suite: stable\nDate: {date} UTC\nAcquire-By-Hash: yes\nSHA256:\n {digest} {len} main/binary-amd64/Packages\n"
         );
@@ -128,7 +131,8 @@ impl Repository {
 
     fn respond(&mut self, mirror: usize, path: &str) -> Page {
         let Some(file) = self.files.get(path) else { return Page::new(Vec::new()).with_status(404) };
-        let (page, (fault, cut_paths)) = (file.page.clone(), &mut self.faults[mirror]);
+        let page = file.page.clone();
+        let (fault, cut_paths) = &mut self.faults[mirror];
         match (fault, &file.damaged) {
             (Some(MirrorFault::Cut), _) if cut_paths.insert(path.into()) => {
                 page.with_misbehaviour(Misbehaviour::CutAt(file.page.body.len() / 2, usize::MAX))
@@ -153,7 +157,8 @@ impl Upstream {
             let listener = host.listen();
             // Connections inherit the option, without which each small response waits for a delayed acknowledgement.
             rustix::net::sockopt::set_tcp_nodelay(&listener, true).unwrap();
-            let (origin, repository) = (Origin::start_on(listener), repository.clone());
+            let origin = Origin::start_on(listener);
+            let repository = repository.clone();
             origin.stop_recording();
             origin.set_handler(move |request| repository.lock().unwrap().respond(mirror, &request.path));
             origin

@@ -75,7 +75,8 @@ impl Round {
 
     /// Runs the steps in order. A session starts as soon as a client is idle, and continues during the next steps.
     pub(super) fn play(&self, site: &mut Site, upstream: &Upstream, random: &mut Random) -> Tally {
-        let (hosts, current_step) = (site.hosts().to_vec(), AtomicUsize::new(0));
+        let hosts = site.hosts().to_vec();
+        let current_step = AtomicUsize::new(0);
         let total = Mutex::new(Tally { faults: self.faults_during(0..self.steps.len()).len(), ..Tally::default() });
         let run = &|session: &Session| {
             let first_step = current_step.load(Ordering::SeqCst);

@@ -105,7 +105,8 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
 #[test]
 #[ignore = "needs Squid"]
 fn packages_can_require_a_login_that_squid_checks_once() {
-    let (origin, central) = (Origin::start(), reserve_loopback_port());
+    let origin = Origin::start();
+    let central = reserve_loopback_port();
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.to_string(), "login_for_packages = true\n");
     let mut squid = configure_central_squid(&node, central.port());
     start_central_squid(&mut squid, central);
@@ -160,7 +161,8 @@ fn assert_next_bytes(stream: &mut TcpStream, text: &str) {
 
 #[test]
 fn relayed_traffic_is_forwarded_byte_for_byte() {
-    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
     let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     for (request, response, following_bytes) in [
         (
@@ -203,7 +205,8 @@ fn relayed_traffic_is_forwarded_byte_for_byte() {
 
 #[test]
 fn pipelined_requests_get_responses_in_order() {
-    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
     let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = publish_numbered_package(&origin, 1);
     let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -229,7 +232,8 @@ fn pipelined_requests_get_responses_in_order() {
 
 #[test]
 fn failing_central_proxy_is_reported_and_packages_are_still_served() {
-    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = publish_numbered_package(&origin, 1);
     let get_on_new_connection = |url: &str| get(&mut Connection::from_stream(connect_from(CLIENT_IP, listen)), url, "");
@@ -259,7 +263,8 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
 
 #[test]
 fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
-    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
     let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "login_for_packages = true\n");
     let body = publish_numbered_package(&origin, 1);
     let timed_out = get(
@@ -288,7 +293,8 @@ fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
 #[test]
 #[ignore = "needs Squid"]
 fn node_survives_a_squid_restart_and_doctor_reports_a_misconfigured_squid() {
-    let (origin, central) = (Origin::start(), reserve_loopback_port());
+    let origin = Origin::start();
+    let central = reserve_loopback_port();
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.to_string(), "");
     let mut squid = configure_central_squid(&node, central.port());
     start_central_squid(&mut squid, central);
@@ -318,7 +324,8 @@ fn node_survives_a_squid_restart_and_doctor_reports_a_misconfigured_squid() {
 
 #[test]
 fn node_keeps_serving_after_clients_disconnect_mid_request() {
-    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let partial_request = "POST http://a/ HTTP/1.1\r\nContent-Length: 9\r\n\r\nabc";
     let mut client = connect_from(CLIENT_IP, listen);
@@ -347,8 +354,9 @@ fn node_keeps_serving_after_clients_disconnect_mid_request() {
 fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
     let origin = Origin::start();
     for forwarding in ["proxy-protocol", "x-forwarded-for"] {
-        let ((one, other), forwarding) =
-            ((reserve_loopback_port(), reserve_loopback_port()), format!("client_address = \"{forwarding}\"\n"));
+        let one = reserve_loopback_port();
+        let other = reserve_loopback_port();
+        let forwarding = format!("client_address = \"{forwarding}\"\n");
         let start_node = |listen: SocketAddr, central: SocketAddr| {
             let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{forwarding}");
             Node::start(&[origin.address()], &section)
@@ -362,7 +370,8 @@ fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
 
 #[test]
 fn idle_timeout_of_the_central_proxy_does_not_truncate_a_package_download() {
-    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
     let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(&numbered_package_path(1), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
@@ -386,7 +395,8 @@ fn idle_timeout_of_the_central_proxy_does_not_truncate_a_package_download() {
 
 #[test]
 fn response_with_connection_close_arrives_whole_despite_unread_pipelined_requests() {
-    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
     let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(&numbered_package_path(1), Page::new(body.clone()));
@@ -399,10 +409,12 @@ fn response_with_connection_close_arrives_whole_despite_unread_pipelined_request
 
 #[test]
 fn cache_hit_that_closes_the_connection_arrives_whole_at_a_slow_client() {
-    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     // The body is small enough for the node to pass it to hyper in one piece.
-    let (url, body) = (origin.url(&numbered_package_path(1)), pseudo_random_bytes(1, 2_000_000));
+    let url = origin.url(&numbered_package_path(1));
+    let body = pseudo_random_bytes(1, 2_000_000);
     origin.put(&numbered_package_path(1), Page::new(body.clone()).with_header("Cache-Control: max-age=3600"));
     assert_body(&node.get(&url), &body);
     node.wait_for_objects(1);
@@ -425,7 +437,8 @@ fn cache_hit_that_closes_the_connection_arrives_whole_at_a_slow_client() {
 #[test]
 #[ignore = "needs Squid"]
 fn client_cannot_spoof_its_address_with_x_forwarded_for() {
-    let (origin, central) = (Origin::start(), reserve_loopback_port());
+    let origin = Origin::start();
+    let central = reserve_loopback_port();
     let (node, listen) =
         start_node_in_front_of_proxy(&origin, &central.to_string(), "client_address = \"x-forwarded-for\"\n");
     let mut squid = configure_central_squid(&node, central.port());
@@ -451,8 +464,10 @@ fn client_cannot_spoof_its_address_with_x_forwarded_for() {
 #[test]
 #[ignore = "needs Squid"]
 fn package_access_follows_squids_rules_for_each_server_and_method() {
-    let (origin, blocked, redirected, central) =
-        (Origin::start(), Origin::start(), Origin::start(), reserve_loopback_port());
+    let origin = Origin::start();
+    let blocked = Origin::start();
+    let redirected = Origin::start();
+    let central = reserve_loopback_port();
     let listen = reserve_loopback_port();
     let section =
         format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\nlogin_for_packages = true\n");

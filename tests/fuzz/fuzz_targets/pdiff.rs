@@ -34,7 +34,8 @@ fn apply(index: impl Read, patch: &[u8]) -> Option<Vec<u8>> {
 /// Applies the patch's ed commands in order to a list of lines. This is the reference for the streaming reader.
 fn apply_as_ed_does(index: &[u8], patch: &[u8]) -> Option<Vec<u8>> {
     let split_lines = |text| <[u8]>::split_inclusive(text, |byte| *byte == b'\n');
-    let (mut lines, mut patch): (Vec<_>, _) = (split_lines(index).collect(), split_lines(patch));
+    let mut lines: Vec<_> = split_lines(index).collect();
+    let mut patch = split_lines(patch);
     while let Some(command) = patch.next() {
         let (action, address) = command.trim_ascii_end().split_last()?;
         let mut numbers = str::from_utf8(address).ok()?.split(',').map(|number| number.parse::<usize>().ok());

@@ -27,7 +27,8 @@ fuzz_target!(|input: &[u8]| {
 
 /// Returns the files' paths, the first `bytes_per_file` bytes of each file, and whether the whole archive is valid.
 fn read_files(archive: impl BufRead, bytes_per_file: u64) -> (Vec<String>, Vec<Vec<u8>>, bool) {
-    let (mut paths, mut contents) = (Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut contents = Vec::new();
     let result = for_each_tar_file(archive, |path, file| {
         let mut content = Vec::new();
         file.take(bytes_per_file).read_to_end(&mut content)?;

@@ -101,7 +101,8 @@ impl SimulatedNetwork {
         let request = NodeListRequest::parse(query).unwrap();
         let members = self.servers.iter().filter(|other| other.key == server.key && !other.is_draining);
         let entry = |SimulatedServer { address, zone, weight, behaviour, .. }: &SimulatedServer| {
-            let (id, signs) = (address.to_string(), *behaviour != ServerBehaviour::Status(404));
+            let id = address.to_string();
+            let signs = *behaviour != ServerBehaviour::Status(404);
             let is_unnamed = server.behaviour == ServerBehaviour::ListsOwnIdAsName && *address == server.address;
             let name = if is_unnamed { id.clone() } else { format!("node-{}", address.ip()) };
             ListedNode { name, id, address: *address, zone: zone.clone(), weight: *weight, signs }
@@ -203,7 +204,8 @@ impl Transport for SimulatedTransport<'_> {
     fn connect(&mut self, address: SocketAddr, target: Option<&str>) {
         self.contacted.push(address);
         let Some(server) = self.simulation.servers.iter().find(|server| server.address == address) else { return };
-        let (local, round_trip) = (self.client.network.addresses[0].addr(), server.round_trip);
+        let local = self.client.network.addresses[0].addr();
+        let round_trip = server.round_trip;
         match server.behaviour {
             ServerBehaviour::Unreachable => return,
             ServerBehaviour::Refuses => {

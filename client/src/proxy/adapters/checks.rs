@@ -40,7 +40,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     };
     if let Some(registries) = path.strip_prefix("/registries/") {
         let lines = registries.split(',').take(CHECKED_REGISTRIES_MAX).flat_map(|registry| {
-            let (proxy, hosts) = (&proxy, [registry].into_iter().chain(token_host_of_registry(registry)));
+            let proxy = &proxy;
+            let hosts = [registry].into_iter().chain(token_host_of_registry(registry));
             hosts.map(move |host| async move { is_cut_off(proxy, host).await.then(|| format!("{registry} {host}\n")) })
         });
         let text: String = join_all(lines.collect::<Vec<_>>()).await.into_iter().flatten().collect();

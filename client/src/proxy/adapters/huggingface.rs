@@ -143,7 +143,8 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
         // The Hub then sends the usual redirect, from which the client can still start a Xet download.
         request.headers_mut().remove(ACCEPT);
     }
-    let (headers, is_resuming) = (request.headers().clone(), is_resume_request(&request));
+    let headers = request.headers().clone();
+    let is_resuming = is_resume_request(&request);
     let mut upstream = match relay_request_to_origin(proxy, request, url).await {
         Err(failure) if failure.is_network_failure() && client_takes_closed_connection_as_offline(&headers) => {
             return Ok(failure.into_closed_connection(url));

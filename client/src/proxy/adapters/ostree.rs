@@ -83,7 +83,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 /// libostree next reads the summary directly from the origin.
 fn preconnect_to_origin(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
     let Ok(permit) = proxy.background_request_permits.clone().try_acquire_owned() else { return };
-    let (proxy, url) = (proxy.clone(), url.clone());
+    let proxy = proxy.clone();
+    let url = url.clone();
     spawn(async move {
         let origin = proxy.http.fetch_following_redirects(Method::HEAD, &url, headers.clone());
         // These two requests only open connections for later downloads to reuse, so their results are ignored.

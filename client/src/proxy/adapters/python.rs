@@ -85,7 +85,8 @@ async fn serve_index_page(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> R
     let IndexPage { headers, body } = with_timeout(INDEX_PAGE_TIMEOUT, FailureKind::Interrupted, url, fetch).await?;
     let base = Url::parse(&headers.url).map_err(invalid_content_failure)?;
     let permit = proxy.parse_permits.clone().acquire_owned().await;
-    let (task_proxy, is_gzip) = (proxy.clone(), headers.is_gzip);
+    let task_proxy = proxy.clone();
+    let is_gzip = headers.is_gzip;
     let rewrite = move || {
         let _permit = permit;
         let text = if is_gzip { Bytes::from(decompress_page(&body).map_err(invalid_content_failure)?) } else { body };
@@ -130,7 +131,8 @@ async fn fetch_index_page(proxy: &Arc<Proxy>, url: &Url, mut headers: HeaderMap)
     let page = IndexPage { headers, body: response.body.read_to_end(INDEX_PAGE_BYTES_MAX, &proxy.memory).await? };
     let forbids_caching = page.headers.cache_control.as_ref().is_some_and(|value| value.contains("no-store"));
     if page.headers.etag.is_some() && !forbids_caching {
-        let (proxy, page) = (proxy.clone(), page.clone());
+        let proxy = proxy.clone();
+        let page = page.clone();
         // Wait until the page is written to the page cache, so that it is cached before pip or uv exits. For most pages
         // the write takes less than a millisecond.
         let _ = tokio::task::spawn_blocking(move || proxy.pages.store(key, &page)).await;

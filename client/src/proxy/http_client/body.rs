@@ -65,7 +65,8 @@ impl ResponseBody {
         if !self.peeked.is_empty() {
             return Ok(Some(std::mem::take(&mut self.peeked)));
         }
-        let (url, incoming) = (&self.url, &mut self.incoming);
+        let url = &self.url;
+        let incoming = &mut self.incoming;
         let interrupted = |error: hyper::Error| {
             let context = format!("the response from {} was interrupted", url.authority());
             Failure::caused_by(FailureKind::Interrupted, context, &error)
@@ -91,7 +92,8 @@ impl ResponseBody {
         max_bytes: usize,
         memory: &MemoryBudget,
     ) -> Result<Bytes, Failure> {
-        let (mut bytes, mut reservation) = (Vec::new(), memory.empty_reservation());
+        let mut bytes = Vec::new();
+        let mut reservation = memory.empty_reservation();
         while let Some(chunk) = self.next_chunk().await? {
             if self.length.unwrap_or((bytes.len() + chunk.len()) as u64) > max_bytes as u64 {
                 return Err(self.size_limit_failure(max_bytes as u64));
@@ -109,7 +111,9 @@ impl ResponseBody {
         max_bytes: usize,
         memory: &MemoryBudget,
     ) -> Result<Option<Bytes>, Failure> {
-        let (mut bytes, mut reservation, mut fits) = (Vec::new(), memory.empty_reservation(), true);
+        let mut bytes = Vec::new();
+        let mut reservation = memory.empty_reservation();
+        let mut fits = true;
         while fits && let Some(chunk) = self.next_chunk().await? {
             bytes.extend_from_slice(&chunk);
             fits = reservation.grow(chunk.len()).is_ok() && bytes.len() <= max_bytes;

@@ -193,7 +193,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pause_of_this_process_does_not_count_as_a_timeout() {
-        let (url, timeout) = (Url::parse("http://example.org/").unwrap(), Duration::from_secs(5));
+        let url = Url::parse("http://example.org/").unwrap();
+        let timeout = Duration::from_secs(5);
         let (respond, response) = tokio::sync::oneshot::channel();
         let request = with_timeout(timeout, FailureKind::NoResponse, &url, async { Ok(response.await) });
         let pause = async {

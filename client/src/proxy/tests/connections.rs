@@ -73,7 +73,8 @@ async fn registry_is_reported_only_if_neither_a_tunnel_nor_a_direct_connection_w
 
 #[tokio::test]
 async fn configured_upstream_proxy_is_used_and_never_bypassed() {
-    let (mocks, upstream) = (MockNodeAndOrigin::new().await, MockServer::start(None).await);
+    let mocks = MockNodeAndOrigin::new().await;
+    let upstream = MockServer::start(None).await;
     mocks.origin.set_replies("/simple/a/", [Reply::ok("page")]);
     mocks.node.tunnel_to(mocks.origin.address);
     let upstream_proxies = crate::proxy::ProxyVariables::parse(
@@ -91,7 +92,8 @@ async fn configured_upstream_proxy_is_used_and_never_bypassed() {
 
 #[tokio::test]
 async fn unreachable_origin_is_reached_through_the_nodes_tunnel() {
-    let (mocks, (_socket, unreachable)) = (MockNodeAndOrigin::new().await, closed_port());
+    let mocks = MockNodeAndOrigin::new().await;
+    let (_socket, unreachable) = closed_port();
     mocks.origin.set_replies("/simple/a/", [Reply::ok("page")]);
     mocks.node.tunnel_to(mocks.origin.address);
     let client = mocks.start_local_proxy();
@@ -105,11 +107,13 @@ async fn unreachable_origin_is_reached_through_the_nodes_tunnel() {
 async fn relay_passes_method_credentials_and_bodies_through() {
     let mocks = MockNodeAndOrigin::new().await;
     mocks.origin.set_replies("/upload", [Reply::status(302).header("location", "/elsewhere")]);
-    let (proxy, url) = (Proxy::new(mocks.proxy_settings()), Url::parse(&mocks.origin_url("/upload")).unwrap());
+    let proxy = Proxy::new(mocks.proxy_settings());
+    let url = Url::parse(&mocks.origin_url("/upload")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let service = service_fn(move |request| {
-        let (proxy, url) = (proxy.clone(), url.clone());
+        let proxy = proxy.clone();
+        let url = url.clone();
         async move {
             Ok::<_, Infallible>(stream_origin_response(relay_request_to_origin(&proxy, request, &url).await.unwrap()))
         }
@@ -129,7 +133,8 @@ async fn relay_passes_method_credentials_and_bodies_through() {
 
 #[tokio::test(start_paused = true)]
 async fn proxy_exits_when_idle_but_not_while_a_connection_is_open() {
-    let (mocks, idle_timeout) = (MockNodeAndOrigin::new().await, Duration::from_secs(1));
+    let mocks = MockNodeAndOrigin::new().await;
+    let idle_timeout = Duration::from_secs(1);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let connection = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let serving =

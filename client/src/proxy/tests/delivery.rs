@@ -65,7 +65,8 @@ async fn content_comes_from_the_node_over_one_connection() {
 #[tokio::test]
 async fn small_forged_file_is_replaced_and_its_node_is_avoided() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (client, layer) = (mocks.start_local_proxy(), ImageLayer::new(&mocks, 100_000));
+    let client = mocks.start_local_proxy();
+    let layer = ImageLayer::new(&mocks, 100_000);
     mocks.node.set_replies(&layer.path, [layer.corrupted_reply(), layer.correct_reply()]);
     let received = layer.get(&mocks, &client, &[]).await;
     received.assert_body_and_source(&layer.bytes, "origin");
@@ -77,7 +78,8 @@ async fn small_forged_file_is_replaced_and_its_node_is_avoided() {
 #[tokio::test]
 async fn large_forged_file_is_cut_short_and_the_retry_starts_again() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (client, layer) = (mocks.start_local_proxy(), ImageLayer::new(&mocks, STREAMED_FILE_BYTES));
+    let client = mocks.start_local_proxy();
+    let layer = ImageLayer::new(&mocks, STREAMED_FILE_BYTES);
     mocks.node.set_replies(&layer.path, [layer.corrupted_reply()]);
     let received = layer.get(&mocks, &client, &[]).await;
     assert!(received.status == 200 && received.body.is_none());
@@ -157,7 +159,8 @@ async fn origin_that_keeps_hanging_up_is_resumed_until_the_file_is_complete() {
 #[tokio::test]
 async fn tool_resumes_a_download_whose_start_came_from_the_origin() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (client, layer) = (mocks.start_local_proxy(), ImageLayer::new(&mocks, STREAMED_FILE_BYTES));
+    let client = mocks.start_local_proxy();
+    let layer = ImageLayer::new(&mocks, STREAMED_FILE_BYTES);
     let interrupted = layer.correct_reply().with_fault(ResponseFault::HangUpAfter(OFFSET_BEYOND_INITIAL_BUFFER));
     mocks.origin.set_replies(&layer.path, [interrupted, Reply::status(503), layer.correct_reply()]);
     assert!(layer.get(&mocks, &client, &[]).await.body.is_none());
@@ -168,7 +171,8 @@ async fn tool_resumes_a_download_whose_start_came_from_the_origin() {
 #[tokio::test]
 async fn excluded_host_is_never_requested_from_a_node() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (layer, exclusions) = (ImageLayer::new(&mocks, 1000), crate::tools::Exclusions::parse("127.0.0.1"));
+    let layer = ImageLayer::new(&mocks, 1000);
+    let exclusions = crate::tools::Exclusions::parse("127.0.0.1");
     let client = ProxyClient::start_with_settings(Settings { exclusions, ..mocks.proxy_settings() });
     layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, "origin; the URL is excluded");
     assert!(mocks.node.requests_containing(&layer.path).is_empty());
@@ -176,7 +180,8 @@ async fn excluded_host_is_never_requested_from_a_node() {
 
 #[tokio::test]
 async fn next_node_is_used_after_a_failure() {
-    let (mocks, second) = (MockNodeAndOrigin::new().await, MockNodeAndOrigin::new().await.node);
+    let mocks = MockNodeAndOrigin::new().await;
+    let second = MockNodeAndOrigin::new().await.node;
     let layer = ImageLayer::new(&mocks, 1000);
     mocks.node.set_replies(&layer.path, [layer.corrupted_reply()]);
     second.set_replies(&layer.path, [layer.correct_reply()]);
@@ -188,7 +193,8 @@ async fn next_node_is_used_after_a_failure() {
 
 #[tokio::test]
 async fn download_from_the_origin_is_resumed_and_verified_while_the_node_is_down() {
-    let (mocks, (_socket, closed)) = (MockNodeAndOrigin::new().await, closed_port());
+    let mocks = MockNodeAndOrigin::new().await;
+    let (_socket, closed) = closed_port();
     let client = ProxyClient::start_with_settings(Settings {
         nodes: NodeSettingsSource::Fixed(vec![closed.to_string()]),
         ..mocks.proxy_settings()
@@ -210,7 +216,8 @@ async fn download_from_the_origin_is_resumed_and_verified_while_the_node_is_down
 #[tokio::test]
 async fn proxy_forwards_neither_credentials_to_a_node_nor_its_401_or_redirect_to_the_client() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (client, layer) = (mocks.start_local_proxy(), ImageLayer::new(&mocks, 1000));
+    let client = mocks.start_local_proxy();
+    let layer = ImageLayer::new(&mocks, 1000);
     let challenge = Reply::status(401).header("www-authenticate", "Basic realm=\"node\"");
     let redirect = Reply::status(307).header("location", format!("http://{}/elsewhere", mocks.node.address));
     for reply in [challenge, redirect, Reply::status(500), layer.correct_reply().header("www-authenticate", "Basic")] {

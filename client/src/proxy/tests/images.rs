@@ -25,7 +25,8 @@ fn podman_request_target(mocks: &MockNodeAndOrigin, path: &str) -> String {
 
 #[tokio::test]
 async fn registry_resolves_the_tag_and_the_node_serves_the_manifest() {
-    let (mocks, digest) = (MockNodeAndOrigin::new().await, sha256(MANIFEST.as_bytes()));
+    let mocks = MockNodeAndOrigin::new().await;
+    let digest = sha256(MANIFEST.as_bytes());
     mocks.origin.set_replies(
         MANIFEST_BY_TAG_PATH,
         [bearer_auth_challenge(&mocks), Reply::ok("").header("docker-content-digest", &digest)],
@@ -66,7 +67,8 @@ async fn manifest_by_digest_is_verified_completely() {
     {
         mocks.node.set_replies(&manifest_path(), [bad_reply.clone()]);
         mocks.origin.set_replies(&manifest_path(), [Reply::ok(MANIFEST), bad_reply]);
-        let (client, target) = (mocks.start_local_proxy(), podman_request_target(&mocks, &manifest_path()));
+        let client = mocks.start_local_proxy();
+        let target = podman_request_target(&mocks, &manifest_path());
         client.get(&target, &[]).await.assert_body_and_source(MANIFEST.as_bytes(), "origin");
         assert_eq!(client.get(&target, &[]).await.status, 404);
     }
@@ -100,7 +102,8 @@ async fn private_image_missing_node_or_invalid_request_gets_404() {
 
 #[tokio::test]
 async fn layer_download_forwards_429_and_follows_a_redirect_without_the_token() {
-    let (mocks, path) = (MockNodeAndOrigin::new().await, format!("/v2/team/a/blobs/{}", sha256(b"layer")));
+    let mocks = MockNodeAndOrigin::new().await;
+    let path = format!("/v2/team/a/blobs/{}", sha256(b"layer"));
     let storage = MockServer::start(Some(mocks.acceptor.clone())).await;
     storage.set_replies("/signed", [Reply::ok("layer")]);
     let redirect = Reply::status(307).header("location", format!("https://{}/signed?key=1", storage.address));
@@ -108,7 +111,8 @@ async fn layer_download_forwards_429_and_follows_a_redirect_without_the_token() 
         .origin
         .set_replies(&path, [Reply::status(429).header("retry-after", 7), bearer_auth_challenge(&mocks), redirect]);
     mocks.origin.set_replies("/token", [Reply::ok(r#"{"token": "anonymous"}"#)]);
-    let (client, target) = (mocks.start_local_proxy(), podman_request_target(&mocks, &path));
+    let client = mocks.start_local_proxy();
+    let target = podman_request_target(&mocks, &path);
     let limited = client.get(&target, &[]).await;
     assert_eq!((limited.status, limited.header("retry-after")), (429, "7"));
     client.get(&target, &[]).await.assert_body_and_source(b"layer", "origin");
@@ -140,8 +144,10 @@ async fn rate_limit_for_a_platform_manifest_is_forwarded_and_the_next_attempt_us
 
 #[tokio::test]
 async fn temporary_registry_error_is_forwarded_only_for_content_requested_by_digest() {
-    let (mocks, layer_path) = (MockNodeAndOrigin::new().await, format!("/v2/team/a/blobs/{}", sha256(b"layer")));
-    let (client, manifest_path) = (mocks.start_local_proxy(), manifest_path());
+    let mocks = MockNodeAndOrigin::new().await;
+    let layer_path = format!("/v2/team/a/blobs/{}", sha256(b"layer"));
+    let client = mocks.start_local_proxy();
+    let manifest_path = manifest_path();
     for (status, for_layer, for_manifest) in [(429, 429, 404), (502, 502, 502), (504, 504, 504), (403, 404, 404)] {
         for (path, expected) in
             [(layer_path.as_str(), for_layer), (manifest_path.as_str(), for_manifest), (MANIFEST_BY_TAG_PATH, 404)]
@@ -155,7 +161,8 @@ async fn temporary_registry_error_is_forwarded_only_for_content_requested_by_dig
 
 #[tokio::test]
 async fn signature_gets_the_status_of_the_registry_even_without_a_node() {
-    let (mocks, path) = (MockNodeAndOrigin::new().await, "/v2/team/a/manifests/sha256-1.sig");
+    let mocks = MockNodeAndOrigin::new().await;
+    let path = "/v2/team/a/manifests/sha256-1.sig";
     let nodes = NodeSettingsSource::Fixed(Vec::new());
     let client = ProxyClient::start_with_settings(Settings { nodes, ..mocks.proxy_settings() });
     for (status, expected) in [(200, 200), (404, 404), (429, 429), (401, 404)] {

@@ -90,7 +90,8 @@ async fn resumed_download_is_redirected_to_the_hub_only_if_it_began_there() {
 
 #[tokio::test]
 async fn forged_start_of_a_model_is_replaced_even_if_the_hub_then_refuses_anonymous_requests() {
-    let (mocks, model) = (MockNodeAndOrigin::new().await, vec![1; 17 << 20]);
+    let mocks = MockNodeAndOrigin::new().await;
+    let model = vec![1; 17 << 20];
     let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
     let node_path = by_digest_path_on_node(&mocks, &sha256(&model), &model_path_at_commit());
     mocks.node.set_replies(&node_path, [Reply::ok(vec![0; model.len()])]);
@@ -122,7 +123,8 @@ async fn request_for_xet_metadata_is_relayed_as_a_request_for_the_redirect() {
 
 #[tokio::test]
 async fn bucket_listing_is_unchanged_and_a_browser_is_redirected_to_the_hub() {
-    let (mocks, path) = (MockNodeAndOrigin::new().await, "/api/buckets/lab/tiny/tree/data");
+    let mocks = MockNodeAndOrigin::new().await;
+    let path = "/api/buckets/lab/tiny/tree/data";
     let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
     let listing = json!([{"size": 7, "xetHash": "1"}]).to_string();
     mocks.origin.set_replies(path, [Reply::ok(listing.clone())]);
@@ -153,7 +155,8 @@ async fn gated_models_old_clients_and_uploads_bypass_the_cache() {
 
 #[tokio::test]
 async fn hub_file_listing_keeps_xet_hashes_only_for_huge_files_and_links_to_the_proxy() {
-    let (mocks, path) = (MockNodeAndOrigin::new().await, "/api/models/lab/tiny/tree/main");
+    let mocks = MockNodeAndOrigin::new().await;
+    let path = "/api/models/lab/tiny/tree/main";
     let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
     let huge = json!({"size": 60_000_000_000_u64, "xetHash": "2"});
     let listing = Reply::ok(json!([{"size": 7, "xetHash": "1"}, huge]).to_string());
@@ -169,7 +172,8 @@ async fn hub_file_listing_keeps_xet_hashes_only_for_huge_files_and_links_to_the_
 
 #[tokio::test]
 async fn unreachable_hub_closes_the_connection_but_an_invalid_certificate_is_explained() {
-    let (mocks, (_socket, closed)) = (MockNodeAndOrigin::new().await, closed_port());
+    let mocks = MockNodeAndOrigin::new().await;
+    let (_socket, closed) = closed_port();
     let offline = || Settings { hub_host: closed.to_string(), ..mocks.proxy_settings() };
     let distrusting = Settings { tls: Some(new_certificate().1), ..mocks.proxy_settings() };
     for (settings, version, status) in
@@ -192,7 +196,8 @@ fn zstd_reply(bytes: &[u8]) -> Reply {
 #[tokio::test]
 async fn conda_package_is_verified_against_the_whole_index_which_reloads_for_a_new_release() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (client, files) = (mocks.start_local_proxy(), ["a-b-1-0.conda", "a-b-2-0.conda"]);
+    let client = mocks.start_local_proxy();
+    let files = ["a-b-1-0.conda", "a-b-2-0.conda"];
     let index = |file: &str| json!({"packages.conda": {file: {"sha256": sha256(file.as_bytes()).hex()}}}).to_string();
     mocks.origin.set_replies("/bio/noarch/repodata.json.zst", files.map(|file| zstd_reply(index(file).as_bytes())));
     for (file, from_node, source) in [(files[0], files[0], "node"), (files[1], "forged", "origin")] {
@@ -214,8 +219,10 @@ async fn conda_package_is_verified_against_the_whole_index_which_reloads_for_a_n
 
 #[tokio::test]
 async fn conda_package_digest_is_found_in_sharded_repodata() {
-    let (mocks, path) = (MockNodeAndOrigin::new().await, "/forge/noarch/a-b-1-0.tar.bz2");
-    let (digest, shard) = (sha256(b"package"), sha256(b"shard").hex());
+    let mocks = MockNodeAndOrigin::new().await;
+    let path = "/forge/noarch/a-b-1-0.tar.bz2";
+    let digest = sha256(b"package");
+    let shard = sha256(b"shard").hex();
     let index = json!({"info": {"shards_base_url": "./shards"}, "shards": {"a-b": shard}});
     let records = json!({"packages": {"a-b-1-0.tar.bz2": {"sha256": digest.hex()}}});
     for (file, content) in [("repodata_shards".to_owned(), index), (format!("shards/{shard}"), records)] {
@@ -255,7 +262,8 @@ async fn silent_conda_channel_does_not_delay_another_channel() {
 
 #[tokio::test]
 async fn conda_resumes_at_a_channel_that_the_proxy_cannot_read() {
-    let (mocks, path) = (MockNodeAndOrigin::new().await, "/forge/noarch/a-1-0.conda");
+    let mocks = MockNodeAndOrigin::new().await;
+    let path = "/forge/noarch/a-1-0.conda";
     let target = format!("/conda/{}{path}", mocks.origin.address);
     let response = mocks.start_local_proxy().get(&target, &[("range", "bytes=3-")]).await;
     assert_eq!(response.header("location"), mocks.origin_url(path));
@@ -264,7 +272,9 @@ async fn conda_resumes_at_a_channel_that_the_proxy_cannot_read() {
 #[tokio::test]
 async fn go_gets_404_for_private_modules_other_files_and_archives_that_do_not_match() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (client, host, digest) = (mocks.start_local_proxy(), mocks.origin.address, BASE64_STANDARD.encode([7; 32]));
+    let client = mocks.start_local_proxy();
+    let host = mocks.origin.address;
+    let digest = BASE64_STANDARD.encode([7; 32]);
     let record = format!("1\nexample.org/m v1.0.0/go.mod h1:AA==\nexample.org/m v1.0.0 h1:{digest}\n");
     mocks.origin.set_replies("/lookup/example.org/m@v1.0.0", [Reply::ok(record)]);
     mocks.origin.set_replies("/example.org/m/@v/v1.0.0.zip", [Reply::ok("not the archive")]);

@@ -81,8 +81,9 @@ impl Reply {
         let range = request.get("range").and_then(|range| range.to_str().ok()?.strip_prefix("bytes=")?.split_once('-'));
         let supports_ranges = self.status == 200 && !matches!(self.fault, Some(ResponseFault::IgnoresRange));
         let Some((start, end)) = range.filter(|_| supports_ranges) else { return self };
-        let (start, end, length) =
-            (start.parse().unwrap(), end.parse().unwrap_or(usize::MAX).min(self.body.len() - 1), self.body.len());
+        let start = start.parse().unwrap();
+        let end = end.parse().unwrap_or(usize::MAX).min(self.body.len() - 1);
+        let length = self.body.len();
         Self { status: 206, body: self.body.slice(start..=end), ..self }
             .header("content-range", format!("bytes {start}-{end}/{length}"))
     }
@@ -133,7 +134,8 @@ impl MockServer {
         let state = server.state.clone();
         spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (state, tls) = (state.clone(), tls.clone());
+                let state = state.clone();
+                let tls = tls.clone();
                 state.lock().connections += 1;
                 stream.set_nodelay(true).unwrap();
                 spawn(async move {
@@ -199,8 +201,8 @@ async fn respond(mut request: Request, state: Arc<Mutex<MockState>>) -> Response
         return reply.unwrap_or(Reply::status(404)).apply_range(request.headers()).into_response().await;
     };
     spawn(async move {
-        let (mut client, mut server) =
-            (TokioIo::new(upgrade.await.unwrap()), TcpStream::connect(target).await.unwrap());
+        let mut client = TokioIo::new(upgrade.await.unwrap());
+        let mut server = TcpStream::connect(target).await.unwrap();
         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
     });
     response::empty(http::StatusCode::OK)
@@ -209,8 +211,8 @@ async fn respond(mut request: Request, state: Arc<Mutex<MockState>>) -> Response
 /// Returns a TLS acceptor with a new self-signed certificate for 127.0.0.1, and a client configuration that trusts it.
 pub(super) fn new_certificate() -> (TlsAcceptor, Arc<ClientConfig>) {
     let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let (chain, key) =
-        (vec![generated.cert.der().clone()], PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()));
+    let chain = vec![generated.cert.der().clone()];
+    let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     (
@@ -239,7 +241,8 @@ pub(super) struct MockNodeAndOrigin {
 impl MockNodeAndOrigin {
     pub(super) async fn new() -> Self {
         let (acceptor, tls) = new_certificate();
-        let (node, origin) = (MockServer::start(None).await, MockServer::start(Some(acceptor.clone())).await);
+        let node = MockServer::start(None).await;
+        let origin = MockServer::start(Some(acceptor.clone())).await;
         node.set_replies("/-/proxy.pac", [Reply::ok("function FindProxyForURL() {}")]);
         Self { node, origin, acceptor, tls }
     }

@@ -9,9 +9,11 @@ const LIBOSTREE_HEADERS: &[(&str, &str)] = &[("user-agent", "libostree/2024.1")]
 
 #[tokio::test]
 async fn object_is_verified_and_a_failure_is_an_empty_404() {
-    let (mocks, hex) = (MockNodeAndOrigin::new().await, sha256(b"tree").hex());
+    let mocks = MockNodeAndOrigin::new().await;
+    let hex = sha256(b"tree").hex();
     let path = format!("/repo/objects/{}/{}.dirtree", &hex[..2], &hex[2..]);
-    let (client, target) = (mocks.start_local_proxy(), mocks.proxied_origin_path(&path));
+    let client = mocks.start_local_proxy();
+    let target = mocks.proxied_origin_path(&path);
     mocks.node.set_replies(&target, [Reply::ok("tree"), Reply::ok("forged")]);
     mocks.origin.set_replies(&path, [Reply::ok("tree"), Reply::status(500)]);
     client.get(&target, LIBOSTREE_HEADERS).await.assert_body_and_source(b"tree", "node");
@@ -44,8 +46,10 @@ async fn delta_part_is_verified_against_the_superblock_from_the_origin() {
     let end = u16::try_from(8 + superblock.len()).unwrap();
     let signed = [b"OSTSGNDT", &superblock[..], &[0; 4], &end.to_le_bytes()].concat();
 
-    let (mocks, delta) = (MockNodeAndOrigin::new().await, "/repo/deltas/lp/FyBN95Us4NWnyN0G9fABpJLwCVOHCImFNyT2lNu00");
-    let (path, part) = (format!("{delta}/superblock"), mocks.proxied_origin_path(&format!("{delta}/1")));
+    let mocks = MockNodeAndOrigin::new().await;
+    let delta = "/repo/deltas/lp/FyBN95Us4NWnyN0G9fABpJLwCVOHCImFNyT2lNu00";
+    let path = format!("{delta}/superblock");
+    let part = mocks.proxied_origin_path(&format!("{delta}/1"));
     mocks.origin.set_replies(&format!("{delta}/1"), [Reply::ok("part")]);
     for superblock in [superblock.clone(), signed] {
         mocks.origin.set_replies(&path, [Reply::ok(superblock.clone())]);
@@ -67,7 +71,8 @@ async fn delta_part_is_verified_against_the_superblock_from_the_origin() {
 
 #[tokio::test]
 async fn missing_delta_makes_the_node_prefetch_its_commit() {
-    let (from, to) = ("lpFyBN95Us4NWnyN0G9fABpJLwCVOHCImFNyT2lNu00", format!("{}8", "_".repeat(42)));
+    let from = "lpFyBN95Us4NWnyN0G9fABpJLwCVOHCImFNyT2lNu00";
+    let to = format!("{}8", "_".repeat(42));
     for name in [to.clone(), format!("{from}-{to}")] {
         let mocks = MockNodeAndOrigin::new().await;
         let path = format!("/repo/deltas/{}/{}/superblock", &name[..2], &name[2..]);

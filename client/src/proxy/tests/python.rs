@@ -22,7 +22,8 @@ async fn fetch_index_page_text(mocks: &MockNodeAndOrigin, client: &ProxyClient) 
 #[tokio::test]
 async fn files_are_delivered_by_the_digests_on_their_index_page() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (wheel, metadata) = (sha256(b"wheel").hex(), sha256(b"metadata").hex());
+    let wheel = sha256(b"wheel").hex();
+    let metadata = sha256(b"metadata").hex();
     let page = format!(
         r#"{{"files": [{{"url": "/a.whl", "hashes": {{"sha256": "{wheel}"}}, "core-metadata": {{"sha256": "{metadata}"}}}},
         {{"url": "/b.whl", "hashes": {{}}}}, {{"url": "/c.whl?key=1", "hashes": {{"sha256": "{wheel}"}}}}]}}"#
@@ -50,7 +51,8 @@ async fn files_are_delivered_by_the_digests_on_their_index_page() {
 
 #[tokio::test]
 async fn file_from_a_lock_file_is_delivered_by_the_digest_in_its_path_unless_its_url_is_private() {
-    let (mocks, hex) = (MockNodeAndOrigin::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
+    let mocks = MockNodeAndOrigin::new().await;
+    let hex = digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex();
     let path = format!("/packages/{}/{}/{}/a.whl", &hex[..2], &hex[2..4], &hex[4..]);
     let private = format!("/hV7sQ2pLx9KdTz4R{path}");
     mocks.node.set_replies(&mocks.proxied_origin_path(&path), [Reply::ok("wheel")]);
@@ -92,7 +94,8 @@ async fn head_and_closed_range_get_the_origins_response_unless_it_requires_a_log
 
 #[tokio::test]
 async fn page_is_compressed_and_is_revalidated_after_a_restart() {
-    let (mocks, directory) = (MockNodeAndOrigin::new().await, tempfile::tempdir().unwrap());
+    let mocks = MockNodeAndOrigin::new().await;
+    let directory = tempfile::tempdir().unwrap();
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(b"first").unwrap();
     let first = Reply::ok(gzip.finish().unwrap()).header("content-encoding", "gzip").header("etag", "\"1\"");
@@ -141,7 +144,8 @@ async fn installer_is_redirected_to_an_index_that_the_proxy_cannot_read() {
 
 #[tokio::test]
 async fn file_bypasses_a_node_that_does_not_confirm_the_address_in_the_hosts_file() {
-    let (mocks, hex) = (MockNodeAndOrigin::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
+    let mocks = MockNodeAndOrigin::new().await;
+    let hex = digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex();
     let path = format!("/packages/{}/{}/{}/a.whl", &hex[..2], &hex[2..4], &hex[4..]);
     mocks.node.set_replies(&mocks.proxied_origin_path(&path), [Reply::ok("wheel")]);
     mocks.origin.set_replies(&path, [Reply::ok("wheel")]);

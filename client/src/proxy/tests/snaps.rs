@@ -38,7 +38,8 @@ async fn refresh(
 #[tokio::test]
 async fn refresh_is_relayed_with_credentials_and_rewritten_unless_it_is_for_a_brand_store() {
     let mocks = MockNodeAndOrigin::new().await;
-    let (client, body) = (mocks.start_local_proxy(), refresh_body(&mocks.origin_url("/a.snap")));
+    let client = mocks.start_local_proxy();
+    let body = refresh_body(&mocks.origin_url("/a.snap"));
     let response = refresh(&mocks, &client, Reply::ok(body.clone()), &CREDENTIALS).await;
     assert_eq!(
         response.body.unwrap(),
@@ -77,7 +78,8 @@ async fn redirect_within_the_store_stays_on_the_local_proxy() {
 
 #[tokio::test]
 async fn unreachable_store_is_left_to_snapd_unless_that_would_drop_credentials() {
-    let (client, (_socket, store)) = (MockNodeAndOrigin::new().await.start_local_proxy(), closed_port());
+    let client = MockNodeAndOrigin::new().await.start_local_proxy();
+    let (_socket, store) = closed_port();
     let target = format!("/snap/{store}/v2/snaps/find?q=a+b%26c");
     assert_eq!(client.get(&target, &[]).await.header("location"), target.replace("/snap/", "https://"));
     for header in CREDENTIALS {
@@ -122,7 +124,8 @@ async fn download_that_fails_anonymously_is_relayed_with_credentials() {
 
 #[tokio::test]
 async fn download_is_resumed_from_the_store_without_a_node() {
-    let (mocks, nodes) = (MockNodeAndOrigin::new().await, crate::nodes::NodeSettingsSource::Fixed(Vec::new()));
+    let mocks = MockNodeAndOrigin::new().await;
+    let nodes = crate::nodes::NodeSettingsSource::Fixed(Vec::new());
     let client = ProxyClient::start_with_settings(Settings { nodes, ..mocks.proxy_settings() });
     mocks.origin.set_replies("/a.snap", [Reply::ok(SNAP)]);
     client.get(&path_on_proxy(&mocks), &[("range", "bytes=5-")]).await;

@@ -16,7 +16,8 @@ use crate::tools::plan::sha256_hex;
 
 /// Creates the directory in the user's home directory, or else in the temporary directory, and returns its path.
 pub(super) fn create_user_directory(environment: &Environment) -> Result<String> {
-    let (machine, user) = (Machine::new(None, &RealHost), rustix::process::geteuid().as_raw());
+    let machine = Machine::new(None, &RealHost);
+    let user = rustix::process::geteuid().as_raw();
     let home = environment.get("HOME").map(Path::new).filter(|home| home.is_dir());
     let state = environment.get("XDG_STATE_HOME").map(PathBuf::from).or(home.map(|home| home.join(".local/state")));
     let fallback = std::env::temp_dir().join(format!("imirror-exec-{user}"));

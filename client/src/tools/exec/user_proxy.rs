@@ -43,7 +43,8 @@ impl ProxyIdentity {
     pub(super) fn new(site: &SiteSettings) -> Self {
         let ProxyVariables { proxy, exceptions } = ProxyVariables::of_user();
         let (address, login) = proxy.and_then(Result::ok).map(|proxy| (proxy.address(0), proxy.login)).unzip();
-        let (user, certificates) = (geteuid().as_raw(), certificate_variables());
+        let user = geteuid().as_raw();
+        let certificates = certificate_variables();
         let public = sha256_hex(&format!("{user} {:?} {address:?} {exceptions:?} {certificates:?}", site.text));
         Self { private: sha256_hex(&format!("{public} {login:?}")), public }
     }
@@ -103,7 +104,8 @@ impl UserProxyArguments {
             return Ok(proxy_command(&self.site, self.verbose, false)?.spawn().map(drop)?);
         }
         let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
-        let (identity, (nodes, _directory)) = (ProxyIdentity::new(&self.site), self.site.write()?);
+        let identity = ProxyIdentity::new(&self.site);
+        let (nodes, _directory) = self.site.write()?;
         let listen = |ports| TemporaryProxy::start_for_command(nodes.clone(), ports, self.verbose);
         let proxy = identity.stable_ports().find_map(|ports| listen(ports).ok()).map_or_else(|| listen([0, 0]), Ok)?;
         let addresses = [proxy.address(), proxy.hub_address()].map(|address| address.to_string());
@@ -123,7 +125,8 @@ fn close_inherited_files_on_exec() -> io::Result<()> {
 
 fn announce_while_in_use(listener: &UnixListener, identity: &ProxyIdentity, addresses: &[String]) -> io::Result<()> {
     listener.set_nonblocking(true)?;
-    let (mut users, mut unused_checks) = (Vec::new(), 0);
+    let mut users = Vec::new();
+    let mut unused_checks = 0;
     while unused_checks < UNUSED_CHECKS_MAX {
         let _ = poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&USAGE_CHECK_INTERVAL));
         if let Ok((mut stream, _)) = listener.accept()

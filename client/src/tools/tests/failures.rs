@@ -50,7 +50,8 @@ fn tool_that_rejects_its_settings_is_restored_and_the_others_are_set_up() {
 fn failed_second_run_keeps_the_earlier_setup() {
     let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
     machine.set_up(CONTAINERS_AND_FLATPAK);
-    let (files, list) = (machine.snapshot_files(), machine.file_list.borrow().clone());
+    let files = machine.snapshot_files();
+    let list = machine.file_list.borrow().clone();
     machine.failing.borrow_mut().push("/-/health");
     machine.set_up(CONTAINERS_AND_FLATPAK);
     assert_eq!((machine.snapshot_files(), machine.file_list.borrow().clone()), (files, list));

@@ -58,7 +58,8 @@ fn refresh_updates_mirror_list_to_new_remote_url_and_omits_proxy_if_uncacheable(
 
 #[test]
 fn upstream_mirror_list_is_reused_by_a_setup_and_renewed_by_a_refresh() {
-    let (url, list) = ("https://example.org/list", "/etc/ostree/imirror/ostree-os");
+    let url = "https://example.org/list";
+    let list = "/etc/ostree/imirror/ostree-os";
     let config = format!("[remote \"os\"]\nurl=https://example.org\ncontenturl=mirrorlist={url}\n");
     let machine = TestMachine::with_files(&[("/etc/ostree/remotes.d/os.conf", &config)]);
     machine.responses.borrow_mut().insert(url, "<html>\n");

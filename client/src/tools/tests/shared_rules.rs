@@ -88,7 +88,8 @@ fn script_and_binary_agree_on_which_settings_files_belong_to_imirror() {
     let headers = format!("|{marker}\n|{marker} sha256={}\n", sha256_hex("a\n"));
     let texts = combinations(&["|# mine\n", &headers, "|a\n|a\nb\n"]);
     let directories = "/etc|/etc/ostree/imirror|/usr/local/lib/imirror|/usr/local/lib/imirror/settings";
-    let (machine, mut paths) = (TestMachine::with_files(&[]), Vec::new());
+    let machine = TestMachine::with_files(&[]);
+    let mut paths = Vec::new();
     for (index, text) in texts.iter().enumerate() {
         for path in combinations(&[directories, &format!("/{index}"), ".toml|.conf|imirror.conf"]) {
             machine.write(&path, text);

@@ -41,7 +41,8 @@ impl Mirror {
     pub(super) fn start() -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let packages = Vec::from(PACKAGES.map(|(name, kib)| generate_package(name, kib * 1024)));
-        let (address, metadata) = (listener.local_addr()?, generate_metadata(&packages));
+        let address = listener.local_addr()?;
+        let metadata = generate_metadata(&packages);
         let mirror = Arc::new(Self { address, metadata, packages, uplink_bytes: FairMutex::new(0) });
         let server = mirror.clone();
         thread::spawn(move || {
@@ -89,12 +90,14 @@ fn generate_package(name: &'static str, size: usize) -> MirrorFile {
 
 fn generate_metadata(packages: &[MirrorFile]) -> [MirrorFile; 2] {
     let describe = |MirrorFile { name, path, content }: &MirrorFile| {
-        let (size, digest) = (content.len(), Sha256::digest(content));
+        let size = content.len();
+        let digest = Sha256::digest(content);
         format!(
             "Package: {name}\nVersion: 2.0\nArchitecture: amd64\nFilename: {path}\nSize: {size}\nSHA256: {digest:x}\n\n"
         )
     };
-    let (index_name, index) = ("main/binary-amd64/Packages", packages.iter().map(describe).collect::<String>());
+    let index_name = "main/binary-amd64/Packages";
+    let index = packages.iter().map(describe).collect::<String>();
     let release = format!("Suite: demo\nSHA256:\n {:x} {} {index_name}\n", Sha256::digest(&index), index.len());
     [("Release", release), (index_name, index)].map(|(name, text)| MirrorFile {
         name,

@@ -89,7 +89,8 @@ async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
     let direct = upgrade(&mirror, &[mirror.address]).await?;
 
     write_stdout(&format!("\n2. They use three empty nodes ({}). Each file comes from:\n", NODE_NAMES.join(", ")))?;
-    let (token, mut nodes) = (identity::generate_site_token()?.to_text(), Vec::new());
+    let token = identity::generate_site_token()?.to_text();
+    let mut nodes = Vec::new();
     nodes::start_missing_nodes(dir, mirror.address, &token, &mut nodes).await?;
     let addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
     let cold = upgrade(&mirror, &addresses).await?;
@@ -144,7 +145,8 @@ impl UpgradeResult {
 
 /// Lets all clients download all packages at once. The clients are spread over `servers`, and skip one that is down.
 async fn upgrade(mirror: &Arc<Mirror>, servers: &[SocketAddr]) -> anyhow::Result<UpgradeResult> {
-    let (started, (sender, mut finished)) = (Instant::now(), mpsc::channel(CLIENT_COUNT));
+    let started = Instant::now();
+    let (sender, mut finished) = mpsc::channel(CLIENT_COUNT);
     for client in 0..CLIENT_COUNT {
         let (mirror, sender, mut servers, first) =
             (mirror.clone(), sender.clone(), servers.to_vec(), client % servers.len());
@@ -160,7 +162,9 @@ async fn upgrade(mirror: &Arc<Mirror>, servers: &[SocketAddr]) -> anyhow::Result
     drop(sender);
     let mut sources: BTreeMap<_, [String; CLIENT_COUNT]> =
         mirror.packages.iter().map(|it| (it.name, Default::default())).collect();
-    let (mut progress, mut done, total) = (ProgressDisplay::new(), 0, (CLIENT_COUNT * sources.len()) as u64);
+    let mut progress = ProgressDisplay::new();
+    let mut done = 0;
+    let total = (CLIENT_COUNT * sources.len()) as u64;
     while let Some((client, name, source)) = finished.recv().await {
         let source = source.with_context(|| format!("pc{} cannot download {name}", client + 1))?;
         let Some(row) = sources.get_mut(name) else { continue };
@@ -192,7 +196,8 @@ fn download(client: usize, servers: &[SocketAddr], mirror: SocketAddr, file: &Mi
 /// Tells `node` the host names of all clients, as the client program does.
 fn identify_clients(node: SocketAddr) -> io::Result<()> {
     (0..CLIENT_COUNT).try_for_each(|client| {
-        let (mut stream, name) = (connect(client, node)?, format!("pc{}", client + 1));
+        let mut stream = connect(client, node)?;
+        let name = format!("pc{}", client + 1);
         write!(stream, "GET {MACHINE_PATH}?{name} HTTP/1.0\r\nHost: {node}\r\n{HOST_NAME_HEADER}: {name}\r\n\r\n")?;
         io::copy(&mut stream, &mut io::sink()).map(drop)
     })
@@ -218,7 +223,8 @@ mod tests {
     #[test]
     fn download_with_wrong_content_fails() {
         let mirror = Mirror::start().unwrap();
-        let (servers, file) = ([mirror.address], &mirror.metadata[0]);
+        let servers = [mirror.address];
+        let file = &mirror.metadata[0];
         assert_eq!(download(0, &servers, mirror.address, file).unwrap(), "MIRROR");
         let other = MirrorFile { name: file.name, path: file.path.clone(), content: vec![0; file.content.len()] };
         assert!(download(0, &servers, mirror.address, &other).is_err());

@@ -33,7 +33,8 @@ pub(super) async fn start_missing_nodes(
     nodes: &mut Vec<DemoNode>,
 ) -> anyhow::Result<()> {
     for name in NODE_NAMES.into_iter().skip(nodes.len()) {
-        let (address, log) = (free_address()?, dir.join(format!("{name}.log")));
+        let address = free_address()?;
+        let log = dir.join(format!("{name}.log"));
         let seeds: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
         // The user's configuration and proxy must not apply. The socket's path is relative, because its length is limited.
         let process = Command::new(std::env::current_exe()?)

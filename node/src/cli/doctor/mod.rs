@@ -519,7 +519,8 @@ mod tests {
     #[test]
     fn directory_check_creates_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let (missing, file) = (dir.path().join("a/b"), dir.path().join("file"));
+        let missing = dir.path().join("a/b");
+        let file = dir.path().join("file");
         std::fs::write(&file, "").unwrap();
         assert_eq!(check_dir_is_writable("x", dir.path()).verdict, Verdict::Ok);
         assert!(check_dir_is_writable("x", &dir.path().join("a")).found.ends_with("a will be created"));

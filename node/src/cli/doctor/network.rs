@@ -34,7 +34,8 @@ pub(super) fn check_multicast(config: &Config) -> Finding {
 
 /// Returns the names of the interfaces on which a multicast packet can be sent, or the error if there are none.
 fn probe_interfaces(interfaces: &[Interface]) -> Result<String, String> {
-    let (mut names, mut failure) = (BTreeSet::new(), String::new());
+    let mut names = BTreeSet::new();
+    let mut failure = String::new();
     for interface in interfaces {
         match send_empty_mdns_query(interface) {
             Ok(()) => names.extend([interface.name.as_str()]),

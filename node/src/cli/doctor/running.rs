@@ -76,7 +76,9 @@ mod tests {
         assert!(alone.contains("another site was found (srv2 and 1 more)"), "{alone}");
         assert!(alone.contains("another site was found (srv9)") && !alone.contains("warn"), "{alone}");
         assert_eq!(serde_json::json!(Verdict::Note), "ok");
-        let (name, id, address) = ("lab3".into(), "x".into(), "192.0.2.3:3142".into());
+        let name = "lab3".into();
+        let id = "x".into();
+        let address = "192.0.2.3:3142".into();
         let (details, today) = Default::default();
         status.site.down.push(DownNode {
             name,

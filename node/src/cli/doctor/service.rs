@@ -125,7 +125,8 @@ mod tests {
     #[test]
     fn quoted_directory_and_a_link_to_it_are_writable() {
         let dir = tempfile::tempdir().unwrap();
-        let (disk, link) = (dir.path().join("New $Volume"), dir.path().join("link"));
+        let disk = dir.path().join("New $Volume");
+        let link = dir.path().join("link");
         std::fs::create_dir(&disk).unwrap();
         std::os::unix::fs::symlink(&disk, &link).unwrap();
         let unit = ServiceUnit::parse(&format!(

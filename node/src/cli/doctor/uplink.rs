@@ -96,7 +96,9 @@ mod tests {
 
     #[test]
     fn denied_test_request_fails_only_if_a_known_repository_is_denied_too() {
-        let (denied, works, fails) = (ParentProxyCheck::Denied("p".into()), Ok("a".to_owned()), Err("b".to_owned()));
+        let denied = ParentProxyCheck::Denied("p".into());
+        let works = Ok("a".to_owned());
+        let fails = Err("b".to_owned());
         for (proxy, download, expected) in [
             (denied.clone(), None, &[Pass, Pass][..]),
             (denied.clone(), Some(works), &[Pass, Pass]),

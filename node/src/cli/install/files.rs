@@ -215,7 +215,8 @@ mod tests {
     #[test]
     fn rollback_restores_old_files_and_removes_new_ones() {
         let dir = tempfile::tempdir().unwrap();
-        let (old, new) = (dir.path().join("etc/old"), dir.path().join("usr/share/new/file"));
+        let old = dir.path().join("etc/old");
+        let new = dir.path().join("usr/share/new/file");
         write_file_atomically(&old, b"before").unwrap();
         let mut replaced = ReplacedFiles::default();
         replaced.install(old.clone(), b"after").unwrap();

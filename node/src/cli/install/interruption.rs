@@ -15,7 +15,8 @@ impl InterruptionGuard {
         let _context = runtime.enter();
         let is_interrupted = Arc::new(AtomicBool::new(false));
         for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-            let (mut signals, guard) = (signal(kind)?, Arc::downgrade(&is_interrupted));
+            let mut signals = signal(kind)?;
+            let guard = Arc::downgrade(&is_interrupted);
             runtime.spawn(async move {
                 while signals.recv().await.is_some() {
                     let Some(is_interrupted) = guard.upgrade() else { std::process::exit(128 + kind.as_raw_value()) };

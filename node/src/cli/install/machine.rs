@@ -115,7 +115,8 @@ pub(in crate::cli) fn is_unreadable_for_service(file: &Path) -> bool {
 /// Recursively changes the ownership of the directories to `user` and that user's primary group.
 pub(super) fn chown_recursive(dirs: &[&Path], user: &str) -> anyhow::Result<()> {
     let dirs = dirs.iter().filter_map(|dir| dir.to_str());
-    let (options, owner) = (["--recursive", "--no-dereference", "--"], format!("{user}:"));
+    let options = ["--recursive", "--no-dereference", "--"];
+    let owner = format!("{user}:");
     run_system_tool("chown", &options.into_iter().chain([&*owner]).chain(dirs).collect::<Vec<_>>())
 }
 

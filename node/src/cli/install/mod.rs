@@ -218,7 +218,8 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
     }
     let token = options.join.as_deref().map(site::read_token).transpose()?;
     // The flags may correct a configuration that is invalid without them.
-    let (planned, loaded) = (planned?, load().or_else(|_| settings::load_as_service(flags))?);
+    let planned = planned?;
+    let loaded = load().or_else(|_| settings::load_as_service(flags))?;
     let custom_dirs = settings::dirs_to_prepare(flags, &planned)?;
     parent_proxy::check_given(flags, &planned, options.node)?;
     site::confirm_change_of_site_or_role(&loaded.config, token.as_ref(), options.workstation, options.yes)?;
@@ -238,8 +239,9 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
     // A node with a new state directory stays in its site.
     let moved_token = loaded.config.site.token.clone().filter(|_| planned.state_dir != loaded.config.state_dir);
     let previous = StateBeforeInstall::capture(loaded, custom_dirs.as_deref().unwrap_or_default());
-    let (mut replaced, mut takeover, mut report) =
-        (ReplacedFiles::default(), None, settings::unsaved_variable_warnings());
+    let mut replaced = ReplacedFiles::default();
+    let mut takeover = None;
+    let mut report = settings::unsaved_variable_warnings();
     let interruption = InterruptionGuard::new().context("cannot handle signals")?;
     let mut install = || {
         if let Some(user_node) = &user_node {

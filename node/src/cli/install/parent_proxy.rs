@@ -118,7 +118,8 @@ fn adopt_proxy(
     let is_accepted =
         || matches!(doctor::check_parent_proxy(&candidate.config, candidate.servers()), ParentProxyCheck::Accepted(_));
     if candidate.is_needed() && is_accepted() {
-        let (source, saved) = (&candidate.proxy.source, settings::save(&candidate.flags, replaced)?);
+        let source = &candidate.proxy.source;
+        let saved = settings::save(&candidate.flags, replaced)?;
         return Ok(format!("This machine reaches its repositories only through the proxy of {source}.\n{saved}"));
     }
     Ok(format!("The node connects directly, although {}. {}\n", candidate.describe(), candidate.advice()))

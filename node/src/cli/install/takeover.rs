@@ -200,7 +200,8 @@ impl Takeover {
         let emptied = SERVICE_AND_USER_DIR_PAIRS.iter().map(|(_, from)| self.user.home.join(from));
         let backup = SERVICE_AND_USER_DIR_PAIRS.iter().map(|(to, _)| Path::new(to).join(ROLLBACK_DIR_NAME));
         copied.chain(emptied).chain(backup).for_each(|path| drop(remove_file_or_tree(&path)));
-        let (name, settings) = (&self.user.name, self.user.home.join(".config/imirror"));
+        let name = &self.user.name;
+        let settings = self.user.home.join(".config/imirror");
         let settings = match settings.exists() {
             true => format!(
                 "The configuration in {} no longer applies. To keep those settings, move the files to /etc/imirror.\n",
@@ -248,7 +249,8 @@ fn check_disk_space(from: &Path, to: &Path) -> anyhow::Result<()> {
     let (Some(old), Some(new)) = (device(from), device(to)) else { return Ok(()) };
     let (needed, free) = if old == new { (0, 0) } else { (machine::disk_usage(from)?, disk::disk_space(to)?.free) };
     if needed > free {
-        let (needed, free) = (format_bytes(needed), format_bytes(free));
+        let needed = format_bytes(needed);
+        let free = format_bytes(free);
         bail!(
             "{} needs {needed}, but {} has only {free} available. Free some disk space, or install without taking \
              over the cache.",
@@ -266,7 +268,8 @@ mod tests {
     #[test]
     fn rollback_of_a_takeover_restores_both_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let (user_dir, service) = (dir.path().join("his"), dir.path().join("service"));
+        let user_dir = dir.path().join("his");
+        let service = dir.path().join("service");
         for (directory, text) in [(&user_dir, "his"), (&service, "old")] {
             fs::create_dir_all(directory.join("objects")).unwrap();
             fs::write(directory.join("objects/a"), text).unwrap();

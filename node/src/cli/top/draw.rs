@@ -156,11 +156,13 @@ fn problem_lines(model: &ViewState, now: Timestamp) -> Vec<String> {
 
 /// Formats the summary statistics as three lines of two columns.
 fn summary_statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line<'static>> {
-    let (cache, site) = (&snapshot.status.cache, &snapshot.status.site);
+    let cache = &snapshot.status.cache;
+    let site = &snapshot.status.site;
     let DailyAndAllTimeTraffic { today, total, .. } = snapshot.status.site.history;
     let stored: u64 = site.nodes.iter().map(|node| node.bytes).sum();
     let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len().max(1) as f64;
-    let (alive, all) = (site.running_node_count(), site.nodes.len() + site.down.len());
+    let alive = site.running_node_count();
+    let all = site.nodes.len() + site.down.len();
     let statistics = [
         ("Saved today", format_bytes(today.bytes_saved)),
         ("Hits today", format!("{} of {} requests", format_percent(today.hit_ratio()), today.hits + today.misses)),

@@ -87,7 +87,8 @@ pub fn addresses_to_advertise(listen: SocketAddr) -> Vec<SocketAddr> {
     if !listen.ip().is_unspecified() {
         return vec![listen];
     }
-    let (mut all, temporary) = (if_addrs::get_if_addrs().unwrap_or_default(), netlink::temporary_ipv6_addresses());
+    let mut all = if_addrs::get_if_addrs().unwrap_or_default();
+    let temporary = netlink::temporary_ipv6_addresses();
     all.retain(|interface| !temporary.contains(&interface.ip()));
     addresses_by_preference(&all, listen, net::default_route_source_address())
 }
@@ -142,7 +143,8 @@ fn addresses_by_preference(
         all.iter().find(|interface| Some(interface.ip()) == default_route_address).map(|interface| &interface.name);
     let mut ranked: Vec<(usize, bool, bool, u32, IpAddr)> = Vec::new();
     for interface in all.iter().filter(usable) {
-        let (ip, index) = (interface.ip(), interface.index.unwrap_or(0));
+        let ip = interface.ip();
+        let index = interface.index.unwrap_or(0);
         let rank = ranked.iter().filter(|(_, v6, _, i, _)| (*v6, *i) == (ip.is_ipv6(), index)).count();
         ranked.push((rank, ip.is_ipv6(), Some(&interface.name) != default_interface, index, ip));
     }

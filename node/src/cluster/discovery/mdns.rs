@@ -110,9 +110,11 @@ pub(super) fn find_announced_apt_proxy(
     timeout: Duration,
     mut is_usable: impl FnMut(SocketAddr) -> bool,
 ) -> Option<SocketAddr> {
-    let (clock, daemon) = (Clock::system(), MdnsDaemon::new().ok()?);
+    let clock = Clock::system();
+    let daemon = MdnsDaemon::new().ok()?;
     let events = daemon.0.browse(APT_PROXY_SERVICE_TYPE).ok()?;
-    let (started_at, mut tried) = (clock.now(), Vec::new());
+    let started_at = clock.now();
+    let mut tried = Vec::new();
     while let Some(remaining) = timeout.checked_sub(clock.now().since(started_at)) {
         let ServiceEvent::ServiceResolved(service) = events.recv_timeout(remaining).ok()? else { continue };
         // Skip IPv6 link-local addresses, because they need an interface name, which a proxy URL cannot contain.
@@ -179,7 +181,8 @@ impl MdnsDaemon {
         // Each `browse` call first replays the mDNS daemon's cached results and then reports new results.
         while let Ok(events) = self.0.browse(NODE_SERVICE_TYPE) {
             let mut instances = 0_usize;
-            let (is_on_demand, mut is_searching) = (search_requests.is_some(), true);
+            let is_on_demand = search_requests.is_some();
+            let mut is_searching = true;
             if is_on_demand {
                 // Removals went unnoticed while no search was running.
                 other_site_nodes.lock().clear();
@@ -288,12 +291,14 @@ impl Drop for MdnsDaemon {
 /// Builds this node's mDNS service record. The service instance and the host are named after the node ID, because host
 /// names are not unique on every LAN, and a duplicate name would resolve to the wrong address.
 fn build_service_record(announcement: &MdnsAnnouncement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
-    let (id, site) = (announcement.node.to_string(), announcement.site.to_string());
+    let id = announcement.node.to_string();
+    let site = announcement.site.to_string();
     let host = format!("{id}.local.");
     let txt_properties =
         [("id", id.as_str()), ("v", TXT_RECORD_VERSION), ("site", site.as_str()), ("name", announcement.name.as_str())];
     let txt_properties = if kind == NODE_SERVICE_TYPE { &txt_properties[..] } else { &[] };
-    let (ip, is_wildcard) = (announcement.listen.ip(), announcement.listen.ip().is_unspecified());
+    let ip = announcement.listen.ip();
+    let is_wildcard = announcement.listen.ip().is_unspecified();
     let addresses: &[IpAddr] = if is_wildcard { &[] } else { &[ip] };
     let mut service = ServiceInfo::new(kind, &id, &host, addresses, port, txt_properties)?;
     if is_wildcard {
@@ -329,7 +334,8 @@ fn announced_peer_addresses(
 /// Returns the announced node if it belongs to another site.
 fn parse_node_of_other_site(own: &MdnsAnnouncement, service: &ResolvedService) -> Option<OtherSiteNode> {
     let txt_property = |name| service.get_property_val_str(name);
-    let (site, own) = (txt_property("site")?, own.site.to_string());
+    let site = txt_property("site")?;
+    let own = own.site.to_string();
     let is_valid_site_id = site.len() == own.len() && site.bytes().all(|b| b.is_ascii_hexdigit());
     let name = txt_property("name").map(sanitise_node_name).filter(|name| !name.is_empty());
     let name = name.or_else(|| service_addresses(service).first().map(ToString::to_string))?;

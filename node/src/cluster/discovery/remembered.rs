@@ -55,7 +55,8 @@ async fn save_changed_addresses(
             continue;
         }
         saved = merged;
-        let (path, addresses) = (file.clone(), saved.clone());
+        let path = file.clone();
+        let addresses = saved.clone();
         if let Ok(Err(error)) = tasks::run_blocking("save peers", move || write_address_file(&path, &addresses)).await {
             tracing::warn!(%error, file = %file.display(), "cannot save the peer addresses for the next start");
         }

@@ -53,7 +53,9 @@ async fn report_addresses<F: Future<Output = Vec<SocketAddr>>>(
     is_waiting_for_peer: impl Fn() -> bool,
     discovered: mpsc::Sender<DiscoveredAddress>,
 ) {
-    let (mut last_lookup_succeeded, mut reported, mut repeat_at) = (true, Vec::new(), Instant::now());
+    let mut last_lookup_succeeded = true;
+    let mut reported = Vec::new();
+    let mut repeat_at = Instant::now();
     loop {
         let addresses = look_up().await;
         if addresses.is_empty() && last_lookup_succeeded {
@@ -108,8 +110,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn node_without_a_peer_notices_a_new_address_within_two_seconds() {
         for (is_waiting_for_peer, noticed_after) in [(true, 4), (false, 30)] {
-            let (start, (discovered, mut receiver)) = (Instant::now(), mpsc::channel(1));
-            let (listen, peer) = ("127.0.0.1:3142".parse().unwrap(), "192.0.2.2:3142".parse().unwrap());
+            let start = Instant::now();
+            let (discovered, mut receiver) = mpsc::channel(1);
+            let listen = "127.0.0.1:3142".parse().unwrap();
+            let peer = "192.0.2.2:3142".parse().unwrap();
             let look_up = move || async move { Vec::from_iter((start.elapsed().as_secs() >= 3).then_some(peer)) };
             tasks::spawn("seed", report_addresses("seed", look_up, listen, move || is_waiting_for_peer, discovered));
             assert_eq!(receiver.recv().await.unwrap().address, peer);
@@ -120,7 +124,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_nodes_own_address_in_the_seed_list_is_skipped() {
         for (listen, other) in [("0.0.0.0:3142", "127.0.0.1:3143"), ("127.0.0.1:3142", "127.0.0.2:3142")] {
-            let ((discovered, mut receiver), listen) = (mpsc::channel(8), listen.parse().unwrap());
+            let (discovered, mut receiver) = mpsc::channel(8);
+            let listen = listen.parse().unwrap();
             tasks::spawn(
                 "own",
                 resolve_seed_periodically("127.0.0.1:3142".into(), listen, || false, discovered.clone()),

@@ -30,7 +30,8 @@ impl Site {
         let listen = self.0.announcement.listen;
         let mut ticks = tokio::time::interval(CLIENT_TRAFFIC_SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut written, mut previous) = (0, None::<(Instant, Vec<TcpSendStats>)>);
+        let mut written = 0;
+        let mut previous = None::<(Instant, Vec<TcpSendStats>)>;
         for sample in 0u64.. {
             ticks.tick().await;
             if sample.is_multiple_of(SAMPLES_PER_INTERFACE_SPEED_CHECK) {
@@ -61,7 +62,8 @@ impl Site {
 /// and the number of clients whose data was delayed by the network. A client that itself reads slowly is not counted.
 fn client_traffic_between_samples(earlier: &[TcpSendStats], current: &[TcpSendStats], interval: Duration) -> Input {
     let earlier: BTreeMap<u64, &TcpSendStats> = earlier.iter().map(|sender| (sender.cookie, sender)).collect();
-    let (mut bytes, mut waiting) = (0, BTreeSet::new());
+    let mut bytes = 0;
+    let mut waiting = BTreeSet::new();
     for socket in current {
         let before = earlier.get(&socket.cookie);
         bytes += socket.bytes_acknowledged.saturating_sub(before.map_or(0, |before| before.bytes_acknowledged));

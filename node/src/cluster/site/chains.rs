@@ -57,7 +57,8 @@ impl Site {
         if self.has_no_peers() {
             return None;
         }
-        let (key, link) = (to_protocol_key(key), watch::Sender::default());
+        let key = to_protocol_key(key);
+        let link = watch::Sender::default();
         let mut state = self.0.lock_state();
         if state.chain_links.len() >= CHAINED_DOWNLOADS_MAX || state.chain_links.contains_key(&key) {
             return None;

@@ -39,10 +39,12 @@ impl Site {
 
     /// Watches for suspensions, changes of `addresses` and dead connections, for as long as the node runs.
     pub(super) async fn watch_network(self, mut addresses: watch::Receiver<Vec<SocketAddr>>) {
-        let (clock, mut traffic) = (Clock::system(), BTreeMap::new());
+        let clock = Clock::system();
+        let mut traffic = BTreeMap::new();
         loop {
             self.0.feed_state_machine(Input::Interface(describe_interface(self.0.announcement.listen)));
-            let (clock_before, awake_since) = (clock.now(), Instant::now());
+            let clock_before = clock.now();
+            let awake_since = Instant::now();
             let has_new_address = tokio::select! {
                 () = tokio::time::sleep(NETWORK_CHECK_INTERVAL) => false,
                 Ok(()) = addresses.changed() => true,

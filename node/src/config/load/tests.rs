@@ -465,7 +465,8 @@ fn zone_with_spaces_and_seed_without_a_port_are_accepted() {
 #[test]
 fn drop_ins_beside_a_named_file_are_ignored_with_a_warning() {
     let machine = Machine::new();
-    let (file, drop_ins) = (machine.0.path().join("own.toml"), machine.0.path().join("conf.d"));
+    let file = machine.0.path().join("own.toml");
+    let drop_ins = machine.0.path().join("conf.d");
     std::fs::write(&file, "name = \"own\"").unwrap();
     std::fs::create_dir(&drop_ins).unwrap();
     let overrides = CommandLineOverrides { file: Some(file), ..CommandLineOverrides::default() };
@@ -494,7 +495,8 @@ fn helper_is_an_alias_of_the_prefetch_section() {
 
 #[test]
 fn workstation_is_modest_and_serves_only_its_own_machine_by_default() {
-    let (own, guest) = ("127.0.0.1".parse().unwrap(), "192.168.1.7".parse().unwrap());
+    let own = "127.0.0.1".parse().unwrap();
+    let guest = "192.168.1.7".parse().unwrap();
     let config = load_from_text("role = \"workstation\"").unwrap().config;
     assert!(matches!(config.cache_size, CacheSize::Bytes(bytes) if bytes <= 10 << 30));
     assert_eq!([own, guest].map(|client| config.clients.permits(client)), [true, false]);

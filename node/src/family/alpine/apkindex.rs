@@ -45,7 +45,8 @@ fn parse_apkindex_text(
     content: &mut dyn BufRead,
     on_package: &mut dyn FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut line, mut line_number) = (Vec::new(), 0u64);
+    let mut line = Vec::new();
+    let mut line_number = 0u64;
     let mut package = PartialPackage::default();
     loop {
         line.clear();

@@ -73,7 +73,8 @@ impl DistributionRules for ArchRules {
     /// Recognises the files of an installation medium built by `archiso`, which mirrors offer as individual files as
     /// well as in the ISO image.
     fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile> {
-        let (name, dirs) = (url_path.name.as_ref(), url_path.dirs().collect::<Vec<_>>());
+        let name = url_path.name.as_ref();
+        let dirs = url_path.dirs().collect::<Vec<_>>();
         let is_rootfs = || name.starts_with("airootfs.");
         match &*dirs {
             [.., "arch", "boot"] => {

@@ -66,7 +66,8 @@ impl FamilyRules for DebRules {
 impl DistributionRules for DebRules {
     /// Recognises Debian installer images and netboot trees, and the boot files of Ubuntu and of live systems.
     fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile> {
-        let (name, dirs) = (url_path.name.as_ref(), url_path.dirs().collect::<Vec<_>>());
+        let name = url_path.name.as_ref();
+        let dirs = url_path.dirs().collect::<Vec<_>>();
         let is_rootfs = || stem_before_suffix(name, ".squashfs").is_some();
         let is_kernel = || ["vmlinuz", "initrd"].iter().any(|kind| name.starts_with(kind));
         // Match paths such as `installer-amd64/current/images/…`.

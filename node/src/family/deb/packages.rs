@@ -144,7 +144,8 @@ pub(super) fn for_each_paragraph(
     mut on_paragraph: impl FnMut(&ParagraphFields<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut fields = ParagraphFields { names: field_names, values: vec![None; field_names.len()] };
-    let (mut line, mut line_number) = (Vec::new(), 0u64);
+    let mut line = Vec::new();
+    let mut line_number = 0u64;
     let mut current: Option<usize> = None;
     let mut is_in_paragraph = false;
     loop {
@@ -194,7 +195,8 @@ pub(super) fn for_each_paragraph(
                         "line {line_number} of the metadata file is not of the form `Field: value`"
                     ))
                 })?;
-                let (name, value) = (&text[..colon], text[colon + 1..].trim_ascii());
+                let name = &text[..colon];
+                let value = text[colon + 1..].trim_ascii();
                 is_in_paragraph = true;
                 current = field_names.iter().position(|candidate| name.eq_ignore_ascii_case(candidate.as_bytes()));
                 if let Some(index) = current {

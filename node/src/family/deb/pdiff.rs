@@ -88,7 +88,8 @@ impl PatchList {
 /// Parses `DIGEST SIZE NAME`. The name becomes part of a URL, so it must not leave the directory.
 fn parse_entry(line: &str) -> Option<(&str, ExpectedChecksum)> {
     let mut words = line.split_ascii_whitespace();
-    let (digest, size) = (Digest::from_hex(Algorithm::Sha256, words.next()?)?, words.next()?.parse().ok()?);
+    let digest = Digest::from_hex(Algorithm::Sha256, words.next()?)?;
+    let size = words.next()?.parse().ok()?;
     let name = words.next().filter(|name| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b)))?;
     Some((name, ExpectedChecksum { digest, size: Some(size) }))
 }
@@ -121,7 +122,8 @@ impl<R: BufRead> PatchedReader<R> {
 }
 
 fn parse_edits(patch: &Bytes) -> Option<Vec<Edit>> {
-    let (mut edits, mut at): (Vec<Edit>, _) = (Vec::new(), 0);
+    let mut edits: Vec<Edit> = Vec::new();
+    let mut at = 0;
     let mut lines = patch.split_inclusive(|byte| *byte == b'\n').map(|line| {
         at += line.len();
         (line.strip_suffix(b"\n").unwrap_or(line), at - line.len()..at)
@@ -130,7 +132,8 @@ fn parse_edits(patch: &Bytes) -> Option<Vec<Edit>> {
         let (action, address) = command.split_last()?;
         let address = std::str::from_utf8(address).ok()?;
         let (first, last) = address.split_once(',').unwrap_or((address, address));
-        let (first, end): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+        let first: u64 = first.parse().ok()?;
+        let end: u64 = last.parse().ok()?;
         let start = if *action == b'a' { end } else { first.checked_sub(1)? };
         let text = match action {
             b'a' | b'c' => patch.slice(position.end..lines.find(|(line, _)| *line == b".")?.1.start),
@@ -151,7 +154,8 @@ impl<R: BufRead> Read for PatchedReader<R> {
             if self.line < edit.end && self.input.fill_buf()?.is_empty() {
                 return Err(invalid_data_error("the patch refers to a line after the end of the package index"));
             } else if self.line < edit.start {
-                let (available, mut length) = (self.input.fill_buf()?, 0);
+                let available = self.input.fill_buf()?;
+                let mut length = 0;
                 let mut rest = &available[..available.len().min(buffer.len())];
                 while self.line < edit.start && !rest.is_empty() {
                     length += rest.skip_until(b'\n')?;

@@ -17,7 +17,8 @@ type FileDigests = BTreeMap<String, ExpectedChecksum>;
 
 /// Parses the `[checksums]` section of `.treeinfo`, which is an INI file.
 pub(crate) fn parse_treeinfo(text: &str) -> io::Result<FileDigests> {
-    let (mut files, mut section) = (FileDigests::new(), None);
+    let mut files = FileDigests::new();
+    let mut section = None;
     for line in non_comment_lines(text) {
         if let Some(header) = line.strip_prefix('[') {
             section = Some(header.strip_suffix(']').ok_or_else(|| invalid_line_error(line))?);
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn gnu_and_bsd_checksum_files_are_parsed() {
-        let (sha512, sha1) = ([SAMPLE_SHA256_HEX, SAMPLE_SHA256_HEX].concat(), &SAMPLE_SHA256_HEX[..40]);
+        let sha512 = [SAMPLE_SHA256_HEX, SAMPLE_SHA256_HEX].concat();
+        let sha1 = &SAMPLE_SHA256_HEX[..40];
         for (text, expected) in [
             (
                 format!("{SAMPLE_SHA256_HEX}  a.iso\n{SAMPLE_SHA256_HEX} *b c.iso\n"),
@@ -141,8 +143,8 @@ mod tests {
 
     #[test]
     fn malformed_checksum_file_is_rejected() {
-        let (gnu, ini) =
-            (format!("{SAMPLE_SHA256_HEX}  a.iso\n"), format!("[checksums]\na.iso = sha256:{SAMPLE_SHA256_HEX}\n"));
+        let gnu = format!("{SAMPLE_SHA256_HEX}  a.iso\n");
+        let ini = format!("[checksums]\na.iso = sha256:{SAMPLE_SHA256_HEX}\n");
         let broken = |text: &str| {
             [
                 format!("\u{feff}{text}"),

@@ -63,7 +63,8 @@ pub(super) fn artifact_name(path: &str) -> Option<&str> {
 
 /// Recognises `GROUP/ARTIFACT/VERSION/ARTIFACT-VERSION.EXTENSION`, with an optional `-CLASSIFIER` after the version.
 fn is_released_artifact(url_path: &UrlPath<'_>, file: &str) -> bool {
-    let (artifact, version) = (&*url_path.grandparent, &*url_path.parent);
+    let artifact = &*url_path.grandparent;
+    let version = &*url_path.parent;
     let Some(rest) = file.strip_prefix(artifact).and_then(|rest| rest.strip_prefix('-')?.strip_prefix(version)) else {
         return false;
     };

@@ -118,7 +118,8 @@ impl MetadataFormat for RpmRules {
     fn guess_current_releases(&self, dir: &str, now: Timestamp) -> Vec<String> {
         const RELEASES_IN_USE: u64 = 5;
         const HALF_A_YEAR: u64 = 365 * 24 * 3600 / 2;
-        let (reference_release, reference_time) = (42, 1_744_675_200);
+        let reference_release = 42;
+        let reference_time = 1_744_675_200;
         let newest = reference_release + now.unix_seconds().saturating_sub(reference_time) / HALF_A_YEAR;
         match dir.ends_with("releases/") || dir.ends_with("updates/") {
             true => (0..RELEASES_IN_USE).map(|age| (newest - age).to_string()).collect(),

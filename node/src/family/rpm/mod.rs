@@ -84,7 +84,8 @@ impl FamilyRules for RpmRules {
 impl DistributionRules for RpmRules {
     /// Recognises files in installation trees described by `.treeinfo`, and in SUSE's trees, which use `CHECKSUMS`.
     fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile> {
-        let (name, dirs) = (url_path.name.as_ref(), url_path.dirs().collect::<Vec<_>>());
+        let name = url_path.name.as_ref();
+        let dirs = url_path.dirs().collect::<Vec<_>>();
         let is_kernel = || matches!(name, "vmlinuz" | "initrd.img" | "upgrade.img");
         let depth = match &*dirs {
             [.., "images", "pxeboot"] if is_kernel() => 2,

@@ -189,7 +189,8 @@ impl Download {
             self.engine.site.request_object_from_peer(peer, key, known, range.clone(), timeouts::PEER_RESPONSE).await;
         let response = response.filter(|(_, offer)| may_be_relay || is_copy_of(self.expected_object_id(), offer));
         let (body, offer) = response.ok_or_else(|| peer_unavailable_error(peer))?;
-        let (url, version) = (&self.object_metadata().url, self.content_version());
+        let url = &self.object_metadata().url;
+        let version = self.content_version();
         let copy = facts_of_offer(&offer, self.engine.clock.now());
         let verdict =
             self.options.needed.as_ref().filter(|it| it.expected.digest().is_none()).map(|it| judge(it, copy));
@@ -225,7 +226,8 @@ impl Download {
         purpose: Purpose,
         check: VersionCheck,
     ) -> Result<OpenResponse, Fault> {
-        let (Mirror { url, sent_original_response, .. }, version) = (mirror, self.content_version());
+        let Mirror { url, sent_original_response, .. } = mirror;
+        let version = self.content_version();
         let end = version.total.filter(|total| range.end < *total).map(|_| range.end);
         // A download that began at a peer sends `If-Range` too, because it would otherwise relay a replaced file's
         // bytes to other nodes. The peer's `ETag` and `Last-Modified` are kept only if they come from this URL's
@@ -244,7 +246,8 @@ impl Download {
         headers.extend(range_request.headers.clone());
         let request = Request::new(Method::GET, url.clone(), headers, requester);
         let response = self.engine.upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
-        let (status, headers) = (response.status, &response.headers);
+        let status = response.status;
+        let headers = &response.headers;
         let position =
             resume::locate_response_body_in_file(version, &range_request, url.host(), status, headers, is_same_server)?;
         self.record_validators(headers, is_same_server);

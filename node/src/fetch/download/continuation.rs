@@ -23,7 +23,8 @@ pub(super) fn check_continuation(
     let is_same_version = match object.zip(offer.object) {
         Some((ours, theirs)) => ours == theirs,
         None => {
-            let (headers, digest) = (&offer.metadata.head.headers, offer.metadata.digest.as_ref());
+            let headers = &offer.metadata.head.headers;
+            let digest = offer.metadata.digest.as_ref();
             let theirs = FileVersion { headers, total: offer.total, digest };
             version.compare(theirs, false) == VersionOrder::Same && version.total == offer.total
         }
@@ -34,7 +35,8 @@ pub(super) fn check_continuation(
 
 /// Describes the copy that a peer has offered at the time `now`.
 pub(crate) fn facts_of_offer(offer: &PeerObjectInfo, now: Timestamp) -> CopyFacts<'_> {
-    let (headers, is_arriving) = (&offer.metadata.head.headers, offer.is_arriving_from_upstream());
+    let headers = &offer.metadata.head.headers;
+    let is_arriving = offer.is_arriving_from_upstream();
     // An offer does not state when a running download began, but the date of upstream's response does.
     let began_at = || date_header(headers, DATE).map_or(now, |date| Timestamp::from_system_time(date).min(now));
     CopyFacts {

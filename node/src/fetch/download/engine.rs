@@ -84,8 +84,8 @@ impl DownloadEngine {
         options: EngineOptions,
     ) -> Arc<Self> {
         let EngineOptions { replication_rate, trusts_peers, has_digest_failed } = options;
-        let (commit_pool, replication_limiter) =
-            (WorkerPool::new(CACHE_COMMIT_THREADS_MAX), RateLimiter::new(replication_rate));
+        let commit_pool = WorkerPool::new(CACHE_COMMIT_THREADS_MAX);
+        let replication_limiter = RateLimiter::new(replication_rate);
         Arc::new(Self {
             store,
             upstreams,

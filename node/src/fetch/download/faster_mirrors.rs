@@ -18,7 +18,8 @@ impl Download {
     /// # Errors
     /// Fails if the rest cannot be received, stored or verified. The clients of `mirror` then need their own streams.
     pub(super) async fn complete_from_mirror(self: &Arc<Self>, mirror: &Url) -> Result<u64, Fault> {
-        let (outcome, url) = (self.copy_verified_rest_from(mirror).await, &self.object_metadata().url);
+        let outcome = self.copy_verified_rest_from(mirror).await;
+        let url = &self.object_metadata().url;
         match outcome {
             Ok(_) => tracing::info!(%url, source = %mirror, "completed a download from a client's faster mirror"),
             Err(_) => self.unshareable_mirrors.lock().push(mirror.clone()),

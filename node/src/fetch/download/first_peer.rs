@@ -105,7 +105,8 @@ impl FirstPeerSearch<'_> {
 
     /// Follows the chain, and requests the download lease for `key` before going upstream.
     pub(crate) fn asking_coordinator(self, key: KeyHash) -> Self {
-        let (has_joined_chain, holders) = (self.sources.chain().is_some(), self.site.peers_to_fetch_from(&key));
+        let has_joined_chain = self.sources.chain().is_some();
+        let holders = self.site.peers_to_fetch_from(&key);
         let search = SourceSearch::for_first_request(Key(key.0), has_joined_chain, &holders);
         Self { search, coordinated_key: Some(key), ..self }
     }

@@ -334,7 +334,8 @@ impl Download {
 
     /// Describes the download as a copy that a request may join.
     pub(crate) fn facts(&self) -> CopyFacts<'_> {
-        let (metadata, reconfirmed_at) = (self.object_metadata(), *self.reconfirmed_at.lock());
+        let metadata = self.object_metadata();
+        let reconfirmed_at = *self.reconfirmed_at.lock();
         CopyFacts {
             version: FileVersion { digest: metadata.digest.as_ref(), ..self.content_version() },
             confirmed_at: reconfirmed_at.or(metadata.confirmed_at).unwrap_or(self.started),
@@ -365,7 +366,8 @@ impl Download {
     }
 
     fn status(&self, now: Timestamp) -> status::DownloadProgress {
-        let (bytes, seconds) = (self.partial.received_byte_count(), now.since(self.started).as_secs_f64().max(0.001));
+        let bytes = self.partial.received_byte_count();
+        let seconds = now.since(self.started).as_secs_f64().max(0.001);
         status::DownloadProgress {
             url: self.object_metadata().url.to_string(),
             bytes,

@@ -42,7 +42,8 @@ impl Download {
             let suppliers = self.suppliers.lock();
             (suppliers.provenance.clone(), suppliers.current.mirror.clone())
         };
-        let (metadata, digest) = (self.object_metadata(), client.expected.digest());
+        let metadata = self.object_metadata();
+        let digest = client.expected.digest();
         // The sources no longer matter once the bytes have matched the client's digest.
         let is_verified = self.committed_cache_entry().is_some()
             && metadata.has_byte_exact_digest()
@@ -83,7 +84,8 @@ impl Download {
     /// Waits until all content has arrived, and returns whether it matches its digest. Content that cannot be cached is
     /// read and discarded, so the next reader transfers it again.
     pub(crate) async fn verify(self: &Arc<Self>) -> bool {
-        let (mut reader, mut at) = (self.unprotected_reader(), 0);
+        let mut reader = self.unprotected_reader();
+        let mut at = 0;
         self.wait_for_completion().await;
         if !self.could_not_be_cached() {
             return self.committed_cache_entry().is_some();

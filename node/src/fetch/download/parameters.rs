@@ -72,7 +72,8 @@ impl DownloadParameters {
         headers: HeaderMap,
         requester: Requester,
     ) -> Self {
-        let (sources, destination) = (Sources::new(mirrors, false), Destination::Cache(WritePurpose::Needed));
+        let sources = Sources::new(mirrors, false);
+        let destination = Destination::Cache(WritePurpose::Needed);
         let options = DownloadOptions {
             headers,
             requester,

@@ -208,8 +208,8 @@ impl DownloadReader {
             }
         }
         let arrived = loop {
-            let (download, read) =
-                (&self.download, wait_for_bytes_and_read(&self.download, range.clone(), needs_memory));
+            let download = &self.download;
+            let read = wait_for_bytes_and_read(&self.download, range.clone(), needs_memory);
             let Some(fallback) = &mut self.fallback_sources else { break read.await };
             let is_outrun = tokio::select! {
                 biased;

@@ -82,7 +82,8 @@ enum Report {
 impl Receiver {
     /// Creates the receiver for the file of `download`, which has begun with `response`.
     pub(super) fn for_file(download: &Arc<Download>, response: OpenResponse) -> Self {
-        let (partial, sources) = (&download.partial, download.sources.clone());
+        let partial = &download.partial;
+        let sources = download.sources.clone();
         let end = partial.total_length().unwrap_or(u64::MAX);
         let missing =
             std::iter::successors(partial.first_missing_range(0..end), |gap| partial.first_missing_range(gap.end..end));
@@ -111,7 +112,8 @@ impl Receiver {
         response: Option<OpenResponse>,
     ) -> Self {
         let kind = DownloadKind::Stream { relay_timeout: waiting_relay_timeout(&download.object_metadata().url) };
-        let (search, total) = (SourceSearch::among_holders(Key(download.cache_key().0)), download.trusted_total_len());
+        let search = SourceSearch::among_holders(Key(download.cache_key().0));
+        let total = download.trusted_total_len();
         let source = match &response {
             Some(response) => Some(response.supplier.peer.map_or(Source::Mirror(0), Source::Peer)),
             // Gossip may not have reported the copy of the download's own source yet.
@@ -154,7 +156,8 @@ impl Receiver {
     }
 
     fn adopt(&mut self, response: OpenResponse) {
-        let (body, is_throttled) = (self.download.kind_of_body(&response.body), self.download.is_throttled());
+        let body = self.download.kind_of_body(&response.body);
+        let is_throttled = self.download.is_throttled();
         if let Some(id) = self.download.engine.rates.update(|_, now| self.scheduler.adopt(now, body, is_throttled)) {
             self.read_body(id, Purpose::Front, response);
         }
@@ -210,7 +213,8 @@ impl Receiver {
 
     /// Ends a transfer with `fault`.
     pub(super) fn record_failure(&mut self, id: TransferId, fault: Fault) {
-        let (url, failure) = (&self.download.object_metadata().url, classify(&fault));
+        let url = &self.download.object_metadata().url;
+        let failure = classify(&fault);
         if self.scheduler.first_new_offset(id).is_some() {
             tracing::info!(%url, %fault, "a server or peer failed during a download");
             // A mirror's error explains more than the failure of a peer that was tried instead.
@@ -257,7 +261,8 @@ impl Receiver {
     }
 
     fn poll_scheduler(&mut self) -> Result<(), Fault> {
-        let (download, chain) = (&self.download, self.sources.chain());
+        let download = &self.download;
+        let chain = self.sources.chain();
         let alias = self.is_stream.then(|| download.object_metadata().url.key_hash());
         let circumstances = Circumstances {
             holders: self.sources.holders(&download.engine.site, download.cache_key(), alias),
@@ -287,7 +292,8 @@ impl Receiver {
 
     fn open(&mut self, id: TransferId, source: Source, range: Range<u64>, purpose: Purpose) {
         let download = self.download.clone();
-        let (url, from) = (&download.object_metadata().url, range.start);
+        let url = &download.object_metadata().url;
+        let from = range.start;
         let source = match source {
             Source::Peer(peer) => {
                 let name = download.engine.site.node_display_name(peer);
@@ -327,7 +333,8 @@ impl Receiver {
         if matches!(request, SiteRequest::AwaitAssignment { .. } | SiteRequest::AbandonPeers) {
             self.jobs.retain(|(job, _)| *job != Job::Tracker);
         }
-        let (download, sources) = (self.download.clone(), self.sources.clone());
+        let download = self.download.clone();
+        let sources = self.sources.clone();
         let mut response =
             async move { sources.carry_out(&download.engine.site, download.cache_key(), request).await }.boxed();
         // The next poll of the scheduler must see the effect of a request that has no response.
@@ -423,7 +430,8 @@ impl Receiver {
             self.record_failure(id, Fault::new(Cause::Changed { host: (*supplier.host).into() }));
             return Ok(None);
         }
-        let (rates, count) = (&self.download.engine.rates, bytes.len() as u64);
+        let rates = &self.download.engine.rates;
+        let count = bytes.len() as u64;
         let new = rates.update(|comparison, now| self.scheduler.record_bytes(now, id, count, comparison));
         let Some(new) = new.filter(|new| !new.is_empty()) else { return Ok(None) };
         self.last_fault = None;

@@ -74,12 +74,14 @@ impl PeerReader {
 
     /// Waits until `count` bytes from `offset` can be relayed or the download has ended, and returns where they end.
     async fn wait_for_bytes(&mut self, offset: u64, count: u64) -> Result<u64, RelayFailure> {
-        let (download, restarts) = (&*self.reader.download, self.restarts);
+        let download = &*self.reader.download;
+        let restarts = self.restarts;
         // The peer verifies the digest too, so one withheld byte is enough to show that this node does not vouch for the
         // file yet. A longer tail would cross each hop only after the previous one had finished.
         let withheld = if download.object_metadata().has_byte_exact_digest() { 1 } else { WITHHELD_TAIL_BYTES };
         let check = || {
-            let (ending, end) = (download.ending.get(), download.end_without_tail(offset, withheld));
+            let ending = download.ending.get();
+            let end = download.end_without_tail(offset, withheld);
             match ending {
                 _ if download.restart_count() != restarts => Some(Err(RelayFailure::WrongContent)),
                 Some(Ending::Failed(fault)) if matches!(fault.cause, Cause::WrongDigest { .. }) => {

@@ -55,12 +55,14 @@ fn bytes_received_with_headers_are_readable_immediately() {
     let runtime = { runtime }.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
     let download = async {
         let dir = tempfile::tempdir().unwrap();
-        let (fetcher, content) = (fetcher_caching_in(&dir), vec![7; 300_000]);
+        let fetcher = fetcher_caching_in(&dir);
+        let content = vec![7; 300_000];
         let response = upstream_response(&fetcher.components().upstreams, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, released) = mpsc::channel::<()>();
         let blocker = tasks::run_blocking("hold", move || released.recv());
-        let (url, total) = (response.url.clone(), response.body.length());
+        let url = response.url.clone();
+        let total = response.body.length();
         let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
         let class = ContentClass::Package;
         let metadata = NewObjectMetadata {
@@ -204,7 +206,8 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
         loop {
             let (mut stream, _) = server.accept().await.unwrap();
             let start = read_range_start(&mut stream).await.unwrap_or(0);
-            let (last, length) = (TOTAL_BYTES - 1, TOTAL_BYTES - start);
+            let last = TOTAL_BYTES - 1;
+            let length = TOTAL_BYTES - start;
             let range = format!("Content-Range: bytes {start}-{last}/{TOTAL_BYTES}\r\nContent-Length: {length}");
             let head = format!("HTTP/1.1 206 Partial Content\r\n{}\r\n{range}\r\n\r\n", headers[1]);
             let _ = stream.write_all(&[head.into_bytes(), vec![rest; length as usize]].concat()).await;
@@ -231,7 +234,9 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
     let mut reader = DownloadReader::new(download.clone(), protections, &[url]);
     wait_until(&download, || download.partial.received_byte_count() == TOTAL_BYTES / 2).await;
 
-    let (middle, mut received, mut cut) = (TOTAL_BYTES / 4..TOTAL_BYTES * 3 / 4, Vec::new(), Some(cut));
+    let middle = TOTAL_BYTES / 4..TOTAL_BYTES * 3 / 4;
+    let mut received = Vec::new();
+    let mut cut = Some(cut);
     loop {
         let remaining = middle.start + received.len() as u64..middle.end;
         if remaining.is_empty() {
@@ -291,9 +296,10 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
     let mut downloads = Vec::new();
     for file in 0..FILE_COUNT {
         let response = upstream_response(&fetcher.components().upstreams, format!("file {file}").as_bytes()).await;
-        let (url, total) = (response.url.clone(), response.body.length());
-        let (class, head) =
-            (ContentClass::Package, CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() });
+        let url = response.url.clone();
+        let total = response.body.length();
+        let class = ContentClass::Package;
+        let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
         let metadata = NewObjectMetadata {
             key: url.key_hash(),
             url: url.clone(),
@@ -329,7 +335,8 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
 }
 
 fn package_download_parameters(response: UpstreamResponse) -> DownloadParameters {
-    let (url, total) = (response.url.clone(), response.body.length());
+    let url = response.url.clone();
+    let total = response.body.length();
     let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, total);
     DownloadParameters::new(
@@ -393,7 +400,8 @@ async fn reader_that_arrives_after_a_replica_has_given_up_gets_the_file() {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_waits_for_a_download_that_must_be_verified_first_instead_of_joining_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (fetcher, server) = (fetcher_caching_in(&dir), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let fetcher = fetcher_caching_in(&dir);
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let send_first_byte = async {
         let (mut stream, _) = server.accept().await.unwrap();
@@ -403,7 +411,8 @@ async fn request_waits_for_a_download_that_must_be_verified_first_instead_of_joi
     };
     let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
     let (response, mut stream) = tokio::join!(fetcher.components().upstreams.fetch(request), send_first_byte);
-    let (key, head) = (url.key_hash(), CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() });
+    let key = url.key_hash();
+    let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let metadata = NewObjectMetadata::new(url.clone(), key, ContentClass::Package, head, Some(2));
     let source = DownloadSource::Upstream(Box::new(response.unwrap()));
     let mut parameters = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new(), Requester::for_tests());

@@ -85,7 +85,8 @@ mod tests {
         assert!((9_500..=10_000).contains(&elapsed), "{elapsed} ms for 10,000 bytes at 1,000 a second");
 
         let throttle = PrefetchThrottle::new(None);
-        let (start, busy) = (Instant::now(), Cell::new(10));
+        let start = Instant::now();
+        let busy = Cell::new(10);
         throttle
             .wait_until_prefetch_may_continue(1, || {
                 busy.set(busy.get() - 1);
@@ -102,8 +103,8 @@ mod tests {
             tokio::time::timeout(Duration::from_secs(3600), throttle.wait_until_prefetch_may_continue(1, || false))
                 .await;
         assert!(closed.is_err(), "nothing is downloaded outside the prefetch window");
-        let (opened, waiting) =
-            (async { throttle.set_downloads_allowed(true) }, throttle.wait_until_prefetch_may_continue(1, || false));
+        let opened = async { throttle.set_downloads_allowed(true) };
+        let waiting = throttle.wait_until_prefetch_may_continue(1, || false);
         futures_util::future::join(waiting, opened).await;
     }
 }

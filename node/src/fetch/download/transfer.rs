@@ -97,9 +97,11 @@ impl Transfer {
                 }
             }
         };
-        let (at, supplier) = (self.response.position.at + self.received, self.response.supplier.clone());
+        let at = self.response.position.at + self.received;
+        let supplier = self.response.supplier.clone();
         let Some(bytes) = bytes else { return self.length_if_body_ends_at(at).map(BodyEvent::Ended) };
-        let (count, telemetry) = (bytes.len() as u64, &self.download.engine.telemetry);
+        let count = bytes.len() as u64;
+        let telemetry = &self.download.engine.telemetry;
         self.received += count;
         self.download.options.requester.record_activity();
         match supplier.peer {

@@ -54,7 +54,8 @@ fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSendStats>> {
     request[NETLINK_HEADER_LEN + 8..NETLINK_HEADER_LEN + 10].copy_from_slice(&port.to_be_bytes());
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     send(&socket, &request, SendFlags::empty())?;
-    let (mut response, mut connections) = (vec![0; NETLINK_DATAGRAM_BYTES_MAX], Vec::new());
+    let mut response = vec![0; NETLINK_DATAGRAM_BYTES_MAX];
+    let mut connections = Vec::new();
     loop {
         let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
         let mut messages = &response[..length];

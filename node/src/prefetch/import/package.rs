@@ -59,8 +59,10 @@ impl<'a> PackageImporter<'a> {
     }
 
     fn import_or_reject(&self, package: &Package) -> Result<ImportOutcome, String> {
-        let (components, Package { size, digest, .. }) = (self.fetcher.components(), package);
-        let (store, file_name) = (&components.store, package.file_name());
+        let components = self.fetcher.components();
+        let Package { size, digest, .. } = package;
+        let store = &components.store;
+        let file_name = package.file_name();
         let (url, key) = imported_package_url(file_name).zip(digest.content_cache_key()).ok_or("not a package")?;
         if self.runtime.block_on(store.lookup(key)).is_ok_and(|entry| entry.is_some()) {
             return Ok(ImportOutcome::AlreadyCached);

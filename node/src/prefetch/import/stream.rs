@@ -68,7 +68,8 @@ impl PackageDirectory {
                 break;
             }
             let entry = entry?;
-            let (kind, path) = (entry.file_type()?, entry.path());
+            let kind = entry.file_type()?;
+            let path = entry.path();
             if kind.is_dir() {
                 self.add_directory(&path, depth + 1).unwrap_or_else(|error| self.unreadable.push((path, error)));
             } else if kind.is_file() && entry.file_name().to_str().and_then(imported_package_url).is_some() {
@@ -98,7 +99,8 @@ impl PackageDirectory {
         let files = self.package_count() + self.unreadable.len() as u64 + self.other_files;
         write_record(&mut out, &Record::Start { files, other_files: self.other_files })?;
         self.unreadable.iter().try_for_each(|(path, error)| write_record(&mut out, &unreadable(path, error)))?;
-        let (mut buffer, mut bytes) = (vec![0; BUFFER_BYTES], 0);
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut bytes = 0;
         for (path, count) in self.packages.iter().zip(1..) {
             match open_and_hash(path, &mut buffer) {
                 Ok((file, size, digest)) => {
@@ -141,7 +143,8 @@ fn write_content(out: &mut impl Write, mut file: File, size: u64, buffer: &mut [
 fn is_truncated_deb(file: &File, size: u64) -> bool {
     let mut start = [0; 21];
     let end_of_member = |previous_end: u64, _| {
-        let (mut header, at) = ([0; 60], previous_end.next_multiple_of(2));
+        let mut header = [0; 60];
+        let at = previous_end.next_multiple_of(2);
         file.read_exact_at(&mut header, at).ok()?;
         Some(at + 60 + std::str::from_utf8(&header[48..58]).ok()?.trim().parse::<u64>().ok()?)
     };
@@ -161,7 +164,8 @@ fn open_and_hash(path: &Path, buffer: &mut [u8]) -> io::Result<(File, u64, Diges
     if is_truncated_deb(&file, metadata.len()) {
         return Err(io::Error::other("the package is incomplete"));
     }
-    let (mut hasher, mut content) = (Sha256::new(), (&file).take(metadata.len()));
+    let mut hasher = Sha256::new();
+    let mut content = (&file).take(metadata.len());
     while let read @ 1.. = content.read(buffer)? {
         hasher.update(&buffer[..read]);
     }

@@ -203,7 +203,8 @@ impl<'s> DependencyClosure<'s> {
         }
         let mut added = Vec::new();
         while let Some((listed, arch, needed_by)) = queue.pop_front() {
-            let (repository, package) = (listed.source.repository, listed.package);
+            let repository = listed.source.repository;
+            let package = listed.package;
             // A suite can gain a version that clients already have, or have left behind, through another suite. This
             // happens when a point release takes over the security updates.
             let earlier = self.earlier.filter(|earlier| !earlier.contains(&listed));
@@ -246,7 +247,9 @@ impl<'s> DependencyClosure<'s> {
 
     /// Returns the dependencies of a package, including the recommended packages, which are installed by default.
     fn dependencies_of(&mut self, listed: &ListedPackage<'s>, arch: &'s str) -> Vec<DependencyInContext<'s>> {
-        let (format, package, release) = (self.sources.format, listed.package, listed.release);
+        let format = self.sources.format;
+        let package = listed.package;
+        let release = listed.release;
         if format.is_source(package.arch) {
             return Vec::new();
         }
@@ -282,7 +285,8 @@ impl<'s> DependencyClosure<'s> {
     /// Returns each repository's newest version of every package that satisfies the dependency. An opt-in repository
     /// counts only for its own packages, and only if no other repository satisfies the dependency.
     fn providers_in_release(&mut self, needed: &DependencyInContext<'s>, release: usize) -> Vec<ListedPackage<'s>> {
-        let (sources, mut providers) = (self.sources, Vec::new());
+        let sources = self.sources;
+        let mut providers = Vec::new();
         for requirement in &needed.dependency.any_of {
             if !self.is_complete() {
                 return Vec::new();

@@ -24,7 +24,8 @@ pub(super) fn plan_prepopulate_packages(
     names: &[String],
 ) -> (Vec<PlannedFile>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let (mut planned, mut unmet) = (Vec::new(), BTreeSet::new());
+    let mut planned = Vec::new();
+    let mut unmet = BTreeSet::new();
     let mut unknown: BTreeMap<&str, usize> = BTreeMap::new();
     let groups = if names.is_empty() { BTreeMap::new() } else { group_indexes_by_platform(views) };
     for ((family, release, arch), group) in &groups {
@@ -83,7 +84,9 @@ pub(super) fn plan_prepopulate_packages(
 fn plan_installer_images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
     let plan_if_listed = |image: &ListedFile| {
         let name = image.url.as_str().rsplit('/').next()?;
-        let (url, checksum, name) = (image.url.clone(), Some(image.checksum.clone()), name.to_owned());
+        let url = image.url.clone();
+        let checksum = Some(image.checksum.clone());
+        let name = name.to_owned();
         let size = image.checksum.size.unwrap_or_default();
         let is_listed = names.iter().any(|pattern| matches_wildcard_pattern(pattern, &name));
         is_listed.then_some(PlannedFile {

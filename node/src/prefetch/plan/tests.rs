@@ -20,7 +20,11 @@ fn debian_package_index(lines: &str) -> Arc<PackageCatalogue> {
     let paragraph = |line: &str| {
         let mut words = line.splitn(5, ' ');
         let mut word = || words.next().unwrap_or_default();
-        let (name, version, arch, size, depends) = (word(), word(), word(), word(), word());
+        let name = word();
+        let version = word();
+        let arch = word();
+        let size = word();
+        let depends = word();
         let sha = blake3::hash(line.as_bytes()).to_hex();
         format!(
             "Package: {name}\nVersion: {version}\nArchitecture: {arch}\nFilename: pool/{name}_{version}_{arch}.deb\nSize: {size}\nSHA256: {sha}\nDepends: {depends}\n\n"

@@ -36,7 +36,8 @@ pub(super) fn plan_upgrades(
     popular.truncate(popular_max);
     let changed_views = views.iter().filter(|view| !popular.is_empty() && has_changed(view));
     let families: BTreeSet<Family> = changed_views.filter_map(|view| family_of(view)).collect();
-    let (mut files, mut is_complete) = (Vec::new(), true);
+    let mut files = Vec::new();
+    let mut is_complete = true;
     for family in families {
         let Some(format) = family.metadata_format() else { continue };
         let views: Vec<_> = views.iter().copied().filter(|view| family_of(view) == Some(family)).collect();
@@ -72,7 +73,8 @@ fn plan_family(
         }
         PackageSources { format, releases: releases.into_values().collect(), native_arches: &native_arches, requests }
     };
-    let (earlier_sources, current_sources) = (sources(earlier_catalogues), sources(|view| &view.catalogues));
+    let earlier_sources = sources(earlier_catalogues);
+    let current_sources = sources(|view| &view.catalogues);
     let mut installed = DependencyClosure::new(&earlier_sources, None);
     for (name, _) in popular {
         installed.add_with_dependencies(name);

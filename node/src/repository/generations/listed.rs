@@ -61,7 +61,8 @@ impl MetadataGenerations {
             listed.is_being_replaced |= current.is_being_replaced();
         }
         let listings = state.find_all_in_repositories(url, |top_level_url, top_level, path| {
-            let (client, mut listings) = (client_generation(top_level_url), Vec::new());
+            let client = client_generation(top_level_url);
+            let mut listings = Vec::new();
             for (age, generation) in top_level.generations.iter().enumerate() {
                 let client = client
                     .filter(|(ClientGeneration::Known(it) | ClientGeneration::Guessed(it))| *it == generation.object);

@@ -150,7 +150,8 @@ impl MetadataGenerations {
         object: ContentId,
     ) -> Option<MetadataParseJob> {
         let is_lost = {
-            let (state, location) = (self.read_state(), root::locate_top_level_metadata(top_level)?);
+            let state = self.read_state();
+            let location = root::locate_top_level_metadata(top_level)?;
             let current = state.top_level_metadata(top_level).and_then(|top_level| top_level.generations.first());
             !self.in_progress.read().by_base.contains_key(&location.base)
                 && !state.is_metadata_unparsable(&object)
@@ -161,7 +162,8 @@ impl MetadataGenerations {
 
     /// Waits until no metadata is being parsed for the repository that contains `url`, or until the timeout expires.
     pub(super) async fn wait_for_parsing(&self, url: &Url) {
-        let (mut parse_finished, started_at) = (self.parse_finished.subscribe(), Instant::now());
+        let mut parse_finished = self.parse_finished.subscribe();
+        let started_at = Instant::now();
         while let Some(timeout) = self.wait_limit_for_parsing(url)
             && let Ok(Ok(())) = tokio::time::timeout_at(started_at + timeout, parse_finished.changed()).await
         {}
@@ -171,7 +173,8 @@ impl MetadataGenerations {
     /// Requests for top-level metadata or its signature never wait, because no other metadata lists checksums for these
     /// files.
     pub(super) fn wait_limit_for_parsing(&self, url: &Url) -> Option<Duration> {
-        let (state, in_progress) = (self.read_state(), self.in_progress.read());
+        let state = self.read_state();
+        let in_progress = self.in_progress.read();
         if in_progress.by_base.is_empty()
             || root::locate_top_level_metadata(url).is_some()
             || MetadataSignature::metadata_url_for_signature(url).is_some()

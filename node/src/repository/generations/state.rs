@@ -227,7 +227,8 @@ impl GenerationsState {
         if self.bases.get(&base).is_some_and(BTreeMap::is_empty) {
             self.bases.remove(&base);
             self.mirrors.retain(|_, mirrored_base| *mirrored_base != base);
-            let (bases, mirrors) = (&self.bases, &self.mirrors);
+            let bases = &self.bases;
+            let mirrors = &self.mirrors;
             self.parent_dirs.retain(|_, bases_and_mirrors| {
                 bases_and_mirrors.retain(|base_or_mirror, _| {
                     bases.contains_key(base_or_mirror) || mirrors.contains_key(base_or_mirror)

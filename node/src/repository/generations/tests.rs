@@ -66,8 +66,10 @@ const RELEASE_URL: &str = "http://a.example.org/d/dists/s/InRelease";
 fn new_generation_provides_checksums_and_older_ones_are_retained() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
-    let (first, second) = (build_packages_index(&[("a+b", 1), ("old", 2)]), build_packages_index(&[("a+b", 3)]));
-    let (old, url) = ("http://a.example.org/d/pool/old_1.deb", "http://a.example.org/d/pool/a%2Bb_1.deb");
+    let first = build_packages_index(&[("a+b", 1), ("old", 2)]);
+    let second = build_packages_index(&[("a+b", 3)]);
+    let old = "http://a.example.org/d/pool/old_1.deb";
+    let url = "http://a.example.org/d/pool/a%2Bb_1.deb";
     assert_eq!(size_listed_in_metadata(&generations, url), None);
     parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &first), &first);
     assert_eq!(
@@ -80,7 +82,8 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     assert_eq!(size_listed_in_metadata(&generations, package_index), Some(first.len() as u64));
 
     // The new `InRelease` has arrived but its package index has not, so packages have no expected checksum yet.
-    let (epoch, next) = (generations.checksum_change_count(), build_release_file(2, &second));
+    let epoch = generations.checksum_change_count();
+    let next = build_release_file(2, &second);
     let object = *blake3::hash(next.as_bytes()).as_bytes();
     let job = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
     assert!(
@@ -143,7 +146,8 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
     let dir = tempfile::tempdir().unwrap();
     let package_index = build_packages_index(&[("a", 7)]);
     let text = build_release_file(1, &package_index);
-    let (top_level, object) = (parse_url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes());
+    let top_level = parse_url(RELEASE_URL);
+    let object = *blake3::hash(text.as_bytes()).as_bytes();
     let url = "http://a.example.org/d/pool/a_1.deb";
     parse_release_and_index(
         &Arc::new(MetadataGenerations::open(dir.path()).unwrap()),
@@ -219,10 +223,10 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
         format!("%FILENAME%\na-1.pkg.tar.zst\n\n%NAME%\na\n\n%CSIZE%\n{size}\n\n%SHA256SUM%\n{size:064x}\n")
     };
     let index = "P:b\nV:1\nS:1\n".to_owned();
-    let (database, url) =
-        (parse_url("http://a.example.org/core/os/core.db"), "http://a.example.org/core/os/a-1.pkg.tar.zst");
-    let (apkindex, apk) =
-        (parse_url("http://a.example.org/v3/main/APKINDEX.tar.gz"), parse_url("http://a.example.org/v3/main/b-1.apk"));
+    let database = parse_url("http://a.example.org/core/os/core.db");
+    let url = "http://a.example.org/core/os/a-1.pkg.tar.zst";
+    let apkindex = parse_url("http://a.example.org/v3/main/APKINDEX.tar.gz");
+    let apk = parse_url("http://a.example.org/v3/main/b-1.apk");
     let object = |archive: &[u8]| *blake3::hash(archive).as_bytes();
     for (top_level, name, text) in
         [(&database, "a-1/desc", desc(7)), (&apkindex, "APKINDEX", index), (&database, "a-1/desc", desc(8))]
@@ -256,7 +260,8 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
 fn mirrors_with_the_same_index_are_alternative_sources() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
-    let (same, other) = (build_packages_index(&[("p+p", 1)]), build_packages_index(&[("p+p", 2)]));
+    let same = build_packages_index(&[("p+p", 1)]);
+    let other = build_packages_index(&[("p+p", 2)]);
     parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &same), &same);
     parse_release_and_index(
         &generations,
@@ -428,7 +433,8 @@ async fn requests_wait_for_an_index_that_came_from_another_mirror() {
 async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
-    let (first, second) = (build_packages_index(&[("a", 1)]), build_packages_index(&[("a", 2), ("b", 3)]));
+    let first = build_packages_index(&[("a", 1)]);
+    let second = build_packages_index(&[("a", 2), ("b", 3)]);
     parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &first), &first);
     let text = build_release_file(2, &second);
     let object = *blake3::hash(text.as_bytes()).as_bytes();
@@ -452,7 +458,8 @@ fn mirror_is_recognised_by_its_package_index() {
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     let package_index = build_packages_index(&[("a", 7)]);
     parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &package_index), &package_index);
-    let (digest, url) = (sha256(package_index.as_bytes()), "http://b.example.org/x/pool/a_1.deb");
+    let digest = sha256(package_index.as_bytes());
+    let url = "http://b.example.org/x/pool/a_1.deb";
     let needs_parsing =
         |from: &str| generations.parse_job_for_cached_metadata(&parse_url(from), [0; 32], Some(&digest)).is_some();
     // An index at a different path than the one in `InRelease` does not identify a mirror.

@@ -138,7 +138,8 @@ impl IndexCorruption {
                 drop(bytes.splice(from..from, text.bytes()));
             }
             Self::Repeat(a, b, times) => {
-                let (from, end) = (at(a).min(at(b)), at(a).max(at(b)));
+                let from = at(a).min(at(b));
+                let end = at(a).max(at(b));
                 let part = bytes[from..end].repeat(*times);
                 drop(bytes.splice(end..end, part));
             }

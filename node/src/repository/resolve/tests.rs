@@ -20,7 +20,9 @@ impl PackageSet for InlinePackageIndex<'_> {
     fn package(&self, index: usize) -> Option<Package<'_>> {
         let (id, provides, dependencies) = self.1.get(index)?;
         let mut words = id.split(' ');
-        let (name, version, arch) = (words.next()?, words.next()?, words.next().unwrap_or("noarch"));
+        let name = words.next()?;
+        let version = words.next()?;
+        let arch = words.next().unwrap_or("noarch");
         Some(Package {
             name,
             version,

@@ -191,7 +191,8 @@ impl AccessRules {
     }
 
     fn check_client(&self, request: &AccessRequest) -> Result<(), String> {
-        let (AccessRequest { host, port, .. }, clients) = (request, &self.clients);
+        let AccessRequest { host, port, .. } = request;
+        let clients = &self.clients;
 
         if let Some(client) = request.client.filter(|client| !clients.permits(*client)) {
             return refuse(format!("a request from {client}"), "[clients] allow");

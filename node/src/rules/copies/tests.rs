@@ -40,11 +40,13 @@ fn checksum(byte: u8) -> ExpectedChecksum {
 fn confirmation_lasts_as_long_as_the_settings_the_request_and_upstream_allow() {
     use FreshnessWindow::{Immutable, Revalidate as Always};
     use Verdict::Revalidate;
-    let (plain, only_if_cached) = (RequestDirectives::default(), RequestDirectives::ONLY_IF_CACHED);
+    let plain = RequestDirectives::default();
+    let only_if_cached = RequestDirectives::ONLY_IF_CACHED;
     let no_cache = RequestDirectives { revalidate: true, ..plain };
     let resuming = RequestDirectives { has_local_copy: true, ..plain };
     let minute = FreshnessWindow::For(Duration::from_secs(60));
-    let (bare, year) = (HeaderMap::new(), header_map(&[("cache-control", "max-age=31536000")]));
+    let bare = HeaderMap::new();
+    let year = header_map(&[("cache-control", "max-age=31536000")]);
     for (path, directives, window, headers, age, verdict) in [
         (PACKAGE, plain, Always, &bare, 0, Revalidate),
         (PACKAGE, plain, Always, &year, 3599, FRESH),
@@ -70,9 +72,11 @@ fn confirmation_lasts_as_long_as_the_settings_the_request_and_upstream_allow() {
 #[test]
 fn keep_fresh_covers_only_packages_with_a_version_and_overrides_no_cache() {
     use Verdict::Revalidate;
-    let (headers, no_cache) = (HeaderMap::new(), RequestDirectives { revalidate: true, ..Default::default() });
+    let headers = HeaderMap::new();
+    let no_cache = RequestDirectives { revalidate: true, ..Default::default() };
     let rebuilt = ListedVersions { retained: vec![(checksum(2), NOW), (checksum(1), NOW)], ..Default::default() };
-    let (metadata, keep_fresh) = (FreshnessWindow::Revalidate, Some(Duration::from_secs(60)));
+    let metadata = FreshnessWindow::Revalidate;
+    let keep_fresh = Some(Duration::from_secs(60));
     for (path, listed, age, verdict) in [
         ("org/lib/1.0/lib-1.0.jar", None, 59, FRESH),
         ("org/lib/1.0/lib-1.0.jar", None, 60, Revalidate),
@@ -86,8 +90,8 @@ fn keep_fresh_covers_only_packages_with_a_version_and_overrides_no_cache() {
     ] {
         for package in [FreshnessWindow::Revalidate, FreshnessWindow::Immutable] {
             let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
-            let (listed, policy) =
-                (listed.clone().unwrap_or_default(), FreshnessPolicy { metadata, package, keep_fresh });
+            let listed = listed.clone().unwrap_or_default();
+            let policy = FreshnessPolicy { metadata, package, keep_fresh };
             let needed = requirement(&url, &classify_url(&url), no_cache, listed, policy, NOW);
             let copy = CopyFacts {
                 version: FileVersion { total: Some(8), ..copy_of_age(&headers, 0).version },
@@ -117,7 +121,8 @@ fn new_metadata_ends_a_confirmation_unless_the_administrator_has_set_a_window() 
 
 #[test]
 fn crowd_shares_the_confirmation_of_metadata_that_has_just_begun_to_arrive() {
-    let (headers, no_cache) = (HeaderMap::new(), RequestDirectives { revalidate: true, ..Default::default() });
+    let headers = HeaderMap::new();
+    let no_cache = RequestDirectives { revalidate: true, ..Default::default() };
     let needed = needed(RELEASE, no_cache, ListedVersions::default(), FreshnessWindow::Revalidate);
     let verdicts = [9, 10].map(|age| judge(&needed, CopyFacts { is_arriving: true, ..copy_of_age(&headers, age) }));
     assert_eq!(verdicts, [FRESH, Verdict::Revalidate]);

@@ -150,7 +150,8 @@ impl World {
             (Progress::Arriving, false) => NOW.0 / 2 + 1,
             (Progress::Stored, false) => self.metadata_arrived_at().0 + 1,
         };
-        let (headers, digest) = (&server.0[copy.build as usize], is_hashed.then(|| copy.build.digest()));
+        let headers = &server.0[copy.build as usize];
+        let digest = is_hashed.then(|| copy.build.digest());
         let is_arriving = copy.progress != Progress::Stored;
         CopyFacts {
             version: FileVersion { headers, total: SIZE, digest },
@@ -178,7 +179,8 @@ impl World {
                 ..listed
             };
         }
-        let (metadata, package) = (FreshnessWindow::Revalidate, FreshnessWindow::Revalidate);
+        let metadata = FreshnessWindow::Revalidate;
+        let package = FreshnessWindow::Revalidate;
         let policy = FreshnessPolicy { metadata, package, keep_fresh: None };
         requirement(&URL, &CLASSIFICATION, request.directives, listed, policy, NOW)
     }
@@ -276,9 +278,11 @@ impl World {
     /// Checks the `response` to `request`, which has changed the world from `self` to `after`.
     fn check(&self, request: Request, response: &Response, after: &Self, server: &Server) -> Result<(), &'static str> {
         let require = |is_true: bool, rule| if is_true { Ok(()) } else { Err(rule) };
-        let (build, has_metadata) = (response.served.map(|(build, _)| build), request.node == 0);
+        let build = response.served.map(|(build, _)| build);
+        let has_metadata = request.node == 0;
         let has_lifetime = server.0[0].contains_key(CACHE_CONTROL);
-        let (own, listed) = (self.copies[request.node], after.current_index.filter(|_| has_metadata));
+        let own = self.copies[request.node];
+        let listed = after.current_index.filter(|_| has_metadata);
         let only_listed = listed.filter(|listed| after.retained().all(|other| other == *listed));
         if let Some(known) = request.known {
             return require(
@@ -354,7 +358,8 @@ fn explore(server: &Server) -> usize {
         earlier_index: None,
         copies: [None; 2],
     };
-    let (mut seen, mut pending) = (HashSet::from([start]), vec![start]);
+    let mut seen = HashSet::from([start]);
+    let mut pending = vec![start];
     while let Some(world) = pending.pop() {
         world.check_recovery(server).unwrap_or_else(|rule| panic!("{rule}: {world:?}"));
         let mut next = world.other_changes();

@@ -126,7 +126,9 @@ impl TopNFilesCollector {
         {
             return;
         }
-        let (url, bytes, keys) = (redact_secrets_in_urls(entry.url).into_owned(), entry.size, vec![entry.key]);
+        let url = redact_secrets_in_urls(entry.url).into_owned();
+        let bytes = entry.size;
+        let keys = vec![entry.key];
         insert_or_merge_file(&mut self.files, MatchedFile { object, url, bytes, keys, copies, hits, used_at });
         if self.files.len() > 2 * self.query.limit {
             let first_files =
@@ -219,7 +221,8 @@ mod tests {
     fn for_each_example_entry(i: u64, hits: u64, mut visit: impl FnMut(&EntrySummary<'_>)) {
         let mut object = [0; 32];
         object[..8].copy_from_slice(&i.to_le_bytes());
-        let (url, object) = (format!("http://example.org/p{i:06}.deb"), ObjectId(object));
+        let url = format!("http://example.org/p{i:06}.deb");
+        let object = ObjectId(object);
         for (kind, hits) in [(0, hits), (1, 0)] {
             let key = KeyHash((u128::from(i) * 2 + kind).to_le_bytes());
             visit(&EntrySummary {

@@ -59,8 +59,9 @@ impl TestNode {
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
         let mut components = components_caching_in(&dir, &clock);
         components.options.freshness.package = FreshnessWindow::For(Duration::from_secs(1000));
-        let (store, telemetry, repos) =
-            (components.store.clone(), components.telemetry.clone(), components.options.repos.clone());
+        let store = components.store.clone();
+        let telemetry = components.telemetry.clone();
+        let repos = components.options.repos.clone();
         let proxy = Proxy::new(components);
         let allow = vec![ClientNetwork::Net("127.0.0.0/8".parse().unwrap())];
         let clients = config::Clients {
@@ -127,13 +128,15 @@ impl TestNode {
     /// Makes a cached object available on the fast path by requesting it once through the ordinary proxy code. The fast
     /// path serves only requests that have been a cache hit before.
     async fn add_to_fast_path(&self, size: u64) {
-        let (url, uri) = (Url::parse(&object_url(size)).unwrap(), object_url(size).parse::<Uri>().unwrap());
+        let url = Url::parse(&object_url(size)).unwrap();
+        let uri = object_url(size).parse::<Uri>().unwrap();
         let mut headers = HeaderMap::new();
         headers.insert("host", HeaderValue::from_static("example.org"));
         let line =
             RequestLineRef::from_request(&Method::GET, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         assert!(line.is_some());
-        let (key, sources) = (cache_key_url(&url), vec![url.clone()]);
+        let key = cache_key_url(&url);
+        let sources = vec![url.clone()];
         let request = ClientRequest {
             method: Method::GET,
             key,
@@ -424,7 +427,8 @@ async fn connect_at_the_tunnel_limit_gets_503_and_open_tunnels_do_not_delay_shut
         client
     };
     let open_tunnel = || async {
-        let (mut client, mut status_line) = (send_connect().await, [0; 12]);
+        let mut client = send_connect().await;
+        let mut status_line = [0; 12];
         client.read_exact(&mut status_line).await.unwrap();
         assert_eq!(&status_line, b"HTTP/1.1 200");
         (client, server.accept().await.unwrap())

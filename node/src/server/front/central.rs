@@ -32,7 +32,8 @@ impl CentralProxyClient {
     /// Creates a client for the organisation's existing proxy, such as Squid. Returns `None` if `[central_proxy]
     /// address` is not set.
     pub fn new(config: &config::CentralProxy, upstreams: UpstreamClient) -> Option<Self> {
-        let (address, client_address) = (config.address.clone()?, config.client_address);
+        let address = config.address.clone()?;
+        let client_address = config.client_address;
         Some(Self { address, client_address, upstreams })
     }
 
@@ -229,7 +230,8 @@ mod tests {
     #[test]
     fn client_address_is_sent_by_proxy_protocol_or_header() {
         let request = Bytes::from_static(b"GET http://a/ HTTP/1.1\r\nX-Forwarded-For: 192.0.2.9\r\n\r\n");
-        let (client, local_address) = ("192.0.2.7:40000".parse().unwrap(), "192.0.2.1:3128".parse().unwrap());
+        let client = "192.0.2.7:40000".parse().unwrap();
+        let local_address = "192.0.2.1:3128".parse().unwrap();
         let by_protocol = central_proxy_client(ClientAddressForwarding::ProxyProtocol);
         assert_eq!(
             by_protocol.proxy_protocol_line(client, local_address),

@@ -90,7 +90,8 @@ impl MessageBoundaryTracker {
 
     /// Creates the state for a connection whose bytes are all relayed to the central proxy without being parsed.
     pub(super) fn without_parsing() -> Self {
-        let (request, response) = (BodyParserState::Rest, ResponseState::Head(Vec::new()));
+        let request = BodyParserState::Rest;
+        let response = ResponseState::Head(Vec::new());
         Self {
             request,
             response,
@@ -279,7 +280,8 @@ mod tests {
     #[test]
     fn exchange_completes_when_request_and_response_end() {
         let upload = "POST http://a/ HTTP/1.1\r\nContent-Length: 4\r\n\r\n";
-        let (head, connect) = ("HEAD http://a/ HTTP/1.1\r\n\r\n", "CONNECT a:443 HTTP/1.1\r\n\r\n");
+        let head = "HEAD http://a/ HTTP/1.1\r\n\r\n";
+        let connect = "CONNECT a:443 HTTP/1.1\r\n\r\n";
         for (request, body, response, expected) in [
             (GET_REQUEST, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", (0, "complete")),
             (GET_REQUEST, "", "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab", (0, "goes on")),

@@ -73,7 +73,8 @@ impl PackageRequestHandler {
             return PackageRequestOutcome::NotServed;
         }
         self.pipeline.clear_queue_unless_first_request_is(head);
-        let (served, is_write_blocked) = (OnceLock::new(), AtomicBool::new(false));
+        let served = OnceLock::new();
+        let is_write_blocked = AtomicBool::new(false);
         let single_request = SingleRequestStream {
             stream,
             pipeline: &self.pipeline,

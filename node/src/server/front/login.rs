@@ -224,7 +224,8 @@ mod tests {
     fn central_proxy_response_is_cached_per_server_or_per_url_until_it_expires() {
         let clock = Clock::manual(Timestamp(0));
         let cache = AccessDecisionCache::new(clock.clone());
-        let (url, neighbour) = (cache_keys_for("http://a/x.deb", "", 1), cache_keys_for("http://a/y.deb", "", 1));
+        let url = cache_keys_for("http://a/x.deb", "", 1);
+        let neighbour = cache_keys_for("http://a/y.deb", "", 1);
         for (response, is_permitted, covered) in [
             ("504 Gateway Timeout", true, [true, true]),
             ("206 Partial Content", true, [true, true]),

@@ -90,7 +90,8 @@ impl CentralProxyFrontEnd {
             };
             match accepted {
                 Ok((stream, peer)) => {
-                    let (front, stop) = (self.clone(), stop.clone());
+                    let front = self.clone();
+                    let stop = stop.clone();
                     tasks::spawn("client of the central proxy", async move {
                         if let Some(connection) = FrontEndConnection::new(&front, stream, peer) {
                             connection.serve(stop).await;

@@ -95,7 +95,8 @@ pub(super) async fn serve_node_list(
     requester: &NodeListRequester<'_>,
     service: &ClientService,
 ) -> Result<Response<Bytes>, Fault> {
-    let (site, repos) = (&service.proxy.components().site, &*service.repos);
+    let site = &service.proxy.components().site;
+    let repos = &*service.repos;
     if let NodeListKind::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
         && !service.can_reach_for(requester.address, &url).await

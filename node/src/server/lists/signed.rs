@@ -48,7 +48,8 @@ pub(super) fn render_signed_node_list(
     let request = NodeListRequest::parse(query)
         .ok_or_else(|| Fault::bad_request("the node list request has a malformed nonce or site key"))?;
     let site = node_list_candidates(site);
-    let (signer, client) = (site.own_id.clone(), requester.address);
+    let signer = site.own_id.clone();
+    let client = requester.address;
     let nodes = node_list_entries(site, requester.local, client);
     let machine = Some(machine_id.unwrap_or_default());
     let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, machine, nodes };
@@ -123,7 +124,8 @@ mod tests {
     use super::*;
 
     fn example_node(number: usize, addresses: &[&str]) -> NodeListCandidate {
-        let (id, addresses) = (format!("{number:04}"), addresses.iter().map(|it| it.parse().unwrap()).collect());
+        let id = format!("{number:04}");
+        let addresses = addresses.iter().map(|it| it.parse().unwrap()).collect();
         NodeListCandidate { name: id.clone(), id, addresses, zone: (number % 20).to_string(), weight: 1, signs: true }
     }
 

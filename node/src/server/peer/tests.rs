@@ -61,8 +61,9 @@ impl TestNode {
     fn with_limits(dir: &TempDir, limits: TransferLimits) -> Self {
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
         let components = components_caching_in(dir, &clock);
-        let (store, upstreams, telemetry) =
-            (components.store.clone(), components.upstreams.clone(), components.telemetry.clone());
+        let store = components.store.clone();
+        let upstreams = components.upstreams.clone();
+        let telemetry = components.telemetry.clone();
         let fetcher = Fetcher::new(components);
         let service = PeerTransferService::new(fetcher.clone(), telemetry.clone(), clock.clone(), limits);
         Self { store, fetcher, upstreams, telemetry, clock, service }
@@ -275,7 +276,8 @@ fn concatenate_chunks(chunks: &[(u64, Vec<u8>)]) -> Vec<u8> {
 async fn stored_object_is_sent_completely_with_its_metadata() {
     for len in [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 3 * BLOCK_BYTES + 5, 9 * BLOCK_BYTES] {
         let dir = tempfile::tempdir().unwrap();
-        let (node, content) = (TestNode::new(&dir), example_content(len));
+        let node = TestNode::new(&dir);
+        let content = example_content(len);
         let entry = node.cache_object(&content);
         node.clock.advance(Duration::from_secs(7));
         let handle_response = async |reply| {
@@ -304,7 +306,8 @@ async fn stored_object_is_sent_completely_with_its_metadata() {
 #[tokio::test]
 async fn requested_ranges_are_extended_to_whole_verification_blocks() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, content) = (TestNode::new(&dir), example_content(5 * BLOCK_BYTES + 5));
+    let node = TestNode::new(&dir);
+    let content = example_content(5 * BLOCK_BYTES + 5);
     let entry = node.cache_object(&content);
     let (list, _) = node
         .send_request(object_request(PACKAGE_URL), async |reply| {
@@ -363,7 +366,8 @@ async fn request_for_object_metadata_gets_no_content() {
 async fn running_download_is_offered_with_the_age_of_the_file_that_it_copies() {
     for (copied_age, expected_millis) in [(None, 0), (Some(Duration::from_secs(7)), 8000)] {
         let dir = tempfile::tempdir().unwrap();
-        let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
+        let node = TestNode::new(&dir);
+        let origin = MockUpstream::start().await;
         let (mut parameters, _server) = node.request_from_upstream(&origin, Some(5), None).await;
         parameters.metadata.confirmed_at = copied_age.map(|age| node.clock.now().earlier_by(age));
         let Ok(_download) = node.fetcher.start_download(parameters) else { panic!("the download did not start") };
@@ -379,7 +383,8 @@ async fn running_download_is_offered_with_the_age_of_the_file_that_it_copies() {
 #[tokio::test]
 async fn peer_request_for_an_uncached_object_does_not_contact_upstream() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
+    let node = TestNode::new(&dir);
+    let origin = MockUpstream::start().await;
     node.cache_object(&example_content(5));
     let another =
         ObjectRequest { known_content: KnownContentHashes::Object(ObjectId([9; 32])), ..object_request(PACKAGE_URL) };
@@ -395,14 +400,16 @@ async fn peer_request_for_an_uncached_object_does_not_contact_upstream() {
 async fn running_download_is_streamed_as_it_arrives() {
     for (total, part) in [(Some(2 * BLOCK_BYTES), None), (None, None), (Some(2 * BLOCK_BYTES), Some(BLOCK_BYTES + 7))] {
         let dir = tempfile::tempdir().unwrap();
-        let (node, origin, content) =
-            (TestNode::new(&dir), MockUpstream::start().await, example_content(2 * BLOCK_BYTES));
+        let node = TestNode::new(&dir);
+        let origin = MockUpstream::start().await;
+        let content = example_content(2 * BLOCK_BYTES);
         let (download, mut server) = node.start_cached_download(&origin, total, None).await;
         let spans = part.map_or_else(Vec::new, |end| ranges_to_spans(std::slice::from_ref(&(0..end))));
         let request = ObjectRequest { spans, ..object_request(origin.url().as_str()) };
         let wanted = part.unwrap_or(2 * BLOCK_BYTES);
         let handle_response = async |reply| {
-            let (mut partial_transfer, mut received) = (expect_running_download_response(reply), Vec::new());
+            let mut partial_transfer = expect_running_download_response(reply);
+            let mut received = Vec::new();
             let metadata = partial_transfer.object_info().clone();
             assert_eq!(metadata.total, total.map(|total| total as u64));
             assert_eq!(
@@ -437,11 +444,14 @@ async fn running_download_is_streamed_as_it_arrives() {
 #[tokio::test]
 async fn relay_withholds_the_last_byte_and_retracts_the_rest_if_the_digest_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin, content) = (TestNode::new(&dir), MockUpstream::start().await, example_content(3 * BLOCK_BYTES));
+    let node = TestNode::new(&dir);
+    let origin = MockUpstream::start().await;
+    let content = example_content(3 * BLOCK_BYTES);
     let digest = Digest::new(Algorithm::Sha256, &[7; 32]);
     let (download, mut server) = node.start_cached_download(&origin, Some(content.len()), digest).await;
     let handle_response = async |reply| {
-        let (mut partial_transfer, mut received) = (expect_running_download_response(reply), Vec::new());
+        let mut partial_transfer = expect_running_download_response(reply);
+        let mut received = Vec::new();
         let (start, last_byte) = content.split_at(content.len() - 1);
         server.write_all(start).await.unwrap();
         read_partial_until_length(&mut partial_transfer, &mut received, start.len()).await;
@@ -458,7 +468,8 @@ async fn relay_withholds_the_last_byte_and_retracts_the_rest_if_the_digest_is_wr
 #[tokio::test]
 async fn interrupted_download_is_reported_to_the_peer() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
+    let node = TestNode::new(&dir);
+    let origin = MockUpstream::start().await;
     let (_download, mut server) = node.start_cached_download(&origin, Some(100), None).await;
     let handle_response = async |reply| {
         let mut partial_transfer = expect_running_download_response(reply);
@@ -476,7 +487,8 @@ async fn interrupted_download_is_reported_to_the_peer() {
 
 #[tokio::test(start_paused = true)]
 async fn workstation_does_not_keep_a_server_waiting_for_a_download_that_never_starts() {
-    let (dir, limit) = (tempfile::tempdir().unwrap(), Duration::from_secs(1));
+    let dir = tempfile::tempdir().unwrap();
+    let limit = Duration::from_secs(1);
     let node = TestNode::with_limits(&dir, TransferLimits { server_wait: Some(limit), ..TransferLimits::default() });
     let _announcement =
         node.fetcher.components().downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
@@ -640,7 +652,8 @@ fn corrupt_cached_file(dir: &Path, length: u64, at: u64) -> u32 {
 #[tokio::test]
 async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
     let dir = tempfile::tempdir().unwrap();
-    let (content, damaged) = (example_content(12 * BLOCK_BYTES + 5), 9);
+    let content = example_content(12 * BLOCK_BYTES + 5);
+    let damaged = 9;
     {
         let node = TestNode::new(&dir);
         node.cache_object(&content);
@@ -700,7 +713,8 @@ proptest! {
 #[tokio::test]
 async fn temporary_file_from_upstream_is_completed_and_kept_although_no_client_reads_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
+    let node = TestNode::new(&dir);
+    let origin = MockUpstream::start().await;
     let bytes = example_content(1_000);
     let (download, mut server) = node.start_upstream_download(&origin, Some(bytes.len()), None, false).await;
     server.write_all(&bytes).await.unwrap();

@@ -25,7 +25,8 @@ fn object_is_counted_once_and_removed_with_its_last_key() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("index.redb");
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
-    let (a, b) = (example_entry("http://example.org/a", 1, 10), example_entry("http://example.org/b", 1, 10));
+    let a = example_entry("http://example.org/a", 1, 10);
+    let b = example_entry("http://example.org/b", 1, 10);
     let batch = [IndexChange::Put(a.clone()), IndexChange::Put(b.clone())];
     assert!(index.commit(&batch).unwrap().objects.is_empty());
     assert_eq!((index.object_count(), index.total_bytes()), (1, 10));
@@ -148,7 +149,8 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
         drop(entries);
         write.commit().unwrap();
     };
-    let (a, b) = (example_entry("http://example.org/a", 1, 10), example_entry("http://example.org/b", 2, 10));
+    let a = example_entry("http://example.org/a", 1, 10);
+    let b = example_entry("http://example.org/b", 2, 10);
     let fill = || {
         let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
         index.commit(&[IndexChange::Put(a.clone()), IndexChange::Put(b.clone())]).unwrap();

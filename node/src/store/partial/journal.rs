@@ -59,7 +59,8 @@ impl ReceivedDataChecksum {
     fn compute(file: &File, block_hashes: &[ChainingValue], present: &RangeSet) -> io::Result<Self> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(block_hashes.as_flattened());
-        let (mut at, mut buffer) = (block_hashes.len() as u64 * HASH_BLOCK_BYTES, Vec::new());
+        let mut at = block_hashes.len() as u64 * HASH_BLOCK_BYTES;
+        let mut buffer = Vec::new();
         while let Some(part) = present.next_range(at) {
             // Read at most 64 KiB at a time.
             buffer.resize(usize::try_from((part.end - part.start).min(HASH_BLOCK_BYTES)).unwrap_or(0), 0);

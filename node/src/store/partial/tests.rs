@@ -70,7 +70,8 @@ proptest! {
 async fn first_chunk_of_download_is_readable_without_disk_io() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let (content, partial) = (Bytes::from(example_content(2 * HASH_BLOCK_LEN)), dir.path().join("partial"));
+    let content = Bytes::from(example_content(2 * HASH_BLOCK_LEN));
+    let partial = dir.path().join("partial");
     let files = || fs::read_dir(&partial).unwrap().count();
     let begin = || {
         let partial_object = store
@@ -260,7 +261,8 @@ fn suspended_download_resumes_with_its_data() {
     partial.suspend().unwrap();
     drop(partial);
     // A damaged journal, a different file length or a missing journal prevents resuming.
-    let (journal, file) = (store.files().download_journal_path(&key), store.files().partial_download_path(&key));
+    let journal = store.files().download_journal_path(&key);
+    let file = store.files().partial_download_path(&key);
     let record = fs::read(&journal).unwrap();
     for end in [0, 1, record.len() / 2, record.len() - 1] {
         fs::write(&journal, &record[..end]).unwrap();

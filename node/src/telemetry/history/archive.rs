@@ -37,7 +37,8 @@ impl TrafficHistoryReplica {
                 let known = intervals.entry(start).or_default();
                 *known = std::array::from_fn(|i| known[i].max(numbers[i]));
             }
-            let ((step, len), now) = (span.interval_seconds_and_count(), now.unix_seconds());
+            let (step, len) = span.interval_seconds_and_count();
+            let now = now.unix_seconds();
             // Allow a few intervals in the future, because clocks differ slightly.
             let current = now.saturating_sub(step * len as u64)..=now + 6 * step;
             intervals.retain(|start, _| start.is_multiple_of(step) && current.contains(start));
@@ -68,8 +69,9 @@ mod tests {
 
     #[test]
     fn replica_matches_the_history_after_incremental_updates_and_drops_old_intervals() {
-        let (mut history, mut replica, mut since) =
-            (TrafficHistory::default(), TrafficHistoryReplica::default(), Timestamp(0));
+        let mut history = TrafficHistory::default();
+        let mut replica = TrafficHistoryReplica::default();
+        let mut since = Timestamp(0);
         for i in 1..=500 {
             let now = Timestamp(START_TIME_MILLIS + i * 17_000);
             history.record_counter_sample(

@@ -204,10 +204,12 @@ mod tests {
             [fields, sum.as_bytes()[..8].to_vec()].concat()
         };
         let at = Timestamp(1_793_526_180_000);
-        let (seconds, rings) = (at.unix_seconds(), [(10, 360), (300, 576), (3600, 744)]);
+        let seconds = at.unix_seconds();
+        let rings = [(10, 360), (300, 576), (3600, 744)];
         let mut file = [record(1, 700, 100), record(2, 900, 100)].concat();
         for (step, len) in rings {
-            let (start, index) = (seconds / step * step, (seconds / step % len) as usize);
+            let start = seconds / step * step;
+            let index = (seconds / step % len) as usize;
             let before = file.len();
             file.resize(before + len as usize * 104, 0);
             file[before + index * 104..][..104].copy_from_slice(&record(start, 50, 20));
@@ -235,9 +237,11 @@ mod tests {
         for hour in 0..5 {
             history.record_counter_sample(Timestamp(day.0 + hour * 3_600_000), example_totals(hour * 7));
         }
-        let (intact, now) = (history_file_bytes(&mut history), Timestamp(day.0 + 5 * 3_600_000));
+        let intact = history_file_bytes(&mut history);
+        let now = Timestamp(day.0 + 5 * 3_600_000);
         assert_eq!(decode_history(&intact, &CURRENT_RECORD_FORMAT).1.hourly_totals(now, 9).len(), 5);
-        let (mut seen_without, mut seen_older) = (0, 0);
+        let mut seen_without = 0;
+        let mut seen_older = 0;
         for torn in 0..intact.len() / RECORD_BYTES {
             let mut bytes = intact.clone();
             bytes[torn * RECORD_BYTES + 9] ^= 1;

@@ -275,7 +275,8 @@ impl TrafficTotals {
     }
 
     fn combine_fieldwise(&self, other: &Self, combine: fn(u64, u64) -> u64) -> Self {
-        let (a, b) = (self.to_field_array(), other.to_field_array());
+        let a = self.to_field_array();
+        let b = other.to_field_array();
         Self::from_field_array(std::array::from_fn(|i| combine(a[i], b[i])))
     }
 

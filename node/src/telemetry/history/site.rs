@@ -86,7 +86,8 @@ impl SiteTrafficTotals {
 
     /// Updates this node's entry in the table of per-node traffic totals.
     pub fn record_own_totals(&mut self, counted: &DailyAndAllTimeTraffic, now: Timestamp) {
-        let (node, own) = (self.own.clone(), self.own_totals_to_report(counted));
+        let node = self.own.clone();
+        let own = self.own_totals_to_report(counted);
         self.merge_node_totals(&node, own, now);
     }
 

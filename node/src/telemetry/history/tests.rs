@@ -13,7 +13,8 @@ fn totals_with_upstream_bytes(bytes: u64) -> TrafficTotals {
 #[test]
 fn constant_traffic_gives_the_same_rate_at_all_resolutions() {
     let mut history = TrafficHistory::default();
-    let (mut at, mut counted) = (NOON_UNIX_MILLIS, 0);
+    let mut at = NOON_UNIX_MILLIS;
+    let mut counted = 0;
     // Simulate 1,000 bytes per second for forty days, sampled every ten seconds.
     while at <= NOON_UNIX_MILLIS + 40 * DAY_MILLIS {
         history.record_counter_sample(Timestamp(at), totals_with_upstream_bytes(counted));
@@ -84,7 +85,9 @@ fn savings_are_the_bytes_that_did_not_cross_the_uplink() {
 fn small_responses_do_not_affect_the_uplink_speed() {
     let mut history = TrafficHistory::default();
     history.record_counter_sample(Timestamp(NOON_UNIX_MILLIS), TrafficTotals::default());
-    let (bytes_from_upstream, bytes_to_clients, bytes_saved) = (477, 30_000_000, 20_000_000);
+    let bytes_from_upstream = 477;
+    let bytes_to_clients = 30_000_000;
+    let bytes_saved = 20_000_000;
     let small = TrafficTotals { bytes_from_upstream, bytes_to_clients, bytes_saved, ..TrafficTotals::default() };
     history.record_counter_sample(Timestamp(NOON_UNIX_MILLIS + 2000), small);
     assert_eq!(history.all_time_totals().upstream_busy_ms, 0);

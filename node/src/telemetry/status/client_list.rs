@@ -100,7 +100,8 @@ pub(super) fn sum_by_machine<'a>(mut parts: Vec<(&'a str, &ClientStatistics)>) -
     // A node of an earlier version knows only the address, which counts as the machine that was last seen there.
     let machines: HashMap<_, _> =
         parts.iter().rev().filter_map(|&(_, it)| Some((&it.name, it.machine_id.as_ref()?))).collect();
-    let (mut positions, mut addresses) = (HashMap::new(), HashSet::new());
+    let mut positions = HashMap::new();
+    let mut addresses = HashSet::new();
     let mut rows: Vec<(&str, ClientStatistics)> = Vec::new();
     for (node, client) in parts {
         let id = client.machine_id.as_ref().or_else(|| machines.get(&client.name).copied());
@@ -151,9 +152,11 @@ impl ClientQuery {
         let versions = status.site.nodes.iter().filter_map(|node| node.details.version.as_deref());
         let newest = versions.chain([status.node.version.as_str()]).max_by_key(|version| version_numbers(version));
         let newest_version = newest.unwrap_or_default().to_owned();
-        let (known, systems) = (clients.len(), clients.iter().filter_map(|(_, it)| it.system.clone()).collect());
+        let known = clients.len();
+        let systems = clients.iter().filter_map(|(_, it)| it.system.clone()).collect();
 
-        let (search, system) = (self.search.to_lowercase(), self.system.to_lowercase());
+        let search = self.search.to_lowercase();
+        let system = self.system.to_lowercase();
         let contains = |text: Option<&str>, part: &str| text.unwrap_or_default().to_lowercase().contains(part);
         // A complete name or address selects only that client, although 192.0.2.1 is also a part of 192.0.2.10.
         let has_match = clients.iter().any(|(_, client)| client.matches(&search));

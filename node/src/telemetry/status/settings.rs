@@ -168,7 +168,8 @@ mod tests {
 
     #[test]
     fn advice_spreads_a_change_or_names_no_direction() {
-        let (value, withheld) = (Some(Some("a")), Some(None));
+        let value = Some(Some("a"));
+        let withheld = Some(None);
         for (values, is_set_on_lab2, expected) in [
             ([value, None], false, "To copy the settings of lab1"),
             ([None, value], false, "To copy the settings of lab1"),

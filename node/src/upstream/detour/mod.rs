@@ -100,7 +100,8 @@ impl Connector {
         };
         if let Err(reason) = self.decide(Step::SendToPeer(detour.access)) {
             // With `through_peers = "nothing"`, a failure is an ordinary outage, in which clients get stale copies.
-            let (has_uplink, uses_peers) = (self.has_uplink(), self.config.through_peers != ThroughPeers::Nothing);
+            let has_uplink = self.has_uplink();
+            let uses_peers = self.config.through_peers != ThroughPeers::Nothing;
             return own.await.map(Either::Left).map_err(|fault| match (has_uplink, uses_peers) {
                 _ if !is_no_connection(&fault) => fault,
                 (true, false) => fault,
@@ -199,7 +200,9 @@ impl Connector {
         Detour { host, port, access, .. }: Detour<'_>,
         server: NodeId,
     ) {
-        let (mut blocked, name, used_at) = (detours.blocked.lock(), self.first_hop_name(host, port), Instant::now());
+        let mut blocked = detours.blocked.lock();
+        let name = self.first_hop_name(host, port);
+        let used_at = Instant::now();
         let names_private_host = access.is_private() && self.has_uplink() && self.parent_proxy_for(host).is_none();
         if let Some(hop) = blocked.get_mut(&name) {
             (hop.server, hop.used_at) = (server, used_at);
@@ -278,7 +281,9 @@ impl UpstreamClient {
         url: &Url,
         loop_headers: &HeaderMap,
     ) -> Result<(), Fault> {
-        let (connector, host, route) = (&self.0.connector, url.host(), self.pool_route(url));
+        let connector = &self.0.connector;
+        let host = url.host();
+        let route = self.pool_route(url);
         connector.check_host_allowed(host, url.port())?;
         let deadline = ConnectDeadline::after(Timeouts::PACKAGE_MANAGER_DEFAULTS.connect);
         let connection = match route.take() {
@@ -317,7 +322,8 @@ impl UpstreamClient {
         port: u16,
         loop_headers: &HeaderMap,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
-        let (timeout, dial) = (Timeouts::PACKAGE_MANAGER_DEFAULTS.connect, DialProgress::default());
+        let timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.connect;
+        let dial = DialProgress::default();
         let opened = self
             .open_own_tunnel(&Requester::for_all_clients(admitted), host, port, loop_headers, &dial, timeout)
             .await?;

@@ -167,7 +167,8 @@ mod tests {
 
     /// Returns which route has won, and after how many seconds. The peer responds at once, or declines without `peer`.
     async fn winner(route: OwnRoute, own: Own, peer: Option<Usability>) -> (&'static str, u64) {
-        let (dial, started_at) = (DialProgress::default(), Instant::now());
+        let dial = DialProgress::default();
+        let started_at = Instant::now();
         let attempt = async {
             let (Own::Connects(seconds) | Own::Fails(seconds) | Own::IsDenied(seconds)) = own;
             dial.send_replace(if let Own::IsDenied(_) = own { DialState::Connected } else { DialState::Dialling });

@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn ten_greedy_clients_leave_room_and_continue_when_a_slot_is_released() {
-        let (slots, client) = (Arc::new(Slots::default()), |host| Some(IpAddr::from([10, 0, 0, host])));
+        let slots = Arc::new(Slots::default());
+        let client = |host| Some(IpAddr::from([10, 0, 0, host]));
         let take_all = |host| std::iter::from_fn(|| slots.try_take(client(host))).collect::<Vec<_>>();
         let mut taken: Vec<_> = (0..10).map(take_all).collect();
         assert!(take_all(10).len() >= 8);

@@ -166,7 +166,8 @@ impl Clients {
     }
 
     pub(super) fn count_for(&mut self, id: RequestId, request: &RequestState, waiter: Option<Waiter>, change: isize) {
-        let (is_early, priority) = (waiter.is_none_or(|waiter| waiter.is_early), request.profile.priority);
+        let is_early = waiter.is_none_or(|waiter| waiter.is_early);
+        let priority = request.profile.priority;
         let may_be_extra = waiter.is_none() || request.refusals.total < 2;
         let key = waiter.map(|waiter| waiter.client);
         self.update(key, |client| {

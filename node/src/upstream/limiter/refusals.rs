@@ -213,9 +213,11 @@ impl HostLimiter {
         let mut history = Some(request.refusals).filter(|history| Some(now) < history.expires_at).unwrap_or_default();
         (history.total, history.expires_at) = (history.total + 1, Some(now + LIMIT_LIFETIME));
         self.evidence.refused.remove(&id);
-        let (other_lanes, are_others_refused) = (self.lanes.len() - 1, !self.evidence.refused.is_empty());
+        let other_lanes = self.lanes.len() - 1;
+        let are_others_refused = !self.evidence.refused.is_empty();
         // Many servers respond with 403 for optional metadata that does not exist.
-        let (is_file, is_first) = (request.profile.priority != Priority::Metadata, history.total == 1);
+        let is_file = request.profile.priority != Priority::Metadata;
+        let is_first = history.total == 1;
         let confirmed = self.confirmed_limit(now);
 
         let is_above_limit = confirmed.is_some_and(|limit| other_lanes >= limit);

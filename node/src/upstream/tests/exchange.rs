@@ -181,7 +181,8 @@ async fn broken_body_keeps_failing_and_connection_is_not_reused() {
 #[tokio::test]
 async fn hundreds_of_package_requests_share_a_few_connections() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE); 400]; 100]).await;
-    let (client, origin) = (client(), &origin);
+    let client = client();
+    let origin = &origin;
     let fetched = (0..400).map(|i| {
         let client = client.clone();
         async move {

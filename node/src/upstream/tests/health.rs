@@ -35,7 +35,8 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
 async fn probes_of_down_host_back_off_exponentially() {
     let origin = ScriptedServer::start(vec![vec![Reset]; 8]).await;
     let unreachable_fault = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
-    let (client, start) = (client(), tokio::time::Instant::now());
+    let client = client();
+    let start = tokio::time::Instant::now();
     client.record_host_failure(&origin.url("/"), &admitted(), HeaderMap::new(), &unreachable_fault);
     // The interval doubles up to 30 seconds, plus up to 25% jitter.
     for (probes, earliest) in [1, 3, 7, 15, 31, 61, 91].into_iter().enumerate() {
@@ -120,7 +121,8 @@ async fn reachability_is_rechecked_after_record_expires() {
 #[tokio::test]
 async fn concurrent_reachability_checks_share_one_probe() {
     let origin = ScriptedServer::start(vec![vec![Hang]]).await;
-    let (client, url) = (client(), origin.url("/"));
+    let client = client();
+    let url = origin.url("/");
     for _ in 0..2 {
         let admitted = admitted();
         assert_eq!(

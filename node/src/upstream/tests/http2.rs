@@ -44,7 +44,8 @@ impl DualServer {
         config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, connections) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<bool>>>::default());
+        let address = listener.local_addr().unwrap();
+        let connections = Arc::<Mutex<Vec<bool>>>::default();
         let log = connections.clone();
         let mut client_config = client_config.clone();
         let is_also_parent = client_config.proxy.is_some();
@@ -116,7 +117,8 @@ async fn serve_http2(mut stream: impl AsyncRead + AsyncWrite + Unpin, behaviour:
     let streams_max = if behaviour == Http2Behaviour::OneStream { 1 } else { 100 };
     let handshake = h2::server::Builder::new().max_concurrent_streams(streams_max).handshake::<_, Bytes>(stream);
     let Ok(mut connection) = handshake.await else { return };
-    let (mut count, mut stalled) = (0, Vec::new());
+    let mut count = 0;
+    let mut stalled = Vec::new();
     while let Some(Ok((request, mut responder))) = connection.accept().await {
         count += 1;
         if behaviour == Http2Behaviour::GoAwayAfter(count) {

@@ -61,9 +61,11 @@ impl ScriptedServer {
     async fn start(connections: Vec<Vec<ServerScriptStep>>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (requests, accepted) = (Arc::<Mutex<Vec<String>>>::default(), Arc::<AtomicUsize>::default());
+        let requests = Arc::<Mutex<Vec<String>>>::default();
+        let accepted = Arc::<AtomicUsize>::default();
         let (close, closed) = mpsc::unbounded_channel();
-        let (log, count) = (requests.clone(), accepted.clone());
+        let log = requests.clone();
+        let count = accepted.clone();
         tasks::spawn("origin", async move {
             for script in connections {
                 let (stream, _) = listener.accept().await.unwrap();

@@ -37,8 +37,8 @@ async fn url_denied_by_parent_is_not_retried() {
 
 #[tokio::test]
 async fn parent_is_bypassed_only_for_no_proxy_hosts() {
-    let (parent, origin) =
-        (ScriptedServer::start(vec![vec![Reset]]).await, ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await);
+    let parent = ScriptedServer::start(vec![vec![Reset]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await;
     let mut config = upstream_config(parent.as_parent_proxy(None));
     let client = client_with_config(&config);
     assert!(client.send(get_request(origin.url("/"))).await.is_err());

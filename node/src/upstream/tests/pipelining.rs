@@ -136,7 +136,8 @@ async fn requests_that_a_parent_proxy_forwards_are_not_pipelined() {
 #[tokio::test]
 async fn package_is_never_taken_for_the_signature_in_its_pipeline() {
     // The first byte of U+0080 in UTF-8 is also the header of a signature packet.
-    let (signature, package) = ("\u{80}", "one");
+    let signature = "\u{80}";
+    let package = "one";
     let in_order = vec![Respond(OK_RESPONSE), Respond(""), responses(&[signature, package])];
     let swapped = vec![Respond(OK_RESPONSE), Respond(""), responses(&[package, signature])];
     for connections in [vec![in_order], vec![swapped, single_responses(&[signature, package])]] {
@@ -180,7 +181,8 @@ async fn large_file_streams_in_a_pipeline_only_if_its_length_matches() {
         let origin = ScriptedServer::start(connections).await;
         let client = prepared_client(None, origin.url("/")).await;
         let fetch = async |body: &str| {
-            let (digest, requester) = (digest_of(Algorithm::Sha256, body.as_bytes()).unwrap(), Requester::for_tests());
+            let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
+            let requester = Requester::for_tests();
             requester.set_early(true);
             let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
             read_body(client.fetch(Request { checksum, requester, ..get_request(origin.url("/")) }).await.unwrap())

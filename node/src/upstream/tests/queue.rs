@@ -11,7 +11,8 @@ fn client_with_one_connection() -> UpstreamClient {
 #[tokio::test]
 async fn dropped_request_leaves_the_queue_without_being_sent() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE); 3]]).await;
-    let (client, requester) = (client_with_one_connection(), Requester::for_tests());
+    let client = client_with_one_connection();
+    let requester = Requester::for_tests();
     let unread = client.fetch(Request { requester: requester.clone(), ..get_request(origin.url("/")) }).await.unwrap();
     assert!(!requester.is_queued());
     let mut queued = client.fetch(Request { requester: requester.clone(), ..get_request(origin.url("/")) }).boxed();
@@ -29,9 +30,10 @@ async fn dropped_request_leaves_the_queue_without_being_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn queued_request_times_out_only_if_the_host_sends_nothing() {
-    let (queue, requester) = (HostQueue::new("example.org", 1), Requester::for_tests());
-    let (running, queued) =
-        (queue.enqueue(Default::default(), &requester), queue.enqueue(Default::default(), &requester));
+    let queue = HostQueue::new("example.org", 1);
+    let requester = Requester::for_tests();
+    let running = queue.enqueue(Default::default(), &requester);
+    let queued = queue.enqueue(Default::default(), &requester);
     let mut turn = queued.wait_for_turn(&requester, TEST_TIMEOUTS.connect).boxed();
     for _ in 0..10 {
         assert!(tokio::time::timeout(TEST_TIMEOUTS.connect / 2, &mut turn).await.is_err());
@@ -42,8 +44,11 @@ async fn queued_request_times_out_only_if_the_host_sends_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn time_in_the_queue_does_not_count_towards_a_timeout() {
-    let (queue, owner, joiner) = (HostQueue::new("example.org", 1), Requester::for_tests(), Requester::for_tests());
-    let (running, queued) = (queue.enqueue(Default::default(), &owner), queue.enqueue(Default::default(), &owner));
+    let queue = HostQueue::new("example.org", 1);
+    let owner = Requester::for_tests();
+    let joiner = Requester::for_tests();
+    let running = queue.enqueue(Default::default(), &owner);
+    let queued = queue.enqueue(Default::default(), &owner);
     joiner.join(&owner);
     let limit = Duration::from_secs(5);
     let turn = joiner.unless_silent_for(limit, queued.wait_for_turn(&owner, 6 * limit));
@@ -57,7 +62,8 @@ async fn request_is_demand_until_all_its_clients_have_gone() {
         UnadmittedRequester::for_client(ClientId::Address([10, 0, 0, host].into()), Parallelism::Unchanged)
             .admitted_as(admitted())
     };
-    let (queue, [owner, joiner]) = (HostQueue::new("example.org", 1), [1, 2].map(client));
+    let queue = HostQueue::new("example.org", 1);
+    let [owner, joiner] = [1, 2].map(client);
     let _ticket = queue.enqueue(Default::default(), &owner);
     joiner.join(&owner);
     for leaving in [&owner, &joiner] {
@@ -69,8 +75,10 @@ async fn request_is_demand_until_all_its_clients_have_gone() {
 
 #[tokio::test(start_paused = true)]
 async fn pipelined_request_is_late_only_if_the_responses_before_it_stall() {
-    let (requester, delay) = (Requester::for_tests(), Duration::from_secs(3));
-    let (_waiting, mut late) = (requester.count_pipelined(), requester.wait_until_late(delay).boxed());
+    let requester = Requester::for_tests();
+    let delay = Duration::from_secs(3);
+    let _waiting = requester.count_pipelined();
+    let mut late = requester.wait_until_late(delay).boxed();
     for _ in 0..10 {
         assert!(tokio::time::timeout(delay / 2, &mut late).await.is_err());
         requester.record_activity();
@@ -80,7 +88,8 @@ async fn pipelined_request_is_late_only_if_the_responses_before_it_stall() {
 
 #[tokio::test(start_paused = true)]
 async fn local_task_is_not_silence_unless_it_waits_for_a_response() {
-    let (requester, limit) = (Requester::for_tests(), Duration::from_secs(5));
+    let requester = Requester::for_tests();
+    let limit = Duration::from_secs(5);
     let run = |duration| requester.unless_silent_for(limit, requester.run_local_task(tokio::time::sleep(duration)));
     assert!(run(4 * limit).await.is_some());
     assert!(run(6 * limit).await.is_none(), "the client would give up");
@@ -90,7 +99,9 @@ async fn local_task_is_not_silence_unless_it_waits_for_a_response() {
 
 #[tokio::test(start_paused = true)]
 async fn host_is_not_silent_while_it_sends_another_response() {
-    let (queue, requester, limit) = (HostQueue::new("example.org", 2), Requester::for_tests(), Duration::from_secs(5));
+    let queue = HostQueue::new("example.org", 2);
+    let requester = Requester::for_tests();
+    let limit = Duration::from_secs(5);
     let [sending, _waiting] = [&Requester::for_tests(), &requester].map(|it| queue.enqueue(Default::default(), it));
     let _unanswered = requester.count_unanswered();
     let mut silence = std::pin::pin!(requester.unless_silent_for(limit, std::future::pending::<()>()));
@@ -121,11 +132,14 @@ async fn refusal_of_one_file_is_final_beside_a_download_and_teaches_no_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn queued_request_is_polled_only_when_a_timeout_could_expire() {
-    let (queue, requester, limit) = (HostQueue::new("example.org", 1), Requester::for_tests(), Duration::from_secs(5));
+    let queue = HostQueue::new("example.org", 1);
+    let requester = Requester::for_tests();
+    let limit = Duration::from_secs(5);
     let [_running, queued] = [(); 2].map(|()| queue.enqueue(Default::default(), &requester));
     requester.set_early(true);
     let turn = requester.unless_silent_for(limit, queued.wait_for_turn(&requester, 6 * limit));
-    let (mut waiting, mut polls) = (futures_util::future::join(turn, requester.wait_until_due()).boxed(), 0);
+    let mut waiting = futures_util::future::join(turn, requester.wait_until_due()).boxed();
+    let mut polls = 0;
     let counted = std::future::poll_fn(|cx| {
         polls += 1;
         waiting.poll_unpin(cx)

@@ -46,8 +46,8 @@ async fn redirect_loops_and_long_chains_fail() {
 
 #[tokio::test]
 async fn redirect_to_untrusted_server_is_passed_to_client() {
-    let ((tls, _), (_, other_roots)) =
-        (tls_step_and_ca("127.0.0.1", (2000, 2100)), tls_step_and_ca("127.0.0.1", (2000, 2100)));
+    let (tls, _) = tls_step_and_ca("127.0.0.1", (2000, 2100));
+    let (_, other_roots) = tls_step_and_ca("127.0.0.1", (2000, 2100));
     let secure = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
     let location = format!("https://{}/a", secure.address);
     let redirect = format!("HTTP/1.1 301 Moved\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n").leak();

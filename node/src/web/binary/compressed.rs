@@ -60,11 +60,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn binary_is_compressed_once_and_freed_later() {
-        let (binaries, content) = (CompressedBinaries::default(), Bytes::from(vec![7; 100_000]));
+        let binaries = CompressedBinaries::default();
+        let content = Bytes::from(vec![7; 100_000]);
         let get = |content: io::Result<Bytes>| binaries.get("00ff".into(), || content);
         let unreadable = || Err(io::ErrorKind::NotFound.into());
         let (first, second) = tokio::join!(get(Ok(content.clone())), get(unreadable()));
-        let (first, mut unpacked) = (first.unwrap(), Vec::new());
+        let first = first.unwrap();
+        let mut unpacked = Vec::new();
         flate2::read::GzDecoder::new(&first[..]).read_to_end(&mut unpacked).unwrap();
         assert!(unpacked == content && first.len() < 1000 && second.unwrap() == first);
         tokio::time::sleep(RETENTION * 2).await;

@@ -120,8 +120,8 @@ mod tests {
         }
         let binaries = BinaryDirectory::new(dir.path().into());
         assert_eq!(binaries.describe_binaries(), [BinaryInfo::new("aarch64", &sha256_hex(b"one"))]);
-        let (first, second) =
-            (binaries.read_binary("aarch64").unwrap().unwrap(), binaries.read_binary("aarch64").unwrap().unwrap());
+        let first = binaries.read_binary("aarch64").unwrap().unwrap();
+        let second = binaries.read_binary("aarch64").unwrap().unwrap();
         assert_eq!(first.as_ptr(), second.as_ptr(), "concurrent downloads share one copy");
         fs::write(dir.path().join("imirror-aarch64"), "another").unwrap();
         assert_eq!(binaries.describe_binaries(), [BinaryInfo::new("aarch64", &sha256_hex(b"another"))]);

@@ -30,7 +30,8 @@ impl<const N: usize> BarChart<'_, N> {
         let highest = highest.unwrap_or(0).clamp(self.top_min, 1 << 60);
         // Powers of two give round labels in binary units.
         let step = highest.div_ceil(4).next_power_of_two();
-        let (steps, width) = (highest.div_ceil(step), self.bars.len() * BAR_WIDTH);
+        let steps = highest.div_ceil(step);
+        let width = self.bars.len() * BAR_WIDTH;
         let scale = CHART_HEIGHT / (steps * step) as f64;
         let label = |i: u64| html!("<span>{}{}</span>", format_bytes(i * step).replace(".0 ", " "), self.suffix);
         let line = |i: u64| html!("<line x2={0} y1={1:.2} y2={1:.2}></line>", width, (i * step) as f64 * scale);
@@ -62,7 +63,9 @@ impl<const N: usize> BarChart<'_, N> {
             )
         };
         let (name, values) = &self.bars[index];
-        let (mut rectangles, mut texts, mut top) = (rectangle("day", 0.0, CHART_HEIGHT), Vec::new(), CHART_HEIGHT);
+        let mut rectangles = rectangle("day", 0.0, CHART_HEIGHT);
+        let mut texts = Vec::new();
+        let mut top = CHART_HEIGHT;
         for ((class, words), value) in self.series.iter().zip(values) {
             top -= *value as f64 * scale;
             rectangles += rectangle(class, top, *value as f64 * scale);

@@ -279,7 +279,8 @@ fn render_client_requests(activity: &ClientActivity, address: &str, now: Timesta
 
 fn render_client_errors(activity: &ClientActivity, now: Timestamp) -> Markup {
     let row = |error: &ClientError| {
-        let (server, cause) = (Cell::text(error.server_label()), Cell::text(&error.describe_cause()));
+        let server = Cell::text(error.server_label());
+        let cause = Cell::text(&error.describe_cause());
         vec![server, cause, Cell::formatted_number(error.times), minutes_ago_cell(error.at, now)]
     };
     let table = Table::new("Errors of the client", &[Text("Server"), Prose("Error"), Minor("Times"), Minor("Last")]);

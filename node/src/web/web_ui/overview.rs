@@ -92,7 +92,8 @@ pub(super) fn render_initial_setup_instructions(snapshot: &SiteSnapshot<'_>) -> 
 }
 
 pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
-    let (site, today) = (&snapshot.status.site, &snapshot.status.site.history.today);
+    let site = &snapshot.status.site;
+    let today = &snapshot.status.site.history.today;
     let tile = |name: &str, value: String, note: String| {
         html!("<div><dt>{}</dt><dd>{}</dd><dd class=note>{}</dd></div>", name, value, note)
     };

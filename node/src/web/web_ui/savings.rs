@@ -128,7 +128,8 @@ pub(super) fn render_savings_by_hour(snapshot: &SiteSnapshot<'_>) -> Markup {
 /// Returns the start and the traffic of each of the last [`CHART_DAY_COUNT`] days, today first.
 fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
     let history = &snapshot.status.site.history;
-    let (mut days, mut end) = (vec![(history.midnight, history.today)], history.midnight);
+    let mut days = vec![(history.midnight, history.today)];
+    let mut end = history.midnight;
     while days.len() < CHART_DAY_COUNT {
         // Look up the previous midnight instead of subtracting 24 hours, because days differ in length when daylight
         // saving time begins or ends.
@@ -148,7 +149,8 @@ pub(super) fn render_total_savings_and_chart(snapshot: &SiteSnapshot<'_>) -> Mar
             format!("{} of the {} sent to clients so far.", format_percent(share), format_bytes(total.bytes_to_clients),)
         }
     };
-    let (saved, chart) = (total.bytes_saved, render_savings_chart(&ChartPeriods::of(snapshot)));
+    let saved = total.bytes_saved;
+    let chart = render_savings_chart(&ChartPeriods::of(snapshot));
     html!("<p class=headline data-value={}>{}</p><p>{}</p>{}", saved, format_bytes(saved), explanation, chart)
 }
 

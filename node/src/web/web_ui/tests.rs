@@ -81,7 +81,8 @@ fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_reque
 
 #[test]
 fn chart_shows_hours_until_the_site_has_traffic_from_an_earlier_day() {
-    let (status, health) = (Status::example(), Health::default());
+    let status = Status::example();
+    let health = Health::default();
     let overview = |hours_ago: u64| {
         let traffic = TrafficTotals { bytes_saved: 5 << 20, ..TrafficTotals::default() };
         let hours = [(Timestamp(NOW.0 - hours_ago * 3_600_000), traffic)];
@@ -125,7 +126,8 @@ fn savings_table_has_an_extra_row_for_traffic_without_a_known_server() {
 #[test]
 fn client_page_shows_host_names_versions_and_which_clients_have_a_fixed_node_list() {
     let mut status = Status::example();
-    let (host_name, client_version) = (Some("pc7.example.org".into()), Some("0.2.0".into()));
+    let host_name = Some("pc7.example.org".into());
+    let client_version = Some("0.2.0".into());
     status.clients.push(ClientStatistics {
         name: "192.0.2.7".into(),
         host_name,
@@ -195,7 +197,8 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
     status.cache.shares = [(text(), 1), ("images".into(), 1)].into();
     (status.helper.enabled, status.helper.doing, status.helper.missing) = (true, text(), vec![text()]);
     status.helper.current = Some(status.downloads[0].clone());
-    let (details, first) = (status.site.down[0].details.clone(), status.site.nodes[0].clone());
+    let details = status.site.down[0].details.clone();
+    let first = status.site.nodes[0].clone();
     status.site.nodes.push(SiteMemberStatus {
         id: text(),
         name: text(),
@@ -207,7 +210,9 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
     let entries = vec![format!("{0}: {0}", text())];
     let health = Health { degraded: entries.clone(), unreachable: entries.clone(), checksum_mismatches: entries };
 
-    let (outcome, from, node) = (Some(Outcome::Miss), Some(text()), Some(text()));
+    let outcome = Some(Outcome::Miss);
+    let from = Some(text());
+    let node = Some(text());
     let requests = vec![LoggedRequest {
         at: NOW,
         client: text(),
@@ -275,8 +280,8 @@ fn live_update_has_limited_size_and_every_section_of_the_overview_page() {
     let json =
         render_live_update_json(&view, &TrafficHistory::default().latest_two_intervals(ChartTimeSpan::Hour, NOW));
     assert!(json.len() < 128 * 1024 && !json.contains('\n'), "{}", json.len());
-    let (event, page): (serde_json::Value, _) =
-        (serde_json::from_str(&json).unwrap(), OVERVIEW_PAGE.render(&view, None));
+    let event: serde_json::Value = serde_json::from_str(&json).unwrap();
+    let page = OVERVIEW_PAGE.render(&view, None);
     for (id, body) in event["sections"].as_object().unwrap() {
         assert_contains(&page, &[&format!("id={id}"), body.as_str().unwrap()]);
     }

@@ -126,7 +126,8 @@ impl ContentDecoder {
         }
         let mut buffer = [0; UNPACK_BUFFER_BYTES];
         loop {
-            let (consumed, produced) = (self.inflate.total_in(), self.inflate.total_out());
+            let consumed = self.inflate.total_in();
+            let produced = self.inflate.total_out();
             let status = self.inflate.decompress(bytes, &mut buffer, FlushDecompress::None).ok()?;
             let consumed = usize::try_from(self.inflate.total_in() - consumed).ok()?;
             let produced = usize::try_from(self.inflate.total_out() - produced).ok()?;

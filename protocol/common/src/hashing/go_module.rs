@@ -171,8 +171,8 @@ impl GoModuleHasher {
         {
             return None;
         }
-        let (has_descriptor, method) =
-            (read_little_endian(header, 6, 2)? & ZIP_DATA_DESCRIPTOR_FLAG != 0, read_little_endian(header, 8, 2)?);
+        let has_descriptor = read_little_endian(header, 6, 2)? & ZIP_DATA_DESCRIPTOR_FLAG != 0;
+        let method = read_little_endian(header, 8, 2)?;
         let inflate = match method {
             ZIP_METHOD_DEFLATED => Some(Decompress::new(false)),
             ZIP_METHOD_STORED => None,
@@ -196,7 +196,8 @@ impl GoModuleHasher {
         let mut buffer = [0; UNPACK_BUFFER_BYTES];
         let (consumed, unpacked, has_ended) = match &mut decoder.inflate {
             Some(inflate) => {
-                let (total_in, total_out) = (inflate.total_in(), inflate.total_out());
+                let total_in = inflate.total_in();
+                let total_out = inflate.total_out();
                 let status = inflate.decompress(bytes, &mut buffer, FlushDecompress::None).ok()?;
                 let consumed = usize::try_from(inflate.total_in() - total_in).ok()?;
                 let unpacked = &buffer[..usize::try_from(inflate.total_out() - total_out).ok()?];

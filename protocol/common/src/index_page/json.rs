@@ -48,7 +48,8 @@ pub(super) fn visit_links(
 ) -> Result<(), PageRewriteError> {
     // This stack holds the most recent key of each open object or array.
     let mut keys: Vec<String> = Vec::new();
-    let (mut at, mut file) = (0, FileEntry::default());
+    let mut at = 0;
+    let mut file = FileEntry::default();
     while let Some(byte) = text.get(at) {
         at += 1;
         match byte {

@@ -92,8 +92,11 @@ pub fn rewrite_links(
     fragments: LinkFragments,
     mut route: impl FnMut(LinkedFile) -> LinkDestination,
 ) -> Result<Vec<u8>, PageRewriteError> {
-    let (mut output, mut copied, mut base) = (Vec::new(), 0, base.clone());
-    let (mut links, mut processed) = (0, 0);
+    let mut output = Vec::new();
+    let mut copied = 0;
+    let mut base = base.clone();
+    let mut links = 0;
+    let mut processed = 0;
     let mut rewrite = |link: Link<'_>| {
         links += 1;
         processed += base.as_str().len() + link.target.len();

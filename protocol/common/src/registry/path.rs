@@ -27,7 +27,9 @@ impl<'p> RegistryPath<'p> {
     /// Parses a path without a query string. Returns `None` if it is not a registry path.
     pub fn parse(path: &'p str) -> Option<Self> {
         let mut parts = path.strip_prefix("/v2/")?.rsplitn(3, '/');
-        let (reference, kind, repository) = (parts.next()?, parts.next()?, parts.next()?);
+        let reference = parts.next()?;
+        let kind = parts.next()?;
+        let repository = parts.next()?;
         let kind = match kind {
             "manifests" => ResourceKind::Manifest,
             "blobs" => ResourceKind::Blob,

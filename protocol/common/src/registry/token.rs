@@ -69,7 +69,8 @@ impl TokenServer {
     fn from_challenge(registry: &Url, challenge: &str) -> Option<Self> {
         let (scheme, parameters) = challenge.trim_start().split_once(' ')?;
         let mut server = None;
-        let (mut service, mut scope) = (None, None);
+        let mut service = None;
+        let mut scope = None;
         for (name, value) in challenge_parameters(parameters).filter(|_| scheme.eq_ignore_ascii_case("bearer")) {
             match &*name.to_ascii_lowercase() {
                 "realm" => server = redirect::safe_redirect_target(registry, value.as_bytes()),

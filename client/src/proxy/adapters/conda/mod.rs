@@ -92,7 +92,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 }
 
 async fn find_digest_and_size(proxy: &Proxy, package: &Url) -> Result<(Digest, Option<u64>), Failure> {
-    let (now, directory) = (Instant::now(), join_https_url(package, "./")?);
+    let now = Instant::now();
+    let directory = join_https_url(package, "./")?;
     let file = percent_decode_str(package.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
     for max_age in [CHANNEL_INDEX_TTL, Duration::ZERO] {
         let cell = proxy.conda_indexes.cell_for(&directory, |loaded_at| now.duration_since(loaded_at) <= max_age);
@@ -161,7 +162,8 @@ async fn fetch_index(proxy: &Proxy, directory: &Url, reference: &str) -> Result<
     let url = join_https_url(directory, reference)?;
     let download = fetch_small_file(proxy, &url, COMPRESSED_INDEX_BYTES_MAX);
     let compressed = with_timeout(INDEX_DOWNLOAD_TIMEOUT, FailureKind::Interrupted, &url, download).await?;
-    let (is_json, memory) = (reference.ends_with(".json.zst"), proxy.parsed_memory.empty_reservation());
+    let is_json = reference.ends_with(".json.zst");
+    let memory = proxy.parsed_memory.empty_reservation();
     let permit = proxy.parse_permits.clone().acquire_owned().await;
     let parsed = tokio::task::spawn_blocking(move || {
         let _permit = permit;

@@ -63,7 +63,8 @@ impl Download<'_> {
     /// Returns `None` if the file cannot be verified, or if its URL is not on the `store` or may contain a token.
     fn to_public_file(&self, store: &Url) -> Option<PublicFile> {
         let url = Url::parse(&serde_json::from_str::<String>(self.url.get()).ok()?).ok()?;
-        let (digest, size) = (Digest::from_hex(Algorithm::Sha3_384, &self.digest)?, self.size);
+        let digest = Digest::from_hex(Algorithm::Sha3_384, &self.digest)?;
+        let size = self.size;
         (size > 0 && is_same_origin(store, &url) && url.query().is_none()).then_some(PublicFile { digest, size, url })
     }
 }
@@ -76,7 +77,8 @@ pub(super) fn rewrite_download_urls(body: &[u8], store: &Url, local_base: &str) 
     // Each URL is a slice of `text`, so its address gives its position.
     let start_of_url = |download: &Download| download.url.get().as_ptr().addr() - text.as_ptr().addr();
     downloads.sort_by_key(start_of_url);
-    let (mut rewritten, mut position) = (String::new(), 0);
+    let mut rewritten = String::new();
+    let mut position = 0;
     for download in downloads {
         let Some(file) = download.to_public_file(store) else { continue };
         rewritten += text.get(position..start_of_url(&download))?;

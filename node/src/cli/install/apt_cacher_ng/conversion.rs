@@ -213,7 +213,8 @@ impl Converter<'_> {
 
     /// Converts the lines `REQUESTED URLS ; BACKENDS ; FLAGS` of one rule into named repositories.
     fn convert_rule(&mut self, rule: &str, lines: &[String]) {
-        let (settings, option) = (self.settings, format!("Remap-{rule}"));
+        let settings = self.settings;
+        let option = format!("Remap-{rule}");
         let words =
             |field| lines.iter().filter_map(move |line| line.split(';').nth(field)).flat_map(str::split_whitespace);
         if words(2).any(|flag| flag == DIRECT_FLAG) {
@@ -277,7 +278,8 @@ impl Converter<'_> {
 
 /// Breaks a line of TOML between the strings of a list, and ends it with a newline.
 fn wrap_list(line: &str) -> String {
-    let (mut text, mut width) = (String::new(), 0);
+    let mut text = String::new();
+    let mut width = 0;
     for item in line.split_inclusive("\",") {
         if width > 0 && width + item.len() > LINE_WIDTH {
             text.push('\n');

@@ -110,6 +110,7 @@ pub(super) fn write_converted_settings(config_dir: &Path, file: &Path) -> anyhow
     let list = |label: &str, lines: Vec<String>| -> String {
         lines.iter().map(|line| format!("{label}: {}\n", replace_control_characters(line))).collect()
     };
-    let (warnings, notes) = (list("Warning", warnings), list("Note", notes));
+    let warnings = list("Warning", warnings);
+    let notes = list("Note", notes);
     Ok(format!("Wrote the settings of apt-cacher-ng to {}.\n{warnings}{notes}", file.display()))
 }

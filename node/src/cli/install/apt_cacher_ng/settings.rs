@@ -20,10 +20,12 @@ pub(super) struct Settings {
 impl Settings {
     pub(super) fn read(config_dir: &Path) -> Self {
         let files = matching_files(&config_dir.join("*.conf"));
-        let (mut options, mut rules) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut options = BTreeMap::new();
+        let mut rules = BTreeMap::<_, Vec<_>>::new();
         for line in files.iter().flat_map(|path| lines_without_comments(path)) {
             let Some((name, value)) = line.split_once([':', '=']) else { continue };
-            let (name, value) = (name.trim(), value.trim().to_owned());
+            let name = name.trim();
+            let value = value.trim().to_owned();
             match name.split_once('-').filter(|(prefix, _)| prefix.eq_ignore_ascii_case("remap")) {
                 Some((_, rule)) => rules.entry(rule.to_owned()).or_default().push(value),
                 None => drop(options.insert(name.to_ascii_lowercase(), (name.to_owned(), value))),
@@ -56,7 +58,8 @@ impl Settings {
 }
 
 fn urls_in_files(pattern: &Path) -> Vec<String> {
-    let (mut urls, mut site) = (Vec::new(), String::new());
+    let mut urls = Vec::new();
+    let mut site = String::new();
     for line in matching_files(pattern).iter().flat_map(|path| lines_without_comments(path)) {
         match line.split_once(':').map(|(name, value)| (name.to_ascii_lowercase(), value.trim())) {
             Some((name, _)) if name == "http" || name == "https" => urls.push(line.clone()),
@@ -83,7 +86,8 @@ fn matching_files(pattern: &Path) -> Vec<PathBuf> {
 /// Returns the trimmed lines of a plain or gzip file, or nothing if it is unreadable. A comment starts with `#` at the
 /// start of a word.
 fn lines_without_comments(path: &Path) -> Vec<String> {
-    let (bytes, mut unpacked) = (fs::read(path).unwrap_or_default(), Vec::new());
+    let bytes = fs::read(path).unwrap_or_default();
+    let mut unpacked = Vec::new();
     let is_gzip = flate2::read::MultiGzDecoder::new(&bytes[..]).read_to_end(&mut unpacked).is_ok();
     let without_comment = |line: &str| {
         let words = line.split_inclusive(char::is_whitespace).take_while(|word| !word.starts_with('#'));

@@ -15,7 +15,8 @@ pub(super) fn destinations(pattern: &str) -> Option<Vec<(String, Option<u16>)>> 
     if pattern.len() > PATTERN_SIZE_MAX {
         return None;
     }
-    let (mut chars, mut destinations) = (pattern.chars().peekable(), Vec::new());
+    let mut chars = pattern.chars().peekable();
+    let mut destinations = Vec::new();
     for text in expand(&mut chars)?.iter().filter(|text| *text != "^$") {
         let text = text.trim_end_matches('$');
         let (host, port) = text.split_once(':').unwrap_or((text, ""));
@@ -35,7 +36,8 @@ pub(super) fn destinations(pattern: &str) -> Option<Vec<(String, Option<u16>)>> 
 
 /// Multiplies out the alternatives up to the end of the current group. `*` in the result stands for any text.
 fn expand(chars: &mut Peekable<Chars<'_>>) -> Option<Vec<String>> {
-    let (mut finished, mut current) = (Vec::new(), vec![String::new()]);
+    let mut finished = Vec::new();
+    let mut current = vec![String::new()];
     while let Some(c) = chars.next_if(|c| *c != ')') {
         let mut endings = match c {
             '|' => {

@@ -12,11 +12,14 @@ const SECURITY: &str = "http://example.org/security/dists/s-security/InRelease";
 /// Builds a parsed package index from lines of the form `NAME VERSION ARCH; DEPENDENCIES; PROVIDED NAMES`. The lists
 /// are optional, and separated by commas. Every package has 10 bytes.
 fn index_of(family: Family, lines: &str) -> Arc<PackageCatalogue> {
-    let (mut text, mut entries) = (String::new(), Vec::new());
+    let mut text = String::new();
+    let mut entries = Vec::new();
     for line in lines.lines() {
         let mut parts = line.split(';').map(str::trim);
         let mut part = || parts.next().unwrap_or_default();
-        let (id, needs, provides) = (part(), part(), part());
+        let id = part();
+        let needs = part();
+        let provides = part();
         let [name, version, arch] = id.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let sha = blake3::hash(id.as_bytes()).to_hex();
         let list = |items: &str, format: fn(&str) -> String| -> String {
@@ -54,7 +57,8 @@ fn index_of(family: Family, lines: &str) -> Arc<PackageCatalogue> {
                 entries.push((format!("{name}-{version}-1/desc"), desc));
             }
             _ => {
-                let (needs, provides) = (needs.replace(',', ""), provides.replace(',', ""));
+                let needs = needs.replace(',', "");
+                let provides = provides.replace(',', "");
                 write!(text, "P:{name}\nV:{version}-r0\nA:{arch}\nS:10\nD:{needs}\np:{provides}\n\n").unwrap();
             }
         }

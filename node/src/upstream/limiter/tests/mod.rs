@@ -88,8 +88,8 @@ fn metadata_gets_one_connection_beside_the_downloads_of_its_address() {
 #[test]
 fn raised_connections_per_host_multiplies_the_parallelism_that_a_hook_states() {
     for (connections_max, expected) in [(2, 2), (8, 3), (16, 6), (64, 24)] {
-        let (limiter, waiter) =
-            (&mut HostLimiter::new(connections_max), Waiter { parallelism: Parallelism::Stated(3), ..waiter(1) });
+        let limiter = &mut HostLimiter::new(connections_max);
+        let waiter = Waiter { parallelism: Parallelism::Stated(3), ..waiter(1) };
         let large = RequestProfile { size: Some(LARGE.bytes), ..RequestProfile::default() };
         assert_eq!((0..30).filter(|_| send(limiter, large, &[waiter]).1).count(), expected, "{connections_max}");
     }
@@ -169,7 +169,8 @@ fn slow_refusal_is_not_retried() {
 
 #[test]
 fn refusal_that_concerns_the_file_is_final_and_leaves_no_limit() {
-    let (limiter, now) = (&mut HostLimiter::new(8), Instant::now());
+    let limiter = &mut HostLimiter::new(8);
+    let now = Instant::now();
     let [(download, _), (id, _)] = [1, 2].map(|host| send(limiter, RequestProfile::default(), &[waiter(host)]));
     limiter.accept(download, now);
     assert!(limiter.refuse(id, Refusal::default(), now) && limiter.has_limit(now));

@@ -215,7 +215,8 @@ impl Simulation<'_> {
     }
 
     fn transmit_until(&mut self, at: Millis) {
-        let ((first, rate), elapsed) = (self.first_requests(), at - std::mem::replace(&mut self.now, at));
+        let (first, rate) = self.first_requests();
+        let elapsed = at - std::mem::replace(&mut self.now, at);
         let now = self.instant();
         for id in first {
             let Transfer { client, file, waiter, first_byte_at, is_sending, due_at, .. } =
@@ -263,7 +264,8 @@ impl Simulation<'_> {
         if event != Event::Tick {
             let active = self.plans.iter().zip(&self.clients).filter(|(_, state)| !state.outstanding.is_empty());
             let allowed = active.map(|(plan, _)| plan.tool.direct_connections()).sum::<usize>().max(CONNECTIONS_MAX);
-            let (outcome, count) = (&mut self.outcome, self.connections.len());
+            let outcome = &mut self.outcome;
+            let count = self.connections.len();
             outcome.peak_connections = outcome.peak_connections.max(count);
             outcome.excess_connections = outcome.excess_connections.max(count.saturating_sub(allowed));
         }
@@ -271,14 +273,16 @@ impl Simulation<'_> {
 
     fn finish(&mut self, id: RequestId) {
         self.leave_connection(id, true);
-        let (client, now) = (self.transfers.remove(&id).unwrap().client, self.instant());
+        let client = self.transfers.remove(&id).unwrap().client;
+        let now = self.instant();
         self.limiter.iter_mut().for_each(|limiter| limiter.remove(id, now));
         self.outcome.clients[client].ended_at = self.now.min(self.plans[client].active.end);
         self.events.insert((self.now, Event::WakeClient(client)));
     }
 
     fn advance_client(&mut self, client: usize) {
-        let (plan, outstanding) = (&self.plans[client], &mut self.clients[client].outstanding);
+        let plan = &self.plans[client];
+        let outstanding = &mut self.clients[client].outstanding;
         if self.now >= plan.active.end {
             return std::mem::take(outstanding).into_iter().for_each(|id| self.cancel(id));
         }
@@ -323,7 +327,8 @@ impl Simulation<'_> {
     }
 
     fn request(&mut self, client: usize, file: File) {
-        let (tool, state) = (self.plans[client].tool, &mut self.clients[client]);
+        let tool = self.plans[client].tool;
+        let state = &mut self.clients[client];
         let waiter = Waiter {
             client: ClientId::Address([10, 0, 0, client as u8].into()),
             parallelism: if let Tool::Parallel { parallelism, .. } = tool {
@@ -401,7 +406,9 @@ impl Simulation<'_> {
     }
 
     fn send(&mut self, id: RequestId, lane: LaneId) {
-        let (mirror, now, client) = (self.mirror, self.now, self.transfers[&id].client);
+        let mirror = self.mirror;
+        let now = self.now;
+        let client = self.transfers[&id].client;
         let shares_address =
             |other: &&Connection| other.client == client || self.limiter.is_some() || !mirror.limits_each_address;
         if !self.connections.contains_key(&lane)

@@ -40,7 +40,8 @@ impl Random {
 
 fn generate(seed: u64) -> (Mirror, Vec<ClientPlan>) {
     let random = &mut Random(seed);
-    let (clients_max, start_max) = (random.pick(&[2, 5, 12, 50]), random.pick(&[1, 3000, 25_000]));
+    let clients_max = random.pick(&[2, 5, 12, 50]);
+    let start_max = random.pick(&[1, 3000, 25_000]);
     let has_missing_files = random.one_in(4);
     let mut plans = Vec::new();
     for _ in 0..=random.below(clients_max) {
@@ -56,7 +57,8 @@ fn generate(seed: u64) -> (Mirror, Vec<ClientPlan>) {
         let pause = random.one_in(4).then(|| (random.below(20) as usize, random.below(5000)));
         plans.push(ClientPlan { tool, files, active: start..end, pause });
     }
-    let (enough, any) = (total_connections(&plans) + random.below(3) as usize, 1 + random.below(20) as usize);
+    let enough = total_connections(&plans) + random.below(3) as usize;
+    let any = 1 + random.below(20) as usize;
     let mirror = Mirror {
         round_trip: random.pick(&[5, 30, 150]),
         bytes_per_milli: random.pick(&[300, 1000, 10_000]),
@@ -86,7 +88,8 @@ fn violations(seed: u64) -> Vec<String> {
     let (mirror, plans) = generate(seed);
     // Direct clients lose files during an outage, which would leave more of the uplink to the others.
     let direct = run_directly(&Mirror { outage: 0..0, ..mirror.clone() }, &plans);
-    let (node, mut found) = (run_with_node(&mirror, &plans), Vec::new());
+    let node = run_with_node(&mirror, &plans);
+    let mut found = Vec::new();
     let mut check =
         |holds: bool, what: &str| found.extend((!holds).then(|| format!("seed {seed}: {what}; {mirror:?}")));
     // A request that is refused in a shared lane is repeated beside that lane.

@@ -35,7 +35,9 @@ fn render_site_diagram(snapshot: &SiteSnapshot<'_>, nodes_max: usize) -> Markup 
     let mut nodes = DisplayedNode::all(snapshot);
     let omitted = nodes.drain(nodes_max.min(nodes.len())..).count();
     let busiest = nodes.iter().map(|node| node.today.bytes_from_upstream.max(node.today.bytes_to_clients)).max();
-    let (zones, mut rows, mut y) = (group_nodes_by_zone(&nodes), Markup::default(), 0);
+    let zones = group_nodes_by_zone(&nodes);
+    let mut rows = Markup::default();
+    let mut y = 0;
     for (zone, nodes) in &zones {
         if zones.len() > 1 {
             let link_rate = nodes.iter().filter_map(|node| node.details.link_rate).max();
