@@ -103,9 +103,8 @@ impl ImagePrograms {
 /// file is replaced with its addresses.
 fn node_list_for_step(node: &str, hosts_file: &Path) -> String {
     let (host, port) = node.rsplit_once(':').unwrap_or_default();
-    let with_port = |address: &String| match address.contains(':') {
-        true => format!("[{address}]:{port}\n"),
-        false => format!("{address}:{port}\n"),
+    let with_port = |address: &String| {
+        if address.contains(':') { format!("[{address}]:{port}\n") } else { format!("{address}:{port}\n") }
     };
     let lines: String = addresses_in_hosts_file(hosts_file, host).iter().map(with_port).collect();
     if lines.is_empty() { format!("{node}\n") } else { lines }

@@ -37,9 +37,10 @@ impl<'a> Apk<'a> {
     }
 
     fn get(&mut self, path: &str, local_copy: ApkLocalCopy<'_>) -> Response {
-        let (target, host) = match self.as_proxy {
-            true => (self.origin.url(path), self.origin.address().to_owned()),
-            false => (format!("/{}{path}", self.origin.address()), self.node.address()),
+        let (target, host) = if self.as_proxy {
+            (self.origin.url(path), self.origin.address().to_owned())
+        } else {
+            (format!("/{}{path}", self.origin.address()), self.node.address())
         };
         let condition = match local_copy {
             ApkLocalCopy::Nothing => String::new(),

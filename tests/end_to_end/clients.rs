@@ -155,9 +155,12 @@ fn apt_downloads_through_proxy_and_mirror_urls() {
     let package = create_deb_repository(tree.path());
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
-    assert_four_clients_share_one_download(&origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
-        true => apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), dir),
-        false => apt_get(&format!("http://{}/{}", node.address(), origin.address()), "DIRECT", dir),
+    assert_four_clients_share_one_download(&origin, &package, ".deb", |node, as_proxy, dir| {
+        if as_proxy {
+            apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), dir)
+        } else {
+            apt_get(&format!("http://{}/{}", node.address(), origin.address()), "DIRECT", dir)
+        }
     });
 }
 
@@ -174,9 +177,12 @@ fn apt_downloads_from_an_https_upstream() {
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
     let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
-    assert_one_upstream_download(&node, &origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
-        true => apt_get(&format!("http://HTTPS///{}", origin.address()), &format!("http://{}", node.address()), dir),
-        false => apt_get(&format!("http://{}/HTTPS///{}", node.address(), origin.address()), "DIRECT", dir),
+    assert_one_upstream_download(&node, &origin, &package, ".deb", |node, as_proxy, dir| {
+        if as_proxy {
+            apt_get(&format!("http://HTTPS///{}", origin.address()), &format!("http://{}", node.address()), dir)
+        } else {
+            apt_get(&format!("http://{}/HTTPS///{}", node.address(), origin.address()), "DIRECT", dir)
+        }
     });
 }
 
@@ -245,9 +251,10 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
     assert_four_clients_share_one_download(&origin, &package, ".rpm", |node, as_proxy, dir| {
-        let base = match as_proxy {
-            true => format!("http://{}", origin.address()),
-            false => format!("http://{}/{}", node.address(), origin.address()),
+        let base = if as_proxy {
+            format!("http://{}", origin.address())
+        } else {
+            format!("http://{}/{}", node.address(), origin.address())
         };
         let proxy = if as_proxy { format!("proxy=http://{}\n", node.address()) } else { String::new() };
         run_command(&mut dnf_install(&format!("baseurl={base}\n{proxy}"), dir));
@@ -287,9 +294,10 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
     assert_four_clients_share_one_download(&origin, &package, ".rpm", |node, as_proxy, dir| {
-        let base = match as_proxy {
-            true => format!("http://{}", origin.address()),
-            false => format!("http://{}/{}", node.address(), origin.address()),
+        let base = if as_proxy {
+            format!("http://{}", origin.address())
+        } else {
+            format!("http://{}/{}", node.address(), origin.address())
         };
         let zypper = |arguments: &[&str]| {
             let mut command = Command::new("zypper");
@@ -355,9 +363,10 @@ fn pacman_downloads_through_proxy_and_mirror_urls() {
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
     assert_four_clients_share_one_download(&origin, &package, ".pkg.tar.gz", |node, as_proxy, dir| {
-        let base = match as_proxy {
-            true => format!("http://{}", origin.address()),
-            false => format!("http://{}/{}", node.address(), origin.address()),
+        let base = if as_proxy {
+            format!("http://{}", origin.address())
+        } else {
+            format!("http://{}/{}", node.address(), origin.address())
         };
         for part in ["db", "cache", "root"] {
             std::fs::create_dir_all(dir.join(part)).unwrap();

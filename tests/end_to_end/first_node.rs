@@ -245,9 +245,12 @@ fn doctor_warns_of_a_server_with_neither_an_uplink_nor_a_peer() {
 #[test]
 fn block_page_for_the_source_of_one_client_raises_no_alarm() {
     let proxy = Origin::start();
-    proxy.set_handler(|request| match request.path.contains("blocked") {
-        true => Page::new(b"<html>Blocked</html>".to_vec()).with_status(403).with_header("Content-Type: text/html"),
-        false => Page::new(vec![1; 100]),
+    proxy.set_handler(|request| {
+        if request.path.contains("blocked") {
+            Page::new(b"<html>Blocked</html>".to_vec()).with_status(403).with_header("Content-Type: text/html")
+        } else {
+            Page::new(vec![1; 100])
+        }
     });
     let node = Node::start(&[], &format!("proxy = '{}'", proxy.address()));
     assert_eq!(node.get("http://deb.example.org/a_1_all.deb").status, 200);

@@ -95,17 +95,16 @@ fn loop_between_two_nodes_is_detected() {
     for is_same_site in [true, false] {
         let addresses = free_loopback_addresses(2);
         let proxy = |index: usize| format!("proxy = \"http://{}\"\n", addresses[1 - index]);
-        let mut nodes = match is_same_site {
-            true => start_site_at_addresses(&addresses, &[], proxy),
-            false => {
-                let node = |index: usize| {
-                    let name = ["lab1", "lab2"][index];
-                    let mut node = Node::new(addresses[index], &[], &proxy(index)).with_env_var("IMIRROR_NAME", name);
-                    node.run();
-                    node
-                };
-                vec![node(0), node(1)]
-            }
+        let mut nodes = if is_same_site {
+            start_site_at_addresses(&addresses, &[], proxy)
+        } else {
+            let node = |index: usize| {
+                let name = ["lab1", "lab2"][index];
+                let mut node = Node::new(addresses[index], &[], &proxy(index)).with_env_var("IMIRROR_NAME", name);
+                node.run();
+                node
+            };
+            vec![node(0), node(1)]
         };
         for (target, is_tunnel) in [
             ("http://repo.example.org/a_1_all.deb", false),

@@ -80,9 +80,10 @@ fn get(node: &Node, target: &str) -> Response {
 }
 
 fn query_json(node: &Node, query: &str) -> Value {
-    let json = match query.starts_with('/') {
-        true => get(node, query).body,
-        false => node.command(&Vec::from_iter(query.split(' '))).arg("--json").output().unwrap().stdout,
+    let json = if query.starts_with('/') {
+        get(node, query).body
+    } else {
+        node.command(&Vec::from_iter(query.split(' '))).arg("--json").output().unwrap().stdout
     };
     serde_json::from_slice(&json).unwrap_or_else(|error| panic!("{query}: {error}"))
 }

@@ -152,14 +152,13 @@ fn every_rust_file_is_declared_as_a_module() {
                 if relative_path.ends_with("mod.rs") { relative_path.parent().unwrap() } else { relative_path };
             let parent_dir = module.parent().unwrap();
             let name = module.file_stem().unwrap().to_str().unwrap();
-            let declared_by: Vec<PathBuf> = match parent_dir.as_os_str().is_empty() {
-                true => crate_roots.iter().map(|root| Path::new(dir).join(root)).collect(),
-                false => {
-                    vec![
-                        Path::new(dir).join(parent_dir.with_extension("rs")),
-                        Path::new(dir).join(parent_dir).join("mod.rs"),
-                    ]
-                }
+            let declared_by: Vec<PathBuf> = if parent_dir.as_os_str().is_empty() {
+                crate_roots.iter().map(|root| Path::new(dir).join(root)).collect()
+            } else {
+                vec![
+                    Path::new(dir).join(parent_dir.with_extension("rs")),
+                    Path::new(dir).join(parent_dir).join("mod.rs"),
+                ]
             };
             let declares = |text: &String| text.lines().any(|line| line.trim().ends_with(&format!("mod {name};")));
             let declared = declared_by.iter().filter_map(|path| files.get(path)).any(declares);

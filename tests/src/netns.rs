@@ -109,9 +109,12 @@ impl Lan {
             .expect("unshare is installed");
         holder.stdout.as_mut().unwrap().read_exact(&mut [0]).expect("a network namespace can be made");
         let process = PathBuf::from(format!("/proc/{}", holder.id()));
-        let address = |number: u8| match ipv4 {
-            true => IpAddr::from(Ipv4Addr::new(10, 77, 0, number)),
-            false => IpAddr::from(Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, number.into())),
+        let address = |number: u8| {
+            if ipv4 {
+                IpAddr::from(Ipv4Addr::new(10, 77, 0, number))
+            } else {
+                IpAddr::from(Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, number.into()))
+            }
         };
         let host = |number: usize| Host {
             namespace: process.join(format!("root/run/netns/h{number}")),

@@ -181,9 +181,10 @@ fn decide_and_explain_route(
             (DownloadRoute::ServerIsNearer, reason)
         }
         (Some(UsableNode { address, node, .. }), _) => {
-            let selection_reason = match snapshot.network.is_own_address(address.ip()) {
-                true => "which runs on this machine",
-                false => "one of the nearest nodes; clients are distributed among them by node weight",
+            let selection_reason = if snapshot.network.is_own_address(address.ip()) {
+                "which runs on this machine"
+            } else {
+                "one of the nearest nodes; clients are distributed among them by node weight"
             };
             let name = display_name(snapshot, node);
             (DownloadRoute::Node(address.to_string()), format!("Using {name} at {address}, {selection_reason}."))

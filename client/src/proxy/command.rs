@@ -203,9 +203,10 @@ pub fn fetch_url_blocking(url: &str, headers: HeaderMap, timeout: Duration) -> a
     let url = Url::parse(url)?;
     let proxy = Proxy::new(Settings::for_this_machine(Vec::new(), None));
     let fetch = async {
-        let response = match url.is_https() {
-            true => proxy.http.fetch_following_redirects(Method::GET, &url, headers).await?,
-            false => proxy.http.get_from_lan(&url, headers).await?,
+        let response = if url.is_https() {
+            proxy.http.fetch_following_redirects(Method::GET, &url, headers).await?
+        } else {
+            proxy.http.get_from_lan(&url, headers).await?
         };
         let mut buffered = http::Response::new(response.body.read_to_end(FETCHED_BODY_BYTES_MAX, &proxy.memory).await?);
         (*buffered.status_mut(), *buffered.headers_mut()) = (response.status, response.headers);

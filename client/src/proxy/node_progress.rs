@@ -113,9 +113,10 @@ impl DownloadProgress {
         let are_others_progressing = self.all_silent_seconds < self.silent_seconds;
         let is_queued = are_others_progressing && self.announced_length.is_none();
         if self.silent_seconds + if is_queued { FIRST_BYTES_ALLOWANCE_SECONDS } else { 0 } >= self.silence_seconds_max {
-            return match are_others_progressing {
-                true => ProgressDecision::LeaveQueue,
-                false => ProgressDecision::DropNode("sends nothing"),
+            return if are_others_progressing {
+                ProgressDecision::LeaveQueue
+            } else {
+                ProgressDecision::DropNode("sends nothing")
             };
         }
         if let Some((speed, total_speed)) = speeds

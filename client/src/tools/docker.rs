@@ -221,9 +221,10 @@ fn without_registry_mirror(path: &str, text: Option<String>) -> Result<Option<St
         let (proxy_mirrors, other_mirrors): (Vec<_>, Vec<_>) = mirrors.into_iter().partition(|mirror| {
             mirror.as_string_lit().is_some_and(|url| url.decoded_value().is_ok_and(|url| url == local_proxy_url()))
         });
-        match other_mirrors.is_empty() && !proxy_mirrors.is_empty() {
-            true => property.remove(),
-            false => proxy_mirrors.into_iter().for_each(|mirror| mirror.remove()),
+        if other_mirrors.is_empty() && !proxy_mirrors.is_empty() {
+            property.remove()
+        } else {
+            proxy_mirrors.into_iter().for_each(|mirror| mirror.remove())
         }
     }
     Ok(Some(root.to_string()))

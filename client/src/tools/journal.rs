@@ -50,12 +50,13 @@ pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
         machine.remove_temporary_file(&change.path);
         let has_content = |content| machine.read_file_or_symlink(&change.path).is_ok_and(|current| &current == content);
         let is_list = change.path == FILE_LIST_PATH;
-        let is_still_needed = match is_list {
+        let is_still_needed = if is_list {
             // The first change lists the new files, and a later undo must find those that are kept.
-            true => index == 0 && !kept_texts.is_empty(),
+            index == 0 && !kept_texts.is_empty()
+        } else {
             // A settings file that somebody has edited since the setup is not restored, so do not delete a file that it
             // still refers to. For example, OSTree fails if the mirror list of a remote is missing.
-            false => change.before.is_none() && kept_texts.iter().any(|text| text.contains(&change.path)),
+            change.before.is_none() && kept_texts.iter().any(|text| text.contains(&change.path))
         };
         if has_content(&change.after) && !is_still_needed {
             machine.replace_or_delete(&change.path, change.before.as_ref())?;

@@ -126,9 +126,10 @@ impl ToolSetupPlan {
 /// get no "Written by imirror" comment, because the setup of an earlier release would then delete them but keep the
 /// `contenturl` that refers to them.
 pub(super) fn reserved_file(path: &str, text: &str) -> FileOrSymlink {
-    match path.starts_with(FLATPAK_MIRROR_LIST_DIRECTORY) {
-        true => FileOrSymlink::file(format!("# Do not edit: imirror overwrites this file.\n{text}")),
-        false => file_with_imirror_header(text),
+    if path.starts_with(FLATPAK_MIRROR_LIST_DIRECTORY) {
+        FileOrSymlink::file(format!("# Do not edit: imirror overwrites this file.\n{text}"))
+    } else {
+        file_with_imirror_header(text)
     }
 }
 

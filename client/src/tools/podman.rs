@@ -164,9 +164,10 @@ fn plan_system_images(machine: &Machine, mirrors: &BTreeMap<String, String>, pla
     plan.add_imirror_file(SIGNATURE_SETTINGS_PATH, &settings);
     plan.add_imirror_file(SYSTEM_IMAGES_DROP_IN_PATH, &mirror_tables(mirrors.keys()));
     let is_installed = |path, text: &str| machine.read_lossy(path).is_ok_and(|installed| installed.contains(text));
-    let remedy = match machine.exists(SYSTEM_IMAGES_DROP_IN_PATH) {
-        true => "Reboot, or run `systemctl start imirror-refresh`",
-        false => "Run `imirror-setup`",
+    let remedy = if machine.exists(SYSTEM_IMAGES_DROP_IN_PATH) {
+        "Reboot, or run `systemctl start imirror-refresh`"
+    } else {
+        "Run `imirror-setup`"
     };
     for (repository, settings) in mirrors {
         plan.add_registry_test_request(SYSTEM_IMAGES_PREFIX, &[repository]);

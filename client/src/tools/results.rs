@@ -83,9 +83,10 @@ impl RunResults {
         for tool in SUPPORTED_TOOLS {
             let name = tool.name();
             if is_requested(name) && report.lines().all(|line| line.0 != name) {
-                let reason = match tool.is_selected_by(DEFAULT_GROUP) {
-                    true => "it has no remote repositories",
-                    false => "it was not found in a place that only root can change",
+                let reason = if tool.is_selected_by(DEFAULT_GROUP) {
+                    "it has no remote repositories"
+                } else {
+                    "it was not found in a place that only root can change"
                 };
                 self.add("messages", format!("Skipped: {name} is not installed: {reason}"));
             }

@@ -42,9 +42,10 @@ impl SetupRun<'_> {
             let is_installed = tool.is_installed(self.machine);
             let is_set_up = self.inventory.is_tool_set_up(name);
             let is_opt_in = tool.opt_in_drawback().is_some();
-            let is_selected = match is_set_up {
-                true => self.is_tool_selected(tool) || is_migration,
-                false => is_installed && self.is_tool_selected(tool) && !(is_opt_in && self.requested_tools.is_empty()),
+            let is_selected = if is_set_up {
+                self.is_tool_selected(tool) || is_migration
+            } else {
+                is_installed && self.is_tool_selected(tool) && !(is_opt_in && self.requested_tools.is_empty())
             };
             if is_opt_in && !is_set_up && !is_selected && tool.should_suggest_opt_in(self.machine) {
                 report.add(name, ReportLineKind::Found, "yes");
@@ -246,9 +247,12 @@ impl SetupRun<'_> {
         if !machine.is_running_system || !targets.iter().any(ToolWithPlan::will_be_set_up) {
             return Ok(Vec::new());
         }
-        let proxy = start_result.and_then(|()| match has_systemd {
-            true => ProxyUnderTest::connect_to_systemd_service(machine).map(ProxyUnderTest::allow_service_restart),
-            false => ProxyUnderTest::start_temporary(machine, &change_set.changes),
+        let proxy = start_result.and_then(|()| {
+            if has_systemd {
+                ProxyUnderTest::connect_to_systemd_service(machine).map(ProxyUnderTest::allow_service_restart)
+            } else {
+                ProxyUnderTest::start_temporary(machine, &change_set.changes)
+            }
         });
         let proxy = match proxy {
             Ok(proxy) => proxy,

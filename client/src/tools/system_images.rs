@@ -101,9 +101,10 @@ fn read_settings_of_repository(machine: &Machine, paths: &[String], repository: 
             let is_known =
                 |key: &str| key == ATTACHMENTS_KEY || LOOKASIDE_KEYS.contains(&key.trim_end_matches("-staging"));
             let applies = is_within(repository, &scope);
-            let is_supported = match applies {
-                true => keys().all(is_known),
-                false => !is_within(&scope, repository) && !is_within(&scope, PROXY_ADDRESS),
+            let is_supported = if applies {
+                keys().all(is_known)
+            } else {
+                !is_within(&scope, repository) && !is_within(&scope, PROXY_ADDRESS)
             };
             ensure!(is_supported, "{path} has signature settings that cannot be repeated for a mirror");
             scopes.extend(applies.then_some((scope, settings)));

@@ -37,14 +37,12 @@ pub(super) fn init_logging(filter: Option<&str>) -> anyhow::Result<()> {
     let lines = tracing_subscriber::fmt::layer().with_target(false).without_time();
     let lines = lines.with_writer(|| RedactingWriter(io::stderr()));
     let log = tracing_subscriber::registry().with(reasons::url_log_recording_layer());
-    match io::stderr().is_terminal() {
-        true => log.with(lines.fmt_fields(escaped_fields()).with_filter(filter)).init(),
-        false => {
-            let lines = lines
-                .with_ansi(false)
-                .map_event_format(|format| LineFormatter { format, to_journal: is_stderr_journal() });
-            log.with(lines.with_filter(filter)).init();
-        }
+    if io::stderr().is_terminal() {
+        log.with(lines.fmt_fields(escaped_fields()).with_filter(filter)).init()
+    } else {
+        let lines =
+            lines.with_ansi(false).map_event_format(|format| LineFormatter { format, to_journal: is_stderr_journal() });
+        log.with(lines.with_filter(filter)).init();
     }
     Ok(())
 }
@@ -192,10 +190,7 @@ fn escape_control_characters(text: &str) -> String {
     let mut line = String::with_capacity(text.len() + 1);
     let text = text.strip_suffix('\n').unwrap_or(text);
     for c in text.trim_start_matches(' ').chars() {
-        match c.is_control() {
-            true => line.extend(c.escape_default()),
-            false => line.push(c),
-        }
+        if c.is_control() { line.extend(c.escape_default()) } else { line.push(c) }
     }
     line.push('\n');
     line

@@ -438,9 +438,10 @@ fn running_node_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
 
 /// Returns the width of the terminal in columns, or `usize::MAX` if standard output is not a terminal.
 fn terminal_width() -> usize {
-    match io::stdout().is_terminal() {
-        true => crossterm::terminal::size().map_or(80, |(columns, _)| usize::from(columns).max(40)),
-        false => usize::MAX,
+    if io::stdout().is_terminal() {
+        crossterm::terminal::size().map_or(80, |(columns, _)| usize::from(columns).max(40))
+    } else {
+        usize::MAX
     }
 }
 
@@ -449,9 +450,10 @@ fn print_text_or_json<T: Serialize>(
     output: OutputFormat,
     format_text: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
-    match output.json {
-        true => write_stdout(&(escape_json_for_terminal(&serde_json::to_string_pretty(value)?) + "\n")),
-        false => write_stdout(&sanitise_for_terminal(&format_text(value))),
+    if output.json {
+        write_stdout(&(escape_json_for_terminal(&serde_json::to_string_pretty(value)?) + "\n"))
+    } else {
+        write_stdout(&sanitise_for_terminal(&format_text(value)))
     }
 }
 
@@ -465,9 +467,10 @@ fn sanitise_for_terminal(text: &str) -> String {
 fn escape_json_for_terminal(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for c in json.chars() {
-        match c == '\n' || replace_control_character(c) == c {
-            true => escaped.push(c),
-            false => escaped += &format!("\\u{:04x}", u32::from(c)),
+        if c == '\n' || replace_control_character(c) == c {
+            escaped.push(c)
+        } else {
+            escaped += &format!("\\u{:04x}", u32::from(c));
         }
     }
     escaped

@@ -190,17 +190,12 @@ fn format_client_activity(activity: &ClientActivity, now: Timestamp, width: usiz
     let error = |it: &ClientError| {
         [format_age(it.at, now), it.times.to_string(), it.server_label().to_owned(), it.describe_cause()]
     };
-    let mut screen = match activity.requests.is_empty() {
-        true => "\nThis client has made no request since the nodes were started.\n".to_owned(),
-        false => {
-            let table = format_table(
-                ["MINUTE", "CACHE", "UPSTREAM", "FAILED"],
-                activity.requests.iter().map(requests),
-                width,
-                &[],
-            );
-            format!("\nRecent requests:\n{table}")
-        }
+    let mut screen = if activity.requests.is_empty() {
+        "\nThis client has made no request since the nodes were started.\n".to_owned()
+    } else {
+        let table =
+            format_table(["MINUTE", "CACHE", "UPSTREAM", "FAILED"], activity.requests.iter().map(requests), width, &[]);
+        format!("\nRecent requests:\n{table}")
     };
     if !activity.slow_downloads.is_empty() {
         let rows = activity.slow_downloads.iter().map(|it| (it.requests.to_string(), it));

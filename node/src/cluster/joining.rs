@@ -27,9 +27,12 @@ pub async fn request_site_settings(token: &Token, node: SocketAddr) -> anyhow::R
     let silence = || anyhow!("{node} does not respond. Check that its node is running, and that UDP reaches that port");
     let any = if node.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
     let endpoint = open_quic_endpoint(&Identity::temporary(token)?, any, &Arc::default())?;
-    let connection = links::dial(&endpoint, node).await.map_err(|error| match links::is_wrong_site_error(&error) {
-        true => anyhow!("{node} belongs to another site. Check the address and the token"),
-        false => silence(),
+    let connection = links::dial(&endpoint, node).await.map_err(|error| {
+        if links::is_wrong_site_error(&error) {
+            anyhow!("{node} belongs to another site. Check the address and the token")
+        } else {
+            silence()
+        }
     })?;
     let (link, io_task) = connection.into_link(ConnectionId(0), drop);
     let query = PeerQuery::SiteSettings.to_text()?;

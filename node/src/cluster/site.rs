@@ -360,9 +360,10 @@ impl Site {
 
     /// Returns the peers that probably have `key`, best first.
     pub fn peers_to_fetch_from(&self, key: &KeyHash) -> PeerDownloadPlan {
-        match self.has_no_peers() {
-            true => PeerDownloadPlan::default(),
-            false => self.0.lock_state().cluster.plan_download_from_peers(to_protocol_key(key)),
+        if self.has_no_peers() {
+            PeerDownloadPlan::default()
+        } else {
+            self.0.lock_state().cluster.plan_download_from_peers(to_protocol_key(key))
         }
     }
 

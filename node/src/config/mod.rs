@@ -461,9 +461,10 @@ impl Clients {
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.
     pub fn allow_setting_with_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
-        let private = match self.allow.contains(&ClientNetwork::DirectlyConnected) {
-            true => units::parse_client_networks("private").unwrap_or_default(),
-            false => Vec::new(),
+        let private = if self.allow.contains(&ClientNetwork::DirectlyConnected) {
+            units::parse_client_networks("private").unwrap_or_default()
+        } else {
+            Vec::new()
         };
         let keyword = (!private.is_empty()).then(|| "private".to_owned());
         let other = |network: &ClientNetwork| match network {
@@ -496,9 +497,10 @@ pub struct HostPort {
 
 impl std::fmt::Display for HostPort {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
+        if self.host.contains(':') {
+            write!(f, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(f, "{}:{}", self.host, self.port)
         }
     }
 }

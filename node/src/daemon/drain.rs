@@ -188,9 +188,10 @@ impl DrainState {
                 }
             })?;
             // The store replaces a damaged index with an empty one, so the scan can end early without an error.
-            match store.index_replacement_count() == replacements {
-                true => Ok(()),
-                false => Err(Fault::internal("the cache index was damaged and is being rebuilt")),
+            if store.index_replacement_count() == replacements {
+                Ok(())
+            } else {
+                Err(Fault::internal("the cache index was damaged and is being rebuilt"))
             }
         });
         (keys, async { scan.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string()))) })
@@ -207,11 +208,10 @@ impl DrainState {
         if let Some(drain) = self.lock_state().as_mut().filter(|drain| !drain.progress.finished) {
             drain.progress.finished = true;
             let DrainProgress { handed, left, .. } = drain.progress;
-            match drain.progress.is_complete() {
-                true => tracing::info!(handed, left, "the drain has finished; this node can be stopped now"),
-                false => {
-                    tracing::warn!(handed, left, "the drain has finished, but some files may exist only on this node")
-                }
+            if drain.progress.is_complete() {
+                tracing::info!(handed, left, "the drain has finished; this node can be stopped now")
+            } else {
+                tracing::warn!(handed, left, "the drain has finished, but some files may exist only on this node")
             }
         }
     }

@@ -87,15 +87,16 @@ pub(super) fn display_address(own_address: IpAddr, port: u16) -> String {
 
 /// Returns the startup instructions: the address for clients, the client setup command and the URL of the web UI.
 pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own_address: IpAddr, node: &str) -> [String; 3] {
-    let (reachability, setup_hint) = match own_address.is_unspecified() {
-        true => (
+    let (reachability, setup_hint) = if own_address.is_unspecified() {
+        (
             "This machine has no network yet".into(),
             "The client setup command will be logged when the network is up".into(),
-        ),
-        false => (
+        )
+    } else {
+        (
             format!("Clients can reach it at {node}"),
             format!("To set up a client, run this on it: {}", setup::setup_command(node)),
-        ),
+        )
     };
     [
         format!("imirror {name} is listening on {listen}. {reachability}"),

@@ -20,12 +20,13 @@ const IDENTITY_CHANGE_INTERVAL_MIN: Duration = Duration::from_secs(600);
 pub(super) async fn resolve_duplicate_identities(components: Arc<Components>, mut twins: watch::Receiver<bool>) {
     while twins.changed().await.is_ok() {
         let needs_new_key = *twins.borrow_and_update();
-        let outcome = match needs_new_key {
-            false => TwinOutcome::KeptIdentity,
-            true => components
+        let outcome = if needs_new_key {
+            components
                 .take_new_identity()
                 .await
-                .map_or_else(|error| TwinOutcome::Failed(format!("{error:#}")), |()| TwinOutcome::TookNewIdentity),
+                .map_or_else(|error| TwinOutcome::Failed(format!("{error:#}")), |()| TwinOutcome::TookNewIdentity)
+        } else {
+            TwinOutcome::KeptIdentity
         };
         let encounter = TwinEncounter { at: components.clock.now(), outcome };
         tracing::warn!("{}", encounter.describe());

@@ -174,9 +174,10 @@ impl From<ContentClass> for RequestedContentKind {
 /// Determines the content class, package family and embedded digest of `url`.
 pub fn classify_url(url: &Url) -> UrlClassification {
     let url_path = UrlPath::from_url(url);
-    let found = match is_redirector_info_query(&url_path) {
-        true => None,
-        false => Family::ALL.iter().find_map(|family| Some((*family, family.rules().classify(&url_path)?))),
+    let found = if is_redirector_info_query(&url_path) {
+        None
+    } else {
+        Family::ALL.iter().find_map(|family| Some((*family, family.rules().classify(&url_path)?)))
     };
     if let Some((family, (class, digest))) = found {
         return UrlClassification { class, family: Some(family), digest, is_installer: false };

@@ -26,9 +26,10 @@ pub struct ExpectedChecksum {
 impl ExpectedChecksum {
     /// Returns whether both checksums could describe the same file. If their algorithms differ, only the sizes count.
     pub fn agrees_with(&self, other: &Self) -> bool {
-        match self.digest.algorithm() == other.digest.algorithm() {
-            true => self.digest == other.digest,
-            false => self.size == other.size,
+        if self.digest.algorithm() == other.digest.algorithm() {
+            self.digest == other.digest
+        } else {
+            self.size == other.size
         }
     }
 }
@@ -90,9 +91,10 @@ pub(super) fn normalise_package_path(path: &str) -> io::Result<String> {
     let normalised = normalise_path(path);
     let remainder = normalised.trim_start_matches(PARENT_DIR);
     let parent_prefix = &normalised[..normalised.len() - remainder.len()];
-    match parent_prefix.len() <= LEADING_DOT_DOT_SEGMENTS_MAX * PARENT_DIR.len() {
-        true => Ok(format!("{parent_prefix}{}", normalise_safe_path(remainder)?)),
-        false => Err(invalid_data_error(format!("the path {path:?} points outside any repository"))),
+    if parent_prefix.len() <= LEADING_DOT_DOT_SEGMENTS_MAX * PARENT_DIR.len() {
+        Ok(format!("{parent_prefix}{}", normalise_safe_path(remainder)?))
+    } else {
+        Err(invalid_data_error(format!("the path {path:?} points outside any repository")))
     }
 }
 
@@ -103,11 +105,10 @@ pub(crate) fn normalise_path(path: &str) -> String {
 }
 
 pub(super) fn check_value_length(value: &str) -> io::Result<&str> {
-    match value.len() <= INDEX_VALUE_BYTES_MAX {
-        true => Ok(value),
-        false => Err(invalid_data_error(format!(
-            "a value in the package index is longer than {INDEX_VALUE_BYTES_MAX} bytes"
-        ))),
+    if value.len() <= INDEX_VALUE_BYTES_MAX {
+        Ok(value)
+    } else {
+        Err(invalid_data_error(format!("a value in the package index is longer than {INDEX_VALUE_BYTES_MAX} bytes")))
     }
 }
 

@@ -123,9 +123,10 @@ fn read_block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
 fn read_extended_header_data(content: &mut impl Read, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     content.take(max_bytes + 1).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 <= max_bytes {
-        true => Ok(bytes),
-        false => Err(invalid_data_error(&format!("a file name in the tar archive exceeds {max_bytes} bytes"))),
+    if bytes.len() as u64 <= max_bytes {
+        Ok(bytes)
+    } else {
+        Err(invalid_data_error(&format!("a file name in the tar archive exceeds {max_bytes} bytes")))
     }
 }
 

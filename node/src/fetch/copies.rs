@@ -26,9 +26,10 @@ impl SharedComponents {
         expected: ExpectedContent,
         directives: RequestDirectives,
     ) -> Requirement {
-        let listed = match expected.class == ContentClass::Package && expected.digest().is_none() {
-            true => self.options.generations.listed_versions(url, &classify_url(url), |_| None),
-            false => ListedVersions::default(),
+        let listed = if expected.class == ContentClass::Package && expected.digest().is_none() {
+            self.options.generations.listed_versions(url, &classify_url(url), |_| None)
+        } else {
+            ListedVersions::default()
         };
         Requirement::new(expected, directives, listed, self.options.freshness_policy_for(url), self.clock.now())
     }

@@ -82,18 +82,17 @@ impl Fetcher {
         // A peer that requests a package by its URL may lack the index that shows this copy to be damaged or replaced.
         let components = self.components();
         let expected = classify_url(&entry.url).expected_content();
-        let entry = match expected.class == ContentClass::Package && *key == entry.url.key_hash() {
-            true => {
-                let needed = components.requirement_for(&entry.url, expected, RequestDirectives::default());
-                let Some(copy) = components.judge_stored(&needed, entry).await else {
-                    return Ok(ContentForPeer::Nothing);
-                };
-                if needed.is_examined_for_damage(&copy.entry.url) && self.should_withhold_from_peer(&copy.entry).await {
-                    return Ok(ContentForPeer::Nothing);
-                }
-                copy.entry
+        let entry = if expected.class == ContentClass::Package && *key == entry.url.key_hash() {
+            let needed = components.requirement_for(&entry.url, expected, RequestDirectives::default());
+            let Some(copy) = components.judge_stored(&needed, entry).await else {
+                return Ok(ContentForPeer::Nothing);
+            };
+            if needed.is_examined_for_damage(&copy.entry.url) && self.should_withhold_from_peer(&copy.entry).await {
+                return Ok(ContentForPeer::Nothing);
             }
-            false => entry,
+            copy.entry
+        } else {
+            entry
         };
         let blob = self.components().store.open_blob(&entry).await?;
         Ok(ContentForPeer::Stored(entry, blob))

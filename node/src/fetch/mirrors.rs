@@ -239,12 +239,13 @@ impl Fetcher {
             ));
         }
         let (response, source) = self.first_mirror_response(fetch, method).await?;
-        match !fetch.plan.may_pass_through
+        if !fetch.plan.may_pass_through
             && response.status.is_redirection()
             && response.status != StatusCode::NOT_MODIFIED
         {
-            true => Err(unverifiable_status_error(&source, response.status)),
-            false => Ok(response),
+            Err(unverifiable_status_error(&source, response.status))
+        } else {
+            Ok(response)
         }
     }
 

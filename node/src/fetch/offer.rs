@@ -122,10 +122,11 @@ pub(super) fn check_offer(
     }
     Ok(AcceptedOffer {
         provenance: provenance_of(offer, &fetch.url, trusts_peer),
-        head: match trusts_peer {
-            true => cross_server::head_for_url(&theirs.head, &theirs.url, &fetch.url).into_owned(),
+        head: if trusts_peer {
+            cross_server::head_for_url(&theirs.head, &theirs.url, &fetch.url).into_owned()
+        } else {
             // The digest covers only the body.
-            false => CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() },
+            CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() }
         },
         total: offer.total,
         digest: unproved_digest.or(copy.version.digest).cloned(),

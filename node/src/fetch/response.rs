@@ -122,12 +122,11 @@ impl Fetcher {
                 Some(FetchOutcome::Revalidated.into())
             }
             StatusCode::OK if got_web_page => {
-                match !fetch.plan.may_pass_through || self.should_keep_cached_version(fetch, source, response) {
-                    true => results.record_failure(Fault::malformed_response(
-                        source.authority(),
-                        "a web page instead of the file",
-                    )),
-                    false => drop(results.web_page.get_or_insert(Box::new(received.response))),
+                if !fetch.plan.may_pass_through || self.should_keep_cached_version(fetch, source, response) {
+                    results
+                        .record_failure(Fault::malformed_response(source.authority(), "a web page instead of the file"))
+                } else {
+                    drop(results.web_page.get_or_insert(Box::new(received.response)))
                 }
                 None
             }

@@ -73,12 +73,11 @@ impl Fetcher {
                 return Revalidation::Done(Unconfirmed);
             };
             let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
-            let is_same = || match has_validators(copy.headers) {
-                true => {
+            let is_same = || {
+                if has_validators(copy.headers) {
                     copy.compare(their_version, fetch.is_from_only_server(&source, &response.url)) == VersionOrder::Same
-                }
-                // Without validators, a package with the same name and length counts as unchanged.
-                false => {
+                } else {
+                    // Without validators, a package with the same name and length counts as unchanged.
                     cross_server::server_sends_no_validators(copy.headers)
                         && (is_arriving || fetch.is_unlikely_to_change(copy))
                         && their_version.total == copy.total

@@ -79,9 +79,10 @@ impl Fetcher {
         let fetcher = self.clone();
         let request = fetch.clone();
         let work = async move {
-            match fetcher.has_changed_since_lookup(&request, &state).await {
-                true => Rfc9111Outcome::StartAgain,
-                false => fetcher.request_non_repository_content(&request, &state).await,
+            if fetcher.has_changed_since_lookup(&request, &state).await {
+                Rfc9111Outcome::StartAgain
+            } else {
+                fetcher.request_non_repository_content(&request, &state).await
             }
         };
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(Rfc9111Outcome::Failed));
@@ -168,12 +169,11 @@ impl Fetcher {
         exchange: RequestResponseTimes,
     ) -> Rfc9111Outcome {
         let mut client_headers = rules::client_specific_headers(headers);
-        let shared_headers = match fetch.has_credentials() {
-            true => {
-                client_headers.extend(rules::headers_for_caching(headers, exchange));
-                rules::freshness_headers(headers)
-            }
-            false => headers.clone(),
+        let shared_headers = if fetch.has_credentials() {
+            client_headers.extend(rules::headers_for_caching(headers, exchange));
+            rules::freshness_headers(headers)
+        } else {
+            headers.clone()
         };
         *state.client_headers.lock() = client_headers;
         let head = CachedResponseHead {
@@ -210,10 +210,13 @@ impl Fetcher {
         let MirrorResponse { response, partial: mut resumed, exchange } = received;
         let is_resumed = resumed.is_some();
         let status = if is_resumed { StatusCode::OK } else { response.status };
-        let unshared = |response| match is_resumed {
-            // The node requested this range to resume a download, but the client needs the whole file.
-            true => Rfc9111Outcome::StartAgain,
-            false => Rfc9111Outcome::for_single_client(response),
+        let unshared = |response| {
+            if is_resumed {
+                // The node requested this range to resume a download, but the client needs the whole file.
+                Rfc9111Outcome::StartAgain
+            } else {
+                Rfc9111Outcome::for_single_client(response)
+            }
         };
         // Keep the cached response after a server error, because it may be served stale.
         if fetch.cached.is_some() && status.is_server_error() {

@@ -61,9 +61,10 @@ impl Fetcher {
     ) -> DownloadParameters {
         let head = packages::status_and_headers_to_cache(&response.headers, self.components().clock.now());
         // A mirror that the node has learned of from another client supplies only the content.
-        let head = match fetch.sources.contains(mirror) {
-            true => head,
-            false => cross_server::head_for_url(&head, mirror, &fetch.url).into_owned(),
+        let head = if fetch.sources.contains(mirror) {
+            head
+        } else {
+            cross_server::head_for_url(&head, mirror, &fetch.url).into_owned()
         };
         DownloadParameters {
             metadata: object_metadata(fetch, head, response.body.length()),

@@ -70,9 +70,12 @@ impl CgroupHierarchy {
     /// different name.
     fn own_cgroup_dir(&self, groups: &str) -> PathBuf {
         let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-        let own = lines.find(|(controllers, _)| match self.is_unified {
-            true => controllers.is_empty(),
-            false => controllers.split(',').any(|controller| controller == "memory"),
+        let own = lines.find(|(controllers, _)| {
+            if self.is_unified {
+                controllers.is_empty()
+            } else {
+                controllers.split(',').any(|controller| controller == "memory")
+            }
         });
         let relative_path = own.and_then(|(_, path)| Path::new(path).strip_prefix(&self.root).ok());
         relative_path.map_or_else(|| self.mount_point.clone(), |relative_path| self.mount_point.join(relative_path))

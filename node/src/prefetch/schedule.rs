@@ -10,9 +10,10 @@ pub(super) fn time_until_prefetch_hours(window: Option<(u16, u16)>, second_of_da
     let Some((start, end)) = window.map(|(start, end)| (u64::from(start) * 60, u64::from(end) * 60)) else {
         return Duration::ZERO;
     };
-    let is_open = match start <= end {
-        true => (start..end).contains(&second_of_day),
-        false => second_of_day >= start || second_of_day < end,
+    let is_open = if start <= end {
+        (start..end).contains(&second_of_day)
+    } else {
+        second_of_day >= start || second_of_day < end
     };
     // A window with the same start and end is open all day.
     if is_open || start == end {

@@ -32,17 +32,16 @@ impl Proxy {
         let mut expected = classification.expected_content();
         let uses_rfc9111 = !expected.class.is_repository_content()
             && self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111;
-        let (entry, decision) = match uses_rfc9111 {
-            true => self.rfc9111_cache_decision(key).await,
-            false => {
-                let needed = self.snapshots.requirement(key, &classification, None, RequestDirectives::default()).await;
-                let copy = self.components().find_usable_copy(key, &needed).await;
-                expected = needed.expected;
-                match copy {
-                    Some(UsableCopy { entry, permit: Some(permit) }) => (Some(entry), CacheDecision::Serve(permit)),
-                    Some(UsableCopy { entry, permit: None }) => (Some(entry), CacheDecision::Validate),
-                    None => (None, CacheDecision::Fetch),
-                }
+        let (entry, decision) = if uses_rfc9111 {
+            self.rfc9111_cache_decision(key).await
+        } else {
+            let needed = self.snapshots.requirement(key, &classification, None, RequestDirectives::default()).await;
+            let copy = self.components().find_usable_copy(key, &needed).await;
+            expected = needed.expected;
+            match copy {
+                Some(UsableCopy { entry, permit: Some(permit) }) => (Some(entry), CacheDecision::Serve(permit)),
+                Some(UsableCopy { entry, permit: None }) => (Some(entry), CacheDecision::Validate),
+                None => (None, CacheDecision::Fetch),
             }
         };
         let description = match decision {

@@ -49,9 +49,10 @@ impl ReadAheadWindow {
 
     /// Adapts the window to a download whose body arrived in `body_time`, measured from the response headers.
     pub fn adjust(&mut self, body_time: Duration) {
-        self.0 = match body_time <= BODY_TIME_INDICATING_SATURATION {
-            true => (self.0 + INITIAL_READ_AHEAD_REQUESTS).min(READ_AHEAD_FILES_MAX),
-            false => (self.0 / 2).max(SATURATED_LINK_READ_AHEAD_REQUESTS),
+        self.0 = if body_time <= BODY_TIME_INDICATING_SATURATION {
+            (self.0 + INITIAL_READ_AHEAD_REQUESTS).min(READ_AHEAD_FILES_MAX)
+        } else {
+            (self.0 / 2).max(SATURATED_LINK_READ_AHEAD_REQUESTS)
         };
     }
 }

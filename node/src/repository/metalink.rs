@@ -66,17 +66,13 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
     let text = std::str::from_utf8(document).map_err(|_| BadMirrorList::Encoding)?;
     let text = text.trim_start_matches('\u{feff}').trim_start();
     let is_xml = text.starts_with('<');
-    let candidates: Vec<Url> = match is_xml {
-        true => {
-            let mut found = parse_ranked_mirror_urls(text)?;
-            // The sort is stable, so mirrors of equal rank keep their order in the document.
-            found.sort_by_key(|(rank, _)| *rank);
-            found
-                .into_iter()
-                .filter_map(|(_, url)| parse_mirror_base_url(url.trim().strip_suffix(REPOMD_PATH)?))
-                .collect()
-        }
-        false => text.lines().filter_map(|line| parse_mirror_base_url(line.trim())).collect(),
+    let candidates: Vec<Url> = if is_xml {
+        let mut found = parse_ranked_mirror_urls(text)?;
+        // The sort is stable, so mirrors of equal rank keep their order in the document.
+        found.sort_by_key(|(rank, _)| *rank);
+        found.into_iter().filter_map(|(_, url)| parse_mirror_base_url(url.trim().strip_suffix(REPOMD_PATH)?)).collect()
+    } else {
+        text.lines().filter_map(|line| parse_mirror_base_url(line.trim())).collect()
     };
     let mut mirrors = Vec::new();
     for mirror in candidates {
@@ -84,9 +80,10 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
             mirrors.push(mirror);
         }
     }
-    match mirrors.is_empty() {
-        true => Err(BadMirrorList::NoMirrors),
-        false => Ok(MirrorList { mirrors, repomd: is_xml.then(|| parse_repomd_versions(text)).flatten() }),
+    if mirrors.is_empty() {
+        Err(BadMirrorList::NoMirrors)
+    } else {
+        Ok(MirrorList { mirrors, repomd: is_xml.then(|| parse_repomd_versions(text)).flatten() })
     }
 }
 

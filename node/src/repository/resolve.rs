@@ -262,9 +262,10 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
     }
 
     fn record_missing_dependency(&mut self, dependency: String, needed_by: Option<String>) {
-        match self.resolution.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX {
-            true => self.resolution.missing.push(MissingDependency { dependency, needed_by }),
-            false => self.resolution.is_truncated = true,
+        if self.resolution.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX {
+            self.resolution.missing.push(MissingDependency { dependency, needed_by })
+        } else {
+            self.resolution.is_truncated = true;
         }
     }
 }

@@ -110,11 +110,12 @@ pub fn fallback_metadata_url(url: &Url) -> Option<Url> {
 pub fn read_top_level_metadata(content: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     content.take(TOP_LEVEL_METADATA_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 <= TOP_LEVEL_METADATA_BYTES_MAX {
-        true => Ok(bytes),
-        false => Err(invalid_data_error(format!(
+    if bytes.len() as u64 <= TOP_LEVEL_METADATA_BYTES_MAX {
+        Ok(bytes)
+    } else {
+        Err(invalid_data_error(format!(
             "the top-level metadata file (such as InRelease or repomd.xml) exceeds {TOP_LEVEL_METADATA_BYTES_MAX} bytes"
-        ))),
+        )))
     }
 }
 

@@ -163,9 +163,10 @@ impl<R: Read> ZchunkReader<R> {
             Some(decompressor) => self.decompressed = decompressor.decompress(&self.compressed, chunk.decompressed)?,
             None => std::mem::swap(&mut self.compressed, &mut self.decompressed),
         }
-        match self.decompressed.len() == chunk.decompressed {
-            true => Ok(()),
-            false => Err(invalid_zchunk_error("the length of a chunk does not match the header")),
+        if self.decompressed.len() == chunk.decompressed {
+            Ok(())
+        } else {
+            Err(invalid_zchunk_error("the length of a chunk does not match the header"))
         }
     }
 }
@@ -249,9 +250,10 @@ fn read_varint(input: &mut impl Read) -> io::Result<u64> {
 }
 
 fn skip_bytes(input: &mut impl Read, length: u64) -> io::Result<()> {
-    match io::copy(&mut input.take(length), &mut io::sink())? == length {
-        true => Ok(()),
-        false => Err(invalid_zchunk_error("the header is truncated")),
+    if io::copy(&mut input.take(length), &mut io::sink())? == length {
+        Ok(())
+    } else {
+        Err(invalid_zchunk_error("the header is truncated"))
     }
 }
 

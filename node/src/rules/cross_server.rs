@@ -19,9 +19,10 @@ pub fn head_for_url<'a>(
     obtained_for: &Url,
     requested: &Url,
 ) -> Cow<'a, CachedResponseHead> {
-    match is_same_origin(obtained_for, requested) {
-        true => Cow::Borrowed(head),
-        false => Cow::Owned(CachedResponseHead { status: head.status, headers: HeaderMap::new() }),
+    if is_same_origin(obtained_for, requested) {
+        Cow::Borrowed(head)
+    } else {
+        Cow::Owned(CachedResponseHead { status: head.status, headers: HeaderMap::new() })
     }
 }
 

@@ -102,9 +102,10 @@ impl NodeHeaderIdentity {
         // Also check `CDN-Loop`, which proxies must preserve even if they strip `Via` (RFC 8586 section 2).
         let mut cdn =
             headers.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(split_list_members);
-        match cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
-            true => loop_error("the request has already passed through a node of this site".to_owned()),
-            false => Ok(()),
+        if cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
+            loop_error("the request has already passed through a node of this site".to_owned())
+        } else {
+            Ok(())
         }
     }
 }

@@ -26,9 +26,10 @@ impl Provenance {
     /// Returns the provenance of a file that a peer is downloading for `url_at_peer`, and this node for `own_url`.
     pub fn of_peer_download(trusts_peer: bool, url_at_peer: &Url, own_url: &Url) -> Self {
         let other_server = (!is_same_origin(url_at_peer, own_url)).then(|| url_at_peer.clone());
-        match trusts_peer {
-            true => other_server.map_or(Self::OwnServer, Self::OtherServer),
-            false => Self::UntrustedDownload(other_server),
+        if trusts_peer {
+            other_server.map_or(Self::OwnServer, Self::OtherServer)
+        } else {
+            Self::UntrustedDownload(other_server)
         }
     }
 

@@ -56,10 +56,11 @@ pub fn check_storable(request: &HeaderMap, status: StatusCode, headers: &HeaderM
         NotCachedReason::Status,
     )?;
     refuse_caching_if(Directives::from_headers(request).has("no-store"), NotCachedReason::RequestNoStore)?;
-    match directives.has("must-understand") {
+    if directives.has("must-understand") {
         // A cache that implements `must-understand` ignores the accompanying `no-store` (RFC 9111 5.2.2.3).
-        true => refuse_caching_if(!is_heuristically_cacheable(status), NotCachedReason::Status)?,
-        false => refuse_caching_if(directives.has("no-store"), NotCachedReason::NoStore)?,
+        refuse_caching_if(!is_heuristically_cacheable(status), NotCachedReason::Status)?
+    } else {
+        refuse_caching_if(directives.has("no-store"), NotCachedReason::NoStore)?
     }
     refuse_caching_if(directives.has_without_argument("private"), NotCachedReason::Private)?;
     let allows_authorized = shared || directives.has("must-revalidate");

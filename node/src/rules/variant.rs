@@ -125,9 +125,10 @@ impl Variants {
         if all.len() > VARY_HEADER_NAMES_MAX {
             all = names.to_vec();
         }
-        let (mut variants, mut superfluous) = match all == previous.names {
-            true => (previous, Vec::new()),
-            false => (Self { generation, names: all, keys: Vec::new() }, previous.keys),
+        let (mut variants, mut superfluous) = if all == previous.names {
+            (previous, Vec::new())
+        } else {
+            (Self { generation, names: all, keys: Vec::new() }, previous.keys)
         };
         let key = variants.variant_key(url, request);
         variants.keys.retain(|existing| *existing != key);

@@ -97,9 +97,10 @@ impl FileSearch {
         name: &str,
         audience: Audience,
     ) -> Result<Vec<FileRequestHistory>, Fault> {
-        let target = match name.contains("://") {
-            true => SearchTarget::Url(self.upstream_url_from_user_input(name).await?),
-            false => SearchTarget::Name(SearchPattern::new(name)),
+        let target = if name.contains("://") {
+            SearchTarget::Url(self.upstream_url_from_user_input(name).await?)
+        } else {
+            SearchTarget::Name(SearchPattern::new(name))
         };
         let proxy = self.proxy.clone();
         let lock = self.why_scan.clone().lock_owned().await;

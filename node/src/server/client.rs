@@ -341,8 +341,8 @@ impl ClientConnectionState {
         // The setup script requests this invalid path to find out whether the node supports requests by digest.
         let is_setup_probe = request.uri() == "/by-digest/";
         let user_agent = request.headers().get(USER_AGENT).cloned();
-        let mut proxy_response = match self.permitted {
-            true => service.route(request, self, &mut recorder).await.unwrap_or_else(|fault| {
+        let mut proxy_response = if self.permitted {
+            service.route(request, self, &mut recorder).await.unwrap_or_else(|fault| {
                 if !is_setup_probe {
                     return service.record_and_report_fault(&fault, &recorder);
                 }
@@ -351,8 +351,9 @@ impl ClientConnectionState {
                     outcome: Outcome::Own,
                     ..ProxyResponse::from_fault(&fault, "this request", &service.name)
                 }
-            }),
-            false => service.access_denied_response(self.address, request.uri().path()),
+            })
+        } else {
+            service.access_denied_response(self.address, request.uri().path())
         };
         requester.record_source();
         recorder.record_client_system(user_agent.as_ref());

@@ -278,9 +278,10 @@ impl<'a> FastPathConnection<'a> {
         let len = buffer.len();
         let mut rest = &mut *buffer;
         let keep_alive_line = if request.needs_keep_alive_header { "Connection: keep-alive\r\n" } else { "" };
-        let written = match hit.fast_path_entry.is_dated {
-            true => write!(rest, "Age: {}\r\n{keep_alive_line}\r\n", hit.age),
-            false => write!(rest, "Age: {}\r\nDate: {}\r\n{keep_alive_line}\r\n", hit.age, self.date.text(now)),
+        let written = if hit.fast_path_entry.is_dated {
+            write!(rest, "Age: {}\r\n{keep_alive_line}\r\n", hit.age)
+        } else {
+            write!(rest, "Age: {}\r\nDate: {}\r\n{keep_alive_line}\r\n", hit.age, self.date.text(now))
         };
         debug_assert!(written.is_ok(), "the buffer is large enough for these headers");
         let len = len - rest.len();

@@ -411,9 +411,10 @@ impl ClientService {
             self.name,
             self.clients.allow_setting_with_addresses([address])
         );
-        match path == Endpoint::SetupScript.path() {
-            true => ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied),
-            false => ProxyResponse::text(StatusCode::FORBIDDEN, format!("Forbidden\n\n{text}"), Outcome::Denied),
+        if path == Endpoint::SetupScript.path() {
+            ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied)
+        } else {
+            ProxyResponse::text(StatusCode::FORBIDDEN, format!("Forbidden\n\n{text}"), Outcome::Denied)
         }
     }
 

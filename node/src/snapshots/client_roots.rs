@@ -54,9 +54,10 @@ impl ClientConnection {
     /// Returns the identity for a request with these headers. The connection is ignored if the request came through
     /// another proxy, because a proxy shares its connections among clients.
     pub fn for_request(self, headers: &HeaderMap) -> Self {
-        match headers.contains_key(VIA) {
-            true => self.without_connection(),
-            false => self.for_user_agent(headers.get(USER_AGENT).map(|agent| agent.as_bytes())),
+        if headers.contains_key(VIA) {
+            self.without_connection()
+        } else {
+            self.for_user_agent(headers.get(USER_AGENT).map(|agent| agent.as_bytes()))
         }
     }
 
@@ -125,9 +126,10 @@ impl ClientMetadataVersions {
         now: Timestamp,
     ) -> Option<ClientGeneration> {
         let object = self.get(client, top_level)?;
-        Some(match self.is_same_run(client, top_level, class, now) {
-            true => ClientGeneration::Known(object),
-            false => ClientGeneration::Guessed(object),
+        Some(if self.is_same_run(client, top_level, class, now) {
+            ClientGeneration::Known(object)
+        } else {
+            ClientGeneration::Guessed(object)
         })
     }
 
@@ -193,9 +195,10 @@ impl MetadataRevalidationLimiter {
 
     /// Records whether upstream responded to a revalidation in time.
     pub(super) fn record_revalidation_result(&self, top_level: &Url, has_responded: bool, now: Timestamp) {
-        match has_responded {
-            true => drop(self.failed_at.remove(&top_level.key_hash())),
-            false => self.failed_at.insert(top_level.key_hash(), now),
+        if has_responded {
+            drop(self.failed_at.remove(&top_level.key_hash()))
+        } else {
+            self.failed_at.insert(top_level.key_hash(), now)
         }
     }
 

@@ -110,9 +110,10 @@ impl Store {
         }
         let shortfall = usage()?.bytes_to_evict_for(incoming);
         let scope = purpose.eviction_scope();
-        match shortfall == 0 || scope.is_some_and(|scope| self.evict_to_fit(incoming, scope, usage).is_ok()) {
-            true => Ok(()),
-            false => Err(Fault::new(Cause::TooLarge { limit: bytes.saturating_sub(shortfall) })),
+        if shortfall == 0 || scope.is_some_and(|scope| self.evict_to_fit(incoming, scope, usage).is_ok()) {
+            Ok(())
+        } else {
+            Err(Fault::new(Cause::TooLarge { limit: bytes.saturating_sub(shortfall) }))
         }
     }
 
@@ -145,11 +146,12 @@ impl Store {
             return Ok(());
         }
         let capacity = self.usage_and_limits()?;
-        match capacity.bytes_to_evict_for(more) == 0
+        if capacity.bytes_to_evict_for(more) == 0
             || file_may_displace_packages(&capacity, size, self.digest_addressed_bytes())
         {
-            true => Ok(()),
-            false => Err(Fault::new(Cause::TooLarge { limit: size - more })),
+            Ok(())
+        } else {
+            Err(Fault::new(Cause::TooLarge { limit: size - more }))
         }
     }
 
@@ -289,9 +291,10 @@ mod tests {
             if is_kept {
                 file.keep();
             }
-            match is_completed {
-                true => drop(file.finish_and_verify_hashes(4).and_then(|_| file.commit_to_cache()).unwrap()),
-                false => file.suspend().unwrap(),
+            if is_completed {
+                drop(file.finish_and_verify_hashes(4).and_then(|_| file.commit_to_cache()).unwrap())
+            } else {
+                file.suspend().unwrap()
             }
             drop(file);
             assert_eq!(store.lookup(key).await.unwrap().is_some(), is_kept && is_completed);

@@ -314,10 +314,7 @@ impl ReplacementFile {
 /// Opens a regular file for reading. Refuses to follow a symbolic link, which an attacker could have planted.
 pub(super) fn open_regular_file(path: &Path) -> io::Result<File> {
     let file = private_file_options().read(true).open(path).inspect(disable_access_time_updates)?;
-    match file.metadata()?.is_file() {
-        true => Ok(file),
-        false => Err(ErrorKind::InvalidInput.into()),
-    }
+    if file.metadata()?.is_file() { Ok(file) } else { Err(ErrorKind::InvalidInput.into()) }
 }
 
 /// Number of threads that delete files in parallel.

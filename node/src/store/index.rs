@@ -249,9 +249,10 @@ impl Index {
                     id_sum = id_sum.wrapping_sub(number(&parse_entry(&KeyHash(*key.value()), entry.value())?.object.0));
                 }
             }
-            match read_object_count_and_bytes(read)? == (count, bytes) && (!check_entries || id_sum == 0) {
-                true => Ok(()),
-                false => Err(redb::Error::Corrupted("the index's totals do not match its entries".into())),
+            if read_object_count_and_bytes(read)? == (count, bytes) && (!check_entries || id_sum == 0) {
+                Ok(())
+            } else {
+                Err(redb::Error::Corrupted("the index's totals do not match its entries".into()))
             }
         })
     }

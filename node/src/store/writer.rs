@@ -60,11 +60,10 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
         }
         if failing == written {
             failing = !written;
-            match failing {
-                true => tracing::error!(
-                    "the index cannot be written to the cache directory; retrying until the write succeeds"
-                ),
-                false => tracing::info!("the cache index is writable again"),
+            if failing {
+                tracing::error!("the index cannot be written to the cache directory; retrying until the write succeeds")
+            } else {
+                tracing::info!("the cache index is writable again")
             }
         }
         store.start_index_rebuild_if_lost();

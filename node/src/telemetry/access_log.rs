@@ -196,10 +196,7 @@ fn write_until_closed(shared: &SharedWriterState, mut output: OpenLogFile) {
         queue.writing = true;
         drop(queue);
 
-        let written = match reopen {
-            true => output.reopen().and_then(|()| output.write(&lines)),
-            false => output.write(&lines),
-        };
+        let written = if reopen { output.reopen().and_then(|()| output.write(&lines)) } else { output.write(&lines) };
         if let Err(error) = &written {
             let lost = lines.iter().filter(|b| **b == b'\n').count() as u64;
             shared.dropped.fetch_add(lost, Ordering::Relaxed);

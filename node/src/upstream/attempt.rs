@@ -351,12 +351,10 @@ impl UpstreamClient {
         let connecting = async {
             let connector = &self.0.connector;
             let deadline = || ConnectDeadline::after(timeouts.connect);
-            let Connection { mut stream, hop } = match request.parent.is_some() && url.is_https() {
-                true => {
-                    self.open_own_tunnel(requester, url.host(), url.port(), head.headers(), dial, timeouts.connect)
-                        .await?
-                }
-                false => connector.open_stream(url.host(), url.port(), None, dial, deadline()).await?,
+            let Connection { mut stream, hop } = if request.parent.is_some() && url.is_https() {
+                self.open_own_tunnel(requester, url.host(), url.port(), head.headers(), dial, timeouts.connect).await?
+            } else {
+                connector.open_stream(url.host(), url.port(), None, dial, deadline()).await?
             };
             if let NextHop::Direct(address) = hop {
                 dialled.lock().replace(address);

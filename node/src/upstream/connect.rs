@@ -241,9 +241,10 @@ impl Connector {
 
     fn check_address_allowed(&self, address: SocketAddr) -> Result<(), &'static str> {
         destination::check_address_allowed(address.ip(), address.port(), &self.config.allow, &self.listen_address)?;
-        match !address.ip().is_loopback() && self.is_own_listen_address(address) {
-            true => Err(destination::OWN_ADDRESS_BLOCKED_REASON),
-            false => Ok(()),
+        if !address.ip().is_loopback() && self.is_own_listen_address(address) {
+            Err(destination::OWN_ADDRESS_BLOCKED_REASON)
+        } else {
+            Ok(())
         }
     }
 

@@ -49,9 +49,10 @@ pub fn check_address_allowed(
     if !is_allowed_port(port) {
         return Err("ports below 1024 other than 80 and 443 are blocked");
     }
-    match effective_addresses.into_iter().any(is_blocked_address) {
-        true => Err("loopback, link-local, multicast and unspecified addresses are blocked"),
-        false => Ok(()),
+    if effective_addresses.into_iter().any(is_blocked_address) {
+        Err("loopback, link-local, multicast and unspecified addresses are blocked")
+    } else {
+        Ok(())
     }
 }
 

@@ -150,12 +150,7 @@ mod tests {
         let dialled = Mutex::new(Vec::new());
         let (_, winner) = race_connections(list.clone().into(), |address| {
             dialled.lock().push((address, start.elapsed()));
-            async move {
-                match address.is_ipv6() {
-                    true => std::future::pending().await,
-                    false => Ok(()),
-                }
-            }
+            async move { if address.is_ipv6() { std::future::pending().await } else { Ok(()) } }
         })
         .await
         .unwrap();

@@ -203,8 +203,5 @@ pub(super) fn fault_from_hyper_error(host: &Arc<str>, error: &hyper::Error) -> F
         error.is_parse() || matches!(kind, Some(io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput));
     let host = host.clone();
     let detail = detail.into();
-    Fault::new(match is_malformed {
-        true => Cause::Malformed { host, detail },
-        false => Cause::Truncated { host, detail },
-    })
+    Fault::new(if is_malformed { Cause::Malformed { host, detail } } else { Cause::Truncated { host, detail } })
 }

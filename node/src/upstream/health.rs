@@ -220,9 +220,10 @@ impl UpstreamClient {
         }
         for host in self.health_record_keys_for(url) {
             // A proxy's refusal ends an outage, but does not show that any server works.
-            match self.may_be_proxy_denial(url, response.status, &response.headers) {
-                true => records.remove(&host),
-                false => records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL),
+            if self.may_be_proxy_denial(url, response.status, &response.headers) {
+                records.remove(&host)
+            } else {
+                records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL)
             }
         }
         self.0.mirror_records.end_silence(&host_and_port(url));

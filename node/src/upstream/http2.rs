@@ -154,9 +154,8 @@ impl Http2Connection {
         let _waiting = WaitingStream::new(&self.gate);
         let response = self.sender.clone().send_request(request, true)?.0.await?;
         let has_body = !is_head && !matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-        let response = response.map(|stream| match has_body {
-            true => BodySource::Http2(Http2Body::new(stream, self.clone())),
-            false => BodySource::Ended,
+        let response = response.map(|stream| {
+            if has_body { BodySource::Http2(Http2Body::new(stream, self.clone())) } else { BodySource::Ended }
         });
         Ok(Exchange { response, hop: self.hop.clone(), tickets: Vec::new() })
     }

@@ -26,10 +26,7 @@ pub(super) const EXCEPTION_ADVICE: &str = "If the host is internal, add it to `[
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 pub(super) fn format_host_and_port(host: &str, port: u16) -> String {
-    match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
-    }
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Creates a fault that is attributed to the parent proxy.

@@ -188,12 +188,11 @@ impl Pipeline {
         if let Some(to_next_request) = to_next_request {
             let _ = to_next_request.send(reader);
         }
-        match is_error {
-            true => Err(PipelineFailure::ErrorStatus(Box::new(response.map(drop)))),
-            false => {
-                let response = response.map(|body| BodySource::Buffered(body.freeze()));
-                Ok(Exchange { response, hop, tickets: Vec::new() })
-            }
+        if is_error {
+            Err(PipelineFailure::ErrorStatus(Box::new(response.map(drop))))
+        } else {
+            let response = response.map(|body| BodySource::Buffered(body.freeze()));
+            Ok(Exchange { response, hop, tickets: Vec::new() })
         }
     }
 }

@@ -21,9 +21,10 @@ pub(crate) fn serve_web_ui_asset(name: &str, headers: &HeaderMap) -> Option<Resp
     let (_, content_type, content) = WEB_UI_ASSETS.into_iter().find(|(asset_name, ..)| *asset_name == name)?;
     let tag = format!("\"{}\"", blake3::hash(content.as_bytes()).to_hex().get(..16)?);
     let client_etags = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
-    let mut response = match client_etags.is_some_and(|tags| tags.split(',').any(|etag| etag.trim() == tag)) {
-        true => text_response(StatusCode::NOT_MODIFIED, content_type, Bytes::new()),
-        false => text_response(StatusCode::OK, content_type, Bytes::from_static(content.as_bytes())),
+    let mut response = if client_etags.is_some_and(|tags| tags.split(',').any(|etag| etag.trim() == tag)) {
+        text_response(StatusCode::NOT_MODIFIED, content_type, Bytes::new())
+    } else {
+        text_response(StatusCode::OK, content_type, Bytes::from_static(content.as_bytes()))
     };
     let headers = response.headers_mut();
     // An upgrade can change the assets, so browsers must revalidate them on every use.

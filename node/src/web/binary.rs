@@ -115,9 +115,12 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
         return Ok(text_response(StatusCode::NOT_FOUND, "text/plain", message));
     };
     let target = binary.machine.clone();
-    let read = move || match target == own_target() {
-        true => read_running_binary(),
-        false => OTHER_ARCHITECTURE_BINARIES.read_binary(&target)?.ok_or(io::ErrorKind::NotFound.into()),
+    let read = move || {
+        if target == own_target() {
+            read_running_binary()
+        } else {
+            OTHER_ARCHITECTURE_BINARIES.read_binary(&target)?.ok_or(io::ErrorKind::NotFound.into())
+        }
     };
     if is_compressed {
         let content = COMPRESSED_BINARIES.get(binary.sha256.clone(), read).await;

@@ -32,9 +32,10 @@ pub(crate) async fn compare_addresses(
         return text_response(StatusCode::BAD_REQUEST, "text/plain", text);
     };
     let own = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or_default();
-    match claimed.into_iter().all(|address| is_same_server(address, &own, ends)) {
-        true => text_response(StatusCode::OK, "text/plain", "same\n"),
-        false => text_response(StatusCode::CONFLICT, "text/plain", "different\n"),
+    if claimed.into_iter().all(|address| is_same_server(address, &own, ends)) {
+        text_response(StatusCode::OK, "text/plain", "same\n")
+    } else {
+        text_response(StatusCode::CONFLICT, "text/plain", "different\n")
     }
 }
 
@@ -43,9 +44,12 @@ fn is_same_server(claimed: IpAddr, own: &[IpAddr], ends: ConnectionEnds) -> bool
     let claimed = claimed.to_canonical();
     let client = ends.client.to_canonical();
     let is_node = |address| ends.node.is_some_and(|node| node.to_canonical() == address);
-    own.iter().map(IpAddr::to_canonical).any(|own| match claimed.is_loopback() {
-        true => own == claimed && (client.is_loopback() || is_node(client)),
-        false => own == claimed || own.is_loopback() && is_node(claimed),
+    own.iter().map(IpAddr::to_canonical).any(|own| {
+        if claimed.is_loopback() {
+            own == claimed && (client.is_loopback() || is_node(client))
+        } else {
+            own == claimed || own.is_loopback() && is_node(claimed)
+        }
     })
 }
 

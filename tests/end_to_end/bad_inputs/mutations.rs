@@ -72,12 +72,10 @@ fn request_split_at_any_byte_gets_the_same_response() {
             let (first, second) = requests[request_index].split_at(cut);
             let actual = response_summary(&send_in_pieces(&address, &[first, second]));
             let expected = response_summary(&whole[request_index]);
-            match actual == expected && !actual.is_empty() {
-                true => Ok(()),
-                false => Err(format!(
-                    "cut at {cut}: {}\n{actual:?}\nand not\n{expected:?}",
-                    printable(&requests[request_index])
-                )),
+            if actual == expected && !actual.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("cut at {cut}: {}\n{actual:?}\nand not\n{expected:?}", printable(&requests[request_index])))
             }
         });
         assert_node_behaved_safely(&mut node, &origin);
@@ -116,9 +114,10 @@ fn pipelined_requests_get_their_responses_in_order() {
                     && response.contains_text(&format!("TARGET={path}\n"))
             };
             let responses: Vec<_> = exchange.responses.iter().filter(|response| response.status >= 200).collect();
-            match responses.len() == count && responses.into_iter().zip(&paths).all(matches_request) {
-                true => verdict::check_no_garbage_or_leak(&exchange),
-                false => Err(format!("{}\n{:?}", printable(&pipeline), response_summary(&exchange))),
+            if responses.len() == count && responses.into_iter().zip(&paths).all(matches_request) {
+                verdict::check_no_garbage_or_leak(&exchange)
+            } else {
+                Err(format!("{}\n{:?}", printable(&pipeline), response_summary(&exchange)))
             }
         });
         assert_origin_requests_unambiguous(&origin);
@@ -159,9 +158,10 @@ fn send_damaged_requests(batch: usize) {
             let (first, second) = damaged.split_at(random.below(damaged.len() + 1));
             let steps = [Step::Send(first.to_vec()), Step::Send(second.to_vec()), Step::Finish];
             let exchange = player::run_exchange(&address, &steps, Timeouts::ORDINARY);
-            let ended = match exchange.closed {
-                true => verdict::check_no_garbage_or_leak(&exchange),
-                false => Err("the node holds on to a client that has gone".into()),
+            let ended = if exchange.closed {
+                verdict::check_no_garbage_or_leak(&exchange)
+            } else {
+                Err("the node holds on to a client that has gone".into())
             };
             ended
                 .and_then(|()| check_node_still_serves(&address, &origin, index))

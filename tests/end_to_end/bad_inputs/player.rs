@@ -118,10 +118,8 @@ pub(super) fn run_exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Con
     let waits_for_close = sent.contains("Connection: close") || steps.contains(&Step::Finish);
     let steps = steps.to_vec();
     let writer = std::thread::spawn(move || drop(script::run_script(&steps, &mut write_stream, &cancelled)));
-    let writer = match delays_reading {
-        true => writer.join().map(|()| None).expect("the writer did not panic"),
-        false => Some(writer),
-    };
+    let writer =
+        if delays_reading { writer.join().map(|()| None).expect("the writer did not panic") } else { Some(writer) };
     let head_only = first_line.starts_with("HEAD ");
     exchange.read(&stream, timeout.for_request_size(sent.len()), waits_for_close, head_only);
     let _ = script::reset_on_close(&stream);

@@ -36,10 +36,10 @@ impl Transcript<'_> {
             return Err(format!("none of {}", case.safe.join(", ")));
         }
         let stored = if self.stored { case.stored.as_slice() } else { &[] };
-        case.also.iter().chain(stored).try_for_each(|token| match self.extra_condition_holds(token) {
-            true => Ok(()),
-            false => Err(token.clone()),
-        })
+        case.also
+            .iter()
+            .chain(stored)
+            .try_for_each(|token| if self.extra_condition_holds(token) { Ok(()) } else { Err(token.clone()) })
     }
 
     /// Returns a short description for the table of failures.

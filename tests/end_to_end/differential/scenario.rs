@@ -200,9 +200,10 @@ fn random_etag(rng: &mut Rng, seed: u64, version: usize) -> String {
 /// complete body.
 fn random_status_and_ending(rng: &mut Rng) -> (u16, BodyEnd) {
     let status = if rng.one_in(8) { rng.pick(&[403, 404, 410, 429, 500, 503]) } else { 200 };
-    let end = match rng.one_in(6) {
-        true => rng.pick(&[BodyEnd::CutLength, BodyEnd::CutChunks, BodyEnd::CutConnection]),
-        false => rng.pick(&[BodyEnd::Length, BodyEnd::Length, BodyEnd::Chunks, BodyEnd::Connection]),
+    let end = if rng.one_in(6) {
+        rng.pick(&[BodyEnd::CutLength, BodyEnd::CutChunks, BodyEnd::CutConnection])
+    } else {
+        rng.pick(&[BodyEnd::Length, BodyEnd::Length, BodyEnd::Chunks, BodyEnd::Connection])
     };
     (status, end)
 }

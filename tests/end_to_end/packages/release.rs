@@ -215,11 +215,10 @@ fn packages_pass_lintian_and_rpmlint() {
         assert_eq!(std::fs::read(rpm).unwrap()[4], 3, "the lead of a package in format 4 has major version 3");
     }
     for package in packages.lines() {
-        let extract = match package.ends_with(".rpm") {
-            true => "bsdtar -xOf \"$0\" './usr/share/licenses/*/THIRD-PARTY-LICENSES.txt'",
-            false => {
-                "dpkg-deb --fsys-tarfile \"$0\" | tar -xO --wildcards './usr/share/doc/*/THIRD-PARTY-LICENSES.txt'"
-            }
+        let extract = if package.ends_with(".rpm") {
+            "bsdtar -xOf \"$0\" './usr/share/licenses/*/THIRD-PARTY-LICENSES.txt'"
+        } else {
+            "dpkg-deb --fsys-tarfile \"$0\" | tar -xO --wildcards './usr/share/doc/*/THIRD-PARTY-LICENSES.txt'"
         };
         assert_third_party_licences(&run_command(Command::new("sh").args(["-ec", extract, package])));
     }

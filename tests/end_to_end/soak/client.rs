@@ -139,9 +139,12 @@ impl Verdict {
             206 if style == RequestStyle::Range => (middle_third(file), Self::DamagedPart),
             _ => return Self::Failed,
         };
-        let matches = |content: &[u8]| match response.complete {
-            true => content[range.clone()] == response.body,
-            false => content[range.clone()].starts_with(&response.body),
+        let matches = |content: &[u8]| {
+            if response.complete {
+                content[range.clone()] == response.body
+            } else {
+                content[range.clone()].starts_with(&response.body)
+            }
         };
         let is_intact = matches(&file.page.body);
         if !is_intact && !file.damaged.as_ref().is_some_and(|damaged| matches(damaged)) {
@@ -207,9 +210,10 @@ impl SessionOutcome {
     /// Counts each failure as a violation, unless one of `faults` excuses it.
     pub(super) fn judge(mut self, faults: &[Fault]) -> Tally {
         for failure in self.failures {
-            match faults.iter().any(|fault| fault.excuses(&failure)) {
-                true => self.tally.excused += 1,
-                false => self.tally.violations.push(format!("during {faults:?}: {}", failure.description)),
+            if faults.iter().any(|fault| fault.excuses(&failure)) {
+                self.tally.excused += 1;
+            } else {
+                self.tally.violations.push(format!("during {faults:?}: {}", failure.description))
             }
         }
         self.tally

@@ -172,9 +172,10 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
             &format!("http://{local_host}/"),
         );
     }
-    match is_listing && upstream.status == StatusCode::OK {
-        true => listing_without_xet_hashes(proxy, upstream).await,
-        false => Ok(stream_origin_response(upstream)),
+    if is_listing && upstream.status == StatusCode::OK {
+        listing_without_xet_hashes(proxy, upstream).await
+    } else {
+        Ok(stream_origin_response(upstream))
     }
 }
 

@@ -157,9 +157,10 @@ const DELTA_PARTS_MAX: usize = 10_000;
 /// The list of parts is the sixth of those members, and ends with the end offsets of its elements. An element starts at
 /// a multiple of 8 with a version of 4 bytes, which is followed by the digest.
 fn parse_delta_part_digests(superblock: &[u8]) -> Option<Vec<Digest>> {
-    let superblock = match superblock.starts_with(SIGNED_SUPERBLOCK_MAGIC) {
-        true => superblock.get(SIGNED_SUPERBLOCK_MAGIC.len()..read_gvariant_offset_from_end(superblock, 0)?)?,
-        false => superblock,
+    let superblock = if superblock.starts_with(SIGNED_SUPERBLOCK_MAGIC) {
+        superblock.get(SIGNED_SUPERBLOCK_MAGIC.len()..read_gvariant_offset_from_end(superblock, 0)?)?
+    } else {
+        superblock
     };
     let parts = superblock.get(
         read_gvariant_offset_from_end(superblock, 4)?.checked_next_multiple_of(8)?

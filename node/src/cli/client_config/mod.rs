@@ -66,9 +66,10 @@ impl ClientConfigArgs {
     /// Rejects flags that have no effect without `--apply` or `--undo`.
     fn check_flag_combination(&self) -> Result<(), UsageError> {
         let has_apply_only_flags = self.dry_run || !self.base.is_empty() || self.root != Path::new("/");
-        match self.has_apply_or_undo() || !has_apply_only_flags {
-            true => Ok(()),
-            false => Err(UsageError("--dry-run, --root and --base require --apply or --undo".into())),
+        if self.has_apply_or_undo() || !has_apply_only_flags {
+            Ok(())
+        } else {
+            Err(UsageError("--dry-run, --root and --base require --apply or --undo".into()))
         }
     }
 }
@@ -86,9 +87,10 @@ pub(super) fn dispatch(
         write_stdout(&setup::manual_setup_instructions(package_manager, &node))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let site_nodes = match options.apply && options.node.is_empty() {
-        true => running_node_addresses(&load()?.config.socket)?,
-        false => Vec::new(),
+    let site_nodes = if options.apply && options.node.is_empty() {
+        running_node_addresses(&load()?.config.socket)?
+    } else {
+        Vec::new()
     };
     let status = setup_script_command(package_manager, options, &site_nodes)?
         .status()

@@ -141,9 +141,10 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         ),
         network::check_multicast(config),
         network::check_firewall(config),
-        match config.is_workstation() {
-            true => ok_finding("UDP to nodes", "not checked, because a workstation's peers may all be off"),
-            false => check_udp_to_nodes(&known_node_addresses(config)),
+        if config.is_workstation() {
+            ok_finding("UDP to nodes", "not checked, because a workstation's peers may all be off")
+        } else {
+            check_udp_to_nodes(&known_node_addresses(config))
         },
     ]);
     findings.extend(check_central_proxy(config));

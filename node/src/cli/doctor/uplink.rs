@@ -75,13 +75,10 @@ fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck, has_uplink: boo
         Some(Err(reason)) => warning_finding(
             "downloads",
             format!("this node cannot reach the site's repositories: {reason}"),
-            match has_uplink {
-                true => {
-                    "Check this machine's uplink and firewall. If it needs a proxy, run `sudo imirror install --proxy URL`."
-                }
-                false => {
-                    "Check that the site has a running server with an uplink. Until then, this node serves only cached files."
-                }
+            if has_uplink {
+                "Check this machine's uplink and firewall. If it needs a proxy, run `sudo imirror install --proxy URL`."
+            } else {
+                "Check that the site has a running server with an uplink. Until then, this node serves only cached files."
             },
         ),
     };

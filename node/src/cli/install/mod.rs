@@ -272,9 +272,10 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
                 .install_other_architecture_binaries(options.other_binaries.as_deref())
                 .with_context(|| format!("cannot update {OTHER_ARCHITECTURES_DIR}"))?;
         }
-        match needs_restart {
-            true => set_up_and_start_service(load, token.as_ref().or(moved_token.as_ref()), options.node)?,
-            false => run_system_tool("systemctl", &["enable", SERVICE_UNIT_NAME])?,
+        if needs_restart {
+            set_up_and_start_service(load, token.as_ref().or(moved_token.as_ref()), options.node)?
+        } else {
+            run_system_tool("systemctl", &["enable", SERVICE_UNIT_NAME])?
         }
         anyhow::Ok(needs_restart)
     };

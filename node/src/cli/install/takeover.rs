@@ -202,12 +202,13 @@ impl Takeover {
         copied.chain(emptied).chain(backup).for_each(|path| drop(remove_file_or_tree(&path)));
         let name = &self.user.name;
         let settings = self.user.home.join(".config/imirror");
-        let settings = match settings.exists() {
-            true => format!(
+        let settings = if settings.exists() {
+            format!(
                 "The configuration in {} no longer applies. To keep those settings, move the files to /etc/imirror.\n",
                 settings.display()
-            ),
-            false => String::new(),
+            )
+        } else {
+            String::new()
         };
         format!("The service took over the cache and site of {name}'s node.\n{settings}")
     }

@@ -121,9 +121,10 @@ impl MetadataFormat for RpmRules {
         let reference_release = 42;
         let reference_time = 1_744_675_200;
         let newest = reference_release + now.unix_seconds().saturating_sub(reference_time) / HALF_A_YEAR;
-        match dir.ends_with("releases/") || dir.ends_with("updates/") {
-            true => (0..RELEASES_IN_USE).map(|age| (newest - age).to_string()).collect(),
-            false => Vec::new(),
+        if dir.ends_with("releases/") || dir.ends_with("updates/") {
+            (0..RELEASES_IN_USE).map(|age| (newest - age).to_string()).collect()
+        } else {
+            Vec::new()
         }
     }
 

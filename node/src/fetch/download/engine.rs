@@ -242,9 +242,10 @@ async fn supervise(
     };
     if let Err(fault) = &outcome {
         let url = &download.object_metadata().url;
-        match download.destination.is_cache() {
-            true => tracing::warn!(%url, %fault, "a download ended early"),
-            false => tracing::debug!(%url, %fault, "an uncached response ended early"),
+        if download.destination.is_cache() {
+            tracing::warn!(%url, %fault, "a download ended early")
+        } else {
+            tracing::debug!(%url, %fault, "an uncached response ended early")
         }
     }
     download.finish(outcome).await;
@@ -255,10 +256,11 @@ async fn run_in_background(download: &Arc<Download>, running: BoxFuture<'static,
     if download.end_without_tail(0, WITHHELD_TAIL_BYTES) > 0 {
         tokio::time::sleep(PAUSE_AFTER_FIRST_CHUNK).await;
     }
-    let outcome = match download.has_all_bytes() {
+    let outcome = if download.has_all_bytes() {
         // Only the disk write remains, so use the bounded pool of commit threads.
-        true => download.engine.commit_pool.run("commit a download", running).await,
-        false => tasks::run_on_own_thread("download", running).await.ok(),
+        download.engine.commit_pool.run("commit a download", running).await
+    } else {
+        tasks::run_on_own_thread("download", running).await.ok()
     };
     outcome.unwrap_or_else(|| Err(Fault::internal("the download was interrupted because its thread stopped")))
 }

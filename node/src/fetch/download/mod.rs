@@ -488,9 +488,12 @@ impl Download {
     /// Waits until more bytes have arrived or the download has ended, and returns whether it is still incomplete.
     pub(crate) async fn advances_without_ending(&self) -> bool {
         let before = self.partial.received_byte_count();
-        self.wait_until(|| match self.has_all_bytes() || self.ending.get().is_some() {
-            true => Some(false),
-            false => (self.partial.received_byte_count() > before).then_some(true),
+        self.wait_until(|| {
+            if self.has_all_bytes() || self.ending.get().is_some() {
+                Some(false)
+            } else {
+                (self.partial.received_byte_count() > before).then_some(true)
+            }
         })
         .await
     }

@@ -64,9 +64,10 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
             Ok(AttemptEnd::Retracted(transfer, fault)) => {
                 hasher.finish().await?;
                 // If a client already has some of the bytes, only the digest can show whether they are really wrong.
-                match download.start_over(&fault) {
-                    true => _ = receiver.start_over(Restart::Retracted),
-                    false => receiver.record_failure(transfer, fault),
+                if download.start_over(&fault) {
+                    _ = receiver.start_over(Restart::Retracted);
+                } else {
+                    receiver.record_failure(transfer, fault)
                 }
             }
             Err(fault) => {

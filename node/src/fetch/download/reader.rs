@@ -257,9 +257,10 @@ impl DownloadReader {
             }
             true => {
                 let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
-                return match rest.is_empty() {
-                    true => Ok(None),
-                    false => read_received_range(download, rest, needs_memory).await.map(Some),
+                return if rest.is_empty() {
+                    Ok(None)
+                } else {
+                    read_received_range(download, rest, needs_memory).await.map(Some)
                 };
             }
         };

@@ -196,9 +196,10 @@ impl<'s> DependencyClosure<'s> {
             .filter(|listed| listed.counted_name().as_deref() == Some(counted_name));
         let mut queue = VecDeque::new();
         for listed in sources.newest_in_each_repository(named) {
-            match sources.format.is_arch_independent(listed.package.arch) {
-                true => queue.extend(sources.native_arches.iter().map(|arch| (listed, *arch, None))),
-                false => queue.push_back((listed, listed.package.arch, None)),
+            if sources.format.is_arch_independent(listed.package.arch) {
+                queue.extend(sources.native_arches.iter().map(|arch| (listed, *arch, None)))
+            } else {
+                queue.push_back((listed, listed.package.arch, None))
             }
         }
         let mut added = Vec::new();
@@ -299,9 +300,10 @@ impl<'s> DependencyClosure<'s> {
                 }
             }
         }
-        match providers.iter().any(|listed| !listed.source.view.is_opt_in) {
-            true => providers.retain(|listed| !listed.source.view.is_opt_in),
-            false => providers.retain(|listed| Some(listed.source.repository) == needed.opt_in_repository),
+        if providers.iter().any(|listed| !listed.source.view.is_opt_in) {
+            providers.retain(|listed| !listed.source.view.is_opt_in)
+        } else {
+            providers.retain(|listed| Some(listed.source.repository) == needed.opt_in_repository)
         }
         sources.newest_in_each_repository(providers)
     }

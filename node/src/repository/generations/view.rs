@@ -217,9 +217,10 @@ impl TopLevelMetadata {
                     continue;
                 }
                 // Patches yield the uncompressed index, which mirrors list but usually do not have.
-                let file = match index_identity(next) == next {
-                    true => formats.into_iter().min_by_key(|format| format.checksum.size),
-                    false => self.file_in(&current.listing, next),
+                let file = if index_identity(next) == next {
+                    formats.into_iter().min_by_key(|format| format.checksum.size)
+                } else {
+                    self.file_in(&current.listing, next)
                 };
                 missing.extend(file.map(|file| (file.url.clone(), file)));
             }

@@ -191,10 +191,7 @@ proptest::proptest! {
 }
 
 fn resolve_url_reference(base: &Url, reference: &str) -> Option<Url> {
-    match reference.starts_with('/') {
-        true => base.with_path_and_query(reference).ok(),
-        false => Url::parse(reference).ok(),
-    }
+    if reference.starts_with('/') { base.with_path_and_query(reference).ok() } else { Url::parse(reference).ok() }
 }
 
 #[test]

@@ -54,9 +54,10 @@ impl LocalSearch<'_> {
         let requests = self.logged_requests(url.host(), |request| {
             comparable_url(&request.url) == logged && (is_visible || was_served_from_cache(request))
         });
-        match is_visible || !requests.is_empty() {
-            true => self.history_with_events(url, requests),
-            false => FileRequestHistory { url: url.to_string(), ..FileRequestHistory::default() },
+        if is_visible || !requests.is_empty() {
+            self.history_with_events(url, requests)
+        } else {
+            FileRequestHistory { url: url.to_string(), ..FileRequestHistory::default() }
         }
     }
 

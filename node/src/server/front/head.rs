@@ -104,11 +104,13 @@ impl<'a> RawMessageHeaders<'a> {
             let declared = match name {
                 // Parsers disagree about folded lines and about whitespace before the colon.
                 name if name.iter().any(u8::is_ascii_whitespace) => BodyFraming::Ambiguous,
-                name if name.eq_ignore_ascii_case(b"transfer-encoding") => match value.eq_ignore_ascii_case(b"chunked")
-                {
-                    true => BodyFraming::Chunked,
-                    false => BodyFraming::Ambiguous,
-                },
+                name if name.eq_ignore_ascii_case(b"transfer-encoding") => {
+                    if value.eq_ignore_ascii_case(b"chunked") {
+                        BodyFraming::Chunked
+                    } else {
+                        BodyFraming::Ambiguous
+                    }
+                }
                 name if name.eq_ignore_ascii_case(b"content-length") => parse_content_length(value),
                 _ => continue,
             };

@@ -270,9 +270,10 @@ impl<'a> FrontEndConnection<'a> {
     async fn check_access_with_central_proxy(&mut self, request: &RawMessageHeaders<'_>) -> ProxyAccessDecision {
         let Some(access_decisions) = &self.front.access_decisions else { return ProxyAccessDecision::Permitted };
         let keys = AccessDecisionCacheKeys::from_request(request, self.peer.ip());
-        let cached = match self.has_connection_login {
-            true => (self.permitted_server == Some(keys.server)).then_some(ProxyAccessDecision::Permitted),
-            false => access_decisions.get(&keys),
+        let cached = if self.has_connection_login {
+            (self.permitted_server == Some(keys.server)).then_some(ProxyAccessDecision::Permitted)
+        } else {
+            access_decisions.get(&keys)
         };
         if let Some(decision) = cached {
             return decision;
@@ -285,9 +286,10 @@ impl<'a> FrontEndConnection<'a> {
             Ok(decision) => decision,
             Err(fault) => return ProxyAccessDecision::Refused(self.record_fault_and_build_response(&fault).into()),
         };
-        match self.has_connection_login {
-            true => self.permitted_server = (decision == ProxyAccessDecision::Permitted).then_some(keys.server),
-            false => access_decisions.insert(&keys, decision.clone()),
+        if self.has_connection_login {
+            self.permitted_server = (decision == ProxyAccessDecision::Permitted).then_some(keys.server);
+        } else {
+            access_decisions.insert(&keys, decision.clone())
         }
         decision
     }

@@ -166,9 +166,12 @@ pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, site: &S
         requester.address,
     );
     let client_runs_this_node = requester.local.is_some_and(|local| local.ip().to_canonical() == requester.address);
-    let runs_on_client = |node: &String| match *node == own_address {
-        true => client_runs_this_node,
-        false => node.parse().is_ok_and(|node: SocketAddr| node.ip() == requester.address),
+    let runs_on_client = |node: &String| {
+        if *node == own_address {
+            client_runs_this_node
+        } else {
+            node.parse().is_ok_and(|node: SocketAddr| node.ip() == requester.address)
+        }
     };
     if let Some(index) = nodes.iter().position(runs_on_client) {
         nodes.rotate_left(index);
@@ -185,10 +188,8 @@ pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, site: &S
 /// clients are omitted.
 fn client_addresses(site: &Site, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
     let own = site.own_node_id();
-    let list_entry = |(node, address): (_, Option<SocketAddr>)| match node == own {
-        true => Some(None),
-        false => address.map(Some),
-    };
+    let list_entry =
+        |(node, address): (_, Option<SocketAddr>)| if node == own { Some(None) } else { address.map(Some) };
     nodes.into_iter().filter_map(list_entry).collect()
 }
 

@@ -57,9 +57,10 @@ impl PendingChanges {
         if let Some(pending) = self.objects.get_mut(object)
             && std::mem::replace(&mut pending.is_on_disk, is_on_disk) != is_on_disk
         {
-            match is_on_disk {
-                true => self.new_bytes -= pending.size,
-                false => self.new_bytes += pending.size,
+            if is_on_disk {
+                self.new_bytes -= pending.size;
+            } else {
+                self.new_bytes += pending.size;
             }
         }
     }

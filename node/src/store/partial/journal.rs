@@ -142,9 +142,10 @@ impl PartialObject {
         // Reject all further writes through this handle. Only a later download that resumes the partial file may write
         // to it.
         *self.writable.lock() = Err(Fault::internal("received data after the end of the download"));
-        let resumable_bytes = match self.is_journal_frozen.load(Ordering::Relaxed) {
-            true => self.journalled.load(Ordering::Relaxed),
-            false => self.received_byte_count(),
+        let resumable_bytes = if self.is_journal_frozen.load(Ordering::Relaxed) {
+            self.journalled.load(Ordering::Relaxed)
+        } else {
+            self.received_byte_count()
         };
         if resumable_bytes == 0 || self.is_temporary() || self.ended.load(Ordering::Relaxed) {
             self.discard();

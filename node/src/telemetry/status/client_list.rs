@@ -161,9 +161,10 @@ impl ClientQuery {
         // A complete name or address selects only that client, although 192.0.2.1 is also a part of 192.0.2.10.
         let has_match = clients.iter().any(|(_, client)| client.matches(&search));
         clients.retain(|(_, client)| {
-            let is_named = match has_match {
-                true => client.matches(&search),
-                false => client.name.contains(&search) || contains(client.host_name.as_deref(), &search),
+            let is_named = if has_match {
+                client.matches(&search)
+            } else {
+                client.name.contains(&search) || contains(client.host_name.as_deref(), &search)
             };
             is_named
                 && contains(client.system.as_deref(), &system)

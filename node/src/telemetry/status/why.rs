@@ -112,9 +112,10 @@ impl FileStateAndHistory {
         let mut lines = Vec::new();
         lines.push(match &self.now.stored {
             Some(stored) => {
-                let revalidated = match stored.confirmed_at == stored.stored_at {
-                    true => String::new(),
-                    false => format!(", revalidated {}", ago(stored.confirmed_at)),
+                let revalidated = if stored.confirmed_at == stored.stored_at {
+                    String::new()
+                } else {
+                    format!(", revalidated {}", ago(stored.confirmed_at))
                 };
                 ("this node", format!("{}, cached {}{revalidated}", format_size(stored.bytes), ago(stored.stored_at)))
             }

@@ -101,15 +101,14 @@ impl Lane {
         // In a pipeline, a signature is recognised only by its format, and a large file only by its length.
         let is_confusable =
             |old: &RequestProfile| new.is_signature && old.is_signature || new.is_large() && new.size == old.size;
-        let is_short_wait = match is_early {
+        let is_short_wait = if is_early {
             // A request cannot be recalled for another client that needs the file sooner. It is therefore sent only a
             // second or two before its turn, which is enough to keep the connection busy.
-            true => self.bytes_to_come() <= SMALL_FILE_BYTES_MAX + self.recent_bytes.iter().sum::<u64>(),
-            false => {
-                !new.is_large()
-                    && self.profiles().chain([new]).filter_map(|it| it.size).fold(0, u64::saturating_add)
-                        <= SHARING_BYTES_MAX
-            }
+            self.bytes_to_come() <= SMALL_FILE_BYTES_MAX + self.recent_bytes.iter().sum::<u64>()
+        } else {
+            !new.is_large()
+                && self.profiles().chain([new]).filter_map(|it| it.size).fold(0, u64::saturating_add)
+                    <= SHARING_BYTES_MAX
         };
         is_short_wait
             && self.requests.len() < LANE_REQUESTS_MAX

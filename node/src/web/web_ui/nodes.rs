@@ -77,9 +77,10 @@ impl<'a> DisplayedNode<'a> {
     /// Renders `text`, as a link to the node's web UI if the node is another running server.
     fn link_to_web_ui(&self, snapshot: &SiteSnapshot<'_>, text: &str) -> Markup {
         let is_peer = self.member.is_some_and(|member| member.id != snapshot.status.node.id);
-        match is_peer && !self.details.is_workstation && !self.address.is_empty() {
-            true => html!("<a href=\"http://{}/-/\">{}</a>", self.address, text),
-            false => html!("{}", text),
+        if is_peer && !self.details.is_workstation && !self.address.is_empty() {
+            html!("<a href=\"http://{}/-/\">{}</a>", self.address, text)
+        } else {
+            html!("{}", text)
         }
     }
 

@@ -26,11 +26,10 @@ pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
     };
     let problems = snapshot.status.problems(snapshot.health, snapshot.now);
     let (alarms, notes): (Vec<_>, Vec<_>) = problems.into_iter().partition(|problem| problem.kind.is_alarm());
-    let (class, icon, verdict) = match alarms.is_empty() {
-        true => {
-            ("healthy", html!("<circle cx=12 cy=12 r=10></circle><path d=\"M7.5 12.5l3 3 6-7\"></path>"), "Healthy")
-        }
-        false => ("attention", html!("<path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path>"), "Needs attention"),
+    let (class, icon, verdict) = if alarms.is_empty() {
+        ("healthy", html!("<circle cx=12 cy=12 r=10></circle><path d=\"M7.5 12.5l3 3 6-7\"></path>"), "Healthy")
+    } else {
+        ("attention", html!("<path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path>"), "Needs attention")
     };
     html!(
         "<div class=\"verdict {class}\"><p><strong><svg viewBox=\"0 0 24 24\" aria-hidden=true>{icon}</svg>{verdict}\
@@ -111,13 +110,14 @@ pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
         None => "no requests for cacheable content".into(),
         ratio => format!("{} of cacheable requests were hits", format_percent(ratio)),
     };
-    let cached_files = match snapshot.status.has_peers() {
-        true => format!("{}, counting the copy on each node", format_count_with_noun(objects, "file")),
-        false => format!(
+    let cached_files = if snapshot.status.has_peers() {
+        format!("{}, counting the copy on each node", format_count_with_noun(objects, "file"))
+    } else {
+        format!(
             "{}, limit {}",
             format_count_with_noun(objects, "file"),
             format_bytes(snapshot.status.cache.limit_bytes)
-        ),
+        )
     };
     let sent = format!("of {} sent to clients", format_bytes(today.bytes_to_clients));
     let tiles = [

@@ -19,9 +19,10 @@ const SHOWN_NOT_FOUND_PACKAGES_MAX: usize = 10;
 pub(super) fn repository_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row = |repo: &&RepositoryStatus| {
         // A repository without a `[repos.NAME]` section is named by its URL, and the node has no `/NAME/` path for it.
-        let name = match repo.name.contains('/') {
-            true => html!("{}", repo.name),
-            false => html!("{0}<small>http://{1}/{0}/</small>", repo.name, snapshot.status.node.address),
+        let name = if repo.name.contains('/') {
+            html!("{}", repo.name)
+        } else {
+            html!("{0}<small>http://{1}/{0}/</small>", repo.name, snapshot.status.node.address)
         };
         let upstream = match (&repo.metalink, repo.upstreams.as_slice()) {
             (Some(metalink), all) => {

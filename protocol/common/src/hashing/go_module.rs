@@ -226,9 +226,10 @@ impl GoModuleHasher {
         FileDecoder { file, compressed_bytes, crc, sha256, .. }: FileDecoder,
     ) -> Option<ZipParserState> {
         let totals = [crc.sum().into(), compressed_bytes, crc.amount().into()];
-        let next = match file.has_descriptor {
-            true => ZipParserState::Descriptor,
-            false => (file.totals == totals).then_some(ZipParserState::Record)?,
+        let next = if file.has_descriptor {
+            ZipParserState::Descriptor
+        } else {
+            (file.totals == totals).then_some(ZipParserState::Record)?
         };
         self.files.push(ArchivedFile { totals, sha256: sha256.finish().as_ref().try_into().ok()?, ..file });
         Some(next)

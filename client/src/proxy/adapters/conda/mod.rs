@@ -114,9 +114,8 @@ impl CondaIndexes {
     fn cell_for(&self, directory: &Url, is_fresh: impl Fn(Instant) -> bool) -> Arc<OnceCell<LoadedIndex>> {
         let mut indexes = self.0.lock();
         indexes.retain(|(url, cell)| {
-            cell.get().is_none_or(|index| match url == directory {
-                true => is_fresh(index.loaded_at),
-                false => index.loaded_at.elapsed() < CHANNEL_INDEX_TTL,
+            cell.get().is_none_or(|index| {
+                if url == directory { is_fresh(index.loaded_at) } else { index.loaded_at.elapsed() < CHANNEL_INDEX_TTL }
             })
         });
         if let Some((_, cell)) = indexes.iter().find(|(url, _)| url == directory) {

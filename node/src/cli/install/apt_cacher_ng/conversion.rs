@@ -110,9 +110,10 @@ impl Converter<'_> {
         if let Value::Table(section) = config.entry(section).or_insert(Table::new().into()) {
             section.insert(key.into(), value.into());
         }
-        match config::is_valid_toml(&config.to_string()) {
-            true => self.config = config,
-            false => self.report_loss(option, &format!("It is not valid as `{section}.{key}`.")),
+        if config::is_valid_toml(&config.to_string()) {
+            self.config = config;
+        } else {
+            self.report_loss(option, &format!("It is not valid as `{section}.{key}`."))
         }
     }
 

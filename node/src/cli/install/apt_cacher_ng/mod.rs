@@ -36,9 +36,10 @@ const ROOT_PAGE_STATUS: &[u8] = b"HTTP/1.1 406 Usage Information";
 
 /// Returns whether apt-cacher-ng responds on this machine at the address on which the node would listen.
 pub(in crate::cli) fn is_listening(listen: SocketAddr) -> bool {
-    let addresses = match listen.ip().is_unspecified() {
-        true => [Some(Ipv4Addr::LOCALHOST.into()), net::primary_own_address()],
-        false => [Some(listen.ip()), None],
+    let addresses = if listen.ip().is_unspecified() {
+        [Some(Ipv4Addr::LOCALHOST.into()), net::primary_own_address()]
+    } else {
+        [Some(listen.ip()), None]
     };
     let probe = |ip| -> io::Result<bool> {
         let mut stream = TcpStream::connect_timeout(&SocketAddr::new(ip, listen.port()), PROBE_TIMEOUT)?;

@@ -96,22 +96,24 @@ fn render_node(snapshot: &SiteSnapshot<'_>, node: &DisplayedNode<'_>, busiest: u
             format_bytes(bytes),
         )
     };
-    let details = match node.state.0 == "alive" && snapshot.status.has_peers() {
-        true => html!(
+    let details = if node.state.0 == "alive" && snapshot.status.has_peers() {
+        html!(
             "<text x=170 y=37>{} from nodes</text><text x=170 y=50>{} to nodes</text>",
             format_bytes(node.today.bytes_from_peers),
             format_bytes(node.today.bytes_to_peers)
-        ),
-        false => html!("<text x=170 y=42>{}</text>", node.state.1),
+        )
+    } else {
+        html!("<text x=170 y=42>{}</text>", node.state.1)
     };
     let upstream_class = if node.downloads.iter().all(|it| it.is_from_peer()) { "upstream" } else { "upstream active" };
-    let from_upstream = match node.has_no_uplink {
-        true => html!(
+    let from_upstream = if node.has_no_uplink {
+        html!(
             "<g><title>From upstream, through another node</title><text x=51 y=30>no uplink</text>\
              <text x=51 y=43>{}</text></g>",
             format_bytes(node.today.bytes_from_upstream)
-        ),
-        false => band(upstream_class, 5, node.today.bytes_from_upstream, "From upstream"),
+        )
+    } else {
+        band(upstream_class, 5, node.today.bytes_from_upstream, "From upstream")
     };
     html!(
         "<title>{}</title>{}{}<rect x=96 y=5 width=148 height=51 rx=6></rect><circle class={} cx=107 cy=18 r=4></circle>\
