@@ -176,10 +176,7 @@ impl UpstreamClient {
     ) -> TurnResult {
         // Only an HTTP/1.1 connection gives up its tunnel when other requests wait for the parent proxy.
         let offers_http2 = can_multiplex && ticket.queue().allows_http2() && !self.0.parent_queue.is_restricted();
-        let is_suitable = |idle: &Http2Connection| !(request.route.is_for_package && idle.may_be_slowed_by_refresh());
-        let mut idle_connections = std::iter::from_fn(|| ticket.queue().take_idle_http2());
-        let idle = if offers_http2 { idle_connections.find(is_suitable) } else { None };
-        let started = match idle {
+        let started = match offers_http2.then(|| ticket.queue().take_idle_http2()).flatten() {
             Some(idle) => Ok(idle),
             None => match self.send_idempotent(request, Some(ticket), offers_http2).await {
                 Ok(AttemptResult::Http2Selected(new)) => Http2Connection::start(new, self.0.unread_bytes.clone()).await,
@@ -279,9 +276,6 @@ const SILENT_STREAM_TIME: Duration = Duration::from_secs(25);
 
 async fn send_on_stream(request: &OutgoingRequest<'_>, ticket: &Ticket, connection: &Http2Connection) -> TurnResult {
     let Ok(uri) = request.url.as_str().parse() else { return NeedsOwnConnection(None) };
-    if request.route.is_for_package {
-        connection.record_package();
-    }
     let mut sending = std::pin::pin!(timeout(request.timeouts.head, connection.send(request.head.clone(), uri)));
     let result = match timeout(SILENT_STREAM_TIME, &mut sending).await {
         Ok(result) => result,

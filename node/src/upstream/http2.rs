@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -54,7 +54,6 @@ const BUSY_CONNECTION_SILENCE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Http2Connection {
     sender: SendRequest<Bytes>,
     hop: NextHop,
-    stream: Weak<Mutex<UpstreamStream>>,
     gate: Arc<Mutex<ReadGate>>,
     driver: Arc<Mutex<Driver>>,
     received: ReceivedBytesCounter,
@@ -89,14 +88,13 @@ impl Http2Connection {
     ) -> Result<Self, h2::Error> {
         let gate = Arc::new(Mutex::new(ReadGate { node_unread_bytes, ..ReadGate::default() }));
         let received = stream.received_bytes_counter();
-        let stream = Arc::new(Mutex::new(stream));
         let (sender, connection) = h2::client::Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_max_send_streams(LANE_REQUESTS_MAX)
             .max_header_list_size(u32::try_from(RESPONSE_HEADER_BYTES_MAX).unwrap_or(u32::MAX))
             .enable_push(false)
-            .handshake(GatedStream { stream: stream.clone(), gate: gate.clone() })
+            .handshake(GatedStream { stream, gate: gate.clone() })
             .await?;
         let driver = Arc::new(Mutex::new(Driver { connection: Some(connection), waker: Waker::noop().clone() }));
         let shared = driver.clone();
@@ -106,18 +104,7 @@ impl Http2Connection {
             driver.poll()
         });
         tasks::spawn("drive an HTTP/2 connection", drive);
-        Ok(Self { sender, hop, stream: Arc::downgrade(&stream), gate, driver, received })
-    }
-
-    /// See [`UpstreamStream::may_be_slowed_by_refresh`].
-    pub(super) fn may_be_slowed_by_refresh(&self) -> bool {
-        self.stream.upgrade().is_some_and(|stream| stream.lock().may_be_slowed_by_refresh())
-    }
-
-    pub(super) fn record_package(&self) {
-        if let Some(stream) = self.stream.upgrade() {
-            stream.lock().has_carried_package = true;
-        }
+        Ok(Self { sender, hop, gate, driver, received })
     }
 
     /// Reads the frames that have already arrived, unless another task is doing so. A fast download then stays in one
@@ -284,12 +271,12 @@ impl Drop for WaitingStream {
 }
 
 struct GatedStream {
-    stream: Arc<Mutex<UpstreamStream>>,
+    stream: UpstreamStream,
     gate: Arc<Mutex<ReadGate>>,
 }
 
 impl AsyncRead for GatedStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut gate = self.gate.lock();
         gate.count_unread_bytes();
         if gate.is_closed() {
@@ -298,7 +285,7 @@ impl AsyncRead for GatedStream {
         }
         drop(gate);
         let before = buf.filled().len();
-        ready!(Pin::new(&mut *self.stream.lock()).poll_read(cx, buf))?;
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         let mut gate = self.gate.lock();
         if gate.waiting_streams == 0 {
             gate.unrequested_bytes += buf.filled().len() - before;
@@ -308,15 +295,15 @@ impl AsyncRead for GatedStream {
 }
 
 impl AsyncWrite for GatedStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream.lock()).poll_write(cx, buf)
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.stream.lock()).poll_flush(cx)
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.stream.lock()).poll_shutdown(cx)
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

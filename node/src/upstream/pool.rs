@@ -33,6 +33,7 @@ struct IdleConnection {
     route: Arc<str>,
     connection: Connection,
     since: Timestamp,
+    was_for_package: bool,
 }
 
 /// The part of the pool that a request can use: the connections with the same scheme, host and port, or those to the
@@ -41,7 +42,7 @@ struct IdleConnection {
 pub(super) struct PoolRoute {
     pool: Arc<ConnectionPool>,
     route: Arc<str>,
-    pub(super) is_for_package: bool,
+    is_for_package: bool,
 }
 
 impl ConnectionPool {
@@ -74,8 +75,10 @@ impl PoolRoute {
             Some(candidates.max_by_key(|(_, idle)| idle.connection.stream.received_bytes_counter().total())?.0)
         };
         while let Some(index) = warmest(&connections) {
-            let mut connection = connections.remove(index).connection;
-            let is_slowed = self.is_for_package && connection.stream.may_be_slowed_by_refresh();
+            let IdleConnection { mut connection, was_for_package, .. } = connections.remove(index);
+            // A package manager opens new connections after its refresh. A connection that has lost packets would be
+            // slower than those, because the server's TCP does not repeat its slow start.
+            let is_slowed = self.is_for_package && !was_for_package && connection.stream.has_lost_packets();
             if !is_slowed && connection.stream.is_open_and_silent() {
                 return Some(connection);
             }
@@ -85,8 +88,7 @@ impl PoolRoute {
 
     /// Keeps a connection whose responses have been read completely. Closes the connection instead if the pool is full,
     /// or if the connection is a tunnel whose place at the parent proxy another request needs.
-    pub(super) fn put(&self, mut connection: Connection) {
-        connection.stream.has_carried_package |= self.is_for_package;
+    pub(super) fn put(&self, connection: Connection) {
         // A detour is permitted for only one request.
         if connection.stream.blocks_requests_to_parent() || matches!(connection.hop, NextHop::Peer(_)) {
             return;
@@ -95,7 +97,12 @@ impl PoolRoute {
         if connections.len() < IDLE_CONNECTIONS_MAX
             && connections.iter().filter(|idle| idle.route == self.route).count() < IDLE_CONNECTIONS_PER_SERVER_MAX
         {
-            connections.push(IdleConnection { route: self.route.clone(), connection, since: self.pool.clock.now() });
+            connections.push(IdleConnection {
+                route: self.route.clone(),
+                connection,
+                since: self.pool.clock.now(),
+                was_for_package: self.is_for_package,
+            });
         }
     }
 }

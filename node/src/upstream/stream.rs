@@ -13,7 +13,6 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use super::detour::DetourSlot;
-use super::limiter::SMALL_FILE_BYTES_MAX;
 use super::queue::Ticket;
 use super::tls::ALPN_HTTP2;
 use crate::cluster::links::PeerStream;
@@ -35,7 +34,6 @@ pub struct UpstreamStream {
     transport: Box<dyn Transport>,
     received: ReceivedBytesCounter,
     is_http2: bool,
-    pub(super) has_carried_package: bool,
     /// The lane that a tunnel occupies at the parent proxy for as long as the tunnel is open.
     parent_ticket: Option<Ticket>,
     _detour_slot: Option<DetourSlot>,
@@ -64,30 +62,27 @@ impl Transport for PeerStream {
 }
 
 impl UpstreamStream {
-    fn new(transport: impl Transport + 'static) -> Self {
-        Self {
-            transport: Box::new(transport),
-            received: ReceivedBytesCounter::default(),
-            is_http2: false,
-            has_carried_package: false,
-            parent_ticket: None,
-            _detour_slot: None,
-        }
-    }
-
     pub(super) fn plain(stream: TcpStream) -> Self {
-        Self::new(stream)
+        let received = ReceivedBytesCounter::default();
+        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: None }
     }
 
     pub(super) fn detour(stream: PeerStream, slot: DetourSlot) -> Self {
-        Self { _detour_slot: Some(slot), ..Self::new(stream) }
+        let received = ReceivedBytesCounter::default();
+        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: Some(slot) }
     }
 
     pub(super) fn tls(mut stream: TlsStream<Self>) -> Self {
         let (inner, session) = stream.get_mut();
         let is_http2 = session.alpn_protocol() == Some(ALPN_HTTP2);
         let parent_ticket = inner.parent_ticket.take();
-        Self { is_http2, parent_ticket, ..Self::new(stream) }
+        Self {
+            transport: Box::new(stream),
+            received: ReceivedBytesCounter::default(),
+            is_http2,
+            parent_ticket,
+            _detour_slot: None,
+        }
     }
 
     pub(super) fn with_parent_ticket(self, ticket: Ticket) -> Self {
@@ -110,16 +105,7 @@ impl UpstreamStream {
         Pin::new(self).poll_read(&mut cx, &mut ReadBuf::new(&mut [0])).is_pending()
     }
 
-    /// Returns whether packages should get a new connection instead, as they do without a node after a refresh. A
-    /// connection that has lost packets is slower than a new one, because the server's TCP does not repeat its slow start.
-    pub(super) fn may_be_slowed_by_refresh(&self) -> bool {
-        if self.has_carried_package {
-            return false;
-        }
-        // The parent proxy hides the losses of a tunnel, so any transfer that can fill the uplink counts.
-        if self.parent_ticket.is_some() {
-            return self.received.total() > SMALL_FILE_BYTES_MAX;
-        }
+    pub(super) fn has_lost_packets(&self) -> bool {
         self.transport.socket().is_some_and(net::has_lost_packets)
     }
 

@@ -19,7 +19,7 @@ enum Http2Behaviour {
 }
 
 /// A server that responds with the path as the body. Over HTTP/2, `/stall` gets no response, `/reset` gets a reset,
-/// `/forbidden` gets a 403, and `/cut` gets a body that is too short. `/large` always gets a large body.
+/// `/forbidden` gets a 403, `/cut` gets a body that is too short, and `/large` gets a large body.
 struct DualServer {
     address: SocketAddr,
     client: UpstreamClient,
@@ -37,7 +37,6 @@ impl DualServer {
         .await
     }
 
-    /// If the client has a parent proxy, the server takes that role too.
     async fn start_with_client_config(behaviour: Http2Behaviour, client_config: &config::Upstream) -> Self {
         let (ServerScriptStep::Tls(acceptor), roots) = tls_step_and_ca("127.0.0.1", (2000, 2100)) else { panic!() };
         let mut config = rustls::ServerConfig::clone(acceptor.config());
@@ -47,18 +46,9 @@ impl DualServer {
         let address = listener.local_addr().unwrap();
         let connections = Arc::<Mutex<Vec<bool>>>::default();
         let log = connections.clone();
-        let mut client_config = client_config.clone();
-        let is_also_parent = client_config.proxy.is_some();
-        if let Some(parent) = &mut client_config.proxy {
-            parent.port = address.port();
-        }
         tasks::spawn("origin", async move {
-            while let Ok((mut stream, _)) = listener.accept().await {
+            while let Ok((stream, _)) = listener.accept().await {
                 stream.set_nodelay(true).unwrap();
-                if is_also_parent {
-                    read_request(&mut stream).await.unwrap();
-                    stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
-                }
                 let Ok(mut stream) = acceptor.accept(stream).await else { continue };
                 let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
                 log.lock().push(is_http2);
@@ -67,14 +57,14 @@ impl DualServer {
                         return serve_http2(stream, behaviour).await;
                     }
                     while let Some(request) = read_request(&mut stream).await {
-                        let body = body_for(request.split(' ').nth(1).unwrap());
-                        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+                        let path = request.split(' ').nth(1).unwrap();
+                        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{path}", path.len());
                         stream.write_all(response.as_bytes()).await.unwrap();
                     }
                 });
             }
         });
-        Self { address, client: client_trusting(&client_config, roots), connections }
+        Self { address, client: client_trusting(client_config, roots), connections }
     }
 
     fn request(&self, path: &str) -> Request {
@@ -104,10 +94,6 @@ impl DualServer {
     }
 }
 
-fn body_for(path: &str) -> String {
-    if path == "/large" { "x".repeat(LARGE_BODY_BYTES) } else { path.to_owned() }
-}
-
 async fn serve_http2(mut stream: impl AsyncRead + AsyncWrite + Unpin, behaviour: Http2Behaviour) {
     if behaviour == Http2Behaviour::Garbage {
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
@@ -133,7 +119,7 @@ async fn serve_http2(mut stream: impl AsyncRead + AsyncWrite + Unpin, behaviour:
             path => {
                 assert_eq!(request.headers()["priority"], "i");
                 let is_cut = path == "/cut";
-                let body = body_for(path);
+                let body = if path == "/large" { "x".repeat(LARGE_BODY_BYTES) } else { path.to_owned() };
                 let response = http::Response::builder().header(CONTENT_LENGTH, body.len() + usize::from(is_cut));
                 let is_head = request.method() == Method::HEAD;
                 let Ok(mut stream) = responder.send_response(response.body(()).unwrap(), is_head) else { continue };
@@ -244,23 +230,5 @@ async fn http2_is_not_used_if_it_is_turned_off_or_the_node_has_a_rate_limit() {
         let server = DualServer::start_with_client_config(Http2Behaviour::Correct, &config).await;
         assert_eq!(server.get("/a").await.unwrap(), "/a");
         assert_eq!(server.connection_counts(), (0, 1));
-    }
-}
-
-#[tokio::test]
-async fn only_the_first_package_after_a_large_refresh_gets_a_new_tunnel() {
-    const PACKAGE: &str = "/pool/a_1_all.deb";
-    let cases =
-        [(["/large", "/small", PACKAGE], 2), (["/small", "/small", PACKAGE], 1), ([PACKAGE, "/large", PACKAGE], 1)];
-    for (paths, tunnels) in cases {
-        for http2 in [false, true] {
-            let parent = ParentProxy { host: "127.0.0.1".into(), port: 0, credentials: None, is_tls: false };
-            let config = config::Upstream { http2, ..upstream_config(Some(parent)) };
-            let server = DualServer::start_with_client_config(Http2Behaviour::Correct, &config).await;
-            for path in paths {
-                server.get(path).await.unwrap();
-            }
-            assert_eq!(*server.connections.lock(), vec![http2; tunnels], "{paths:?}");
-        }
     }
 }
