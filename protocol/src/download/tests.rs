@@ -41,6 +41,31 @@ fn follower_takes_the_lead_only_after_the_leaders_slow_start() {
     }
 }
 
+#[test]
+fn follower_doubts_its_relay_only_after_the_first_byte_of_each_transfer() {
+    let at = |second: u64| Instant::from_micros(second * 1_000_000);
+    let comparison = &mut SourceComparison::new(0);
+    let key = Key([0; 16]);
+    let relay = NodeId([1; 16]);
+    // The first file gives the node's meter some bytes, which must not count for the second file.
+    for (seconds, bytes, tries_upstream) in [(0..1, 1000, false), (1..15, 0, false), (15..29, 1000, true)] {
+        let search = SourceSearch::new(key, ChainPlace::Following(relay));
+        let properties = Bench::new(MB, []).properties;
+        let mut scheduler = Scheduler::new(properties, search, Some(Source::Peer(relay)), Some(0..MB));
+        scheduler.add_mirror(key, MirrorRole::Own);
+        let body = Body::Peer { is_holder: false, is_far: false };
+        let transfer = scheduler.adopt(at(seconds.start), body, false).unwrap();
+        scheduler.record_bytes(at(seconds.start), transfer, bytes, comparison);
+        let mut actions = Vec::new();
+        for second in seconds.clone() {
+            actions.extend(scheduler.poll(at(second), &Circumstances::default(), comparison));
+        }
+        scheduler.stop(at(seconds.end), comparison);
+        let has_tried = actions.iter().any(|action| matches!(action, Action::Open { purpose: Purpose::Trial, .. }));
+        assert_eq!(has_tried, tries_upstream, "{seconds:?}");
+    }
+}
+
 fn with_kind(kind: DownloadKind, bench: Bench) -> Bench {
     Bench { properties: DownloadProperties { kind, ..bench.properties }, ..bench }
 }

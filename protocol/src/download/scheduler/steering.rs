@@ -271,13 +271,15 @@ impl Scheduler {
         if self.properties.identity != Identity::Digest || self.steering.is_self_limited {
             return None;
         }
-        let (source, body) = self.at_front().find_map(|transfer| Some((transfer.source, transfer.body?)))?;
-        match body {
+        let transfer = self.at_front().find(|transfer| transfer.body.is_some())?;
+        let source = transfer.source;
+        match transfer.body? {
             Body::Assembled => None,
             Body::Upstream => self.id_of(source),
             // The tracker has chosen a predecessor, and the route through another zone was chosen for the whole zone.
             Body::Peer { is_holder: true, is_far: false } if self.search.predecessor().is_none() => self.id_of(source),
-            Body::Peer { .. } => Some(SourceId::Relays),
+            // The wait for the first byte grows with the length of the chain, and says nothing about its rate.
+            Body::Peer { .. } => transfer.has_delivered.then_some(SourceId::Relays),
         }
     }
 
