@@ -17,6 +17,7 @@
 //! |---|---|
 //! | `reporter.rs` | reports this node's downloads to the tracker, and passes the tracker's assignments on |
 //! | `tracker.rs` | collects the reports, and repairs the chains |
+//! | `repairs.rs` | judges whether a repair has helped |
 //! | `chain.rs` | the order of the nodes for one file |
 //! | `chain/sources.rs` | the source of each of those nodes |
 //! | `bypass.rs` | returns the readers of a shared source to the chain if that is faster |
@@ -30,6 +31,7 @@ mod bypass;
 mod chain;
 mod messages;
 mod relays;
+mod repairs;
 mod reporter;
 mod rooms;
 #[cfg(test)]

@@ -78,7 +78,7 @@ impl Demotion {
 #[derive(Debug, Default)]
 pub(super) struct Relays {
     nodes: BTreeMap<NodeId, Relay>,
-    /// Until this time, a sender has recently been demoted by mistake.
+    /// Until this time, a node has recently been demoted by mistake.
     doubts_readers_until: Instant,
 }
 
@@ -169,6 +169,28 @@ impl Relays {
         let mut positions: Vec<u128> = order.iter().map(|node| self.get(*node).position).collect();
         positions.sort_unstable();
         order.iter().zip(positions).for_each(|(node, position)| self.update(*node, |relay| relay.position = position));
+    }
+
+    /// Gives the nodes the demotions that they had `before` a repair.
+    pub(super) fn restore_demotions(&mut self, now: Instant, before: &BTreeMap<NodeId, Relay>) {
+        self.doubts_readers_until = now + DEMOTION_DURATION;
+        for (node, &Relay { demotion, slow_reader, .. }) in before {
+            self.update(*node, |relay| *relay = Relay { demotion, slow_reader, ..*relay });
+        }
+    }
+
+    /// Gives the nodes the positions that they had `before` a repair.
+    pub(super) fn restore_positions(&mut self, before: &BTreeMap<NodeId, Relay>) {
+        for (node, earlier) in before {
+            self.update(*node, |relay| relay.position = earlier.position);
+        }
+    }
+
+    /// Returns the median of the downloading nodes' rates.
+    pub(super) fn median_rate(&self, now: Instant) -> u64 {
+        let mut rates: Vec<u64> = self.active(now).filter_map(|node| self.get(node).rate).collect();
+        rates.sort_unstable();
+        rates.get(rates.len() / 2).copied().unwrap_or(0)
     }
 
     pub(super) fn swap_positions(&mut self, one: NodeId, other: NodeId) {

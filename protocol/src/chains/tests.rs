@@ -168,6 +168,42 @@ fn reader_that_was_slow_avoids_its_source_and_is_restored_when_that_source_is_de
 }
 
 #[test]
+fn demotion_is_undone_if_the_next_reader_stays_slow() {
+    for (next_rate, stays) in [(Some(500), false), (Some(1300), false), (Some(1500), true), (None, true)] {
+        let mut relays = relays::Relays::default();
+        let mut repairs = repairs::Repairs::default();
+        (0..2).for_each(|number| relays.record_report(START, node(number), place(number), Some(1000)));
+        repairs.record(START, 1000, [node(2)], &relays);
+        relays.record_slow_hop(START, node(0), node(1));
+        let later = START + Duration::from_secs(3);
+        relays.record_report(later, node(2), place(2), next_rate);
+        if let Some(before) = repairs.review(later, &relays) {
+            relays.restore_demotions(later, &before);
+        }
+        assert_eq!(relays.get(node(1)).demotion.is_some(), stays, "{next_rate:?}");
+        assert_eq!(repairs.are_allowed(later), stays, "{next_rate:?}");
+    }
+}
+
+#[test]
+fn attempts_and_pauses_double_while_repairs_do_not_help() {
+    let mut relays = relays::Relays::default();
+    relays.record_report(START, node(0), place(0), Some(1000));
+    let mut repairs = repairs::Repairs::default();
+    let mut failed_at = Vec::new();
+    for second in 0..200 {
+        let now = START + Duration::from_secs(second);
+        if repairs.review(now, &relays).is_some() {
+            failed_at.push(second);
+        }
+        if repairs.are_allowed(now) {
+            repairs.record(now, 1000, [node(0)], &relays);
+        }
+    }
+    assert_eq!(failed_at, [3, 17, 45, 101, 189]);
+}
+
+#[test]
 fn all_readers_leave_a_slow_leader_when_one_of_them_takes_the_lead() {
     let (mut relays, mut chain) = (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None), None));
     let progress = |received| DownloadProgress { key: KEY, size: 50_000_000, received, source: None };

@@ -10,6 +10,8 @@
 //! 3. A slow leader looks like a thin uplink, so the first two nodes of a long download change places once, and again
 //!    if the rate falls. If the former leader is slow, it then shows as a slow hop.
 //!
+//! [`Repairs`] judges all three kinds by the same rule.
+//!
 //! A node is compared only with its own source. False reports can attract readers, but those return to the chain if they
 //! are slow, and the second slow reader there gets the liar demoted.
 
@@ -21,6 +23,7 @@ use super::bypass::Bypass;
 use super::chain::{Chain, IN_FLIGHT_BYTES};
 use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, LeaderSource};
 use super::relays::Relays;
+use super::repairs::Repairs;
 use super::rooms::{Survey, SurveyResult};
 use super::turns::{TIME_BEFORE_TURN, Turns};
 use super::{REPORT_INTERVAL, SURVEY_PING_TIMEOUT};
@@ -57,6 +60,9 @@ pub(crate) struct Tracker {
     next_survey_at: Instant,
     survey_interval: Duration,
     next_repair_at: Instant,
+    reorderings: Repairs,
+    demotions: Repairs,
+    leader_swaps: Repairs,
     turns: Turns,
     bypass: Bypass,
     /// The slowest link that last read from a shared source, with the rate of the predecessor that it bypassed.
@@ -118,6 +124,7 @@ impl Tracker {
         let (lag, has_compared) = (self.lagging.remove(&node), now < self.relays.get(node).compares_until);
         match (self.chains.get(&key).map(|chain| &chain.members[..]), lag) {
             (Some([first, second, ..]), _) if second.node == node && !has_compared => {
+                self.leader_swaps.record(now, self.relays.get(first.node).rate.unwrap_or(0), [node], &self.relays);
                 self.relays.swap_positions(first.node, node);
             }
             (_, Some(lag)) => self.relays.record_slow_sender(now, lag.source, node),
@@ -158,6 +165,10 @@ impl Tracker {
         self.chains.values_mut().for_each(|chain| chain.replace_outpacing_leader(&self.relays));
         self.review_bypass(now);
         self.find_lagging_readers(now);
+        if now >= self.next_repair_at {
+            self.undo_failed_repairs(now);
+        }
+        // Undoing a repair is a change too, and postpones the next one.
         if now >= self.next_repair_at {
             self.repair(now);
         }
@@ -227,6 +238,19 @@ impl Tracker {
         steady.filter_map(|(reader, lag)| Some((self.relays.get(*reader).rate?, *reader, lag.source)))
     }
 
+    fn undo_failed_repairs(&mut self, now: Instant) {
+        // The two leaders have proved equal, and a change back would only repeat more bytes on the uplink.
+        self.leader_swaps.review(now, &self.relays);
+        if let Some(before) = self.reorderings.review(now, &self.relays) {
+            self.relays.restore_positions(&before);
+            self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
+        }
+        if let Some(before) = self.demotions.review(now, &self.relays) {
+            self.relays.restore_demotions(now, &before);
+            self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
+        }
+    }
+
     fn repair(&mut self, now: Instant) {
         if let Some((survey, _)) = self.survey.take_if(|(_, ends_at)| *ends_at <= now)
             && let Some(rate) = self.relays.active(now).map(|node| self.relays.get(node).best_rate).max()
@@ -234,20 +258,29 @@ impl Tracker {
             match survey.conclude(self.healthy_nodes_in_order(now), rate) {
                 SurveyResult::Unchanged => {}
                 SurveyResult::Unconfirmed(next) => self.start_survey(now, next),
-                SurveyResult::Better(order) => {
-                    self.relays.adopt_order(&order);
-                    return self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
-                }
+                SurveyResult::Better(order) => return self.adopt_order(now, &order),
             }
         }
         if self.survey.is_some() || self.start_survey_if_due(now) {
             return;
         }
         if let Some((source, reader)) = self.first_slow_hop(now) {
-            self.repair_hop(now, source, reader);
-        } else if let Some(key) = self.find_untried_leader(now) {
+            if self.demotions.are_allowed(now) {
+                self.repair_hop(now, source, reader);
+            }
+        } else if self.leader_swaps.are_allowed(now)
+            && let Some(key) = self.find_untried_leader(now)
+        {
             self.invite_second_node_to_lead(now, key);
         }
+    }
+
+    fn adopt_order(&mut self, now: Instant, order: &[NodeId]) {
+        let median = self.relays.median_rate(now);
+        let slower_half = order.iter().copied().filter(|node| self.relays.get(*node).rate <= Some(median));
+        self.reorderings.record(now, median, slower_half, &self.relays);
+        self.relays.adopt_order(order);
+        self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
     }
 
     /// Returns the source and the reader of the slow hop with the fastest source. The hops behind it may be slow only
@@ -278,6 +311,9 @@ impl Tracker {
         {
             self.next_repair_at = now + SETTLING_TIME;
         } else {
+            let hops = self.chains.values().flat_map(Chain::backlogs);
+            let next_readers = hops.filter(|(_, source, _)| *source == reader).map(|(next, ..)| next);
+            self.demotions.record(now, self.relays.get(reader).rate.unwrap_or(0), next_readers, &self.relays);
             self.relays.record_slow_hop(now, source, reader);
             self.rearrange_chains(now, Duration::ZERO);
         }
@@ -304,7 +340,8 @@ impl Tracker {
         // Two nodes have only one order, and downloads that are too short to have a rate need no better one.
         let is_loaded =
             |chain: &Chain| chain.members.len() > 2 && self.relays.get(chain.members[0].node).rate.is_some();
-        if now < self.next_survey_at || !self.chains.values().any(is_loaded) {
+        let is_due = now >= self.next_survey_at && self.reorderings.are_allowed(now);
+        if !is_due || !self.chains.values().any(is_loaded) {
             return false;
         }
         self.survey_interval = (2 * self.survey_interval).clamp(SURVEY_INTERVALS.0, SURVEY_INTERVALS.1);
