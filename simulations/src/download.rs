@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use imirror_protocol::chains::{ChainInput, DownloadProgress, LeaderSource};
+use imirror_protocol::chains::{Assignment, ChainInput, DownloadProgress, LeaderSource};
 use imirror_protocol::download::{
     Action, Body, Circumstances, DownloadKind, DownloadProperties, Event, Failure, HeldLease, Identity, MirrorRole,
     Purpose, Scheduler, SiteRequest, Source, SourceSearch, TransferId, timeouts,
@@ -46,6 +46,8 @@ pub(crate) struct Download {
     /// When the unanswered request for the lease was sent.
     pub(crate) awaits_lease_since: Option<Micros>,
     invitation: Option<LeaderSource>,
+    /// Whether the tracker chooses the source.
+    is_follower: bool,
     pub(crate) has_peer_readers: bool,
     pub(crate) has_failed: bool,
     /// The number of times that the download has turned to upstream because it had no other source.
@@ -91,6 +93,7 @@ impl Download {
             lease: HeldLease::None,
             awaits_lease_since: None,
             invitation: None,
+            is_follower: joins_chain,
             has_peer_readers: false,
             has_failed: false,
             upstream_requests: 0,
@@ -136,7 +139,10 @@ impl Download {
 
     pub(crate) fn handle_output(&mut self, world: &mut World, output: &Output) {
         let (lease, peer) = match *output {
-            Output::Assigned { assignment, .. } => return self.report(world, Event::Assigned(assignment)),
+            Output::Assigned { assignment, .. } => {
+                self.is_follower = matches!(assignment, Assignment::Follow(_));
+                return self.report(world, Event::Assigned(assignment));
+            }
             Output::InvitedToLead { source, .. } => return self.invitation = Some(source),
             Output::Follow { peer, .. } => (HeldLease::None, Some(peer)),
             Output::Routed { key, route } => match route.source_peer_and_key(key) {
@@ -170,11 +176,14 @@ impl Download {
         }
         while self.scheduler.deadline() <= now && !self.has_failed && !self.is_complete() {
             let Some(cluster) = &world.nodes[node].cluster else { return };
+            let has_turn_to_compare = cluster.may_compare_chain_with_upstream();
+            // The search for holders visits every peer, and a follower uses the result only in its turn.
+            let needs_holders = !self.is_follower || has_turn_to_compare;
             let circumstances = Circumstances {
-                holders: cluster.plan_download_from_peers(key),
+                holders: if needs_holders { cluster.plan_download_from_peers(key) } else { Default::default() },
                 lease: self.lease,
                 invitation: self.invitation.take(),
-                has_turn_to_compare: cluster.may_compare_chain_with_upstream(),
+                has_turn_to_compare,
                 has_readers: replica_of.is_none(),
                 has_peer_readers: self.has_peer_readers,
                 is_queued: false,
