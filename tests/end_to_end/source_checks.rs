@@ -198,9 +198,10 @@ fn items_named_in_the_architecture_document_exist() {
         }
     }
     let tests = text.split("## Tests").nth(1).expect("a section on tests");
-    let main = read_source("tests/end_to_end/main.rs");
+    let modules: String = rust_sources("tests/end_to_end").into_values().collect();
     for name in backticked_words(tests).filter(|name| is_snake_case_name(name)) {
-        findings.report_unless(has_word(&main, name), || format!("tests/end_to_end has no module `{name}`"));
+        let exists = modules.contains(&format!("mod {name};"));
+        findings.report_unless(exists, || format!("tests/end_to_end has no module `{name}`"));
     }
     findings.assert_empty();
 }

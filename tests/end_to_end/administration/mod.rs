@@ -1,0 +1,11 @@
+//! Tests the access rules, the command line, the web UI and the metrics.
+
+mod access;
+mod client_list;
+mod monitoring;
+mod operations;
+mod own_work;
+mod site_views;
+mod top;
+mod visitors;
+mod web_ui;

@@ -1,0 +1,19 @@
+//! Tests what a node serves and caches, and how it follows a repository's metadata.
+
+mod arch;
+mod connections;
+mod decision_tree;
+mod differential;
+mod histories;
+mod patches;
+mod read_ahead;
+mod refresh;
+pub(crate) mod repositories;
+pub(crate) mod republished;
+mod resumed_ranges;
+mod server;
+mod shared_cache;
+mod signatures;
+mod snapshots;
+mod unverified_copies;
+mod zchunk;

@@ -1,0 +1,470 @@
+//! Tests that a client gets a consistent generation of a repository (top-level metadata and the files that it lists)
+//! while the mirrors change.
+
+use std::process::Command;
+
+use imirror_tests::http::{Connection, Response};
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
+
+use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository};
+use crate::clustering::site::start_site_with_config;
+use crate::package_managers::clients::run_command;
+
+/// A client that sends all requests on one connection, as apt does.
+struct Client(Connection);
+
+impl Client {
+    fn connect(node: &Node) -> Self {
+        Self(Connection::open(&node.address()))
+    }
+
+    fn get(&mut self, origin: &Origin, path: &str) -> Response {
+        self.0.send(&format!(
+            "GET {} HTTP/1.1\r\nHost: {}\r\nCache-Control: max-age=0\r\n\r\n",
+            origin.url(path),
+            origin.address()
+        ));
+        self.0.read_response(false).expect("a response")
+    }
+
+    /// Fetches the top-level metadata. Returns the index digest that it lists and the day of its publication.
+    fn get_release(&mut self, origin: &Origin) -> (String, u8) {
+        let response = self.get(origin, RELEASE_PATH);
+        assert_eq!(response.status, 200);
+        let text = String::from_utf8(response.body).unwrap();
+        let index = text.lines().find(|line| line.ends_with("Packages")).unwrap();
+        let day = text.split(", ").nth(1).unwrap()[..2].parse().unwrap();
+        (index.split_whitespace().next().unwrap().to_owned(), day)
+    }
+
+    /// Fetches the package index and returns the package digest that it lists.
+    fn get_packages(&mut self, origin: &Origin, digest: &str) -> String {
+        let index = self.get(origin, PACKAGES_PATH).body;
+        assert_eq!(sha256_hex(&index), digest, "the index does not match the top-level metadata");
+        let index = String::from_utf8(index).unwrap();
+        index.lines().find_map(|line| line.strip_prefix("SHA256: ")).unwrap().to_owned()
+    }
+}
+
+#[test]
+fn client_gets_the_index_that_matches_its_metadata() {
+    let origin = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
+    let node = Node::start(&[origin.address()], "");
+    let mut slow = Client::connect(&node);
+    let mut quick = Client::connect(&node);
+    let (digest, _) = quick.get_release(&origin);
+    quick.get_packages(&origin, &digest);
+    let (digest, day) = slow.get_release(&origin);
+    assert_eq!(day, 1);
+
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
+    let (newer, day) = quick.get_release(&origin);
+    assert_eq!(day, 2);
+    assert_eq!(quick.get_packages(&origin, &newer), sha256_hex(&second));
+    assert!(quick.get(&origin, &pool_path("hello")).body == second);
+    assert_eq!(slow.get_packages(&origin, &digest), sha256_hex(&first), "the old index is still served to its client");
+    let (newest, _) = slow.get_release(&origin);
+    assert_eq!(newest, newer);
+    assert_eq!(slow.get_packages(&origin, &newest), sha256_hex(&second));
+}
+
+#[test]
+fn clients_with_different_metadata_each_get_their_own_build_of_a_hot_package() {
+    let origin = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
+    let node = Node::start(&[origin.address()], "");
+    let mut slow = Client::connect(&node);
+    let mut quick = Client::connect(&node);
+    for client in [&mut slow, &mut quick] {
+        let (digest, _) = client.get_release(&origin);
+        client.get_packages(&origin, &digest);
+    }
+    let get_package = |client: &mut Client| {
+        client.0.send(&format!(
+            "GET {} HTTP/1.1\r\nHost: {}\r\n\r\n",
+            origin.url(&pool_path("hello")),
+            origin.address()
+        ));
+        client.0.read_response(false).expect("a response").body
+    };
+    assert!(get_package(&mut slow) == first);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
+    let (digest, _) = quick.get_release(&origin);
+    quick.get_packages(&origin, &digest);
+    // Repeat the requests, so that the node's shortcut for repeated hits (the fast path) is tested too.
+    for _ in 0..3 {
+        assert!(get_package(&mut slow) == first && get_package(&mut quick) == second);
+    }
+    for _ in 0..3 {
+        assert!(get_package(&mut quick) == second && get_package(&mut slow) == first);
+    }
+}
+
+#[test]
+fn new_release_file_is_held_back_until_its_package_index_is_available() {
+    let origin = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
+    let node = Node::start(&[origin.address()], "");
+    let mut client = Client::connect(&node);
+    let (old, _) = client.get_release(&origin);
+    client.get_packages(&origin, &old);
+
+    // Publish new top-level metadata before its package index.
+    let index = node.get(&origin.url(PACKAGES_PATH)).body;
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
+    origin.put(PACKAGES_PATH, Page::new(index));
+    for _ in 0..2 {
+        assert_eq!(client.get_release(&origin), (old.clone(), 1));
+        client.get_packages(&origin, &old);
+    }
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
+    let (new, day) = client.get_release(&origin);
+    assert_eq!(day, 2);
+    assert_eq!(client.get_packages(&origin, &new), sha256_hex(&second));
+    assert!(client.get(&origin, &pool_path("hello")).body == second);
+}
+
+#[test]
+fn top_level_metadata_is_not_served_before_it_is_parsed() {
+    let origin = Origin::start();
+    let other = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
+    for origin in [&origin, &other] {
+        publish_deb_repository(origin, 1, &[("hello", &first)]);
+    }
+    let node = Node::start(&[origin.address(), other.address()], "");
+    let mut client = Client::connect(&node);
+    let (old, _) = client.get_release(&origin);
+    client.get_packages(&origin, &old);
+    // Simulate a disk that stalls while the node saves the parsed metadata: opening a FIFO for writing blocks until
+    // there is a reader.
+    let pipe = node.dir().join("cache/catalogue/roots.log");
+    std::fs::remove_file(&pipe).unwrap();
+    run_command(Command::new("mkfifo").arg(&pipe));
+    node.get(&other.url(RELEASE_PATH));
+    node.wait_for(|| node.status()["repos"].as_array().is_some_and(|repos| repos.len() == 2));
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
+    std::thread::scope(|scope| {
+        let refresh = scope.spawn(|| new_client_gets_updated_repository(&node, &origin, &second));
+        node.wait_for(|| origin.requests(PACKAGES_PATH).len() == 2);
+        let only_cached = node.get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: only-if-cached"]);
+        assert!(String::from_utf8(only_cached.body).unwrap().contains(&old));
+        let moved = pipe.with_extension("moved");
+        std::fs::rename(&pipe, &moved).unwrap();
+        let _reader = std::fs::File::options().read(true).write(true).open(&moved).unwrap();
+        assert!(refresh.join().unwrap());
+    });
+}
+
+#[test]
+fn repository_that_sends_chunked_metadata_is_updated() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    let publish = |day: u8, hello: &[u8]| {
+        publish_deb_repository(&origin, day, &[("hello", hello)]);
+        for path in [RELEASE_PATH, PACKAGES_PATH] {
+            origin.put(path, origin.page(path).with_misbehaviour(Misbehaviour::Chunked));
+        }
+    };
+    publish(1, b"first");
+    fetch_metadata(&node, &origin);
+    publish(2, b"second");
+    node.wait_for(|| new_client_gets_updated_repository(&node, &origin, b"second"));
+}
+
+/// Returns whether a new client gets the complete second generation.
+fn new_client_gets_updated_repository(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
+    let mut client = Client::connect(node);
+    let (digest, day) = client.get_release(origin);
+    day == 2 && client.get_packages(origin, &digest) == sha256_hex(hello)
+}
+
+#[test]
+fn client_keeps_its_metadata_version_after_a_304_and_a_later_head_request() {
+    let origin = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
+    let node = Node::start(&[origin.address()], "");
+    let mut slow = Client::connect(&node);
+    let (old, _) = slow.get_release(&origin);
+    slow.get_packages(&origin, &old);
+    let mut request_release = |method: &str, header: &str| {
+        let request = format!("{method} {} HTTP/1.1\r\nHost: {}\r\n", origin.url(RELEASE_PATH), origin.address());
+        slow.0.send(&format!("{request}{header}\r\n\r\n"));
+        slow.0.read_response(true).expect("a response").status
+    };
+    // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
+    assert_eq!(request_release("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
+    assert!(new_client_gets_updated_repository(&node, &origin, &second));
+    assert_eq!(request_release("HEAD", "Accept: */*"), 200);
+    assert_eq!(slow.get_packages(&origin, &old), sha256_hex(&first), "the client still has the first generation");
+}
+
+#[test]
+fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
+    let origin = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
+    publish_deb_repository(&origin, 1, &[("hello", &first)]);
+    let mut site = start_site_with_config(2, &origin, "[freshness]\nmetadata = \"2s\"\n");
+    site.iter().for_each(|node| fetch_metadata(node, &origin));
+    publish_deb_repository(&origin, 2, &[("hello", &second)]);
+    fetch_metadata(&site[0], &origin);
+    let [release, index] = [RELEASE_PATH, PACKAGES_PATH].map(|path| site[0].get(&origin.url(path)).body);
+    // Upstream replaces the package index at the same path.
+    origin.put(PACKAGES_PATH, Page::new(vec![b'x'; index.len()]));
+    // The first node keeps revalidating upstream, and the second node gets the result from it on demand.
+    site[1].wait_for(|| {
+        site[0].get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: no-cache"]);
+        site[1].get(&origin.url(RELEASE_PATH)).body == release
+    });
+    site[0].kill();
+    assert!(site[1].get_with_headers(&origin.url(PACKAGES_PATH), &["Cache-Control: max-age=0"]).body == index);
+}
+
+#[test]
+fn lagging_mirror_does_not_roll_back_a_repository() {
+    let current = Origin::start();
+    let lagging = Origin::start();
+    let first = pseudo_random_bytes(1, 50_000);
+    let second = pseudo_random_bytes(2, 50_000);
+    publish_deb_repository(&current, 2, &[("hello", &second)]);
+    publish_deb_repository(&lagging, 1, &[("hello", &first)]);
+    let repo_config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", current.url("/d"), lagging.url("/d"));
+    let node = Node::start(&[current.address(), lagging.address()], &repo_config);
+    let mut client = Client::connect(&node);
+    let (digest, day) = client.get_release(&current);
+    assert_eq!(day, 2);
+    client.get_packages(&current, &digest);
+    current.set_down(true);
+    for _ in 0..3 {
+        assert_eq!(client.get_release(&current), (digest.clone(), 2));
+        assert_eq!(client.get_packages(&current, &digest), sha256_hex(&second));
+    }
+}
+
+#[test]
+fn update_is_withdrawn_only_by_the_mirror_that_supplied_it() {
+    for mirrors_preserve_dates in [true, false] {
+        let first = Origin::start();
+        let supplier = Origin::start();
+        let publish = |origin: &Origin, day: u8, copied_in: u16| {
+            publish_deb_repository(origin, day, &[("hello", &pseudo_random_bytes(day.into(), 1000))]);
+            if !mirrors_preserve_dates {
+                let date = format!("Mon, 01 Dec 2025 10:{copied_in}:00 GMT");
+                origin.put(RELEASE_PATH, origin.page(RELEASE_PATH).with_last_modified(&date));
+            }
+        };
+        let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", first.url("/d"), supplier.url("/d"));
+        let mut node = Node::start(&[first.address(), supplier.address()], &config);
+        let day_served = |node: &Node| {
+            let mut client = Client::connect(node);
+            let (digest, day) = client.get_release(&first);
+            client.get_packages(&first, &digest);
+            day
+        };
+        publish(&supplier, 3, 10);
+        assert_eq!(day_served(&node), 3);
+        node.stop();
+        node.run();
+        publish(&first, 1, 20);
+        assert_eq!(day_served(&node), 3);
+        publish(&supplier, 2, 30);
+        assert_eq!(day_served(&node), 2, "{mirrors_preserve_dates}");
+    }
+}
+
+/// Clients of two nodes each use two mirrors while the repository is continuously republished. One mirror at a time
+/// updates the top-level metadata, then the package, and finally the index.
+#[test]
+fn clients_never_get_a_mix_of_two_repository_versions() {
+    const PUBLICATION_DAY_COUNT: u8 = 28;
+    let origins = [Origin::start(), Origin::start()];
+    let body = |day: u8| pseudo_random_bytes(u64::from(day), 20_000);
+    for origin in &origins {
+        publish_deb_repository(origin, 1, &[("hello", &body(1))]);
+    }
+    let bases: Vec<_> = origins.iter().map(|origin| format!("\"{}\"", origin.url("/d"))).collect();
+    let repo_config = format!("[repos.lab]\nupstreams = [{}]\n", bases.join(", "));
+    let allow = [origins[0].address(), origins[1].address()];
+    let nodes = [Node::start(&allow, &repo_config), Node::start(&allow, &repo_config)];
+    // Let each node cache consistent metadata first. A node serves the last consistent version while a mirror is being
+    // updated, so it must have one.
+    for node in &nodes {
+        let mut client = Client::connect(node);
+        let (digest, _) = client.get_release(&origins[0]);
+        client.get_packages(&origins[0], &digest);
+    }
+    let is_over = std::sync::atomic::AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for (i, node) in nodes.iter().cycle().take(4).enumerate() {
+            let origin = &origins[i % 2];
+            let is_over = &is_over;
+            scope.spawn(move || {
+                let mut client = Client::connect(node);
+                let mut latest = 0;
+                while !is_over.load(std::sync::atomic::Ordering::SeqCst) {
+                    let (digest, day) = client.get_release(origin);
+                    assert!(day >= latest, "the generation went back from {latest} to {day}");
+                    latest = day;
+                    assert_eq!(client.get_packages(origin, &digest), sha256_hex(&body(day)));
+                }
+            });
+        }
+        for day in 2..=PUBLICATION_DAY_COUNT {
+            for origin in &origins {
+                let index = origin.page(PACKAGES_PATH);
+                publish_deb_repository(origin, day, &[("hello", &body(day))]);
+                let new = origin.page(PACKAGES_PATH);
+                origin.put(PACKAGES_PATH, index);
+                // Wait until a client has requested the new top-level metadata while its index is still missing.
+                let release_requests =
+                    || origins.iter().map(|origin| origin.requests(RELEASE_PATH).len()).sum::<usize>();
+                let before = release_requests();
+                nodes[0].wait_for(|| release_requests() > before);
+                origin.put(PACKAGES_PATH, new);
+            }
+        }
+        is_over.store(true, std::sync::atomic::Ordering::SeqCst);
+    });
+    // Check for the last version only after all clients have finished. While another client's update is in progress, a
+    // node serves the version that it has cached.
+    for (node, origin) in nodes.iter().zip(&origins) {
+        let mut client = Client::connect(node);
+        let (digest, day) = client.get_release(origin);
+        assert_eq!(day, PUBLICATION_DAY_COUNT);
+        assert_eq!(client.get_packages(origin, &digest), sha256_hex(&body(day)));
+    }
+}
+
+#[test]
+fn newer_metadata_from_another_mirror_is_served_when_the_requested_mirror_lags() {
+    let lagging = Origin::start();
+    let current = Origin::start();
+    let body = |day: u8| pseudo_random_bytes(u64::from(day), 50_000);
+    let repo_config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", lagging.url("/d"), current.url("/d"));
+    for origin in [&lagging, &current] {
+        publish_deb_repository(origin, 2, &[("hello", &body(2))]);
+    }
+    let node = Node::start(&[lagging.address(), current.address()], &repo_config);
+    let mut client = Client::connect(&node);
+    let (digest, _) = client.get_release(&lagging);
+    client.get_packages(&lagging, &digest);
+    publish_deb_repository(&lagging, 1, &[("hello", &body(1))]);
+    publish_deb_repository(&current, 3, &[("hello", &body(3))]);
+    let (digest, day) = client.get_release(&lagging);
+    assert_eq!((day, client.get_packages(&lagging, &digest)), (3, sha256_hex(&body(3))));
+}
+
+/// Publishes a version of the repository with one package index for each of the given components.
+fn publish_indexes(origin: &Origin, day: u8, indexes: &[(&str, Misbehaviour)]) {
+    let mut release = format!("Suite: stable\nDate: {} UTC\nSHA256:\n", http_date(day));
+    let modified = format!("{} GMT", http_date(day));
+    for (component, misbehaviour) in indexes {
+        let index = format!("Package: p{day}\nFilename: pool/{component}\n");
+        let path = format!("{component}/binary-amd64/Packages");
+        release += &format!(" {} {} {path}\n", sha256_hex(index.as_bytes()), index.len());
+        let page = Page::new(index.into_bytes()).with_last_modified(&modified);
+        origin.put(&package_index_path(component), page.with_misbehaviour(misbehaviour.clone()));
+    }
+    origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
+}
+
+fn package_index_path(component: &str) -> String {
+    format!("/d/dists/stable/{component}/binary-amd64/Packages")
+}
+
+#[test]
+fn indexes_of_a_new_release_file_are_requested_concurrently() {
+    let origin = Origin::start();
+    let components = ["main", "contrib", "extra"];
+    let indexes = components.map(package_index_path);
+    let publish = |day: u8, misbehaviour: Misbehaviour| {
+        publish_indexes(&origin, day, &components.map(|component| (component, misbehaviour.clone())))
+    };
+    publish(1, Misbehaviour::None);
+    let node = Node::start(&[origin.address()], "");
+    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
+    assert_eq!(get(RELEASE_PATH).status, 200);
+    indexes.iter().for_each(|path| assert_eq!(get(path).status, 200));
+    publish(2, Misbehaviour::NoResponse);
+    std::thread::scope(|scope| {
+        scope.spawn(|| get(RELEASE_PATH));
+        // All indexes are requested before any of the responses has arrived.
+        node.wait_for(|| indexes.iter().all(|path| origin.requests(path).len() == 2));
+        origin.release_stalled_responses();
+    });
+    node.wait_for(|| get(RELEASE_PATH).body == *origin.page(RELEASE_PATH).body);
+}
+
+#[test]
+fn index_requested_only_once_is_not_prefetched() {
+    let origin = Origin::start();
+    let contents = "/d/dists/stable/main/Contents-amd64";
+    let publish = |day: u8, misbehaviour: Misbehaviour| {
+        publish_indexes(&origin, day, &[("main", Misbehaviour::None)]);
+        let index = format!("bin/p{day} admin/p{day}\n").into_bytes();
+        let mut release = String::from_utf8(origin.page(RELEASE_PATH).body.to_vec()).unwrap();
+        release += &format!(" {} {} main/Contents-amd64\n", sha256_hex(&index), index.len());
+        let modified = format!("{} GMT", http_date(day));
+        origin.put(contents, Page::new(index).with_last_modified(&modified).with_misbehaviour(misbehaviour));
+        origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
+    };
+    let node = Node::start(&[origin.address()], "");
+    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]).body;
+    let update = |paths: &[&str]| paths.iter().for_each(|path| assert_eq!(get(path), *origin.page(path).body));
+    publish(1, Misbehaviour::None);
+    update(&[RELEASE_PATH, &package_index_path("main"), contents]);
+    publish(2, Misbehaviour::None);
+    update(&[RELEASE_PATH, &package_index_path("main")]);
+    for day in 3..6 {
+        publish(day, Misbehaviour::NoResponse);
+        update(&[RELEASE_PATH, &package_index_path("main")]);
+    }
+    assert_eq!(origin.requests(contents).len(), 1);
+}
+
+#[test]
+fn unused_index_is_no_longer_fetched_and_delays_nothing() {
+    let origin = Origin::start();
+    let publish =
+        |day: u8, extra: Misbehaviour| publish_indexes(&origin, day, &[("main", Misbehaviour::None), ("extra", extra)]);
+    let node = Node::start(&[origin.address()], "");
+    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]).body;
+    let update = |components: &[&str]| {
+        assert_eq!(get(RELEASE_PATH), *origin.page(RELEASE_PATH).body);
+        components.iter().for_each(|component| {
+            assert_eq!(get(&package_index_path(component)), *origin.page(&package_index_path(component)).body)
+        });
+    };
+    publish(1, Misbehaviour::None);
+    update(&["main", "extra"]);
+    publish(2, Misbehaviour::None);
+    update(&["main"]);
+    assert_eq!(origin.requests(&package_index_path("extra")).len(), 2, "a recently requested index is prefetched");
+    for day in 3..10 {
+        publish(day, Misbehaviour::None);
+        update(&["main"]);
+    }
+    let fetched = origin.requests(&package_index_path("extra")).len();
+    assert!(fetched < 6, "{fetched} times");
+    // The client gets the new top-level metadata immediately, as it would from upstream.
+    publish(10, Misbehaviour::NoResponse);
+    update(&["main"]);
+    assert_eq!(origin.requests(&package_index_path("extra")).len(), fetched);
+    // A client that requests the unused index again still gets it.
+    publish(11, Misbehaviour::None);
+    update(&["main", "extra"]);
+}

@@ -1,0 +1,88 @@
+//! Tests that a node downloads only the changed chunks of a zchunk index.
+
+use std::path::Path;
+use std::process::Command;
+
+use imirror_tests::nginx::Nginx;
+use imirror_tests::node::Node;
+use imirror_tests::sha256_hex;
+
+use crate::package_managers::clients::run_command;
+
+/// Publishes an index with one chunk for each package, of which every 50th changes each day. Returns its path and content.
+fn publish(root: &Path, day: usize) -> (String, Vec<u8>) {
+    let package = |number: usize| {
+        let version = if number.is_multiple_of(50) { day } else { 0 };
+        let text: String = (0..30).map(|part| sha256_hex(format!("{number} {version} {part}").as_bytes())).collect();
+        format!(
+            "<package type=\"rpm\"><name>p{number}</name><arch>noarch</arch><version ver=\"{version}\" rel=\"1\"/>\
+             <checksum type=\"sha256\">{}</checksum><description>{text}</description><size package=\"1\"/>\
+             <location href=\"p{number}-{version}-1.noarch.rpm\"/></package>",
+            &text[..64]
+        )
+    };
+    let packages: String = (0..2000 + day).map(package).collect();
+    std::fs::write(root.join("primary.xml"), format!("<metadata>{packages}</metadata>")).unwrap();
+    run_command(Command::new("zck").current_dir(root).args(["--manual-chunk", "--split", "<package ", "primary.xml"]));
+    let index = std::fs::read(root.join("primary.xml.zck")).unwrap();
+    let digest = sha256_hex(&index);
+    let size = index.len();
+    let path = format!("repodata/{digest}-primary.xml.zck");
+    // nginx derives the entity tag from the length and the second of the last change.
+    let repomd = format!(
+        "<repomd><data type=\"primary_zck\"><checksum type=\"sha256\">{digest}</checksum><location href=\"{path}\"/>\
+         <size>{size}</size></data></repomd>{}",
+        "\n".repeat(day)
+    );
+    std::fs::create_dir_all(root.join("repodata")).unwrap();
+    std::fs::write(root.join(&path), &index).unwrap();
+    std::fs::write(root.join("repodata/repomd.xml"), repomd).unwrap();
+    (path, index)
+}
+
+#[test]
+#[ignore = "needs nginx and zchunk"]
+fn index_is_assembled_from_its_changed_chunks_as_far_as_the_server_supports_ranges() {
+    let only_first_range = r#"if ($http_range ~ "^bytes=[1-9].*\d$") { return 500; }"#;
+    for (directives, is_saving) in
+        [("", true), ("max_ranges 1;", true), ("max_ranges 0;", false), (only_first_range, false)]
+    {
+        let root = tempfile::tempdir().unwrap();
+        let mirror = Nginx::start_mirror(&format!("root {}; {directives}", root.path().display()));
+        let node = Node::start(&[&mirror.address().to_string()], "");
+        let url = |path: &str| format!("http://{}/{path}", mirror.address());
+        let downloaded = || node.status()["traffic"]["bytes_from_upstream"].as_u64().unwrap() as usize;
+        for day in 1..=3 {
+            let (path, index) = publish(root.path(), day);
+            let before = downloaded();
+            node.get(&url("repodata/repomd.xml"));
+            assert!(node.get_with_headers(&url(&path), &["Range: bytes=0-99"]).body == index[..100]);
+            assert!(node.get(&url(&path)).body == index, "{directives}");
+            assert_eq!(downloaded() - before < index.len() / 10, is_saving && day > 1, "{directives} on day {day}");
+            node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 2000 + day);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs nginx and zchunk"]
+fn mirror_that_sends_only_the_first_range_is_left_for_another() {
+    let root = tempfile::tempdir().unwrap();
+    let files = Nginx::start_mirror(&format!("root {};", root.path().display()));
+    let single = Nginx::start_mirror(&format!(
+        r#"if ($http_range ~ "^([^,]*)") {{ set $first $1; }} proxy_set_header Range $first; proxy_pass http://{};"#,
+        files.address()
+    ));
+    let addresses = [&single, &files].map(|mirror| mirror.address().to_string());
+    let urls = addresses.each_ref().map(|address| format!("http://{address}"));
+    let node = Node::start(&addresses.each_ref().map(String::as_str), &format!("[repos.lab]\nupstreams = {urls:?}\n"));
+    let index_requests = || single.requests().iter().filter(|request| request.path.ends_with(".zck")).count();
+    for day in 1..=3 {
+        let (path, index) = publish(root.path(), day);
+        node.get(&format!("{}/repodata/repomd.xml", urls[0]));
+        assert!(node.get(&format!("{}/{path}", urls[0])).body == index);
+        node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 2000 + day);
+    }
+    assert_eq!(node.status()["weak_mirrors"][0]["weaknesses"][0], "single-range");
+    assert!(index_requests() <= 4, "the first index, two parts of the next header, and one of its ranges");
+}

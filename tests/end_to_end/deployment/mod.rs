@@ -1,0 +1,9 @@
+//! Tests imirror's own packages, the installation of a node, and its use with Squid.
+
+mod first_node;
+mod icp;
+mod install;
+pub(crate) mod packages;
+mod service_users;
+pub(crate) mod squid;
+mod squid_load;

@@ -1,0 +1,12 @@
+//! Tests package managers and installers that use a node as a proxy, as a mirror or through a mirror list.
+
+mod apk;
+mod client_config;
+pub(crate) mod clients;
+mod installers;
+mod manual_recipes;
+mod metalinks;
+pub(crate) mod mirror_list_urls;
+mod node_lists;
+mod redirected;
+mod updates;

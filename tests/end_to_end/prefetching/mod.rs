@@ -1,0 +1,6 @@
+//! Tests how prefetching and imports fill the cache before clients request a file.
+
+mod apt_cacher_ng;
+mod import;
+pub(crate) mod prefetch;
+pub(crate) mod prefetch_upgrades;

@@ -1,0 +1,323 @@
+//! Tests that a file is delivered and cached as long as one mirror of its repository works.
+
+use imirror_tests::http::Connection;
+use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
+
+use crate::caching::repositories::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
+};
+use crate::clustering::site::{start_site_with_config, wait_until_all_know_object_count};
+
+/// Starts a node for a repository with one package, and has it read the repository's metadata.
+fn start_node_for_mirrors(mirrors: &[Origin], package: &[u8]) -> Node {
+    start_node_for_packages(mirrors, &[("tool", package)])
+}
+
+fn start_node_for_packages(mirrors: &[Origin], packages: &[(&str, &[u8])]) -> Node {
+    mirrors.iter().for_each(|mirror| publish_deb_repository(mirror, 1, packages));
+    let urls: Vec<_> = mirrors.iter().map(|mirror| mirror.url("/d")).collect();
+    let addresses: Vec<_> = mirrors.iter().map(Origin::address).collect();
+    let node = Node::start(&addresses, &format!("[repos.lab]\nupstreams = {urls:?}\n"));
+    fetch_metadata(&node, &mirrors[0]);
+    node
+}
+
+#[test]
+fn third_mirror_is_tried_after_wrong_bytes_and_a_missing_file() {
+    let mirrors = [(); 3].map(|()| Origin::start());
+    let body = pseudo_random_bytes(1, 5000);
+    let path = pool_path("tool");
+    let node = start_node_for_mirrors(&mirrors, &body);
+    mirrors[0].put(&path, Page::new(pseudo_random_bytes(2, 5000)));
+    mirrors[1].remove(&path);
+    let response = node.get(&mirrors[0].url(&path));
+    assert!(response.complete && response.body == body);
+}
+
+#[test]
+fn file_is_cached_after_one_mirror_has_refused_to_resume_it() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let body = pseudo_random_bytes(1, 500_000);
+    let path = pool_path("tool");
+    let node = start_node_for_mirrors(&mirrors, &body);
+    let url = mirrors[0].url(&path);
+    let cut = Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(200_000, usize::MAX));
+    mirrors.iter().for_each(|mirror| mirror.put(&path, cut.clone()));
+    assert!(!node.get(&url).complete);
+    mirrors[0].put(&path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(500)));
+    mirrors[1].put(&path, Page::new(body.clone()));
+    assert!(node.get(&url).body == body);
+    assert_eq!(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).status, 200);
+}
+
+fn weaknesses_of_first_mirror(node: &Node) -> String {
+    node.status()["weak_mirrors"][0]["weaknesses"].to_string()
+}
+
+#[test]
+fn silent_mirror_is_shown_and_not_asked_first_for_the_next_package() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
+    let node = start_node_for_packages(&mirrors, &packages);
+    for (name, body) in packages {
+        let path = pool_path(name);
+        mirrors[0].put(&path, mirrors[0].page(&path).with_misbehaviour(Misbehaviour::NoResponse));
+        assert_eq!(node.get(&mirrors[0].url(&path)).body, body);
+        // A response for any file would end the silence.
+        mirrors[0].put(RELEASE_PATH, mirrors[0].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    }
+    assert!(mirrors[0].requests(&pool_path("second")).iter().all(|request| request.method == "HEAD"));
+    assert_eq!(weaknesses_of_first_mirror(&node), "[\"silent\"]");
+    let status = String::from_utf8(node.command(&["status"]).output().unwrap().stdout).unwrap();
+    assert!(status.contains(&format!("{} is silent", mirrors[0].address())), "{status}");
+}
+
+#[test]
+fn silence_of_one_mirror_is_not_recorded_for_another() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    for _ in 0..2 {
+        assert_eq!(node.get_with_headers(&mirrors[1].url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
+    }
+    assert_eq!(node.status()["weak_mirrors"].as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn hook_gets_the_update_from_its_next_mirror_after_a_silent_one() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    publish_deb_repository(&mirrors[0], 2, &[("tool", b"new build")]);
+    mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    let [working, silent] = mirrors.each_ref().map(|mirror| format!("/{}{RELEASE_PATH}", mirror.address()));
+    node.wait_for(|| node.get(&format!("/-/freshness{silent}")).status == 502);
+    assert_eq!(node.get(&working).body, *mirrors[0].page(RELEASE_PATH).body);
+}
+
+#[test]
+fn mirror_that_lacks_one_package_stays_the_first_choice() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
+    let node = start_node_for_packages(&mirrors, &packages);
+    mirrors[0].remove(&pool_path("first"));
+    for (name, body) in packages {
+        assert_eq!(node.get(&mirrors[1].url(&pool_path(name))).body, body);
+    }
+    assert!(mirrors[1].requests(&pool_path("second")).is_empty());
+}
+
+#[test]
+fn cached_packages_wait_only_once_for_a_silent_mirror_and_are_revalidated_after_its_recovery() {
+    let mirror = Origin::start();
+    let paths = ["first", "second"].map(pool_path);
+    let node = Node::start(&[mirror.address()], "");
+    let downloads = |path: &str| mirror.requests(path).iter().filter(|request| request.method == "GET").count();
+    for misbehaviour in [Misbehaviour::None, Misbehaviour::NoResponse] {
+        for path in &paths {
+            mirror.put(path, Page::new(path.clone().into()).with_misbehaviour(misbehaviour.clone()));
+            assert_eq!(node.get(&mirror.url(path)).body, path.as_bytes());
+        }
+        node.wait_for_objects(2);
+    }
+    assert_eq!((downloads(&paths[0]), downloads(&paths[1])), (2, 1));
+    mirror.release_stalled_responses();
+    node.wait_for(|| weaknesses_of_first_mirror(&node) == "null");
+    mirror.put(&paths[1], Page::new(b"another build".to_vec()));
+    assert_eq!(node.get(&mirror.url(&paths[1])).body, b"another build");
+}
+
+#[test]
+fn only_indexes_bypass_a_redirector_and_come_from_the_mirror_of_the_served_release() {
+    let [redirector, current, lagging] = [(); 3].map(|()| Origin::start());
+    publish_deb_repository(&current, 2, &[("tool", b"a package"), ("new", b"another package")]);
+    publish_deb_repository(&lagging, 1, &[("tool", b"a package")]);
+    let node = Node::start(&["127.0.0.1"], "");
+    let paths = [RELEASE_PATH, PACKAGES_PATH, &pool_path("tool")];
+    for (mirror, paths) in [(&current, &paths[..1]), (&lagging, &paths[..])] {
+        for path in paths {
+            redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(mirror.url(path))));
+            assert_eq!(node.get(&redirector.url(path)).body, *current.page(path).body, "{path}");
+        }
+        node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
+    }
+    assert!(redirector.requests(PACKAGES_PATH).is_empty() && current.requests(&pool_path("tool")).is_empty());
+}
+
+#[test]
+fn rebuilt_package_comes_from_the_mirror_of_the_served_metadata() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
+    mirrors[0].remove(RELEASE_PATH);
+    fetch_metadata(&node, &mirrors[0]);
+    assert_eq!(node.get(&mirrors[0].url(&pool_path("tool"))).body, b"new build");
+}
+
+const PACMAN: &str = "User-Agent: pacman/6.0.2 (Linux x86_64) libalpm/13.0.2";
+const DATABASE_PATH: &str = "/core/core.db";
+
+/// Requests the database as pacman does, and returns it from the first of `mirrors` for which that succeeds.
+fn sync_database(node: &Node, mirrors: &[Origin]) -> Option<Vec<u8>> {
+    let mut responses = mirrors.iter().map(|mirror| node.get_with_headers(&mirror.url(DATABASE_PATH), &[PACMAN]));
+    responses.find(|response| response.status == 200).map(|response| response.body)
+}
+
+fn database_on(mirror: &Origin) -> Option<Vec<u8>> {
+    Some(mirror.page(DATABASE_PATH).body.to_vec())
+}
+
+#[test]
+fn pacman_gets_a_stale_database_only_after_all_its_mirrors_have_failed() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    publish_arch_repository(&mirrors[0], 1, b"first build");
+    publish_arch_repository(&mirrors[1], 2, b"second build");
+    let node = Node::start(&["127.0.0.1"], "");
+    assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
+    node.wait_for_objects(1);
+    mirrors.iter().for_each(|mirror| mirror.set_down(true));
+    assert_eq!(sync_database(&node, &mirrors), None);
+    mirrors[1].set_down(false);
+    (0..3).for_each(|_| assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[1])));
+    assert_eq!(sync_database(&node, &mirrors[..1]), None);
+    assert_eq!(sync_database(&node, &mirrors[..1]), database_on(&mirrors[0]));
+}
+
+#[test]
+fn stale_database_is_served_at_the_first_attempt_after_a_restart_without_an_uplink() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let mut node = Node::start(&["127.0.0.1"], "");
+    for (day, mirror) in (1..).zip(&mirrors) {
+        publish_arch_repository(mirror, day, &[day]);
+        assert_eq!(node.get(&mirror.url(DATABASE_PATH)).status, 200);
+    }
+    node.wait_for(|| node.status()["repos"].as_array().unwrap().len() == 2);
+    node.stop();
+    let mut node = node.with_env_var("IMIRROR_UPSTREAM_PROXY", format!("http://{}", reserve_loopback_port()));
+    node.run();
+    publish_arch_repository(&mirrors[1], 3, b"out of reach");
+    assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
+    assert_eq!(mirrors[0].requests(DATABASE_PATH).len(), 1);
+}
+
+#[test]
+fn lagging_first_mirror_of_a_named_repository_does_not_speak_for_the_requested_one() {
+    for refreshes_through_node in [true, false] {
+        let mirrors = [(); 2].map(|()| Origin::start());
+        let node = start_node_for_mirrors(&mirrors, b"old build");
+        let install = || node.get(&mirrors[1].url(&pool_path("tool"))).body;
+        (0..3).for_each(|_| assert_eq!(install(), b"old build"));
+        publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
+        if refreshes_through_node {
+            assert_eq!(node.get(&mirrors[1].url(RELEASE_PATH)).body, *mirrors[1].page(RELEASE_PATH).body);
+        }
+        assert_eq!(install(), b"new build", "{refreshes_through_node}");
+    }
+}
+
+#[test]
+fn lagging_mirror_does_not_confirm_metadata_while_the_requested_one_is_slow() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
+    mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    let requests_before = mirrors[0].requests(RELEASE_PATH).len();
+    assert_eq!(node.get_with_headers(&mirrors[1].url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
+    assert_eq!(mirrors[0].requests(RELEASE_PATH).len(), requests_before);
+    assert_eq!(node.get(&mirrors[0].url(RELEASE_PATH)).status, 200);
+    assert!(mirrors[0].requests(RELEASE_PATH).len() > requests_before, "another client's mirror is still asked");
+    mirrors[1].release_stalled_responses();
+    node.wait_for(|| node.get(&mirrors[1].url(RELEASE_PATH)).body == *mirrors[1].page(RELEASE_PATH).body);
+}
+
+#[test]
+fn metadata_from_a_peer_follows_the_rule_for_stale_copies_while_upstream_is_silent() {
+    for (path, agent, status) in [(RELEASE_PATH, "User-Agent: Debian APT-HTTP/1.3", 200), (DATABASE_PATH, PACMAN, 502)]
+    {
+        let mirror = Origin::start();
+        publish_deb_repository(&mirror, 1, &[("tool", b"build")]);
+        publish_arch_repository(&mirror, 1, b"build");
+        let site = start_site_with_config(2, &mirror, "");
+        assert_eq!(site[0].get(&mirror.url(path)).status, 200);
+        wait_until_all_know_object_count(&site, 0, 1);
+        mirror.put(path, mirror.page(path).with_misbehaviour(Misbehaviour::NoResponse));
+        assert_eq!(site[1].get_with_headers(&mirror.url(path), &[agent]).status, status);
+        assert_eq!(site[1].status()["weak_mirrors"][0]["weaknesses"][0], "silent", "a timeout would not record this");
+    }
+}
+
+#[test]
+fn denial_by_the_parent_proxy_names_the_key_for_exceptions() {
+    let [proxy, mirror] = [(); 2].map(|()| Origin::start());
+    proxy.set_handler(|_| Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"));
+    let node = Node::start(&["127.0.0.1"], &format!("proxy = '{}'", proxy.address()));
+    for agent in [PACMAN, "User-Agent: Debian APT-HTTP/1.3", "User-Agent: ZYpp 17"] {
+        let response = node.get_with_headers(&format!("/{}{RELEASE_PATH}", mirror.address()), &[agent]);
+        assert!(response.header("proxy-status").unwrap().contains("`[upstream] no_proxy`"), "{agent}");
+    }
+}
+
+/// Caches the first version of a database. The first mirror then has the second version but stalls, and the other mirror
+/// has the third.
+fn start_node_before_two_updates() -> (Node, [Origin; 2]) {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    mirrors.iter().for_each(|mirror| publish_arch_repository(mirror, 1, b"first build"));
+    let urls = [mirrors[1].url(""), mirrors[0].url("")];
+    let node = Node::start(&["127.0.0.1"], &format!("[repos.lab]\nupstreams = {urls:?}\n"));
+    assert_eq!(node.get(&mirrors[1].url(DATABASE_PATH)).status, 200);
+    node.wait_for_objects(1);
+    publish_arch_repository(&mirrors[0], 2, b"second build");
+    publish_arch_repository(&mirrors[1], 3, b"third build");
+    mirrors[0].put(DATABASE_PATH, mirrors[0].page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    (node, mirrors)
+}
+
+fn send_database_request(node: &Node, mirror: &Origin) -> Connection {
+    let mut connection = Connection::open(&node.address());
+    connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", mirror.url(DATABASE_PATH), mirror.address()));
+    connection
+}
+
+#[test]
+fn concurrent_update_from_a_lagging_mirror_does_not_speak_for_the_requested_one() {
+    let (node, [lagging, current]) = start_node_before_two_updates();
+    let _first = send_database_request(&node, &lagging);
+    node.wait_for(|| !lagging.requests(DATABASE_PATH).is_empty());
+    let mut second = send_database_request(&node, &current);
+    // A round trip lets the node read the second request.
+    node.get("/-/health");
+    lagging.release_stalled_responses();
+    assert_eq!(second.read_response(false).map(|response| response.body), database_on(&current));
+}
+
+#[test]
+fn arriving_update_from_a_lagging_mirror_does_not_speak_for_the_requested_one() {
+    let (node, [lagging, current]) = start_node_before_two_updates();
+    lagging.put(DATABASE_PATH, lagging.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::StallAt(100)));
+    let mut first = send_database_request(&node, &lagging);
+    assert!(first.read_head().is_some());
+    assert_eq!(Some(node.get(&current.url(DATABASE_PATH)).body), database_on(&current));
+    lagging.release_stalled_responses();
+    let older = database_on(&lagging).unwrap();
+    assert_eq!(first.read(older.len()), older);
+}
+
+#[test]
+fn late_update_from_a_lagging_mirror_does_not_replace_a_newer_one() {
+    let (node, [lagging, current]) = start_node_before_two_updates();
+    let mut late = send_database_request(&node, &lagging);
+    node.wait_for(|| !lagging.requests(DATABASE_PATH).is_empty());
+    let url = current.url(DATABASE_PATH);
+    assert_eq!(Some(node.get(&url).body), database_on(&current));
+    lagging.release_stalled_responses();
+    assert!(late.read_response(false).is_some());
+    assert_eq!(Some(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).body), database_on(&current));
+}
+
+#[test]
+fn client_of_a_silent_mirror_gets_the_update_at_its_second_attempt() {
+    let (node, [silent, current]) = start_node_before_two_updates();
+    assert_eq!(node.get(&silent.url(DATABASE_PATH)).status, 200);
+    assert_eq!(Some(node.get(&silent.url(DATABASE_PATH)).body), database_on(&current));
+}

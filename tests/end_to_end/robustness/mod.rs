@@ -1,0 +1,16 @@
+//! Tests a node with malformed input, damaged disks, and upstream hosts that fail or send wrong bytes.
+
+mod bad_inputs;
+mod claims;
+pub(crate) mod corrupt_metadata;
+pub(crate) mod disk;
+mod downloads;
+mod forwarding_loops;
+mod memory;
+mod mirror_fallback;
+mod power_cut;
+mod shared_digest;
+mod soak;
+mod store;
+mod unstored;
+mod uplink;

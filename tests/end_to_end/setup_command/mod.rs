@@ -1,0 +1,17 @@
+//! Tests the client setup command, and the hooks that it installs.
+
+pub(crate) mod builds;
+pub(crate) mod setup;
+mod setup_dnf;
+mod setup_fallback;
+mod setup_hooks;
+mod setup_interrupted;
+mod setup_parallel;
+mod setup_proxy;
+mod setup_recipes;
+mod setup_report;
+mod setup_services;
+mod setup_subcommands;
+mod setup_tools;
+pub(crate) mod setup_wrappers;
+mod unreachable_nodes;

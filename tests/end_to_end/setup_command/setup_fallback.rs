@@ -1,0 +1,229 @@
+//! Tests the cases in which the hooks of all package managers prefer upstream to a working node: stale metadata, an
+//! exclusion, an entry in `/etc/hosts`, and a server that is gone. Also tests machines on which a hook cannot be installed
+//! safely.
+
+use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::origin::{Misbehaviour, Page};
+use imirror_tests::sha256_hex;
+
+use super::setup_hooks::HooksFixture;
+
+/// The command that refreshes each package manager's metadata, and the path of that metadata.
+const REFRESH_COMMANDS: [(&str, &str); 5] = [
+    ("apt-get update", "/dists/stable/InRelease"),
+    ("dnf --releasever=1 makecache --refresh", "/repodata/repomd.xml"),
+    ("zypper --non-interactive --no-gpg-checks refresh", "/repodata/repomd.xml"),
+    ("pacman -Sy", "/lab.db"),
+    ("apk update", "/x86_64/APKINDEX.tar.gz"),
+];
+
+const STALE_WARNING: &str = "Updates may be missing";
+
+/// Returns a newer version of a Release file whose package indexes the mirror does not have yet.
+fn with_unpublished_indexes(metadata: &Page) -> Page {
+    let words = str::from_utf8(&metadata.body).unwrap().split_inclusive(' ');
+    let change_digest = |word: &str| match word.split_at_checked(64) {
+        Some((hex, rest)) if hex.bytes().all(|byte| byte.is_ascii_hexdigit()) => sha256_hex(hex.as_bytes()) + rest,
+        _ => word.to_owned(),
+    };
+    let text: String = words.map(change_digest).collect();
+    Page::new(text.into_bytes()).with_last_modified("Mon, 01 Dec 2025 10:00:00 GMT")
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_is_incomplete() {
+    let lab = HooksFixture::new("dash");
+    for (command, path) in REFRESH_COMMANDS {
+        let refresh = || lab.client.sh(&format!("{command} 2>&1"));
+        let get = |prefix: &str| {
+            lab.node
+                .request("GET", &format!("{prefix}/{}{path}", lab.origin.address()), &lab.node.address(), &[])
+                .status
+        };
+        let direct_downloads = || {
+            let requests = lab.origin.requests(path);
+            requests.iter().filter(|seen| ["via", "range"].iter().all(|name| !seen.headers.contains_key(*name))).count()
+        };
+        let page = lab.origin.page(path);
+        let before = direct_downloads();
+        let output = refresh();
+        assert!(direct_downloads() == before && !output.contains(STALE_WARNING), "{command}: {output}");
+
+        // Only this repository overwrites its index under the same name, which makes the node check it.
+        if path.ends_with("InRelease") {
+            lab.origin.put(path, with_unpublished_indexes(&page));
+            lab.node.wait_for(|| get("/-/freshness") == 409);
+            let output = refresh();
+            assert_eq!(output.matches("not fully cached yet").count(), 1, "{command}: {output}");
+            assert_eq!(direct_downloads(), before, "{command}: {output}");
+        }
+
+        lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::FailsForNodes));
+        lab.node.wait_for(|| get("/-/freshness") == 502);
+        let output = refresh();
+        assert!(direct_downloads() > before && !output.contains(STALE_WARNING), "{command}: {output}");
+        assert_eq!(get(""), 200, "clients without a hook are served the stale copy");
+
+        lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::Status(500)));
+        let output = refresh();
+        assert_eq!(output.matches(STALE_WARNING).count(), 1, "{command}: {output}");
+
+        lab.origin.put(path, page);
+        lab.node.wait_for(|| get("/-/freshness") == 200);
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn pacman_uses_later_mirrors_through_the_node() {
+    let lab = HooksFixture::new("dash");
+    let url = lab.client.sh("pacman -Sy >/dev/null; pacman -Sp imirror-hello");
+    let package = url.trim().strip_prefix(&lab.origin.url("")).unwrap();
+    let servers: String = (1..=5).map(|n| format!("Server = {}/{n}\\n", lab.origin.url(""))).collect();
+    let database = lab.origin.page("/lab.db");
+    lab.origin.put("/1/lab.db", database.clone());
+    lab.client.sh(&format!("sed -i 's,^Server,{servers}&,' /etc/pacman.conf; pacman -Syy"));
+    // The node has a stale database from the first mirror. The fifth has the database, and only the sixth the package.
+    lab.origin.put("/1/lab.db", database.clone().with_misbehaviour(Misbehaviour::Status(500)));
+    lab.origin.put("/5/lab.db", database);
+    let freshness = format!("/-/freshness/{}/1/lab.db", lab.origin.address());
+    lab.node.wait_for(|| lab.node.request("GET", &freshness, &lab.node.address(), &[]).status == 502);
+    let output = lab.client.sh("pacman -Syyw --noconfirm imirror-hello 2>&1");
+    assert!(!output.contains(STALE_WARNING), "{output}");
+    for path in ["/5/lab.db", package] {
+        assert!(lab.origin.requests(path).last().unwrap().headers.contains_key("via"), "{path}: {output}");
+    }
+    let output = lab.client.sh("rm /var/cache/pacman/pkg/*; sed -i '1a ParallelDownloads = 5' /etc/pacman.conf
+         pacman -Sw --noconfirm imirror-hello 2>&1");
+    assert!(!output.contains("Running pacman again"), "{output}");
+    let output = lab.client.sh("sed -i 's,^Server.*,&/missing,' /etc/pacman.conf; ! pacman -Sy 2>&1");
+    assert!(!output.contains(STALE_WARNING), "the node has no copy: {output}");
+}
+
+/// Returns how often the node and the client have requested `path` from the mirror.
+fn request_counts(lab: &HooksFixture, path: &str) -> (usize, usize) {
+    let requests = lab.origin.requests(path);
+    let from_node = requests.iter().filter(|seen| seen.headers.contains_key("via")).count();
+    (from_node, requests.len() - from_node)
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn repository_bypasses_the_node_only_if_the_hosts_file_gives_it_another_address() {
+    let lab = HooksFixture::new("dash");
+    lab.client.sh("sed -i s,//127.0.0.1,//localhost, /etc/apt/sources.list /etc/yum.repos.d/* /etc/zypp/repos.d/* \
+                   /etc/pacman.conf /etc/apk/repositories; echo 127.0.0.1 localhost >/etc/hosts");
+    for (command, _) in REFRESH_COMMANDS {
+        lab.client.sh(command);
+        assert_eq!(lab.direct_request_count(), 0, "{command}");
+    }
+    let status = lab.client.sh("echo 127.0.0.2 localhost >>/etc/hosts; imirror-setup --status");
+    // The three repositories that are named `lab` share a line.
+    assert_eq!(status.matches("/etc/hosts has an address for localhost").count(), 3, "{status}");
+    assert!(!status.contains("cached by"), "{status}");
+    for (command, path) in REFRESH_COMMANDS {
+        let before = request_counts(&lab, path);
+        lab.client.sh(command);
+        let after = request_counts(&lab, path);
+        assert!(after.0 == before.0 && after.1 > before.1, "{command}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn hooks_fall_back_if_the_node_does_not_allow_the_host() {
+    let mut lab = HooksFixture::new("dash");
+    lab.node.stop();
+    lab.node = lab.node.with_env_var("IMIRROR_UPSTREAM_HOSTS", "example.org");
+    lab.node.run();
+    for (command, path) in REFRESH_COMMANDS {
+        let before = lab.origin.requests(path).len();
+        let output = lab.client.sh(&format!("{command} 2>&1"));
+        let requests = lab.origin.requests(path).split_off(before);
+        assert!(
+            !requests.is_empty() && requests.iter().all(|it| !it.headers.contains_key("via")),
+            "{command}: {output}"
+        );
+        assert!(!output.contains(STALE_WARNING), "{command}: {output}");
+    }
+    lab.client.sh("cd /tmp; apt-get download imirror-hello; pacman -Sw --noconfirm imirror-hello
+        dnf --releasever=1 -y install --downloadonly imirror-hello
+        zypper --non-interactive --no-gpg-checks install --download-only imirror-hello");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn excluded_host_or_repository_never_reaches_the_node() {
+    let lab = HooksFixture::new("dash");
+    // Only dnf, zypper and pacman name their repositories.
+    for (exclusion, commands) in [("127.0.0.1", &REFRESH_COMMANDS[..]), ("lab", &REFRESH_COMMANDS[1..4])] {
+        let output = lab.client.sh(&format!("imirror-setup --no-binary --exclude {exclusion} 2>&1"));
+        assert!(output.contains("Not cached: [lab]: it is excluded"), "{output}");
+        for (command, path) in commands {
+            let before = request_counts(&lab, path);
+            lab.client.sh(command);
+            let after = request_counts(&lab, path);
+            assert!(after.0 == before.0 && after.1 > before.1, "{exclusion}: {command}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_prints_its_own_error_for_a_server_that_is_gone() {
+    let mut lab = HooksFixture::new("dash");
+    let gone = reserve_loopback_port();
+    let mut assert_own_error = |node| {
+        lab.node = node;
+        let output = lab.client.sh(&format!(
+            "echo {} >/usr/local/lib/imirror/nodes; echo 'deb http://{gone} stable main' >/etc/apt/sources.list
+             apt-get -o Acquire::Retries=0 update 2>&1",
+            lab.node.address()
+        ));
+        assert!(output.contains(&format!("Could not connect to {gone}")) && !output.contains("Gateway"), "{output}");
+    };
+    assert_own_error(Node::start(&[&gone.to_string()], ""));
+    // This node refuses the server, because its loopback address is not permitted.
+    assert_own_error(Node::start(&[], ""));
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn read_only_hook_skips_one_package_manager_and_a_directory_of_a_user_stops_the_setup() {
+    let lab = HooksFixture::new("dash");
+    let set_up = format!("sh /setup --no-binary --node {} --family zypper --family pacman 2>&1", lab.node.address());
+    let output = lab.client.sh(&format!(
+        "cp /usr/local/sbin/imirror-setup /setup; imirror-setup --undo; mkdir -p /usr/lib/zypp
+         mount -t tmpfs -o ro tmpfs /usr/lib/zypp; {set_up}; test ! -e /usr/local/bin/zypper"
+    ));
+    assert!(output.contains("urlresolver/imirror because its directory is read-only"), "{output}");
+    assert!(output.contains("pacman: cached by"), "{output}");
+
+    let output = lab.client.sh(&format!("chown 4242 /usr/local/lib; ! {set_up}"));
+    assert!(output.contains("a user other than root can change /usr/local/lib,"), "{output}");
+}
+
+/// A curl whose requests time out at once if they depend on the uplink and allow at most ten seconds.
+const CONGESTED_CURL_SCRIPT: &str = r#"#!/bin/sh
+case "$*" in */-/proxy.pac*) ;; *' -m 2 '* | *' -m 10 '*) exit 28 ;; esac
+exec /usr/bin/curl "$@"
+"#;
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn hooks_keep_a_working_node_when_their_requests_for_metadata_time_out() {
+    let lab = HooksFixture::new("dash");
+    lab.origin.put("/list", Page::new(lab.origin.url("").into_bytes()));
+    std::fs::write(lab.client.path("/usr/sbin/curl"), CONGESTED_CURL_SCRIPT).unwrap();
+    lab.client.sh(&format!(
+        "chmod 755 /usr/sbin/curl; rm -r /var/cache/dnf; printf '[listed]\\nmirrorlist={}' >/etc/yum.repos.d/listed.repo",
+        lab.origin.url("/list")
+    ));
+    for (command, path) in REFRESH_COMMANDS {
+        let output = lab.client.sh(command);
+        let mut downloads = lab.origin.requests(path).into_iter().filter(|seen| !seen.headers.contains_key("range"));
+        assert!(downloads.all(|seen| seen.headers.contains_key("via")), "{command}: {output}");
+        assert!(!output.contains(STALE_WARNING), "{command}: {output}");
+    }
+}
