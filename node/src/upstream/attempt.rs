@@ -81,9 +81,10 @@ impl UpstreamClient {
     /// Returns the idle connections that a request for `url` can use.
     pub(super) fn pool_route(&self, url: &Url) -> PoolRoute {
         let is_for_package = classify_url(url).class == ContentClass::Package;
-        match self.0.connector.parent_proxy_for(url.host()).filter(|_| !url.is_https()) {
-            Some(_) => self.0.pool.route(&self.0.parent_queue.name, is_for_package),
-            None => self.0.pool.route(&origin_of(url), is_for_package),
+        if self.0.connector.parent_proxy_for(url.host()).is_some() && !url.is_https() {
+            self.0.pool.route(&self.0.parent_queue.name, is_for_package)
+        } else {
+            self.0.pool.route(&origin_of(url), is_for_package)
         }
     }
 
@@ -102,7 +103,7 @@ impl UpstreamClient {
         let host: Arc<str> = url.host().into();
         let origin = origin_of(&url);
         let parent = self.0.connector.parent_proxy_for(url.host());
-        let forwarding_parent = parent.filter(|_| !url.is_https());
+        let forwarding_parent = if url.is_https() { None } else { parent };
         if forwarding_parent.is_some() {
             // All destinations share the connections to the parent proxy, so a check when connecting is not enough.
             self.0.connector.check_host_allowed(url.host(), url.port())?;
@@ -122,13 +123,13 @@ impl UpstreamClient {
         };
         // Only idempotent requests without a body reuse an idle connection. The server may just have closed the
         // connection, and the request must then be sent again.
-        let Exchange { response, hop, tickets } = match body.is_none() && method.is_idempotent() {
-            true if sender == Sender::Node => self.send_within_limits(&request).await?,
-            true => self.send_idempotent(&request, None, false).boxed().await?.into_exchange()?,
-            false => {
-                let connection = self.connect_or_open_detour(&request, None).boxed().await?;
-                exchange::send_request_on_connection(connection, &request, body, self.0.read_max).await?
-            }
+        let Exchange { response, hop, tickets } = if body.is_some() || !method.is_idempotent() {
+            let connection = self.connect_or_open_detour(&request, None).boxed().await?;
+            exchange::send_request_on_connection(connection, &request, body, self.0.read_max).await?
+        } else if sender == Sender::Node {
+            self.send_within_limits(&request).await?
+        } else {
+            self.send_idempotent(&request, None, false).boxed().await?.into_exchange()?
         };
         if let NextHop::Direct(address) = hop {
             self.0.records.remove(&address_health_key(&host, address));
@@ -161,7 +162,8 @@ impl UpstreamClient {
         offers_http2: bool,
     ) -> Result<AttemptResult, Fault> {
         let send = || self.send_with_fallback_address(request, ticket, offers_http2).boxed();
-        let Some(parent) = request.parent.filter(|_| request.is_forwarded_by_parent()) else { return send().await };
+        let forwarding_parent = if request.is_forwarded_by_parent() { request.parent } else { None };
+        let Some(parent) = forwarding_parent else { return send().await };
         let send = || send().map(|result| result?.into_exchange()).boxed();
         let is_forbidden = |sent: &Exchange| blocked::is_squid_denial(sent.response.status(), sent.response.headers());
         let (mut exchange, parent_ticket) = self
@@ -189,8 +191,8 @@ impl UpstreamClient {
         };
         // Retry on another address only if the first attempt has connected and the host has several addresses. While
         // the first attempt is still connecting, it already tries every address.
-        let suspect_address =
-            dialled.lock().filter(|_| self.0.connector.resolver.cached_addresses(request.url.host()).len() > 1);
+        let has_several_addresses = self.0.connector.resolver.cached_addresses(request.url.host()).len() > 1;
+        let suspect_address = if has_several_addresses { *dialled.lock() } else { None };
         let Some(address) = suspect_address else {
             return match early_fault {
                 Some(fault) => Err(fault),

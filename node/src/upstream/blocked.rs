@@ -20,7 +20,7 @@ impl UpstreamClient {
     /// server works.
     pub fn may_be_proxy_denial(&self, url: &Url, status: StatusCode, headers: &HeaderMap) -> bool {
         let is_forwarded = || !url.is_https() && self.0.connector.parent_proxy_for(url.host()).is_some();
-        is_squid_denial(status, headers) || is_refusal_page(status, headers) && is_forwarded()
+        is_squid_denial(status, headers) || (is_refusal_page(status, headers) && is_forwarded())
     }
 
     /// Adds the cause and the remedy to a denial by the parent proxy. The setup and the hooks show this header's details.

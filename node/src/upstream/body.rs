@@ -118,7 +118,7 @@ impl UpstreamBody {
     ) -> Self {
         let content_length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let is_chunked = headers.contains_key(TRANSFER_ENCODING);
-        let remaining = content_length.filter(|_| source.enforced_length().is_none() && !is_chunked);
+        let remaining = if source.enforced_length().is_none() && !is_chunked { content_length } else { None };
         let length = source.enforced_length().or(remaining);
         let mut body = Self {
             first_chunk: None,
@@ -337,7 +337,10 @@ impl UpstreamBody {
 
     /// Returns the number of bytes that the transport has yet to deliver, if that number is known.
     fn bytes_to_come(&self) -> Option<u64> {
-        self.remaining.or(self.source.enforced_length()).filter(|_| self.fault.is_none())
+        if self.fault.is_some() {
+            return None;
+        }
+        self.remaining.or(self.source.enforced_length())
     }
 
     fn report_bytes(&self, received: u64) {

@@ -87,10 +87,11 @@ impl Connector {
 
     /// Returns the parent proxy that requests for this host use, if any.
     pub(super) fn parent_proxy_for(&self, host: &str) -> Option<&ParentProxy> {
-        self.config
-            .proxy
-            .as_ref()
-            .filter(|_| self.has_uplink() && !parent::bypasses_parent(&self.config.no_proxy, host))
+        let proxy = self.config.proxy.as_ref()?;
+        if !self.has_uplink() || parent::bypasses_parent(&self.config.no_proxy, host) {
+            return None;
+        }
+        Some(proxy)
     }
 
     /// Connects to a host, directly or through the parent proxy. If `loop_headers` is given, the proxy is asked for a
@@ -140,8 +141,10 @@ impl Connector {
 
     /// Returns the name under which the health of the first hop for `host` is recorded and shown.
     pub(super) fn first_hop_name(&self, host: &str, port: u16) -> String {
+        if !self.has_uplink() {
+            return "upstream".into();
+        }
         match self.parent_proxy_for(host) {
-            _ if !self.has_uplink() => "upstream".into(),
             Some(it) => format!("{PARENT_PROXY_KEY_PREFIX}{}", parent::format_host_and_port(&it.host, it.port)),
             None => parent::format_host_and_port(host, port),
         }
@@ -242,10 +245,9 @@ impl Connector {
     fn check_address_allowed(&self, address: SocketAddr) -> Result<(), &'static str> {
         destination::check_address_allowed(address.ip(), address.port(), &self.config.allow, &self.listen_address)?;
         if !address.ip().is_loopback() && self.is_own_listen_address(address) {
-            Err(destination::OWN_ADDRESS_BLOCKED_REASON)
-        } else {
-            Ok(())
+            return Err(destination::OWN_ADDRESS_BLOCKED_REASON);
         }
+        Ok(())
     }
 
     /// Returns whether `address` is this node's own listening address.

@@ -50,10 +50,9 @@ pub fn check_address_allowed(
         return Err("ports below 1024 other than 80 and 443 are blocked");
     }
     if effective_addresses.into_iter().any(is_blocked_address) {
-        Err("loopback, link-local, multicast and unspecified addresses are blocked")
-    } else {
-        Ok(())
+        return Err("loopback, link-local, multicast and unspecified addresses are blocked");
     }
+    Ok(())
 }
 
 /// Checks whether a node is allowed to connect to `host` and `port`, without resolving the host name. Used for requests
@@ -136,9 +135,11 @@ pub(super) fn classify_host(host: &str) -> HostSyntax {
     }
     let last = host.rsplit('.').next().unwrap_or_default();
     let is_hex = |s: &str| s.get(..2).is_some_and(|p| p.eq_ignore_ascii_case("0x"));
-    let is_number = !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()) || is_hex(last);
+    let is_decimal = !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit());
+    if !is_decimal && !is_hex(last) {
+        return HostSyntax::Name;
+    }
     match inet_aton(host) {
-        _ if !is_number => HostSyntax::Name,
         Some(address) => HostSyntax::Address(address.into()),
         None => HostSyntax::Invalid,
     }

@@ -102,7 +102,8 @@ impl UpstreamClient {
                         Err(fault) => refusal_in_fault(request, fault),
                     };
                     let status = result.as_ref().ok().map(|exchange| exchange.response.status());
-                    if let Some((status, refusal)) = status.zip(refusal)
+                    if let Some(status) = status
+                        && let Some(refusal) = refusal
                         && refusal.deserves_check()
                         && let Some(checks) = self.check_for_room(request, &ticket, checks).await
                     {
@@ -110,7 +111,8 @@ impl UpstreamClient {
                         let is_rate = status == StatusCode::TOO_MANY_REQUESTS;
                         drop(result);
                         sleep(if is_rate { RETRY_AFTER_PAUSE_MAX } else { refusal.retry_after.max(RETRY_PAUSE) }).await;
-                        (passed_checks, profile.can_multiplex) = (Some(checks), false);
+                        passed_checks = Some(checks);
+                        profile.can_multiplex = false;
                         ticket.requeue(false);
                         continue;
                     }
@@ -121,8 +123,14 @@ impl UpstreamClient {
                     let response = &exchange.response;
                     let status = exchange.response.status();
                     if refusal.is_none() {
-                        checks.inspect(|_| host_checks.record_sign_of_limit());
-                        http2_status.filter(|old| *old != status).inspect(|old| ticket.queue().avoid_http2(old));
+                        if checks.is_some() {
+                            host_checks.record_sign_of_limit();
+                        }
+                        if let Some(old) = http2_status
+                            && old != status
+                        {
+                            ticket.queue().avoid_http2(&old);
+                        }
                         let is_redirect = is_redirect_to_same_name(request.url, response);
                         let is_file = status == StatusCode::OK;
                         ticket.accept((is_file || is_redirect).then(|| keeps_connection_open(response)));
@@ -313,13 +321,16 @@ fn refusal_in_fault(request: &OutgoingRequest<'_>, fault: &Fault) -> Option<Refu
 fn profile_of(request: &OutgoingRequest<'_>) -> RequestProfile {
     let is_get = request.head.method() == Method::GET;
     let headers = request.head.headers();
-    let size = request.checksum.filter(|_| is_get).and_then(|checksum| checksum.size);
+    let size = if is_get { request.checksum.and_then(|checksum| checksum.size) } else { None };
     let expects_whole_file = is_get && !headers.keys().any(|name| name == RANGE || name.as_str().starts_with("if-"));
-    let priority = match classify_url(request.url).class {
-        ContentClass::ImmutableMetadata | ContentClass::MutableMetadata => Priority::Metadata,
-        _ if !is_get => Priority::Metadata,
-        _ if headers.contains_key(RANGE) => Priority::Remainder,
-        _ => Priority::File,
+    let class = classify_url(request.url).class;
+    let is_metadata = matches!(class, ContentClass::ImmutableMetadata | ContentClass::MutableMetadata);
+    let priority = if is_metadata || !is_get {
+        Priority::Metadata
+    } else if headers.contains_key(RANGE) {
+        Priority::Remainder
+    } else {
+        Priority::File
     };
     RequestProfile {
         priority,

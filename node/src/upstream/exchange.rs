@@ -82,8 +82,12 @@ impl Http1Body {
     /// Returns the connection to the pool after the end of the body, if the connection can carry another request.
     pub(super) fn pool_connection(mut self) {
         self.connection.drive(&mut Context::from_waker(Waker::noop()));
-        let driver = self.connection.driver.filter(|_| self.connection.sender.is_ready());
-        if let Some(parts) = driver.map(http1::Connection::into_parts).filter(|parts| parts.read_buf.is_empty()) {
+        let Some(driver) = self.connection.driver else { return };
+        if !self.connection.sender.is_ready() {
+            return;
+        }
+        let parts = driver.into_parts();
+        if parts.read_buf.is_empty() {
             self.route.put(Connection { stream: parts.io.into_inner(), hop: self.hop });
         }
     }

@@ -56,7 +56,10 @@ pub(super) struct PassedChecks {
 impl PassedChecks {
     /// Returns whether no limit explains a further refusal, during which `other_lanes` connections were in use.
     pub(super) fn rule_out_limit(self, other_lanes: usize, host: &LimitChecks) -> bool {
-        other_lanes <= self.downloads || self.count >= PASSED_CHECKS_MAX && !host.has_sign_of_limit()
+        if other_lanes <= self.downloads {
+            return true;
+        }
+        self.count >= PASSED_CHECKS_MAX && !host.has_sign_of_limit()
     }
 }
 

@@ -68,10 +68,12 @@ pub fn identify_client(address: IpAddr, connection: u64, headers: &HeaderMap) ->
 
 /// Returns how many downloads the sender of a request with these headers would run at once without a node.
 pub fn original_parallelism(headers: &HeaderMap) -> Parallelism {
+    if headers.contains_key(VIA) {
+        // The sender is a proxy, which may have many clients.
+        return Parallelism::Unchanged;
+    }
     let manager = headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
     match (split_user_agent(headers), manager.map(|manager| manager.name)) {
-        // The sender is a proxy, which may have many clients.
-        _ if headers.contains_key(VIA) => Parallelism::Unchanged,
         (Some((_, count)), _) => Parallelism::Stated(count.get()),
         (None, Some("dnf" | "pacman")) => Parallelism::PossiblyRaised,
         (None, _) => Parallelism::Unchanged,

@@ -152,7 +152,8 @@ impl UpstreamClient {
         use HealthRecordScope::{Address, BlockPage, Host, WrongContent};
         let mut outages = self.0.records.list_unexpired_faults(|scope| matches!(scope, Host | BlockPage));
         outages.retain(|(host, _)| {
-            host.starts_with(PARENT_PROXY_KEY_PREFIX) || self.0.public_servers.0.contains_key(host) && is_relevant(host)
+            host.starts_with(PARENT_PROXY_KEY_PREFIX)
+                || (self.0.public_servers.0.contains_key(host) && is_relevant(host))
         });
         outages.extend(
             self.0.records.list_unexpired_faults(|scope| !matches!(scope, Host | BlockPage | Address | WrongContent)),
@@ -197,7 +198,8 @@ impl UpstreamClient {
                 let (method, range) = quirks::probe_method_and_range(attempt);
                 let mut headers = headers.clone();
                 headers.extend(range.map(|range| (RANGE, range)));
-                let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
+                let url =
+                    if attempt % 4 < 2 { url.with_path_and_query("/").unwrap_or(url.clone()) } else { url.clone() };
                 let request = Request::new(method, url.clone(), headers, Requester::for_all_clients(&admitted));
                 let _permit = CONCURRENT_PROBE_PERMITS.acquire().await;
                 if let Err(fault) = self.send_and_record_health(request, true).await {
@@ -228,14 +230,12 @@ impl UpstreamClient {
         }
         self.0.mirror_records.end_silence(&host_and_port(url));
         let key = (HealthRecordScope::Url, url.to_string());
-        match parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
-            .filter(|_| is_overload_status(response.status) && !access.is_private())
-        {
-            Some(wait) => {
+        match parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX) {
+            Some(wait) if is_overload_status(response.status) && !access.is_private() => {
                 let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
                 records.insert(key, ServerHealth::Fault(fault), self.limit_pause_of_file(url, wait));
             }
-            None => records.remove(&key),
+            _ => records.remove(&key),
         }
     }
 
@@ -256,7 +256,8 @@ impl UpstreamClient {
         }
         self.0.public_servers.record(url, access);
         // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it.
-        let parent = self.parent_proxy_health_key(url).filter(|_| is_no_connection && fault.no_peer_reason.is_none());
+        let concerns_parent = is_no_connection && fault.no_peer_reason.is_none();
+        let parent = if concerns_parent { self.parent_proxy_health_key(url) } else { None };
         let host = (HealthRecordScope::Host, parent.unwrap_or_else(|| host_and_port(url)));
         if let Some(since) = self.0.records.record_failure(&host, fault, url) {
             headers::keep_only_health_probe_headers(&mut headers);

@@ -213,7 +213,9 @@ impl Drop for Http2Body {
         let mut gate = self.connection.gate.lock();
         gate.bodies.remove(&self.stream.stream_id());
         gate.count_unread_bytes();
-        gate.reader.take().into_iter().for_each(Waker::wake);
+        if let Some(reader) = gate.reader.take() {
+            reader.wake();
+        }
     }
 }
 
@@ -244,8 +246,10 @@ impl ReadGate {
     }
 
     fn is_closed(&self) -> bool {
-        self.unrequested_bytes >= UNREQUESTED_BYTES_MAX
-            || self.is_clogged() && self.node_unread_bytes.load(Ordering::Relaxed) >= NODE_UNREAD_BYTES_MAX
+        if self.unrequested_bytes >= UNREQUESTED_BYTES_MAX {
+            return true;
+        }
+        self.is_clogged() && self.node_unread_bytes.load(Ordering::Relaxed) >= NODE_UNREAD_BYTES_MAX
     }
 }
 

@@ -368,7 +368,8 @@ impl UpstreamClient {
                 }
                 (Err(fault), _) => return Err(fault),
             };
-            let location = response.headers.get(LOCATION).filter(|_| redirect::is_followed_redirect(response.status));
+            let is_redirect = redirect::is_followed_redirect(response.status);
+            let location = if is_redirect { response.headers.get(LOCATION) } else { None };
             let host: Arc<str> = request.url.host().into();
             // A redirect that the node does not follow is passed through unchanged.
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {

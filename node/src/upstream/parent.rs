@@ -194,12 +194,14 @@ pub(super) fn explain_407<'a>(parent: &ParentProxy, challenges: impl IntoIterato
     let schemes = challenges.into_iter().flat_map(|challenge| challenge.split(|byte| *byte == b' ').next());
     let schemes: Vec<String> = schemes.map(|scheme| String::from_utf8_lossy(scheme).into_owned()).collect();
     let supports_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.eq_ignore_ascii_case("basic"));
-    match &parent.credentials {
-        _ if !supports_basic => format!(
+    if !supports_basic {
+        return format!(
             "the proxy requires {} authentication (407), but nodes support only Basic. Configure the proxy to \
              accept this machine without authentication",
             schemes.join(" or ")
-        ),
+        );
+    }
+    match &parent.credentials {
         // This message has no example URL, because the credentials in any URL are redacted from messages.
         None => format!("{}. Add `USER:PASSWORD@` before the host in `[upstream] proxy`", Health::PROXY_LOGIN_MISSING),
         Some(_) => format!("{}. Correct them in `[upstream] proxy`", Health::PROXY_LOGIN_REJECTED),

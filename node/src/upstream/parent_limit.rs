@@ -67,7 +67,8 @@ impl UpstreamClient {
             if std::mem::replace(&mut progress, queue.progress()) != progress {
                 deadline = Instant::now() + timeout;
             }
-            if denials == RETRIES_AFTER_ACCESS_DENIED_MAX || is_alone && !was_at_limit || Instant::now() >= deadline {
+            let is_limit_ruled_out = is_alone && !was_at_limit;
+            if denials == RETRIES_AFTER_ACCESS_DENIED_MAX || is_limit_ruled_out || Instant::now() >= deadline {
                 return Ok((result?, ticket));
             }
             drop(result);
@@ -78,8 +79,9 @@ impl UpstreamClient {
                 // The proxy may still be counting probes and connections that have just been closed.
                 denials += 1;
                 sleep(2 * RETRY_PAUSE).await;
-            } else if is_closed && queue.is_restricted() || self.does_parent_refuse_probe(parent, host).await {
-                (was_at_limit, denials) = (true, 0);
+            } else if (is_closed && queue.is_restricted()) || self.does_parent_refuse_probe(parent, host).await {
+                was_at_limit = true;
+                denials = 0;
                 ticket.refuse(Refusal { needs_retry: true, ..Refusal::default() });
             } else {
                 denials += 1;

@@ -152,7 +152,9 @@ impl Pipeline {
             FileIdentity::Checksum(_, length @ STREAMED_BYTES_MIN..) => Some(length),
             _ => None,
         };
-        streamed_length.inspect(|length| count(&mut self.awaited_lengths.lock(), *length, 1));
+        if let Some(length) = streamed_length {
+            count(&mut self.awaited_lengths.lock(), length, 1);
+        }
         let write = async {
             open.writer.write_all(&encode_request(request)).await?;
             open.writer.flush().await
@@ -170,7 +172,9 @@ impl Pipeline {
         drop(waiting);
         let head = reader.read_head().await?;
         let to_next_request = super::exchange::keeps_connection_open(&head).then_some(to_next_request);
-        streamed_length.inspect(|length| count(&mut self.awaited_lengths.lock(), *length, -1));
+        if let Some(length) = streamed_length {
+            count(&mut self.awaited_lengths.lock(), length, -1);
+        }
         if let Some(remaining) = streamed_length.filter(|length| !self.awaited_lengths.lock().contains_key(length))
             && head.status() == StatusCode::OK
             && body_length(&head) == Some(remaining)

@@ -164,8 +164,12 @@ impl HostQueue {
 
     pub(super) fn replace_waiter(self: &Arc<Self>, id: RequestId, old: Option<Waiter>, new: Option<Waiter>) {
         self.update(|state, _| {
-            new.inspect(|waiter| state.limiter.set_waiting(id, *waiter, true));
-            old.inspect(|waiter| state.limiter.set_waiting(id, *waiter, false));
+            if let Some(waiter) = new {
+                state.limiter.set_waiting(id, waiter, true);
+            }
+            if let Some(waiter) = old {
+                state.limiter.set_waiting(id, waiter, false);
+            }
         });
     }
 
@@ -211,8 +215,8 @@ impl HostQueue {
     /// Returns when the host last sent something, unless it has refused the request `id`. Its other responses can fill
     /// the uplink and delay that request, but show that the host is working.
     pub(super) fn last_activity_for(&self, id: RequestId) -> Option<Instant> {
-        let progress_at = *self.progress_at.lock();
-        progress_at.filter(|_| !self.state.lock().limiter.is_retry(id))
+        let progress_at = (*self.progress_at.lock())?;
+        if self.state.lock().limiter.is_retry(id) { None } else { Some(progress_at) }
     }
 
     /// Returns whether a lane may use HTTP/2. Servers that limit their visitors count each stream as a download, but a
@@ -243,7 +247,10 @@ impl HostQueue {
 
     fn idle_time(&self, now: Instant) -> Option<Duration> {
         let state = self.state.lock();
-        state.last_used_at.filter(|_| state.tickets.is_empty()).map(|used_at| now - used_at)
+        if !state.tickets.is_empty() {
+            return None;
+        }
+        state.last_used_at.map(|used_at| now - used_at)
     }
 
     /// Applies a change, and carries out the limiter's decisions.

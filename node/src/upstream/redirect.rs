@@ -64,8 +64,11 @@ impl UpstreamClient {
 
 /// Returns whether `response` redirects `url` to a file of the same name, as the redirectors in front of mirrors do.
 pub(super) fn is_redirect_to_same_name<B>(url: &Url, response: &Response<B>) -> bool {
+    if !is_followed_redirect(response.status()) {
+        return false;
+    }
     let name = |url: &Url| percent_decode_str(url.path().rsplit('/').next().unwrap_or_default()).collect::<Vec<_>>();
-    let location = response.headers().get(LOCATION).filter(|_| is_followed_redirect(response.status()));
+    let location = response.headers().get(LOCATION);
     location
         .and_then(|location| parse_location(url, location.as_bytes()))
         .is_some_and(|target| name(&target) == name(url))

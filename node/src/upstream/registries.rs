@@ -104,9 +104,9 @@ impl UpstreamClient {
     /// Sends a request that the node makes itself, and adds an anonymous bearer token if a container registry requires
     /// one. If the result is still a 401, the content requires an account.
     pub(super) async fn send_with_registry_token(&self, mut request: Request) -> Result<UpstreamResponse, Fault> {
-        let Some(registry_path) =
-            RegistryPath::parse(request.url.path()).filter(|_| !request.headers.contains_key(AUTHORIZATION))
-        else {
+        let has_credentials = request.headers.contains_key(AUTHORIZATION);
+        let registry_path = if has_credentials { None } else { RegistryPath::parse(request.url.path()) };
+        let Some(registry_path) = registry_path else {
             return self.send_and_record_health(request, true).await;
         };
         let scope =
@@ -125,9 +125,10 @@ impl UpstreamClient {
             None => None,
         };
         let mut response = self.send_to_registry(request.clone_without_body(), token.as_deref()).await?;
-        let server = (response.status == StatusCode::UNAUTHORIZED)
-            .then(|| TokenServer::from_headers(&response.url, &response.headers))
-            .flatten();
+        if response.status != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+        let server = TokenServer::from_headers(&response.url, &response.headers);
         let Some(server) = server.filter(|server| token.is_some() || Some(server) != cached.as_deref()) else {
             return Ok(response);
         };
@@ -158,7 +159,9 @@ impl UpstreamClient {
         let url = request.url.clone();
         let is_manifest =
             RegistryPath::parse(url.path()).is_some_and(|registry_path| registry_path.kind == ResourceKind::Manifest);
-        if let Some(fault) = self.0.records.unexpired_fault(&rate_limit_health_key(&url)).filter(|_| is_manifest) {
+        if let Some(fault) = self.0.records.unexpired_fault(&rate_limit_health_key(&url))
+            && is_manifest
+        {
             return Err(fault);
         }
         request.headers.extend(token.map(|token| (AUTHORIZATION, token.bearer.clone())));

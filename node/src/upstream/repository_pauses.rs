@@ -71,8 +71,10 @@ impl UpstreamClient {
     }
 
     fn demanded_pause(&self, status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
+        if status != StatusCode::TOO_MANY_REQUESTS {
+            return None;
+        }
         parse_retry_after(headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
-            .filter(|_| status == StatusCode::TOO_MANY_REQUESTS)
     }
 
     /// Returns an error if the revalidation of `url` is paused.

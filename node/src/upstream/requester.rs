@@ -85,7 +85,8 @@ impl WorkProgress {
 
     /// Returns whether the work waits for the node itself, and not for upstream.
     fn waits_for_node(&self) -> bool {
-        self.are_all_queued() || self.local_tasks > 0 && self.unanswered == 0
+        let has_only_local_tasks = self.local_tasks > 0 && self.unanswered == 0;
+        self.are_all_queued() || has_only_local_tasks
     }
 
     fn last_queued(&self) -> Option<Instant> {
@@ -101,7 +102,8 @@ impl WorkProgress {
     }
 
     fn change_count(&mut self, count: fn(&mut Self) -> &mut usize, change: isize) {
-        (self.queued_at, self.waited_for_node_at) = (self.last_queued(), self.last_waited_for_node());
+        self.queued_at = self.last_queued();
+        self.waited_for_node_at = self.last_waited_for_node();
         self.has_begun = true;
         *count(self) = count(self).saturating_add_signed(change);
         self.earlier_queue_time = self.queue_time();
@@ -127,8 +129,12 @@ impl UpstreamWork {
 
     fn replace_waiter(&self, old: Option<Waiter>, new: Option<Waiter>) {
         let WorkLinks { waiters, requests } = &mut *self.links.lock();
-        new.inspect(|waiter| count(waiters, *waiter, 1));
-        old.inspect(|waiter| count(waiters, *waiter, -1));
+        if let Some(waiter) = new {
+            count(waiters, waiter, 1);
+        }
+        if let Some(waiter) = old {
+            count(waiters, waiter, -1);
+        }
         for (queue, id) in requests {
             queue.replace_waiter(*id, old.filter(|waiter| !waiters.contains_key(waiter)), new);
         }

@@ -88,25 +88,32 @@ impl Connector {
         use_detour: impl Fn(Connection) -> BoxFuture<'a, Result<T, DetourFailure>> + Send + Sync,
         usability: fn(&T) -> Usability,
     ) -> Result<Either<Connection, T>, Fault> {
-        let detours = self.detours.get().filter(|_| !self.has_uplink() || self.has_other_servers());
+        let detours = if !self.has_uplink() || self.has_other_servers() { self.detours.get() } else { None };
         let detour = detour.filter(|it| self.check_host_allowed(it.host, it.port).is_ok());
-        let Some((detours, detour)) = detours.zip(detour) else { return own.await.map(Either::Left) };
+        let (Some(detours), Some(detour)) = (detours, detour) else { return own.await.map(Either::Left) };
         let hop = self.blocked_hop(detour.host, detour.port);
-        let route = match &hop {
-            _ if !self.has_uplink() => OwnRoute::Blocked,
-            Some(BlockedHop { fault: Some(_), .. }) => OwnRoute::Blocked,
-            Some(_) => OwnRoute::Doubtful,
-            None => OwnRoute::Working,
+        let route = if self.has_uplink() {
+            match &hop {
+                Some(BlockedHop { fault: Some(_), .. }) => OwnRoute::Blocked,
+                Some(_) => OwnRoute::Doubtful,
+                None => OwnRoute::Working,
+            }
+        } else {
+            OwnRoute::Blocked
         };
         if let Err(reason) = self.decide(Step::SendToPeer(detour.access)) {
             // With `through_peers = "nothing"`, a failure is an ordinary outage, in which clients get stale copies.
             let has_uplink = self.has_uplink();
             let uses_peers = self.config.through_peers != ThroughPeers::Nothing;
-            return own.await.map(Either::Left).map_err(|fault| match (has_uplink, uses_peers) {
-                _ if !is_no_connection(&fault) => fault,
-                (true, false) => fault,
-                (false, true) => Fault::forbidden(format!("this server has no uplink, and {reason}")),
-                _ => Fault { no_peer_reason: Some(reason.into()), ..fault },
+            return own.await.map(Either::Left).map_err(|fault| {
+                if !is_no_connection(&fault) {
+                    return fault;
+                }
+                match (has_uplink, uses_peers) {
+                    (true, false) => fault,
+                    (false, true) => Fault::forbidden(format!("this server has no uplink, and {reason}")),
+                    _ => Fault { no_peer_reason: Some(reason.into()), ..fault },
+                }
             });
         }
         // While the node holds back a peer's result, upstream is not silent, and a client must not get a stale copy.
@@ -205,7 +212,8 @@ impl Connector {
         let used_at = Instant::now();
         let names_private_host = access.is_private() && self.has_uplink() && self.parent_proxy_for(host).is_none();
         if let Some(hop) = blocked.get_mut(&name) {
-            (hop.server, hop.used_at) = (server, used_at);
+            hop.server = server;
+            hop.used_at = used_at;
         } else if blocked.len() < BLOCKED_HOPS_MAX && !names_private_host {
             blocked.insert(name, BlockedHop { server, used_at, fault: None });
             if self.has_uplink() {
@@ -216,7 +224,8 @@ impl Connector {
 
     /// Ends the detours to a first hop as soon as this node can reach it, or no longer needs it.
     async fn probe_own_route(self: Arc<Self>, host: String, port: u16) {
-        let (Some(detours), name) = (self.detours.get(), self.first_hop_name(&host, port)) else { return };
+        let Some(detours) = self.detours.get() else { return };
+        let name = self.first_hop_name(&host, port);
         let probe = || async {
             // A slow name server does not block the route, so the lookup gets a longer timeout of its own.
             let first_hop = self.parent_proxy_for(&host).map_or(&host, |parent| &parent.host);

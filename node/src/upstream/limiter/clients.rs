@@ -121,14 +121,18 @@ impl Client {
         }
         // No package manager requests metadata while it downloads packages, so such a request comes from another
         // machine behind the same address. A paused request keeps its share, so that later ones do not overtake it.
-        self.due_lanes().take(allowance).count() + self.paused_requests.unsigned_abs() < allowance
-            || next.priority == Priority::Metadata && self.running_metadata == 0
+        let is_first_metadata = next.priority == Priority::Metadata && self.running_metadata == 0;
+        let is_within_allowance =
+            self.due_lanes().take(allowance).count() + self.paused_requests.unsigned_abs() < allowance;
+        is_within_allowance || is_first_metadata
     }
 
     /// After a refusal, limits a client with unusually many requests to its other lanes. Returns whether it did.
     pub(super) fn lower_ceiling(&mut self, are_others_refused: bool) -> bool {
+        if self.due_requests.unsigned_abs() <= USUAL_PARALLELISM {
+            return false;
+        }
         self.ceiling = match (self.due_lanes().count().saturating_sub(1), self.parallelism) {
-            _ if self.due_requests.unsigned_abs() <= USUAL_PARALLELISM => return false,
             (others @ 1.., Some(Parallelism::PossiblyRaised)) => Some(others.min(USUAL_PARALLELISM)),
             (others @ 1.., Some(Parallelism::Unchanged)) if are_others_refused => Some(others),
             _ => return false,

@@ -70,7 +70,8 @@ impl Lane {
     pub(super) fn record_bytes(&mut self, id: RequestId, received: u64, bytes_to_come: u64, now: Instant) {
         self.requests.entry(id).and_modify(|(_, bytes)| *bytes = bytes_to_come);
         if now >= self.period_ends_at {
-            (self.recent_bytes, self.period_ends_at) = ([0, self.recent_bytes[0]], now + RATE_PERIOD);
+            self.recent_bytes = [0, self.recent_bytes[0]];
+            self.period_ends_at = now + RATE_PERIOD;
         }
         self.recent_bytes[0] += received;
     }
@@ -99,8 +100,11 @@ impl Lane {
     /// Returns whether a request can join now. `is_early` says whether its client has pipelined it.
     pub(super) fn has_room_for(&self, new: &RequestProfile, is_early: bool) -> bool {
         // In a pipeline, a signature is recognised only by its format, and a large file only by its length.
-        let is_confusable =
-            |old: &RequestProfile| new.is_signature && old.is_signature || new.is_large() && new.size == old.size;
+        let is_confusable = |old: &RequestProfile| {
+            let are_both_signatures = new.is_signature && old.is_signature;
+            let have_same_large_size = new.is_large() && new.size == old.size;
+            are_both_signatures || have_same_large_size
+        };
         let is_short_wait = if is_early {
             // A request cannot be recalled for another client that needs the file sooner. It is therefore sent only a
             // second or two before its turn, which is enough to keep the connection busy.

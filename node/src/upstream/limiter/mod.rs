@@ -214,7 +214,7 @@ impl HostLimiter {
     /// Returns a request that can start, the lane that it joins or `None` for a new lane, and the client of that lane.
     fn next_to_start(&mut self, now: Instant) -> Option<(RequestId, Option<LaneId>, ClientKey)> {
         let is_full = self.limits_demand(now) && self.lanes.len() >= self.evidence.lanes_allowed(now);
-        if let Some(&(_, id, client)) = self.clients.demand.first().filter(|_| !is_full) {
+        if !is_full && let Some(&(_, id, client)) = self.clients.demand.first() {
             return Some((id, None, client));
         }
         while let Some(client) = self.clients.changed.pop_first() {
@@ -261,12 +261,14 @@ impl HostLimiter {
         let could_share =
             |it: &RequestProfile| if self.supports_pipelining { it.can_pipeline } else { it.can_multiplex };
         let will_carry =
-            |lane: &Lane| lane.can_carry(profile) || could_share(profile) && lane.profiles().any(could_share);
-        key.is_none()
-            || self.evidence.limit.is_none()
-                && (next.is_early || !profile.is_large())
-                && (profile.is_signature || !lanes().any(will_carry))
-                && lanes().all(|lane| lane.bytes_to_come() <= SMALL_FILE_BYTES_MAX)
+            |lane: &Lane| lane.can_carry(profile) || (could_share(profile) && lane.profiles().any(could_share));
+        if key.is_none() {
+            return true;
+        }
+        self.evidence.limit.is_none()
+            && (next.is_early || !profile.is_large())
+            && (profile.is_signature || !lanes().any(will_carry))
+            && lanes().all(|lane| lane.bytes_to_come() <= SMALL_FILE_BYTES_MAX)
     }
 
     fn open_lane(&mut self, id: RequestId, key: ClientKey, now: Instant) -> LaneId {

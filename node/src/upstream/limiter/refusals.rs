@@ -168,7 +168,8 @@ impl HostLimiter {
     }
 
     pub(super) fn lift_limit(&mut self) {
-        (self.evidence.limit, self.evidence.confirmed_at) = (None, None);
+        self.evidence.limit = None;
+        self.evidence.confirmed_at = None;
         let limited = self.clients.by_key.iter().filter(|(_, client)| client.ceiling.is_some());
         for key in limited.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.clients.update(key, |client| client.ceiling = None);
@@ -211,7 +212,8 @@ impl HostLimiter {
     pub(crate) fn refuse(&mut self, id: RequestId, refusal: Refusal, now: Instant) -> bool {
         let (Some(lane), Some(request)) = (self.lane_of(id), self.requests.get(&id)) else { return false };
         let mut history = Some(request.refusals).filter(|history| Some(now) < history.expires_at).unwrap_or_default();
-        (history.total, history.expires_at) = (history.total + 1, Some(now + LIMIT_LIFETIME));
+        history.total += 1;
+        history.expires_at = Some(now + LIMIT_LIFETIME);
         self.evidence.refused.remove(&id);
         let other_lanes = self.lanes.len() - 1;
         let are_others_refused = !self.evidence.refused.is_empty();
@@ -245,7 +247,9 @@ impl HostLimiter {
         history.is_waiting = facts.may_be_at_limit();
         history.as_demand += u32::from(verdict == Verdict::Retry);
         if verdict == Verdict::Final {
-            if !are_others_refused && confirmed.is_none() || other_lanes == 0 && !self.is_serving(now) {
+            let has_no_sign_of_limit = !are_others_refused && confirmed.is_none();
+            let is_host_idle = other_lanes == 0 && !self.is_serving(now);
+            if has_no_sign_of_limit || is_host_idle {
                 self.lift_limit();
             }
             return false;
@@ -263,7 +267,8 @@ impl HostLimiter {
         self.change_request(id, now, |request| {
             request.place = Place::PausedUntil(pause_end.max(now + refusal.retry_after));
             request.profile.can_pipeline &= is_first && request.waiters.iter().all(|waiter| waiter.is_early);
-            (request.profile.can_multiplex, request.refusals) = (false, history);
+            request.profile.can_multiplex = false;
+            request.refusals = history;
         });
         true
     }
