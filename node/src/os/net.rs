@@ -150,7 +150,10 @@ pub fn is_own_address(address: IpAddr) -> bool {
 /// Returns whether traffic to `destination` arrives at a socket of this machine that listens on `listen`.
 pub fn reaches_listener(destination: SocketAddr, listen: SocketAddr) -> bool {
     let ip = destination.ip().to_canonical();
-    destination.port() == listen.port() && (ip == listen.ip() || listen.ip().is_unspecified() && is_own_address(ip))
+    if destination.port() != listen.port() {
+        return false;
+    }
+    ip == listen.ip() || (listen.ip().is_unspecified() && is_own_address(ip))
 }
 
 /// Returns the original destination address of a connection. If a firewall redirected the connection here, this is the

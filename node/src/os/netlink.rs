@@ -93,7 +93,10 @@ fn collect_temporary_addresses(mut datagram: &[u8], found: &mut Vec<IpAddr>) -> 
 /// Returns the address in an `RTM_NEWADDR` message if it is flagged as temporary.
 fn parse_temporary_address(message: &[u8]) -> Option<IpAddr> {
     let is_temporary = u32::from(*message.get(2)?) & libc::IFA_F_TEMPORARY != 0;
-    let mut attributes = message.get(ADDRESS_MESSAGE_LEN..).filter(|_| is_temporary)?;
+    if !is_temporary {
+        return None;
+    }
+    let mut attributes = message.get(ADDRESS_MESSAGE_LEN..)?;
     while let Some((attribute, rest)) =
         split_first_record(attributes, ATTRIBUTE_HEADER_LEN, |header| u16::from_ne_bytes([header[0], header[1]]).into())
     {
@@ -110,7 +113,10 @@ fn parse_temporary_address(message: &[u8]) -> Option<IpAddr> {
 /// Records are aligned to four bytes.
 fn split_first_record(bytes: &[u8], header_len: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], &[u8])> {
     let length = length(bytes.get(..header_len)?) as usize;
-    let first = bytes.get(..length).filter(|_| length >= header_len)?;
+    if length < header_len {
+        return None;
+    }
+    let first = bytes.get(..length)?;
     Some((first, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
 }
 
