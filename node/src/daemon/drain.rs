@@ -153,7 +153,9 @@ impl DrainState {
     async fn recount_sole_copies(&self, store: &Store, site: &Site) {
         let Some(refused) = self.progress().map(|progress| progress.left) else { return };
         // The recount covers the objects that have been cached so far, but not those that arrive while it runs.
-        self.lock_state().iter_mut().for_each(|drain| drain.new_keys.clear());
+        if let Some(drain) = &mut *self.lock_state() {
+            drain.new_keys.clear();
+        }
         let count = || async {
             let (mut keys, scan) = self.stream_cached_keys(store.clone());
             let mut count = 0;
@@ -262,7 +264,8 @@ async fn count_until_settled<F: Future<Output = u64>>(expected: u64, mut count: 
     loop {
         let current = count().await;
         if current < lowest {
-            (lowest, fell_at) = (current, Instant::now());
+            lowest = current;
+            fell_at = Instant::now();
         }
         if current <= expected || fell_at.elapsed() >= PEER_INVENTORY_TIMEOUT {
             return current;

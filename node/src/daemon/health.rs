@@ -80,7 +80,7 @@ impl Components {
             fingerprints: (!self.config.is_workstation()).then(|| self.site_settings.fingerprints()),
             own: self.config.own_settings(),
             local: self.site_settings.local.clone(),
-            copy: self.config_sources.copy_record().filter(|_| !self.config.is_workstation()),
+            copy: if self.config.is_workstation() { None } else { self.config_sources.copy_record() },
             has_no_uplink: !self.config.upstream.uplink,
             is_invalid: changed.is_none(),
             awaiting_restart: changed.unwrap_or_default(),

@@ -55,7 +55,8 @@ async fn send_status_and_watchdog_pings(
         let new_text = line();
         if new_text != status_text {
             notify_manager(&[NotifyState::Status(&new_text)]);
-            (status_text, since_last_update) = (new_text, Duration::ZERO);
+            status_text = new_text;
+            since_last_update = Duration::ZERO;
         }
     }
 }
