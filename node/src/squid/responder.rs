@@ -128,11 +128,13 @@ impl IcpResponder {
                 .await
                 .unwrap_or(false)
         };
-        match is_cacheable && is_cached.await {
-            true => IcpResponse::Hit,
-            false if is_cacheable && !(self.is_draining)() => IcpResponse::Miss,
-            false => IcpResponse::MissNoFetch,
+        if !is_cacheable {
+            return IcpResponse::MissNoFetch;
         }
+        if is_cached.await {
+            return IcpResponse::Hit;
+        }
+        if (self.is_draining)() { IcpResponse::MissNoFetch } else { IcpResponse::Miss }
     }
 
     /// Revalidates `url` if it is known top-level metadata. Squid gets that file elsewhere, so its client may otherwise

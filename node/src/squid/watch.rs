@@ -46,18 +46,21 @@ impl SquidReloadScheduler {
         // If the snippet file does not exist yet, write it immediately, because Squid cannot start while an included
         // file is missing.
         let is_due =
-            self.written.is_none() || now.since(since) >= self.interval && self.has_reload_interval_elapsed(now);
+            self.written.is_none() || (now.since(since) >= self.interval && self.has_reload_interval_elapsed(now));
         if is_due { SnippetUpdateAction::Write(snippet) } else { self.pending_reconfigure_action(now) }
     }
 
     /// Records that `text` has been written to the snippet file.
     pub fn record_snippet_written(&mut self, text: String) {
-        (self.written, self.needs_reload, self.outdated_since) = (Some(text), true, None);
+        self.written = Some(text);
+        self.needs_reload = true;
+        self.outdated_since = None;
     }
 
     /// Records an attempt to reconfigure Squid. `succeeded` is true if Squid loaded the snippet file.
     pub fn record_reconfigure_attempt(&mut self, now: Timestamp, succeeded: bool) {
-        (self.needs_reload, self.last_reload_attempt) = (!succeeded, Some(now));
+        self.needs_reload = !succeeded;
+        self.last_reload_attempt = Some(now);
     }
 
     fn pending_reconfigure_action(&self, now: Timestamp) -> SnippetUpdateAction {
