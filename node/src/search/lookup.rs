@@ -40,7 +40,8 @@ impl FileSearch {
         let caches_other_content = self.components().options.freshness.other == NonRepositoryContentPolicy::Rfc9111;
         if audience == Audience::Visitor && caches_other_content && !classified.class.is_repository_content() {
             // The state of other content would reveal what people browse.
-            (entry, next_action) = (None, "follow HTTP caching rules; only root can see whether this URL is cached");
+            entry = None;
+            next_action = "follow HTTP caching rules; only root can see whether this URL is cached";
         }
         let in_memory = |entry: &CacheEntry| {
             self.components().store.lookup_open_object(&entry.key).is_some_and(|hot| hot.blob.is_held_in_memory())
@@ -129,7 +130,7 @@ impl FileSearch {
         Some(status::ChecksumInRepositoryMetadata {
             root: listed.top_level.to_string(),
             generation: if listed.is_current { "current" } else { "earlier" }.into(),
-            verified: stored.filter(|_| digest.is_some()).map(|stored| stored.digest == digest),
+            verified: if digest.is_some() { stored.map(|stored| stored.digest == digest) } else { None },
             digest,
         })
     }

@@ -175,12 +175,14 @@ pub(super) fn with_site_wide_hit_counts(
     for (node, usage) in uses.iter().enumerate().flat_map(|(node, uses)| uses.iter().map(move |usage| (node, usage))) {
         let (nodes, hits, used_at) = by_object.entry(usage.object).or_default();
         nodes.insert(node);
-        (*hits, *used_at) = (hits.saturating_add(usage.hits), usage.used_at.max(*used_at));
+        *hits = hits.saturating_add(usage.hits);
+        *used_at = usage.used_at.max(*used_at);
     }
     files.retain_mut(|file| {
         let Some((nodes, hits, used_at)) = by_object.get(&file.object) else { return !have_all_responded };
         file.copies = (nodes.len() as u64).max(if have_all_responded { 0 } else { file.copies });
-        (file.hits, file.used_at) = (*hits, *used_at);
+        file.hits = *hits;
+        file.used_at = *used_at;
         true
     });
     let listed = |MatchedFile { url, bytes, copies, hits, used_at, .. }| CachedFile {
