@@ -82,10 +82,12 @@ impl SiteStatistics {
             // but can include objects that other nodes cannot request.
             let reported =
                 report.as_ref().and_then(|report| report.cache.as_ref()).map_or(u64::MAX, |cache| cache.objects);
-            let state = match head {
-                _ if !member.connected => "suspect",
-                Some(head) if head.draining => "draining",
-                _ => "alive",
+            let state = if !member.connected {
+                "suspect"
+            } else if head.is_some_and(|head| head.draining) {
+                "draining"
+            } else {
+                "alive"
             };
             SiteMemberStatus {
                 name: member_name(member),
