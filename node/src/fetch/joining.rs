@@ -38,8 +38,10 @@ impl Fetcher {
         let shared = self.join_pending_for_same_mirror(fetch).await;
         let joined = shared.joined().cloned();
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
-        let running = joined.is_none().then(|| self.components().downloads.find_joinable(&fetch.key)).flatten();
-        running.iter().for_each(|download| download.add_waiter(&fetch.requester));
+        let running = if joined.is_none() { self.components().downloads.find_joinable(&fetch.key) } else { None };
+        if let Some(download) = &running {
+            download.add_waiter(&fetch.requester);
+        }
         let fetcher = self.clone();
         let request = fetch.clone();
         let candidate = running.clone();

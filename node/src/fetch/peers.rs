@@ -192,9 +192,12 @@ impl Fetcher {
 
     /// Revalidates the cached version with the result of another node's recent or running revalidation.
     async fn revalidate_via_peers(&self, fetch: &FetchRequest, sources: &Sources) -> PeerStageResult {
-        let Some(entry) = fetch.cached.as_ref().filter(|_| !self.components().site.has_no_peers()) else {
+        let Some(entry) = &fetch.cached else {
             return PeerStageResult::obtained_or_upstream(None);
         };
+        if self.components().site.has_no_peers() {
+            return PeerStageResult::obtained_or_upstream(None);
+        }
         let age = fetch.prefetch.as_ref().map_or(fetch.needed.accepted_confirmation_age(), |prefetch| prefetch.age);
         let deadline = Instant::now() + REVALIDATION_VIA_PEERS_TIMEOUT;
         match self
@@ -423,10 +426,13 @@ impl Fetcher {
         peer_key: &KeyHash,
         offer: &PeerObjectInfo,
     ) -> Option<AcceptedOffer> {
-        check_offer(fetch, peer_key, offer, self.components().clock.now())
+        let accepted = check_offer(fetch, peer_key, offer, self.components().clock.now())
             .inspect_err(|reason| tracing::debug!(url = %fetch.url, ?reason, "refused a peer's copy"))
-            .ok()
-            .filter(|_| !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age))
+            .ok()?;
+        if self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age) {
+            return None;
+        }
+        Some(accepted)
     }
 }
 

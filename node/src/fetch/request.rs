@@ -227,9 +227,8 @@ impl FetchRequest {
     /// to a request with credentials is private, and a client that demands revalidation needs a request that demands it
     /// too.
     pub(super) fn cannot_share_response_with(&self, other: &Self) -> bool {
-        self.has_credentials()
-            || other.has_credentials()
-            || self.conditions.force_revalidate && !other.conditions.force_revalidate
+        let needs_fresher_response = self.conditions.force_revalidate && !other.conditions.force_revalidate;
+        self.has_credentials() || other.has_credentials() || needs_fresher_response
     }
 
     /// Returns whether the fetch waits for upstream's response for as long as a client does, instead of timing out. With

@@ -74,7 +74,8 @@ impl MirrorResults {
     fn record_error_response(&mut self, response: BufferedResponse, is_requested_mirror: bool) {
         self.not_found_count += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
         if is_requested_mirror || self.error_response.is_none() {
-            (self.error_response, self.is_error_from_requested_mirror) = (Some(response), is_requested_mirror);
+            self.error_response = Some(response);
+            self.is_error_from_requested_mirror = is_requested_mirror;
         }
     }
 }
@@ -158,7 +159,8 @@ impl Fetcher {
                             || self.components().options.generations.has_top_level_metadata(&fetch.url) =>
                     {
                         if fetch.supplier_of_cached_version() == Some(source) {
-                            (results.is_supplier_older, results.older_response) = (true, None);
+                            results.is_supplier_older = true;
+                            results.older_response = None;
                         }
                         if fetch.conditions.is_top_level {
                             self.components().upstreams.record_weakness(source, MirrorWeakness::Lagging);
@@ -313,12 +315,13 @@ impl Fetcher {
         // A mirror's name often resolves to several servers, one of which may lag, so a second mirror must agree.
         let is_withdrawn = results.is_supplier_older && results.older_count > 1;
         let may_be_withdrawn = results.is_supplier_older || all_mirrors_are_older;
-        match fetch.cached.as_ref().filter(|_| !is_withdrawn) {
-            Some(entry) if !may_be_withdrawn || self.should_ignore_older_version(fetch, entry) => {
-                FetchOutcome::UpstreamOlder.into()
-            }
-            _ => self.download_or_pass_through(fetch, sources, &source, *older).await,
+        if !is_withdrawn
+            && let Some(entry) = &fetch.cached
+            && (!may_be_withdrawn || self.should_ignore_older_version(fetch, entry))
+        {
+            return FetchOutcome::UpstreamOlder.into();
         }
+        self.download_or_pass_through(fetch, sources, &source, *older).await
     }
 
     async fn outcome_without_content(
@@ -327,7 +330,9 @@ impl Fetcher {
         mirrors_tried: usize,
         mut results: MirrorResults,
     ) -> FetchOutcome {
-        if let Some(digest) = fetch.needed.expected.digest().filter(|_| results.has_size_mismatch) {
+        if results.has_size_mismatch
+            && let Some(digest) = fetch.needed.expected.digest()
+        {
             self.components().checksum_mismatches.record_file(&fetch.url, digest, FileMismatch::AllMirrorsTried);
         }
         // Even if all mirrors respond with 404 or 410, keep serving a cached file for as long as the repository's
@@ -462,9 +467,8 @@ async fn is_web_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> b
 /// Returns whether the response is a registry manifest that exceeds the size limit for serving it. Downloading such a
 /// manifest would only evict other objects.
 fn is_oversized_manifest(fetch: &FetchRequest, response: &UpstreamResponse) -> bool {
-    RegistryPath::parse(fetch.url.path())
-        .zip(response.body.length())
-        .is_some_and(|(path, length)| path.exceeds_manifest_size_limit(length))
+    let Some(path) = RegistryPath::parse(fetch.url.path()) else { return false };
+    response.body.length().is_some_and(|length| path.exceeds_manifest_size_limit(length))
 }
 
 async fn is_url_cached(store: &Store, url: Option<Url>) -> bool {

@@ -143,9 +143,12 @@ impl Fetcher {
         let MirrorResponse { response, exchange, .. } = &mut received;
         // `Expires` is relative to `Date`, so add that header if it is missing.
         rules::ensure_date_header(&mut response.headers, exchange.responded_at);
-        let outcome = match fetch.cached.as_ref().filter(|_| response.status == StatusCode::NOT_MODIFIED) {
-            Some(entry) => self.apply_not_modified_response(fetch, state, entry, &response.headers, *exchange).await,
-            None => self.download_if_shareable(fetch, state, received).await,
+        let outcome = if response.status == StatusCode::NOT_MODIFIED
+            && let Some(entry) = &fetch.cached
+        {
+            self.apply_not_modified_response(fetch, state, entry, &response.headers, *exchange).await
+        } else {
+            self.download_if_shareable(fetch, state, received).await
         };
         match &outcome {
             Rfc9111Outcome::Unshared(..) if !fetch.has_credentials() => self.0.unshareable_keys.insert(fetch.key, ()),
@@ -285,16 +288,15 @@ impl Fetcher {
         let AddedVariant { variants, key, superfluous: evicted_keys } =
             Variants::add(existing, &fetch.url, &fetch.headers, &names, generation);
         let head = variants.to_cached_head();
-        match list.filter(|_| had_list) {
-            Some(list) => self.components().store.mark_revalidated(&list, Some(head)),
-            None => {
-                // Stop caching any running download under the URL's own cache key, because it would overwrite the list
-                // of `Vary` variants that is stored under that key.
-                self.components().downloads.stop_caching_download(&url_key);
-                // The variant list is stored in the headers of an empty object.
-                let metadata = NewObjectMetadata::new(fetch.url.clone(), url_key, ContentClass::Other, head, Some(0));
-                copy_into_cache(&self.components().store, metadata, bytes::Bytes::new()).await?;
-            }
+        if had_list && let Some(list) = list {
+            self.components().store.mark_revalidated(&list, Some(head));
+        } else {
+            // Stop caching any running download under the URL's own cache key, because it would overwrite the list
+            // of `Vary` variants that is stored under that key.
+            self.components().downloads.stop_caching_download(&url_key);
+            // The variant list is stored in the headers of an empty object.
+            let metadata = NewObjectMetadata::new(fetch.url.clone(), url_key, ContentClass::Other, head, Some(0));
+            copy_into_cache(&self.components().store, metadata, bytes::Bytes::new()).await?;
         }
         for key in evicted_keys {
             let _ = self.components().store.remove(key).await;

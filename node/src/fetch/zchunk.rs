@@ -63,8 +63,10 @@ impl Fetcher {
         let mut assembly = Assembly { fetcher, fetch, source, round_trip, old, reused, position: 0, output };
         // The new header is about as long as the old one.
         let first = assembly.request(std::slice::from_ref(&(0..old_header.length))).await?;
+        if first.status == StatusCode::OK {
+            return Ok(Some(first));
+        }
         let total = match ContentRange::from_headers(&first.headers) {
-            _ if first.status == StatusCode::OK => return Ok(Some(first)),
             Some(ContentRange { first: 0, total: Some(total), .. }) if first.status == StatusCode::PARTIAL_CONTENT => {
                 total
             }
@@ -176,7 +178,10 @@ impl Assembly {
         let components = self.fetcher.components();
         let mut mirrors = components.mirrors_to_try(&self.fetch).into_iter();
         let other = mirrors.find(|mirror| components.is_first_choice(mirror, &self.fetch));
-        let Some(other) = other.filter(|_| missing.len() > 1) else { return Ok(false) };
+        let Some(other) = other else { return Ok(false) };
+        if missing.len() <= 1 {
+            return Ok(false);
+        }
         let previous = std::mem::replace(&mut self.source, other);
         match timeout(timeouts::MIRROR_RESPONSE, self.request(&missing)).await {
             Ok(Ok(response))

@@ -40,7 +40,7 @@ impl FetchRequest {
         LeaseRequestDetails {
             alias: self.alternative_cache_key_by_url().map(|alias| Key(alias.0)),
             // Without a size, the coordinator does not weigh another zone's link against this zone's uplink.
-            size: self.needed.expected.size().filter(|_| self.plan.may_fall_back_to_other_zone),
+            size: if self.plan.may_fall_back_to_other_zone { self.needed.expected.size() } else { None },
             can_delegate: self.plan.may_delegate,
         }
     }
@@ -146,7 +146,7 @@ impl Fetcher {
     /// Starts a download from a node in another zone, which has the file or may have a working uplink.
     pub(super) async fn fetch_from_other_zone(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let site = &self.components().site;
-        let delegate = site.fallback_node_in_other_zone(&fetch.key).filter(|_| fetch.plan.may_delegate);
+        let delegate = if fetch.plan.may_delegate { site.fallback_node_in_other_zone(&fetch.key) } else { None };
         let delegate = delegate.map(|peer| PeerCandidate {
             delegation: fetch.to_delegation_message(true),
             ..PeerCandidate::new(peer, fetch.key)

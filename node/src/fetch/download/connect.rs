@@ -195,8 +195,10 @@ impl Download {
         let verdict =
             self.options.needed.as_ref().filter(|it| it.expected.digest().is_none()).map(|it| judge(it, copy));
         let needs_proof = matches!(verdict, Some(Verdict::Verify(_) | Verdict::Refuse));
+        if needs_proof && version.digest.is_none() {
+            return Err(peer_unavailable_error(peer));
+        }
         let provenance = check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
-            .filter(|_| version.digest.is_some() || !needs_proof)
             .filter(|provenance| self.may_add_bytes_from(provenance))
             .ok_or_else(|| peer_unavailable_error(peer))?;
         Ok(OpenResponse::new(
@@ -233,10 +235,10 @@ impl Download {
         // bytes to other nodes. The peer's `ETag` and `Last-Modified` are kept only if they come from this URL's
         // server. Without a digest, the download compares overlapping bytes instead.
         let is_same_server =
-            *sent_original_response || version.digest.is_some() && is_same_origin(url, &self.object_metadata().url);
+            *sent_original_response || (version.digest.is_some() && is_same_origin(url, &self.object_metadata().url));
         let range_request = resume::build_resume_request(version, range.start, end, is_same_server);
-        let version =
-            FileVersion { total: check.total, digest: version.digest.filter(|_| check.relies_on_digest), ..version };
+        let digest = if check.relies_on_digest { version.digest } else { None };
+        let version = FileVersion { total: check.total, digest, ..version };
         let requester = if purpose == Purpose::Trial {
             self.options.requester.to_extra_work()
         } else {

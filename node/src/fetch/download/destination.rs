@@ -41,11 +41,12 @@ pub(crate) struct PeerCopyFacts {
 impl Destination {
     /// Returns the destination of a requested file that comes from a peer.
     pub(crate) fn for_peer_copy(facts: PeerCopyFacts) -> Self {
+        let is_small_useful_copy = facts.is_worth_a_copy && facts.percent_of_cache < LARGE_COPY_PERCENT_OF_CACHE;
         // Metadata is always cached, because it is small and every client requests it.
         let is_needed = facts.class != ContentClass::Package
             || facts.needs_own_copy
             || facts.is_requested_again
-            || facts.is_worth_a_copy && facts.percent_of_cache < LARGE_COPY_PERCENT_OF_CACHE;
+            || is_small_useful_copy;
         if is_needed && (facts.has_reliable_size || facts.percent_of_cache == 0) {
             Self::Cache(WritePurpose::Needed)
         } else if is_needed || facts.is_worth_a_copy {

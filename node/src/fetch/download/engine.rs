@@ -135,7 +135,9 @@ impl DownloadEngine {
                 drop((download.sources.take_lease(), download.sources.take_chain()));
                 return Ok(download);
             }
-            download.sources.chain().inspect(|chain| chain.set_file(download.partial.clone()));
+            if let Some(chain) = download.sources.chain() {
+                chain.set_file(download.partial.clone());
+            }
             self.active.register(&download);
             let mut running = run_download(download.clone(), response).boxed();
             let outcome = running.as_mut().now_or_never();

@@ -31,7 +31,10 @@ impl Download {
     async fn copy_verified_rest_from(self: &Arc<Self>, mirror: &Url) -> Result<u64, Fault> {
         let unverifiable = || Fault::internal("the file cannot be verified");
         let has_strong_digest = self.content_version().digest.is_some_and(|digest| digest.is_collision_resistant());
-        let total = self.trusted_total_len().filter(|_| has_strong_digest).ok_or_else(unverifiable)?;
+        if !has_strong_digest {
+            return Err(unverifiable());
+        }
+        let total = self.trusted_total_len().ok_or_else(unverifiable)?;
         let start = self.partial.end_of_received_data_at(0);
         let rest = self.create_temporary_file(mirror, total.saturating_sub(start)).await?;
         let mirrors = std::slice::from_ref(mirror);

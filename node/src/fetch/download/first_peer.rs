@@ -142,7 +142,8 @@ impl FirstPeerSearch<'_> {
                 Some(SiteResponse::Assigned(assignment)) => self.record_assignment(assignment),
                 Some(SiteResponse::Lease(source, route)) => {
                     self.search.record_lease_response(source.map(|(peer, key)| (peer, Key(key.0))));
-                    (self.route, self.needs_copy) = (route, true);
+                    self.route = route;
+                    self.needs_copy = true;
                 }
                 None => {}
             }
@@ -162,12 +163,15 @@ impl FirstPeerSearch<'_> {
 
     fn record_assignment(&mut self, assignment: Assignment) {
         self.search.record_assignment(assignment);
-        (self.current, self.needs_copy) = (None, assignment != Assignment::Lead { replaces: None });
+        self.current = None;
+        self.needs_copy = assignment != Assignment::Lead { replaces: None };
     }
 
     fn choose(&mut self, peer: NodeId, key: Key) -> PeerCandidate {
         self.current = Some((peer, key));
-        self.sources.chain().inspect(|chain| chain.set_source(Some(peer)));
+        if let Some(chain) = self.sources.chain() {
+            chain.set_source(Some(peer));
+        }
         let holder = self.holders.iter().find(|holder| holder.peer_and_key() == (peer, key) && !self.needs_copy);
         holder.cloned().unwrap_or_else(|| PeerCandidate::new(peer, KeyHash(key.0)))
     }

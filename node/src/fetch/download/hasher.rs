@@ -47,7 +47,8 @@ impl DownloadHasher {
         // chunk.
         let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let is_due = parts.is_empty() || offset / BYTES_PER_WAKEUP != end / BYTES_PER_WAKEUP;
-        if is_large && offset > 0 && (has_digest && is_due || self.partial.is_journal_update_due()) {
+        let is_hashing_due = has_digest && is_due;
+        if is_large && offset > 0 && (is_hashing_due || self.partial.is_journal_update_due()) {
             let (wakeup_sender, _) = self.background.get_or_init(|| spawn_hashing_thread(self.partial.clone()));
             // If the channel is full, a wake-up is already pending.
             let _ = wakeup_sender.try_send(());

@@ -198,7 +198,9 @@ impl Download {
 
     /// Returns the total length in bytes, unless it is unknown or only an untrusted peer has stated it.
     fn trusted_total_len(&self) -> Option<u64> {
-        self.total_len().filter(|_| self.has_reliable_length || self.committed_cache_entry().is_some())
+        let total = self.total_len()?;
+        let is_trusted = self.has_reliable_length || self.committed_cache_entry().is_some();
+        is_trusted.then_some(total)
     }
 
     /// Makes the download count as demand of the client of `requester`.
@@ -254,7 +256,9 @@ impl Download {
         }
         let Suppliers { current, are_several, untrusted_peers, provenance } = &mut *self.suppliers.lock();
         provenance.add_source(&supplier.provenance);
-        if let Some(peer) = supplier.peer.filter(|_| supplier.provenance.is_untrusted_peer()) {
+        if let Some(peer) = supplier.peer
+            && supplier.provenance.is_untrusted_peer()
+        {
             untrusted_peers.insert(peer, supplier.host.clone());
             // A later download would take the resumed bytes for upstream's.
             self.partial.freeze_journal();
@@ -357,7 +361,9 @@ impl Download {
 
     /// Gives this download from a peer the download lease that was granted for it, unless the download has ended.
     pub(super) fn adopt_lease(&self, lease: Option<DownloadLease>) {
-        self.sources.hold_lease(lease.filter(|_| self.ending.get().is_none()), HeldLease::Relay);
+        if self.ending.get().is_none() {
+            self.sources.hold_lease(lease, HeldLease::Relay);
+        }
     }
 
     /// Returns whether any client or peer has started to read the download.
@@ -424,12 +430,16 @@ impl Download {
     /// be requested again, but `unread.rs` can stop it.
     fn should_continue(&self) -> bool {
         let received = self.partial.received_byte_count();
-        match self.partial.total_length() {
-            _ if self.has_readers() => true,
-            // Commit a download that has all its bytes even if no client reads it. New requests wait for that commit
-            // before they start to read, so pausing until a client reads would deadlock.
-            _ if self.has_all_bytes() => true,
-            _ if !self.destination.is_cache() || self.is_too_slow.load(Ordering::Relaxed) => false,
+        let total = self.partial.total_length();
+        // Commit a download that has all its bytes even if no client reads it. New requests wait for that commit
+        // before they start to read, so pausing until a client reads would deadlock.
+        if self.has_readers() || self.has_all_bytes() {
+            return true;
+        }
+        if !self.destination.is_cache() || self.is_too_slow.load(Ordering::Relaxed) {
+            return false;
+        }
+        match total {
             // The length is unknown. New metadata and prefetched files are downloaded before any client reads them, so
             // such a download must continue without a reader, up to a size limit.
             None => {
@@ -529,15 +539,22 @@ impl Download {
             })
             .await;
         }
-        if let Some(on_complete) = self.options.on_complete.as_ref().filter(|_| self.destination().is_cache()) {
+        if let Some(on_complete) = &self.options.on_complete
+            && self.destination().is_cache()
+        {
             on_complete(outcome.as_ref());
         }
         self.engine.active.unregister(self);
         let is_stored = outcome.is_ok() && self.destination().is_cache();
-        if let Some(lease) = self.sources.take_lease().filter(|_| is_stored) {
+        // The download gives up its lease and its place in the chain even if nothing was stored.
+        if let Some(lease) = self.sources.take_lease()
+            && is_stored
+        {
             lease.release_as_cached();
         }
-        if let Some(chain) = self.sources.take_chain().filter(|_| is_stored) {
+        if let Some(chain) = self.sources.take_chain()
+            && is_stored
+        {
             chain.mark_stored();
         }
         let _ = self.ending.set(match outcome {

@@ -39,7 +39,9 @@ pub(super) async fn run_download(download: Arc<Download>, response: OpenResponse
 
 async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> Result<Arc<CacheEntry>, Fault> {
     download.add_supplier(&response.supplier, true);
-    download.sources.chain().inspect(|chain| chain.set_source(response.supplier.peer));
+    if let Some(chain) = download.sources.chain() {
+        chain.set_source(response.supplier.peer);
+    }
     let mut receiver = Receiver::for_file(download, response);
     let mut reason_for_restart = None;
     loop {
@@ -47,12 +49,14 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
         match write_while_needed(download, &mut receiver, &hasher).await {
             Ok(AttemptEnd::Complete(total)) => match commit_download(download, hasher, total).await {
                 Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => {
-                    download.sole_supplier().inspect(|supplier| download.report_wrong_content(supplier, &fault));
+                    if let Some(supplier) = download.sole_supplier() {
+                        download.report_wrong_content(&supplier, &fault);
+                    }
                     download.blame_untrusted_peer();
                     let suspects_peer = !download.untrusted_suppliers().is_empty();
-                    if suspects_peer {
+                    if suspects_peer && let Some(chain) = download.sources.chain() {
                         // The tracker must learn of the liar even if this download cannot start over.
-                        download.sources.chain().inspect(|chain| chain.report_failed_predecessor());
+                        chain.report_failed_predecessor();
                     }
                     if !(receiver.start_over(Restart::WrongDigest { suspects_peer }) && download.start_over(&fault)) {
                         return Err(fault);
@@ -75,9 +79,12 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
                 if matches!(fault.cause, Cause::Changed { .. }) {
                     download.blame_untrusted_peer();
                 }
-                return Err(reason_for_restart
-                    .filter(|_| download.partial.received_byte_count() == 0)
-                    .unwrap_or(fault));
+                if let Some(reason) = reason_for_restart
+                    && download.partial.received_byte_count() == 0
+                {
+                    return Err(reason);
+                }
+                return Err(fault);
             }
         }
     }

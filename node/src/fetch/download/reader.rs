@@ -128,8 +128,10 @@ impl DownloadReader {
     }
 
     fn must_withhold_all_bytes(&self) -> bool {
-        self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes()
-            || self.may_skip_end && self.download.may_mix_versions()
+        if self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes() {
+            return true;
+        }
+        self.may_skip_end && self.download.may_mix_versions()
     }
 
     /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server.
@@ -139,7 +141,9 @@ impl DownloadReader {
             return wait_for_bytes_and_read(&self.download, range, needs_memory).await;
         }
         // The mirror may have replaced the file, so a new request could add bytes of another version to the response.
-        if let Some(Ending::Failed(fault)) = self.download.ending.get().filter(|_| self.download.may_mix_versions()) {
+        if let Some(Ending::Failed(fault)) = self.download.ending.get()
+            && self.download.may_mix_versions()
+        {
             return Err(fault.clone());
         }
         let urls = self.urls_for_partial_read.as_deref().unwrap_or_default();
@@ -153,9 +157,12 @@ impl DownloadReader {
     /// Lets the reader receive the whole content despite a digest mismatch, provided that the content comes from one of
     /// `urls`. The client would get the same bytes without a node. Mismatching content is still not cached.
     pub(crate) fn accept_digest_mismatch_from(&mut self, urls: &[Url]) {
-        let source = self.download.sources.mirrors().first().filter(|_| self.download.source_peer().is_none());
-        self.accepts_mismatch = source.is_some_and(|source| urls.contains(source));
-        if let Some(stream) = self.direct_stream.as_mut().filter(|_| self.accepts_mismatch) {
+        let source = self.download.sources.mirrors().first();
+        self.accepts_mismatch =
+            source.is_some_and(|source| urls.contains(source)) && self.download.source_peer().is_none();
+        if self.accepts_mismatch
+            && let Some(stream) = &mut self.direct_stream
+        {
             stream.skip_digest_check();
         }
     }
@@ -229,9 +236,11 @@ impl DownloadReader {
                 Err(_) => fallback.restart_measurement(download),
             }
         };
+        // The download may have switched to a peer while this reader was waiting.
+        if self.must_withhold_all_bytes() {
+            return Box::pin(self.next_verified_chunk(range, needs_memory)).await;
+        }
         match arrived {
-            // The download may have switched to a peer while this reader was waiting.
-            _ if self.must_withhold_all_bytes() => Box::pin(self.next_verified_chunk(range, needs_memory)).await,
             Ok(bytes) => Ok(bytes),
             Err(fault) => Box::pin(self.continue_after_failure(range, needs_memory, fault)).await,
         }
@@ -246,23 +255,19 @@ impl DownloadReader {
     ) -> Result<Option<Bytes>, Fault> {
         let download = &self.download;
         let accepts_mismatch = self.accepts_mismatch && !download.has_unverified_peer_bytes();
-        let stream = match accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) {
-            false => {
-                stream_directly_after_failure(download, self.fallback_sources.as_ref(), range.start, fault).await?
-            }
+        let is_accepted_mismatch = accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. });
+        let stream = if !is_accepted_mismatch {
+            stream_directly_after_failure(download, self.fallback_sources.as_ref(), range.start, fault).await?
+        } else if download.has_changed_mirror.load(Ordering::Relaxed) || download.may_mix_versions() {
             // A client may get a file with the wrong digest only as its own mirror has it. This download may combine
             // two mirrors or two versions, so stream the file from the first mirror again.
-            true if download.has_changed_mirror.load(Ordering::Relaxed) || download.may_mix_versions() => {
-                stream_without_digest_check(download, range.start, fault).await?
+            stream_without_digest_check(download, range.start, fault).await?
+        } else {
+            let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
+            if rest.is_empty() {
+                return Ok(None);
             }
-            true => {
-                let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
-                return if rest.is_empty() {
-                    Ok(None)
-                } else {
-                    read_received_range(download, rest, needs_memory).await.map(Some)
-                };
-            }
+            return read_received_range(download, rest, needs_memory).await.map(Some);
         };
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
     }
@@ -283,8 +288,10 @@ async fn wait_for_bytes_and_read(
     let end = download.wait_until(|| {
         let ending = download.ending.get();
         let end = download.readable_end_offset(range.start);
+        if end > range.start {
+            return Some(Ok(Some(end)));
+        }
         match ending {
-            _ if end > range.start => Some(Ok(Some(end))),
             Some(Ending::Complete(_)) => Some(Ok(None)),
             Some(Ending::Streamed) => {
                 Some(Err(Fault::internal("the file is not stored on this node, and no source is available")))

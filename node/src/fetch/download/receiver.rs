@@ -117,7 +117,8 @@ impl Receiver {
         let source = match &response {
             Some(response) => Some(response.supplier.peer.map_or(Source::Mirror(0), Source::Peer)),
             // Gossip may not have reported the copy of the download's own source yet.
-            None => download.source_peer().filter(|_| sources.may_use_peers()).map(Source::Peer),
+            None if sources.may_use_peers() => download.source_peer().map(Source::Peer),
+            None => None,
         };
         let scheduler =
             Scheduler::new(properties(download, kind), search, source, Some(from..total.unwrap_or(u64::MAX)));
@@ -284,7 +285,9 @@ impl Receiver {
                 Action::Fail => return Err(self.last_fault.clone().unwrap_or_else(|| self.ended_early())),
             }
         }
-        if let Some((chain, source)) = chain.zip(self.scheduler.source()) {
+        if let Some(chain) = chain
+            && let Some(source) = self.scheduler.source()
+        {
             chain.set_source(source.peer());
         }
         Ok(())
@@ -303,7 +306,10 @@ impl Receiver {
             Source::Mirror(index) => {
                 let can_resume = !self.is_stream
                     || resume::can_resume_without_comparing(download.content_version(), from, index == 0);
-                let Some(mirror) = self.mirrors.get(index).filter(|_| can_resume) else {
+                if !can_resume {
+                    return self.report(Event::Failed(id, Failure::INTERRUPTED));
+                }
+                let Some(mirror) = self.mirrors.get(index) else {
                     return self.report(Event::Failed(id, Failure::INTERRUPTED));
                 };
                 match purpose {
@@ -400,7 +406,9 @@ impl Receiver {
             BodyEvent::Silent => self.report(Event::Silent(id)),
             BodyEvent::Ended(length) => {
                 self.report(Event::Ended { transfer: id, is_end_of_file: length.is_some() });
-                self.length = self.length.or(length.filter(|_| self.scheduler.front().is_none()));
+                if self.scheduler.front().is_none() {
+                    self.length = self.length.or(length);
+                }
             }
             BodyEvent::Failed(fault) if !self.is_stream && matches!(fault.cause, Cause::Changed { .. }) => {
                 match (fault.error_source, purpose) {
@@ -425,7 +433,7 @@ impl Receiver {
     fn take_new_bytes(&mut self, id: TransferId, chunk: Chunk) -> Result<Option<Chunk>, Fault> {
         let Chunk { at, bytes, supplier } = chunk;
         let index_of = |offset: u64| usize::try_from(offset.saturating_sub(at)).unwrap_or(usize::MAX).min(bytes.len());
-        let repeated = self.scheduler.first_new_offset(id).filter(|_| !self.is_stream).map_or(0, index_of);
+        let repeated = if self.is_stream { 0 } else { self.scheduler.first_new_offset(id).map_or(0, index_of) };
         if repeated > 0 && self.download.partial.read_bytes(at..at + repeated as u64)? != bytes[..repeated] {
             self.record_failure(id, Fault::new(Cause::Changed { host: (*supplier.host).into() }));
             return Ok(None);

@@ -82,8 +82,10 @@ impl PeerReader {
         let check = || {
             let ending = download.ending.get();
             let end = download.end_without_tail(offset, withheld);
+            if download.restart_count() != restarts {
+                return Some(Err(RelayFailure::WrongContent));
+            }
             match ending {
-                _ if download.restart_count() != restarts => Some(Err(RelayFailure::WrongContent)),
                 Some(Ending::Failed(fault)) if matches!(fault.cause, Cause::WrongDigest { .. }) => {
                     Some(Err(RelayFailure::WrongContent))
                 }

@@ -168,8 +168,11 @@ impl Sources {
 
     /// Returns the search with which a download continues where the first request has left off.
     pub(super) fn continued_search(&self, key: Key) -> SourceSearch {
-        match self.chain().map(|chain| chain.predecessor()) {
-            _ if !self.may_use_peers() => SourceSearch::among_holders(key),
+        let predecessor = self.chain().map(|chain| chain.predecessor());
+        if !self.may_use_peers() {
+            return SourceSearch::among_holders(key);
+        }
+        match predecessor {
             Some(predecessor) => SourceSearch::new(key, predecessor.map_or(ChainPlace::Leading, ChainPlace::Following)),
             None => SourceSearch::new(key, ChainPlace::Outside),
         }
@@ -204,7 +207,9 @@ impl Sources {
                 let Some(chain) = self.chain() else {
                     return Some(SiteResponse::Assigned(Assignment::Lead { replaces: None }));
                 };
-                failed.inspect(|_| chain.report_failed_predecessor());
+                if failed.is_some() {
+                    chain.report_failed_predecessor();
+                }
                 return Some(SiteResponse::Assigned(chain.accept_assignment().await));
             }
             SiteRequest::RequestLease { broken } => return Some(self.request_lease(site, key, broken).await),

@@ -128,7 +128,8 @@ impl UncachedStream {
     /// Returns whether the next read may start at `offset`. The stream cannot seek backwards. If nothing has been read
     /// yet, a new request for a later offset is cheaper than skipping to it.
     pub(super) fn can_continue_at(&self, offset: u64) -> bool {
-        offset == self.position || offset > self.position && self.position > 0
+        let can_skip_ahead = offset > self.position && self.position > 0;
+        offset == self.position || can_skip_ahead
     }
 
     /// Returns the next bytes of `range`, whose start [`Self::can_continue_at`] must accept, or `None` at the end of

@@ -104,10 +104,11 @@ impl Transfer {
         let telemetry = &self.download.engine.telemetry;
         self.received += count;
         self.download.options.requester.record_activity();
-        match supplier.peer {
-            _ if !self.options.counts_bytes => {}
-            Some(_) => telemetry.count_bytes_from_peers(count),
-            None => telemetry.count_bytes_from_upstream(count),
+        if self.options.counts_bytes {
+            match supplier.peer {
+                Some(_) => telemetry.count_bytes_from_peers(count),
+                None => telemetry.count_bytes_from_upstream(count),
+            }
         }
         if self.options.total.or(self.response.position.total).is_some_and(|total| at + count > total) {
             return Err(Fault::malformed_response(&*supplier.host, "received more bytes than announced"));

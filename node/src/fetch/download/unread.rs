@@ -72,8 +72,11 @@ impl Download {
         let mut abandoned_at: Option<Instant> = None;
         loop {
             sleep(CHECK_INTERVAL).await;
+            if !self.is_abandoned() {
+                abandoned_at = None;
+                continue;
+            }
             match abandoned_at {
-                _ if !self.is_abandoned() => abandoned_at = None,
                 None => abandoned_at = Some(Instant::now()),
                 Some(at) if at.elapsed() >= ABANDONED_TRANSFER_TIME_MAX || self.engine.upstreams.has_demand() => return,
                 Some(_) => {}

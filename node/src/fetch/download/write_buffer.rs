@@ -40,11 +40,14 @@ impl WriteBuffer {
     /// Returns the offset up to which the buffer should be written now, if any.
     pub(super) fn next_write_end_offset(&self) -> Option<u64> {
         let block = (self.start / WRITE_BLOCK_BYTES + 1) * WRITE_BLOCK_BYTES;
-        let end = match self.start {
-            0 => FIRST_WRITE_BYTES_MAX.min(self.end),
-            _ if self.end >= block => block,
-            _ if self.parts.len() >= CHUNKS_PER_WRITE_MAX => self.end,
-            _ => return None,
+        let end = if self.start == 0 {
+            FIRST_WRITE_BYTES_MAX.min(self.end)
+        } else if self.end >= block {
+            block
+        } else if self.parts.len() >= CHUNKS_PER_WRITE_MAX {
+            self.end
+        } else {
+            return None;
         };
         (end > self.start).then_some(end)
     }

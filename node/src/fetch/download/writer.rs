@@ -42,7 +42,8 @@ impl<'a> FileWriter<'a> {
     pub(super) fn push(&mut self, at: u64, bytes: Bytes) -> Result<(), Fault> {
         if at != self.buffer.end {
             self.write_all()?;
-            (self.buffer, self.notified_until) = (WriteBuffer::starting_at(at), at);
+            self.buffer = WriteBuffer::starting_at(at);
+            self.notified_until = at;
         }
         self.buffer.push(bytes);
         while let Some(end) = self.buffer.next_write_end_offset() {
@@ -62,7 +63,8 @@ impl<'a> FileWriter<'a> {
 
     pub(super) fn notify_readers(&mut self) {
         if self.notified_until < self.buffer.start {
-            (self.notified_until, self.notified_at) = (self.buffer.start, Instant::now());
+            self.notified_until = self.buffer.start;
+            self.notified_at = Instant::now();
             self.download.updates.notify_waiters();
         }
     }
@@ -91,7 +93,8 @@ impl<'a> FileWriter<'a> {
 
 /// Returns whether to notify readers, given the new bytes and the time since the last notification.
 fn should_notify_readers(bytes: u64, elapsed: Duration) -> bool {
-    bytes >= BYTES_BETWEEN_READER_WAKEUPS || bytes > 0 && elapsed >= READER_WAKEUP_INTERVAL_MAX
+    let is_overdue = bytes > 0 && elapsed >= READER_WAKEUP_INTERVAL_MAX;
+    bytes >= BYTES_BETWEEN_READER_WAKEUPS || is_overdue
 }
 
 #[cfg(test)]
