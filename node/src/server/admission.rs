@@ -41,13 +41,16 @@ impl NamedFile {
         let file = self.resolved.sources.first().unwrap_or(key);
         // A repository's metadata can list packages outside its directory. No other file there belongs to it.
         let has_configured_prefix = options.repos.configured_name_for_url(file).is_some();
-        let is_configured = has_configured_prefix && !may_leave_its_directory(file)
-            || (has_configured_prefix || self.route == Route::NamedRepository)
-                && classify_url(file).class == ContentClass::Package;
-        let (route, named) = match self.route {
-            _ if is_configured => (Route::NamedRepository, key),
-            Route::NamedRepository => (Route::MirrorUrl, file),
-            route => (route, &self.named),
+        let is_inside_repository = has_configured_prefix && !may_leave_its_directory(file);
+        let names_repository = has_configured_prefix || self.route == Route::NamedRepository;
+        let is_configured =
+            is_inside_repository || (names_repository && classify_url(file).class == ContentClass::Package);
+        let (route, named) = if is_configured {
+            (Route::NamedRepository, key)
+        } else if self.route == Route::NamedRepository {
+            (Route::MirrorUrl, file)
+        } else {
+            (self.route, &self.named)
         };
         let access = AccessRequest::new(client, route, method, named, file);
         if access.content == Content::Repository || !matches!(*method, Method::GET | Method::HEAD) {
@@ -92,8 +95,8 @@ pub(super) fn admit_delegation(
     key: &KeyHash,
     delegation: &DelegatedDownload,
 ) -> Option<Admitted> {
-    let source = std::str::from_utf8(&delegation.source).ok().and_then(|source| Url::parse(source).ok());
-    let (metadata, source) = decode_object_metadata(key, &delegation.description).zip(source)?;
+    let source = Url::parse(std::str::from_utf8(&delegation.source).ok()?).ok()?;
+    let metadata = decode_object_metadata(key, &delegation.description)?;
     // A file's cache key has the host that the client has named, even if the source comes from a mirror list.
     let resolved = ResolvedUrl { key: metadata.url.clone(), sources: vec![source.clone()] };
     let file = NamedFile { route: Route::Proxy, named: metadata.url, resolved };

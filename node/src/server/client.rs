@@ -233,7 +233,10 @@ impl ClientService {
                 }
                 pipeline.start_queued_requests(cx);
             }
-            let Some(grace_timer) = grace_period.as_mut().filter(|_| progress.is_pending()) else { return progress };
+            if progress.is_ready() {
+                return progress;
+            }
+            let Some(grace_timer) = grace_period.as_mut() else { return progress };
             if client.is_active.load(Ordering::Relaxed) || grace_timer.as_mut().poll(cx).is_ready() {
                 grace_period = None;
                 connection.as_mut().graceful_shutdown();
@@ -284,8 +287,10 @@ impl ClientConnectionState {
         self: &Arc<Self>,
         request: &Request<Incoming>,
     ) -> Option<Response<ResponseBody>> {
-        let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
-            .filter(|_| self.permitted)?;
+        if !self.permitted {
+            return None;
+        }
+        let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())?;
         let now = self.service.clock.now();
         let hit = self.service.proxy.fast_path_hit(line, self.connection.for_request(request.headers()), now)?;
         self.service.proxy.record_hit_statistics(&hit, now);
@@ -296,8 +301,9 @@ impl ClientConnectionState {
     }
 
     async fn handle_without_fast_path(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ResponseBody> {
-        let url_credentials = extract_url_credentials(request.uri()).filter(|_| request.method() != Method::CONNECT);
-        if let Some((uri, authorization)) = url_credentials {
+        if request.method() != Method::CONNECT
+            && let Some((uri, authorization)) = extract_url_credentials(request.uri())
+        {
             *request.uri_mut() = uri;
             request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
         }

@@ -70,8 +70,10 @@ fn describe_detour(components: &SharedComponents, peer: NodeId, request: &Detour
     };
     let client = components.site.address_of_forwarded_client(peer, client);
     let for_root = |route, content| AccessRequest::for_server(client, route, root.host(), root.port(), content);
+    if request.purpose == DetourPurpose::Tunnel {
+        return for_root(Route::Tunnel, Content::Other);
+    }
     match &request.access {
-        _ if request.purpose == DetourPurpose::Tunnel => for_root(Route::Tunnel, Content::Other),
         Some(access) if access.route != Route::Tunnel => AccessRequest { client, ..access.clone() },
         _ => for_root(Route::Proxy, Content::Repository),
     }
@@ -142,7 +144,9 @@ fn into_response(result: Result<UpstreamResponse, Fault>) -> Response<Either<Ups
             // A last chunk would vouch for a body whose end nobody knows, and HTTP/1.0 has no chunks.
             let version = if body.has_body_framing() { Version::HTTP_11 } else { Version::HTTP_10 };
             let mut response = Response::new(Either::Left(body));
-            (*response.status_mut(), *response.headers_mut(), *response.version_mut()) = (status, headers, version);
+            *response.status_mut() = status;
+            *response.headers_mut() = headers;
+            *response.version_mut() = version;
             response
         }
         Err(fault) => text_response(fault.http_status(), "text/plain", format!("{fault}\n"))

@@ -210,10 +210,10 @@ impl<'a> FastPathConnection<'a> {
         };
         let blob = &hit.hot.blob;
         let len = hit.hot.entry.size;
-        let Some(location) = Some(0..len)
-            .filter(|_| len <= FAST_PATH_OBJECT_BYTES_MAX)
-            .and_then(|range| blob.locate_verified_bytes(&range, now))
-        else {
+        if len > FAST_PATH_OBJECT_BYTES_MAX {
+            return FastPathRequestOutcome::NeedsHyper;
+        }
+        let Some(location) = blob.locate_verified_bytes(&(0..len), now) else {
             return FastPathRequestOutcome::NeedsHyper;
         };
         service.proxy.record_hit_statistics(&hit, now);

@@ -123,10 +123,13 @@ impl ClientService {
             requester,
         };
         let started_at = self.clock.now();
-        let outcome = match self.recent_wait(client, &url, &key).await {
-            _ if !may_be_stale => Outcome::Hit,
-            Some(_) => Outcome::Stale,
-            None => self.handle_with_one_wait(request, client).await.outcome,
+        let has_waited = self.recent_wait(client, &url, &key).await.is_some();
+        let outcome = if !may_be_stale {
+            Outcome::Hit
+        } else if has_waited {
+            Outcome::Stale
+        } else {
+            self.handle_with_one_wait(request, client).await.outcome
         };
         if let Some(wait) = self.recent_wait(client, &url, &key).await {
             self.recent_waits.0.insert((client, url.key_hash()), Wait { is_reported: true, ..wait });

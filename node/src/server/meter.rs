@@ -300,17 +300,15 @@ impl Drop for ResponseRecorder {
         let service = &self.client.service;
         service.telemetry.count_request(self.outcome, self.content_kind, !self.ended, self.fault);
         if !matches!(self.outcome, Outcome::Own | Outcome::Denied) {
-            service.telemetry.record_served_response(
-                self.started,
-                self.client.address,
-                self.target.upstream_url().filter(|_| !self.is_private() && self.error_cause.is_none()).map(Url::host),
-                self.outcome,
-                self.bytes,
-            );
+            let may_record_host = !self.is_private() && self.error_cause.is_none();
+            let host = if may_record_host { self.target.upstream_url().map(Url::host) } else { None };
+            service.telemetry.record_served_response(self.started, self.client.address, host, self.outcome, self.bytes);
         }
-        if let Some(cause) = self.fault.or(self.error_cause.as_deref()).filter(|_| self.client.permitted) {
+        if self.client.permitted
+            && let Some(cause) = self.fault.or(self.error_cause.as_deref())
+        {
             let is_private = self.is_private() || self.content_kind == RequestedContentKind::Own;
-            let server = self.target.upstream_url().filter(|_| !is_private).map(host_and_port);
+            let server = if is_private { None } else { self.target.upstream_url().map(host_and_port) };
             service.telemetry.record_client_error(self.started, self.client.address, server, cause);
         }
         let now = service.clock.now();
@@ -319,7 +317,8 @@ impl Drop for ResponseRecorder {
             let url = self.target.as_str();
             service.telemetry.record_recent_request(now, url, self.content_kind, self.outcome, self.bytes);
         }
-        let (Some(log_details), Some(log)) = (&self.log_details, service.telemetry.access_log()) else { return };
+        let Some(log_details) = &self.log_details else { return };
+        let Some(log) = service.telemetry.access_log() else { return };
         log.write(&AccessRecord {
             finished: service.clock.wall_time(),
             elapsed: now.since(self.started),

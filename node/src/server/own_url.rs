@@ -38,7 +38,10 @@ impl ClientService {
                 timeout(LOOKUP_TIMEOUT, lookup).await.ok()?.into_iter().any(net::is_own_address)
             }
         };
-        uri.path_and_query().filter(|_| is_own).cloned().map(Uri::from)
+        if !is_own {
+            return None;
+        }
+        uri.path_and_query().cloned().map(Uri::from)
     }
 }
 

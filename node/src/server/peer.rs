@@ -231,6 +231,9 @@ impl PeerTransferService {
         entry: &CacheEntry,
         blob: &Arc<Blob>,
     ) -> io::Result<TransferOutcome> {
+        if entry.size > OBJECT_BYTES_MAX {
+            return stream.send_object_not_found().await;
+        }
         let now = self.0.clock.now();
         let response =
             encode_object_metadata(&entry.url, &entry.head, entry.class, entry.digest.as_ref()).map(|description| {
@@ -242,7 +245,7 @@ impl PeerTransferService {
                     confirmed_age: duration_to_millis(now.since(entry.revalidated_at())),
                 })
             });
-        let frame = response.filter(|_| entry.size <= OBJECT_BYTES_MAX).and_then(|response| response.encode().ok());
+        let frame = response.and_then(|response| response.encode().ok());
         let Some(frame) = frame else { return stream.send_object_not_found().await };
         stream.send(&frame).await?;
         if request.want == RequestedPart::Head {
@@ -281,13 +284,15 @@ impl PeerTransferService {
         let total = reader.download().total_len();
         let age = metadata.confirmed_at.map_or(Duration::ZERO, |confirmed_at| self.0.clock.now().since(confirmed_at));
         let confirmed_age = OptionalTrailingField(duration_to_millis(age));
+        if total.is_some_and(|total| total > OBJECT_BYTES_MAX) {
+            return stream.send_object_not_found().await;
+        }
         // A peer that has requested a digest must learn whose server the unverified bytes come from.
         let is_requested_by_url = KeyHash(request.key.0) == metadata.url.key_hash();
         let url = if is_requested_by_url { metadata.url.clone() } else { reader.download().originally_requested_url() };
         let response = encode_object_metadata(&url, &metadata.head, metadata.class, metadata.digest.as_ref())
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total, confirmed_age }));
-        let is_size_allowed = total.is_none_or(|total| total <= OBJECT_BYTES_MAX);
-        let frame = response.filter(|_| is_size_allowed).and_then(|response| response.encode().ok());
+        let frame = response.and_then(|response| response.encode().ok());
         let Some(frame) = frame else { return stream.send_object_not_found().await };
         stream.send(&frame).await?;
         if request.want == RequestedPart::Head {

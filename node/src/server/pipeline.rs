@@ -255,7 +255,9 @@ async fn handle_request_early(
     let requester = client.requester_for(&request);
     let release_slot = async {
         requester.wait_until_begun().await;
-        slot.iter().for_each(|slot| slot.release());
+        if let Some(slot) = &slot {
+            slot.release();
+        }
         std::future::pending().await
     };
     let start_successor = async {
@@ -312,8 +314,8 @@ fn split_requests(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> InputA
 fn forbids_starting_later_requests(request: &httparse::Request<'_, '_>) -> bool {
     let changes_framing = |header: &httparse::Header<'_>| {
         let is = |name: &str| header.name.eq_ignore_ascii_case(name);
-        ["content-length", "transfer-encoding", "upgrade"].into_iter().any(is)
-            || is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive")
+        let may_close = is("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive");
+        may_close || ["content-length", "transfer-encoding", "upgrade"].into_iter().any(is)
     };
     !matches!(request.method, Some("GET" | "HEAD"))
         || request.version != Some(1)

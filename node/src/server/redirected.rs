@@ -132,7 +132,10 @@ fn url_from_host_header(uri: &Uri, headers: &HeaderMap) -> Option<Url> {
     let can_be_upstream_path = |path: &&str| path.starts_with('/') && !path.starts_with("/HTTPS//");
     let path = uri.path_and_query().map(|path| path.as_str()).filter(can_be_upstream_path)?;
     let mut hosts = headers.get_all(HOST).iter();
-    let (host, None) = (hosts.next()?.to_str().ok()?, hosts.next()) else { return None };
+    let host = hosts.next()?.to_str().ok()?;
+    if hosts.next().is_some() {
+        return None;
+    }
     let url = Url::from_parts(false, host, path).ok()?;
     (uri.authority().is_none() && url.port() == 80).then_some(url)
 }

@@ -65,9 +65,7 @@ impl ClientService {
             IntendedServer::Server(url) => Some(url),
             // Paths under `/-/` belong to the node, even if they are malformed.
             IntendedServer::Either(url) if url.path().starts_with("/-/") => None,
-            IntendedServer::Either(url) => {
-                Some(url).filter(|_| matches!(by_path, Ok(ParsedTarget::AboveRepo(_)) | Err(_)))
-            }
+            IntendedServer::Either(url) => matches!(by_path, Ok(ParsedTarget::AboveRepo(_)) | Err(_)).then_some(url),
             IntendedServer::Node => None,
         };
         let is_addressed_to_node = request.uri().authority().is_none() && server.is_none();
@@ -105,11 +103,12 @@ impl ClientService {
                 // Some package managers cannot fall back to upstream by themselves. If the node cannot get a file for
                 // such a client, it responds with a redirect to the upstream URL. A client that uses the node as its
                 // proxy is never redirected, because it would send the new request to the node again.
-                let manager = headers
-                    .get(USER_AGENT)
-                    .filter(|_| is_addressed_to_node)
-                    .and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
-                let server = manager.filter(|manager| !manager.falls_back).map(|_| url.clone());
+                let needs_redirect = is_addressed_to_node
+                    && headers
+                        .get(USER_AGENT)
+                        .and_then(|agent| package_manager_for_user_agent(agent.as_bytes()))
+                        .is_some_and(|manager| !manager.falls_back);
+                let server = needs_redirect.then(|| url.clone());
                 let response = self.serve_through_cache(request, file, recorder).await;
                 let Some(server) = server else { return response };
                 let refusal = |fault| self.record_and_report_fault(&fault, recorder);
@@ -358,8 +357,10 @@ impl ClientService {
         let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, port, Content::Other);
         let admitted = self.proxy.components().upstreams.admit(access)?;
         self.proxy.check_for_forwarding_loop(request.headers())?;
-        let Some(slot) = self.client_quota.try_acquire(client).zip(self.tunnel_slots.clone().try_acquire_owned().ok())
-        else {
+        let Some(client_slot) = self.client_quota.try_acquire(client) else {
+            return Ok(self.tunnel_limit_response());
+        };
+        let Ok(tunnel_slot) = self.tunnel_slots.clone().try_acquire_owned() else {
             return Ok(self.tunnel_limit_response());
         };
         let hops = self.proxy.components().hops.loop_detection_headers(request.headers());
@@ -371,7 +372,7 @@ impl ClientService {
             .await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
-            let _slot = slot;
+            let _slots = (client_slot, tunnel_slot);
             let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
             let mut client = TokioIo::new(upgraded);
             if let Ok((up, down)) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {

@@ -157,7 +157,7 @@ impl MessageBoundaryTracker {
     fn handle_response_headers(&mut self, head: &RawMessageHeaders<'_>) -> bool {
         let body = match head.status() {
             None => None,
-            Some(status) if status == 101 || self.is_connect && (200..300).contains(&status) => {
+            Some(status) if status == 101 || (self.is_connect && (200..300).contains(&status)) => {
                 self.is_strict = false;
                 None
             }

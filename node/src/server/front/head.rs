@@ -55,7 +55,8 @@ impl<'a> RawMessageHeaders<'a> {
             self.header_contains_token("connection", option) || self.header_contains_token("proxy-connection", option)
         };
         let is_http_1_0 = self.line.starts_with(b"HTTP/1.0 ") || self.line.ends_with(b" HTTP/1.0");
-        has("close") || is_http_1_0 && !has("keep-alive")
+        let closes_by_default = is_http_1_0 && !has("keep-alive");
+        has("close") || closes_by_default
     }
 
     /// Returns whether all HTTP parsers would agree on the headers and the length of this request. That requires a
@@ -73,7 +74,10 @@ impl<'a> RawMessageHeaders<'a> {
     pub fn status(&self) -> Option<u16> {
         let (version, status, _) = self.request_line();
         let is_http = version.starts_with(b"HTTP/1.") && status.len() == 3;
-        is_http.then(|| std::str::from_utf8(status).ok()?.parse().ok()).flatten()
+        if !is_http {
+            return None;
+        }
+        std::str::from_utf8(status).ok()?.parse().ok()
     }
 
     /// Iterates over header names and values. A folded line appears as a name that starts with whitespace.

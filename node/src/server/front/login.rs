@@ -101,8 +101,11 @@ impl AccessDecisionCacheKeys {
     pub(super) fn from_request(request: &RawMessageHeaders<'_>, client: IpAddr) -> Self {
         let (_, url, _) = request.request_line();
         let server: Vec<_> = url.split(|byte| *byte == b'/').take(3).collect();
-        let login =
-            request.header_values("proxy-authorization").next().filter(|_| !has_connection_bound_login(request));
+        let login = if has_connection_bound_login(request) {
+            None
+        } else {
+            request.header_values("proxy-authorization").next()
+        };
         let client = client.to_string();
         let key = |target: &[u8]| KeyHash::of(&[client.as_bytes(), login.unwrap_or_default(), target].join(&b'\n'));
         Self { server: key(&server.join(&b'/')), url: key(url) }

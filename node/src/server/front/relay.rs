@@ -84,11 +84,10 @@ where
                 // The central proxy may have closed its connection as idle while a slow client was still reading the
                 // response. If the response is complete, the client's connection stays usable.
                 let keep_alive = exchange.permits_next_request() && self.is_sending && !self.is_client_gone;
-                return Poll::Ready(if keep_alive {
-                    RelayOutcome::Next(std::mem::take(&mut next))
-                } else {
-                    RelayOutcome::Closed
-                });
+                if keep_alive {
+                    return Poll::Ready(RelayOutcome::Next(std::mem::take(&mut next)));
+                }
+                return Poll::Ready(RelayOutcome::Closed);
             }
             // Keep reading from the client until its next request begins, to detect a disconnect.
             if next.is_empty()
@@ -106,13 +105,13 @@ where
             }
             let is_sent = self.to_central.is_empty()
                 || poll_write_buffered_bytes(cx, &mut self.to_central, self.central).is_ready();
-            match exchange.is_complete() && is_sent && self.to_client.is_empty() {
-                true if self.is_sending && exchange.permits_next_request() => {
-                    Poll::Ready(RelayOutcome::Next(std::mem::take(&mut next)))
-                }
-                true => Poll::Ready(RelayOutcome::Closed),
-                false if self.is_client_gone => Poll::Ready(RelayOutcome::Closed),
-                false => Poll::Pending,
+            let is_finished = exchange.is_complete() && is_sent && self.to_client.is_empty();
+            if is_finished && self.is_sending && exchange.permits_next_request() {
+                Poll::Ready(RelayOutcome::Next(std::mem::take(&mut next)))
+            } else if is_finished || self.is_client_gone {
+                Poll::Ready(RelayOutcome::Closed)
+            } else {
+                Poll::Pending
             }
         })
         .await
