@@ -326,7 +326,8 @@ async fn accept_request_streams(
         tokio::select! {
             opened = connection.accept_bi() => {
                 let (send, receive) = opened.ok()?;
-                let (in_use, limits) = (in_use.clone(), limits.clone());
+                let in_use = in_use.clone();
+                let limits = limits.clone();
                 on_event(LinkEvent::Request(PeerStream { send, receive, in_use, limits, _exemption: None }));
             }
             // Dropping the stream tells the peer that it will not be read.

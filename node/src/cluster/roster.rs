@@ -88,7 +88,8 @@ impl Roster {
     /// Returns the entries of all known nodes if there are unsaved changes, and marks the changes as saved. Newer
     /// `last_seen` times count as a change only if `include_times` is set.
     pub(crate) fn take_entries_to_save(&mut self, include_times: bool) -> Option<Vec<RosterEntry>> {
-        let is_due = std::mem::take(&mut self.has_unsaved_change) || include_times && self.records.len() > 1;
+        let has_times_to_save = include_times && self.records.len() > 1;
+        let is_due = std::mem::take(&mut self.has_unsaved_change) || has_times_to_save;
         is_due.then(|| self.records.values().cloned().collect())
     }
 

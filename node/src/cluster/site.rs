@@ -398,11 +398,8 @@ impl Site {
 
     /// Records that `key` was added to or removed from this node's cache, so that the peers learn of the change.
     pub fn set_key_cached(&self, key: &KeyHash, stored: bool) {
-        self.0.feed_state_machine(if stored {
-            Input::Stored(to_protocol_key(key))
-        } else {
-            Input::Removed(to_protocol_key(key))
-        });
+        let key = to_protocol_key(key);
+        self.0.feed_state_machine(if stored { Input::Stored(key) } else { Input::Removed(key) });
     }
 
     /// Tells the peers without delay of the objects that an import has added to the cache.

@@ -355,8 +355,10 @@ fn service_addresses(service: &ResolvedService) -> Vec<SocketAddr> {
 /// Returns the socket address for `ip`, or `None` if it cannot be dialled. A link-local IPv6 address gets the scope of
 /// the interface on which it was received.
 fn dialable_address(ip: &ScopedIp, port: u16) -> Option<SocketAddr> {
+    if port == 0 {
+        return None;
+    }
     let address = match ip {
-        _ if port == 0 => None,
         ScopedIp::V6(v6) if v6.addr().is_unicast_link_local() => {
             let scope = v6.scope_id().index;
             (scope != 0).then(|| SocketAddrV6::new(*v6.addr(), port, 0, scope).into())

@@ -117,7 +117,9 @@ impl Discovery {
         mut announcement: MdnsAnnouncement,
         options: DiscoveryOptions,
     ) -> (Self, mpsc::Receiver<DiscoveredAddress>) {
-        announcement.client_port.take_if(|_| options.hides_from_apt);
+        if options.hides_from_apt {
+            announcement.client_port = None;
+        }
         let (discovered, candidates) = mpsc::channel(DISCOVERED_ADDRESS_QUEUE_CAPACITY);
         let (member_addresses, receiver) = watch::channel(MemberAddresses::default());
         let (leaving, leaving_receiver) = watch::channel(false);

@@ -64,7 +64,8 @@ async fn report_addresses<F: Future<Output = Vec<SocketAddr>>>(
         last_lookup_succeeded = !addresses.is_empty();
         // Reporting an address again cancels the growing delay between its failed dials.
         if Instant::now() >= repeat_at {
-            (reported, repeat_at) = (Vec::new(), Instant::now() + SEED_DNS_LOOKUP_INTERVAL);
+            reported = Vec::new();
+            repeat_at = Instant::now() + SEED_DNS_LOOKUP_INTERVAL;
         }
         for &address in addresses.iter().filter(|address| !reported.contains(*address)) {
             // Skip this node's own address, because all nodes of a site can share one seed list.

@@ -90,7 +90,9 @@ impl ChainLink {
         let mut accepted = LEAD;
         self.state.send_modify(|state| {
             accepted = *state.assignment.get_or_insert(LEAD);
-            (state.predecessor, state.source, state.invitation) = (predecessor_in(accepted), None, None);
+            state.predecessor = predecessor_in(accepted);
+            state.source = None;
+            state.invitation = None;
         });
         accepted
     }
@@ -103,7 +105,12 @@ impl ChainLink {
     /// Returns the source of the chain's leader once, if the download should try to take the lead from there.
     pub fn take_invitation(&self) -> Option<LeaderSource> {
         let mut invitation = None;
-        self.state.send_modify(|state| invitation = state.invitation.take().filter(|_| state.predecessor.is_some()));
+        self.state.send_modify(|state| {
+            let taken = state.invitation.take();
+            if state.predecessor.is_some() {
+                invitation = taken;
+            }
+        });
         invitation
     }
 

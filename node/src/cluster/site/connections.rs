@@ -222,8 +222,10 @@ impl Site {
             })
             .map(|(_, address)| *address)
             .collect();
-        if let Some(discovery) = self.0.lock_discovery().as_ref().filter(|_| !(connected.is_empty() && left.is_empty()))
-        {
+        if connected.is_empty() && left.is_empty() {
+            return;
+        }
+        if let Some(discovery) = self.0.lock_discovery().as_ref() {
             discovery.save_member_addresses(connected.into_iter().map(|(_, address)| address).collect(), left);
         }
     }

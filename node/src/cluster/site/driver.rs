@@ -124,7 +124,9 @@ impl SiteInner {
             }
             Output::Disconnect { peer, connection, why } => {
                 let link = state.remove_link(peer, connection);
-                if let Some(link) = link.filter(|_| why != PeerFault::Spare) {
+                if let Some(link) = link
+                    && why != PeerFault::Spare
+                {
                     link.close(why);
                 }
             }

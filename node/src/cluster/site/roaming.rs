@@ -34,7 +34,9 @@ impl Site {
     /// Searches for peers that the node may have missed, unless it has done so recently. Does not wait for them.
     pub(super) fn search_for_peers_if_due(&self) {
         let interval = if self.has_no_peers() { SEARCH_INTERVAL_WITHOUT_PEERS } else { SEARCH_INTERVAL_WITH_PEERS };
-        self.0.lock_discovery().iter().for_each(|discovery| discovery.search_again_after(interval));
+        if let Some(discovery) = self.0.lock_discovery().as_ref() {
+            discovery.search_again_after(interval);
+        }
     }
 
     /// Watches for suspensions, changes of `addresses` and dead connections, for as long as the node runs.
@@ -51,7 +53,9 @@ impl Site {
             };
             if has_new_address || clock.now().since(clock_before) >= awake_since.elapsed() + SUSPENSION_MIN {
                 self.0.feed_state_machine(Input::NetworkChanged);
-                self.0.lock_discovery().iter().for_each(|discovery| discovery.search_again_after(Duration::ZERO));
+                if let Some(discovery) = self.0.lock_discovery().as_ref() {
+                    discovery.search_again_after(Duration::ZERO);
+                }
                 self.0.network_changes.send_replace(());
             }
             traffic = self.report_unacknowledged_peers(&traffic);
