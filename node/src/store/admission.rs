@@ -167,9 +167,10 @@ impl Store {
     /// # Errors
     /// Fails with `TooLarge`, and evicts nothing, if the objects that may be evicted are too small in total.
     pub(super) fn make_space_for_large_file(&self, metadata: &NewObjectMetadata) -> Result<(), Fault> {
-        let Some(size) = metadata.total.filter(|_| is_requested_by_digest(metadata.url.as_str())) else {
+        let Some(size) = metadata.total else { return Ok(()) };
+        if !is_requested_by_digest(metadata.url.as_str()) {
             return Ok(());
-        };
+        }
         let capacity = self.usage_and_limits()?;
         let by_digest_bytes = self.digest_addressed_bytes() + self.bytes_reserved_for_downloads();
         let needed =

@@ -199,8 +199,8 @@ impl Blob {
     /// Returns the first bytes of `range`, verified and loaded into memory, so that they are safe to read through the
     /// mapping. One call verifies at most 4 MiB. A `Corrupt` error means that the object is unusable.
     pub async fn read_bytes(self: &Arc<Self>, range: Range<u64>) -> Result<Bytes, Fault> {
-        if let Some(bytes) =
-            self.try_read_bytes(range.clone(), self.clock.now()).filter(|_| self.are_pages_loaded(&range))
+        if let Some(bytes) = self.try_read_bytes(range.clone(), self.clock.now())
+            && self.are_pages_loaded(&range)
         {
             return Ok(bytes);
         }

@@ -268,7 +268,8 @@ impl Store {
                 }));
             }
             let needed = excess.saturating_sub(before.bytes_to_evict_for(0));
-            if needed == 0 || scope == EvictionScope::Everything && step == EVICTION_STEPS_PER_DOWNLOAD_MAX {
+            let is_at_step_limit = scope == EvictionScope::Everything && step == EVICTION_STEPS_PER_DOWNLOAD_MAX;
+            if needed == 0 || is_at_step_limit {
                 self.evict_in_background();
                 return Ok(());
             }

@@ -240,7 +240,8 @@ impl Index {
             for object in read.open_table(OBJECTS_TABLE)?.iter()? {
                 let (object, existing) = object?;
                 let (references, size) = existing.value();
-                (count, bytes) = (count + 1, bytes.saturating_add(size));
+                count += 1;
+                bytes = bytes.saturating_add(size);
                 id_sum = id_sum.wrapping_add(number(object.value()).wrapping_mul(references.into()));
             }
             if check_entries {
@@ -409,7 +410,8 @@ impl Index {
                         let old = old(entries.insert(&key.0, &value[..])?)?;
                         let references = objects.get(&entry.object.0)?.map(|v| v.value().0);
                         if references.is_none() {
-                            (count, bytes) = (count + 1, bytes + entry.size);
+                            count += 1;
+                            bytes += entry.size;
                             deltas.add(entry.url.as_str(), to_i64(entry.size));
                         }
                         objects.insert(&entry.object.0, (references.unwrap_or(0) + 1, entry.size))?;
@@ -427,7 +429,8 @@ impl Index {
                 let references = objects.get(&old.object.0)?.map_or(0, |v| v.value().0);
                 if references <= 1 {
                     objects.remove(&old.object.0)?;
-                    (count, bytes) = (count.saturating_sub(1), bytes.saturating_sub(old.size));
+                    count = count.saturating_sub(1);
+                    bytes = bytes.saturating_sub(old.size);
                     deltas.add(&old.url, -to_i64(old.size));
                     unreferenced.objects.push(old.object);
                     presence_changes.push((old.object, false));

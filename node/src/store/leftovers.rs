@@ -80,7 +80,7 @@ impl PartialDownloadFiles {
     /// be resumed or evicted.
     fn record_suspended_download(&mut self, files: &CacheFiles, key: KeyHash) {
         let Ok(meta) = fs::symlink_metadata(files.partial_download_path(&key)) else { return };
-        let written = meta.modified().ok().filter(|_| self.has_journal(&key));
+        let written = if self.has_journal(&key) { meta.modified().ok() } else { None };
         let since = written.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
         let written_at = Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
         self.suspended.insert(key, SuspendedDownload { bytes: meta.blocks() * 512, written_at });

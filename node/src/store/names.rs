@@ -39,7 +39,8 @@ impl Store {
         let now = self.0.clock.now();
         let mut metadata = entry.to_object_metadata();
         metadata.head = cross_server::head_for_url(&entry.head, &entry.url, &url).into_owned();
-        (metadata.key, metadata.url) = (key, url);
+        metadata.key = key;
+        metadata.url = url;
         let linked = Arc::new(CacheEntry::new(&metadata, entry.object, entry.size, now));
         linked.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
         let files = &self.0.files;
@@ -165,7 +166,10 @@ impl Store {
     /// cached under another URL, because peers and requests for other mirrors find the object by its digest. Blocks on
     /// the disk.
     pub(super) fn digest_key_to_evict_with(&self, entry: &CacheEntry) -> Option<KeyHash> {
-        let key = entry.counterpart_url_or_digest_key().filter(|_| !entry.is_content_addressed())?;
+        if entry.is_content_addressed() {
+            return None;
+        }
+        let key = entry.counterpart_url_or_digest_key()?;
         let by_digest = self.0.index.look_up(&key).ok()??;
         (by_digest.object == entry.object && !self.is_cached_under_other_url(&entry.object, &[entry.key, key]))
             .then_some(key)

@@ -81,7 +81,8 @@ pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
             });
         }
         if saved != Some(*current) && (stopped || now.since(saved_at) >= SCRUB_PROGRESS_SAVE_INTERVAL) {
-            (saved_at, saved) = (now, Some(*current));
+            saved_at = now;
+            saved = Some(*current);
             store.save_scrub_progress(current);
         }
         if stopped {
@@ -126,7 +127,9 @@ impl Store {
         let Some(entry) = found.filter(|entry| key(entry) >= from) else {
             // No key is left, so the scrub pass is complete. If the index could not be read, keep the position and try
             // again later.
-            progress.next = progress.next.filter(|_| walked.is_err());
+            if walked.is_ok() {
+                progress.next = None;
+            }
             return SCRUB_SLEEP_MAX;
         };
         let wait = progress.verification_due_time(key(&entry)).since(now);

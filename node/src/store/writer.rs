@@ -46,7 +46,8 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
         let Some(store) = store.upgrade().map(Store) else { return false };
         let started_at = clock.now();
         let has_evicted = store.0.has_unsynced_evictions.swap(false, Ordering::Relaxed);
-        let written = batch.is_empty() && !has_evicted || store.write_index_batch(&batch);
+        let has_nothing_to_write = batch.is_empty() && !has_evicted;
+        let written = has_nothing_to_write || store.write_index_batch(&batch);
         written_at = clock.now();
         // A full batch leaves a backlog, which a pause would only increase.
         write_time =
