@@ -28,7 +28,8 @@ impl PlannedMetadata {
             if let Some((since, catalogues)) = self.0.get(&view.url)
                 && *since < view.earlier_since.unwrap_or(view.current_since)
             {
-                (view.earlier_since, view.earlier) = (Some(*since), catalogues.clone());
+                view.earlier_since = Some(*since);
+                view.earlier = catalogues.clone();
             }
         }
     }

@@ -74,7 +74,10 @@ impl Prefetcher {
                 break;
             }
         }
-        for family in families().filter(|_| !is_repository) {
+        if is_repository {
+            return;
+        }
+        for family in families() {
             for candidate_paths in family.usual_mirror_layouts() {
                 self.load_first_existing_metadata(name, family, candidate_paths).await;
             }

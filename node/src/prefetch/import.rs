@@ -117,7 +117,8 @@ impl ImportHandle {
         let error = result.unwrap_or_else(|panic| Err(io::Error::other(panic))).err();
         let mut progress = self.0.lock();
         let import = progress.get_or_insert_default();
-        (import.error, import.finished) = (error.map(|error| error.to_string()), true);
+        import.error = error.map(|error| error.to_string());
+        import.finished = true;
         import.clone()
     }
 
@@ -172,7 +173,8 @@ impl ImportHandle {
         import.files += 1;
         match outcome {
             ImportOutcome::Imported(size) => {
-                (import.imported, import.bytes) = (import.imported + 1, import.bytes + size)
+                import.imported += 1;
+                import.bytes += size;
             }
             ImportOutcome::AlreadyCached => import.known += 1,
             ImportOutcome::NoSpace => import.no_space += 1,

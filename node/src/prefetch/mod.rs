@@ -375,7 +375,8 @@ impl Prefetcher {
         };
         let mut state = self.lock_state();
         state.planned_metadata = planned_metadata;
-        (state.activity, state.is_urgent) = (PrefetcherActivity::Idle, false);
+        state.activity = PrefetcherActivity::Idle;
+        state.is_urgent = false;
         state.rounds += 1;
     }
 
@@ -464,7 +465,9 @@ impl Prefetcher {
             items.push(PrefetchItem { since: since.get(&file.url).copied().unwrap_or(now), file, phase });
         }
         let mut state = self.lock_state();
-        (state.items, state.missing, state.is_truncated) = (items, new_plan.missing, new_plan.is_truncated);
+        state.items = items;
+        state.missing = new_plan.missing;
+        state.is_truncated = new_plan.is_truncated;
     }
 
     /// Downloads the files selected for prefetching. Each file is assigned to one node, so this node first downloads

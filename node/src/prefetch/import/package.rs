@@ -63,7 +63,8 @@ impl<'a> PackageImporter<'a> {
         let Package { size, digest, .. } = package;
         let store = &components.store;
         let file_name = package.file_name();
-        let (url, key) = imported_package_url(file_name).zip(digest.content_cache_key()).ok_or("not a package")?;
+        let url = imported_package_url(file_name).ok_or("not a package")?;
+        let key = digest.content_cache_key().ok_or("not a package")?;
         if self.runtime.block_on(store.lookup(key)).is_ok_and(|entry| entry.is_some()) {
             return Ok(ImportOutcome::AlreadyCached);
         }

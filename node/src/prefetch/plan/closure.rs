@@ -107,7 +107,10 @@ impl<'s> ListedPackage<'s> {
     /// Returns `None` if the publisher is unknown, or if clients use the repository only on request.
     fn published_name(&self) -> Option<PublishedName<'s>> {
         let view = self.source.view;
-        let origin = view.origin.as_deref().filter(|_| !view.is_opt_in)?;
+        if view.is_opt_in {
+            return None;
+        }
+        let origin = view.origin.as_deref()?;
         Some((self.release, origin, self.package.name, self.package.arch))
     }
 

@@ -65,7 +65,8 @@ pub(super) fn plan_prepopulate_packages(
     for file in &mut planned {
         let name = file.name.rsplit_once(':').map_or("", |(name, _)| name);
         if names.iter().any(|pattern| *pattern == file.name || matches_wildcard_pattern(pattern, name)) {
-            (file.reason, file.needed_by) = (PrefetchReason::Listed, None);
+            file.reason = PrefetchReason::Listed;
+            file.needed_by = None;
         }
     }
     let images = plan_installer_images(views, &names);
