@@ -17,7 +17,8 @@ pub(crate) fn addresses_in_hosts_file(path: &Path, host: &str) -> Vec<String> {
     let address_in = |line: Vec<u8>| {
         let line = String::from_utf8_lossy(&line);
         let mut words = line.split('#').next()?.split_ascii_whitespace();
-        words.next().filter(|_| words.any(|name| name.eq_ignore_ascii_case(host))).map(str::to_owned)
+        let address = words.next()?;
+        words.any(|name| name.eq_ignore_ascii_case(host)).then(|| address.to_owned())
     };
     lines.filter_map(address_in).collect()
 }

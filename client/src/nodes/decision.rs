@@ -108,7 +108,7 @@ impl<'a> NodeSearchSnapshot<'a> {
         let mut nodes = self.nodes_at_confirmed_addresses();
         // A forwarded port that an earlier search has accepted is usable at once, so that the client does not wait for
         // the node's unreachable address at every run.
-        let accepted = self.history.last_node.filter(|_| self.history.is_last_node_forwarded);
+        let accepted = if self.history.is_last_node_forwarded { self.history.last_node } else { None };
         let forwarded = self.nodes_at_former_addresses().find(|it| Some(it.address) == accepted);
         nodes.extend(forwarded.filter(|forwarded| nodes.iter().all(|it| it.node.id != forwarded.node.id)));
         nodes
@@ -150,7 +150,10 @@ impl<'a> NodeSearchSnapshot<'a> {
             let has_responded_directly = self
                 .node_lists_of_own_site()
                 .any(|(probe, list)| probe.address == node.address && list.signer == node.id);
-            let usable = self.as_usable_node(probe, node, list).filter(|_| !has_responded_directly)?;
+            if has_responded_directly {
+                return None;
+            }
+            let usable = self.as_usable_node(probe, node, list)?;
             Some(UsableNode { is_forwarded: true, ..usable })
         })
     }
@@ -161,7 +164,10 @@ impl<'a> NodeSearchSnapshot<'a> {
         node: &'a ListedNode,
         list: &'a NodeList,
     ) -> Option<UsableNode<'a>> {
-        let distance = self.round_trip_to_probed_node(probe).filter(|_| !self.is_node_excluded(probe.address))?;
+        let distance = self.round_trip_to_probed_node(probe)?;
+        if self.is_node_excluded(probe.address) {
+            return None;
+        }
         Some(UsableNode { address: probe.address, node, distance, list, is_forwarded: false })
     }
 

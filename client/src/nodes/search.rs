@@ -74,7 +74,9 @@ pub(super) fn find_best_node(
         snapshot.has_timed_out = now >= deadline;
         let until = match (snapshot.next_step(), mdns_deadline) {
             (NodeSearchStep::Probe(addresses), _) => {
-                addresses.into_iter().for_each(|address| probes.start(transport, address));
+                for address in addresses {
+                    probes.start(transport, address);
+                }
                 continue;
             }
             (NodeSearchStep::Wait(until), _) => until,
@@ -98,7 +100,8 @@ pub(super) fn find_best_node(
                     snapshot.node_of_last_resort()
                 };
                 let choice = decide_and_explain_route(transport, &snapshot, chosen, query);
-                let used_node_id = chosen.filter(|_| choice.node().is_some()).map(|chosen| chosen.node.id.clone());
+                let used_node_id =
+                    if choice.node().is_some() { chosen.map(|chosen| chosen.node.id.clone()) } else { None };
                 let recorded_machine = chosen
                     .filter(|it| !it.is_forwarded && it.list.signer == it.node.id)
                     .and_then(|it| Some(RecordedMachine { node: it.address, id: it.list.machine.clone()? }));
@@ -169,7 +172,7 @@ fn decide_and_explain_route(
 ) -> NodeChoice {
     // A long round trip to a node in this machine's subnet means that the node is busy, not that it is far away.
     let is_in_own_subnet = chosen.is_some_and(|chosen| snapshot.network.is_in_own_subnet(chosen.address.ip()));
-    let server = query.server.as_deref().and_then(HostPort::from_url).filter(|_| !is_in_own_subnet);
+    let server = if is_in_own_subnet { None } else { query.server.as_deref().and_then(HostPort::from_url) };
     let (route, reason) = match (chosen, server) {
         (None, _) => {
             (DownloadRoute::NoNode, "Downloads bypass the cache, because no node of the site responds.".to_owned())
@@ -267,12 +270,15 @@ fn state_after_search(
     let candidates = snapshot.usable_nodes();
     let is_usable = |address: SocketAddr| candidates.iter().any(|it| it.address == address);
     for probe in snapshot.probes.all.iter().filter(|probe| probe.outcome.is_none() || is_usable(probe.address)) {
-        if let Some((_, connection)) = probe.connected.filter(|_| chosen.is_some()) {
+        if let Some((_, connection)) = probe.connected
+            && chosen.is_some()
+        {
             history.record_round_trip(probe.address, connection.round_trip);
         }
     }
     if let Some(chosen) = chosen {
-        (history.last_node, history.is_last_node_forwarded) = (Some(chosen.address), chosen.is_forwarded);
+        history.last_node = Some(chosen.address);
+        history.is_last_node_forwarded = chosen.is_forwarded;
     }
     state.record_network_history(history);
     state
@@ -316,7 +322,8 @@ pub(super) fn pin_site_key(
         }
     };
     let responder = probes.all.iter().find_map(|probe| Some((probe.address, probe.response()?)));
-    match (found.or(key.filter(|_| responder.is_none())), responder) {
+    let key = if responder.is_none() { found.or(key) } else { found };
+    match (key, responder) {
         (Some(key), _) => Ok(PinnedSite { key, seeds }),
         (None, Some((address, NodeListResponse::List(_)))) => {
             bail!("the node at {address} belongs to a site with another key. Compare the key with `imirror site show`")

@@ -91,7 +91,8 @@ impl FromStr for HostPort {
     type Err = InvalidHostPort;
 
     fn from_str(text: &str) -> Result<Self, InvalidHostPort> {
-        let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
+        let host_and_port = if text.ends_with(']') { None } else { text.rsplit_once(':') };
+        let (host, port) = match host_and_port {
             Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0).ok_or(InvalidHostPort)?),
             None => (text, DEFAULT_NODE_PORT),
         };

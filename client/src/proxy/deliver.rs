@@ -131,7 +131,9 @@ pub(super) async fn deliver_verified(
         return relay_head_or_range(proxy, request, &content.url).await;
     }
     let mut headers = content.request_headers(request);
-    if let Some(range) = request.headers().get(RANGE).filter(|_| proxy.unfinished_downloads.can_resume(&content.url)) {
+    if let Some(range) = request.headers().get(RANGE)
+        && proxy.unfinished_downloads.can_resume(&content.url)
+    {
         headers.insert(RANGE, range.clone());
         let response = proxy.fetch_anonymously(Method::GET, &content.url, headers).await?;
         return Ok(stream_origin_response(response.require_whole_or_partial_content().await?));
@@ -473,7 +475,8 @@ impl VerifyingDownload {
                 (body, 0, length)
             }
         };
-        (self.body, self.bytes_to_skip) = (body, offset - start);
+        self.body = body;
+        self.bytes_to_skip = offset - start;
         if self.buffer.accept_announced_length(length) { Ok(()) } else { Err(self.digest_mismatch_failure()) }
     }
 }

@@ -88,7 +88,8 @@ impl UnverifiedBodyBuffer {
             self.first_byte_at.is_some_and(|time| now - time >= UNVERIFIED_BUFFERING_TIME_MAX) && self.received > 0;
         // If all bytes have arrived, keep holding them back, because the digest is about to be verified.
         let is_complete = self.length == Some(self.received);
-        self.is_verified || !is_complete && (has_waited || self.received > UNVERIFIED_BUFFER_BYTES_MAX)
+        let has_reached_limit = has_waited || self.received > UNVERIFIED_BUFFER_BYTES_MAX;
+        self.is_verified || (!is_complete && has_reached_limit)
     }
 
     /// Records that the response to the client has begun. Returns the file's length if it is known.
@@ -126,7 +127,9 @@ impl UnverifiedBodyBuffer {
         }
         if !self.has_response_begun && is_node {
             // Discard the node's bytes. They may be wrong, and the client has not received any of them yet.
-            (self.chunks, self.received, self.length) = (VecDeque::new(), 0, None);
+            self.chunks = VecDeque::new();
+            self.received = 0;
+            self.length = None;
             return DownloadRecovery::Restart;
         }
         if is_interrupted { DownloadRecovery::Resume { offset: self.received } } else { DownloadRecovery::GiveUp }

@@ -31,7 +31,7 @@ impl KnownDigests {
         let listed = sha256.and_then(|digest| digest.bytes().try_into().ok());
         let mut digests = self.0.lock();
         let is_consistent = digests.get(key).is_none_or(|known| known == listed);
-        digests.insert(key, listed.filter(|_| is_consistent));
+        digests.insert(key, if is_consistent { listed } else { None });
     }
 
     pub(super) fn get(&self, url: &Url) -> Option<Digest> {

@@ -185,7 +185,8 @@ impl NodeSelectorState {
     /// again, which is worth logging.
     fn record_search_result(&mut self, server: Option<String>, route: DownloadRoute, now: Instant) -> bool {
         let was_outage = self.last_failed_search.is_some();
-        (self.is_searching, self.last_failed_search) = (false, (route == DownloadRoute::NoNode).then_some(now));
+        self.is_searching = false;
+        self.last_failed_search = (route == DownloadRoute::NoNode).then_some(now);
         if self.last_failed_search.is_some() || self.choices.len() >= SELECTOR_MAP_ENTRIES_MAX {
             self.choices.clear();
         }
@@ -209,13 +210,17 @@ impl NodeSelectorState {
 
     /// Records that a request to `node` that began at `selected_at` has failed.
     fn record_failure(&mut self, node: &str, selected_at: Instant, is_wrong_content: bool, now: Instant) {
-        let backoff_index = match self.failures.get(node) {
-            _ if is_wrong_content => FAILED_NODE_BACKOFF_PERIODS.len() - 1,
+        let backoff_index = if is_wrong_content {
+            FAILED_NODE_BACKOFF_PERIODS.len() - 1
+        } else if let Some(record) = self.failures.get(node) {
             // Ignore a request that began before the node's last recorded failure, so that concurrent requests count as
             // one failure.
-            Some(record) if selected_at <= record.last_failure => return,
-            Some(record) => (record.backoff_index + 1).min(FAILED_NODE_BACKOFF_PERIODS.len() - 1),
-            None => 0,
+            if selected_at <= record.last_failure {
+                return;
+            }
+            (record.backoff_index + 1).min(FAILED_NODE_BACKOFF_PERIODS.len() - 1)
+        } else {
+            0
         };
         if self.failures.len() >= SELECTOR_MAP_ENTRIES_MAX {
             self.failures.clear();

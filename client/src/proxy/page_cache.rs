@@ -82,7 +82,10 @@ impl IndexPageCache {
     /// again.
     pub(super) fn store(&self, key: KeyHash, page: &IndexPage) {
         let size = (page.body.len() as u64).max(ACCOUNTED_BYTES_PER_PAGE_MIN);
-        let Some(directory) = self.directory.as_ref().filter(|_| size < PAGE_FILE_BYTES_MAX) else { return };
+        if size >= PAGE_FILE_BYTES_MAX {
+            return;
+        }
+        let Some(directory) = &self.directory else { return };
         if self.written_since_eviction.fetch_add(size, Ordering::Relaxed) >= BYTES_WRITTEN_BETWEEN_EVICTIONS {
             self.written_since_eviction.store(0, Ordering::Relaxed);
             evict_least_recently_used_pages(directory, PAGE_CACHE_BYTES_MAX);
@@ -114,7 +117,10 @@ fn write_page_file(directory: &Path, key: KeyHash, page: &IndexPage) -> io::Resu
 
 fn decode_page_file(file: &Bytes) -> Option<IndexPage> {
     let (checksum, rest) = file.split_at_checked(SHA256_OUTPUT_LEN)?;
-    let end = rest.iter().position(|byte| *byte == b'\n').filter(|_| digest(&SHA256, rest).as_ref() == checksum)?;
+    if digest(&SHA256, rest).as_ref() != checksum {
+        return None;
+    }
+    let end = rest.iter().position(|byte| *byte == b'\n')?;
     Some(IndexPage {
         headers: serde_json::from_slice(&rest[..end]).ok()?,
         body: file.slice(SHA256_OUTPUT_LEN + end + 1..),

@@ -54,8 +54,10 @@ impl Proxy {
         let repository = KeyHash::of(format!("{}/{}", url.authority(), path.repository).as_bytes());
         headers.extend(self.tokens.get(repository).map(|token| (AUTHORIZATION, token)));
         let response = self.http.fetch_following_redirects(method.clone(), url, headers.clone()).await?;
-        let server = TokenServer::from_headers(url, &response.headers);
-        let Some(server) = server.filter(|_| response.status == StatusCode::UNAUTHORIZED) else { return Ok(response) };
+        if response.status != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+        let Some(server) = TokenServer::from_headers(url, &response.headers) else { return Ok(response) };
         response.body.discard().await;
         let token_url = server.token_url_for_repository(path.repository);
         let token =

@@ -96,12 +96,12 @@ async fn serve_connection(proxy: Arc<Proxy>, role: ListenerRole, stream: TcpStre
     let service = service_fn(move |request: super::Request| {
         let proxy = proxy.clone();
         async move {
-            let mut response = match is_non_browser_request(request.headers()) {
-                true => adapters::handle(proxy, role, request).await,
-                false if role == ListenerRole::HuggingFace && request.method() == Method::GET => {
-                    adapters::redirect_browser_to_hub(&proxy, &request)
-                }
-                false => response::empty(StatusCode::FORBIDDEN),
+            let mut response = if is_non_browser_request(request.headers()) {
+                adapters::handle(proxy, role, request).await
+            } else if role == ListenerRole::HuggingFace && request.method() == Method::GET {
+                adapters::redirect_browser_to_hub(&proxy, &request)
+            } else {
+                response::empty(StatusCode::FORBIDDEN)
             };
             // An error makes hyper close the connection. See `Failure::into_closed_connection`.
             response.extensions_mut().remove::<Failure>().map_or(Ok(response), Err)

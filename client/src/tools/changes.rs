@@ -135,10 +135,13 @@ impl FileChangeSet {
             }
         }
         change_set.changes.sort_by_key(|change| {
-            match SUPPORTED_TOOLS.iter().any(|tool| tool.dependent_file() == Some(&change.path)) {
-                true if change.after.is_none() => Ordering::Less,
-                true => Ordering::Greater,
-                false => Ordering::Equal,
+            let is_dependent = SUPPORTED_TOOLS.iter().any(|tool| tool.dependent_file() == Some(&change.path));
+            if !is_dependent {
+                Ordering::Equal
+            } else if change.after.is_none() {
+                Ordering::Less
+            } else {
+                Ordering::Greater
             }
         });
         Ok(change_set)

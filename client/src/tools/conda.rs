@@ -148,8 +148,10 @@ impl Tool for Pixi {
 /// Returns the channels' host from the settings that an earlier setup has written. This keeps pixi set up if its only
 /// installations belong to users, and so cannot be read.
 fn read_configured_host(machine: &Machine) -> Option<String> {
-    let settings =
-        machine.read_lossy(PIXI_SETTINGS_PATH).ok().filter(|_| !machine.has_non_imirror_file(PIXI_SETTINGS_PATH))?;
+    if machine.has_non_imirror_file(PIXI_SETTINGS_PATH) {
+        return None;
+    }
+    let settings = machine.read_lossy(PIXI_SETTINGS_PATH).ok()?;
     settings.split_once("https://")?.1.split('/').next().map(str::to_owned)
 }
 

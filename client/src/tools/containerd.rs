@@ -216,16 +216,15 @@ fn read_config_files(machine: &Machine, path: &str, text: &str) -> Result<Config
     let is_merged = version >= 3 || files.iter().all(|(_, settings)| settings["plugins"][plugin].is_null());
     // containerd 1.6 does not expand a relative pattern in the directory of config.toml.
     let is_expanded = version >= 3 || array_strings(&files[0].1["imports"]).all(|import| import.starts_with('/'));
-    let drop_in = patterns
-        .iter()
-        .find_map(|pattern| pattern.strip_suffix("/*.toml"))
-        .filter(|_| is_merged && is_expanded)
-        .map(|directory| {
-            let text = format!(
-                "version = {version}\n[plugins.\"{plugin}\".registry]\n  config_path = \"{REGISTRY_HOSTS_DIRECTORY}\"\n"
-            );
-            (format!("{directory}/00-imirror.toml"), text)
-        });
+    if !is_merged || !is_expanded {
+        return Ok(ConfigFiles { configured_directory: directory, drop_in: None });
+    }
+    let drop_in = patterns.iter().find_map(|pattern| pattern.strip_suffix("/*.toml")).map(|directory| {
+        let text = format!(
+            "version = {version}\n[plugins.\"{plugin}\".registry]\n  config_path = \"{REGISTRY_HOSTS_DIRECTORY}\"\n"
+        );
+        (format!("{directory}/00-imirror.toml"), text)
+    });
     Ok(ConfigFiles { configured_directory: directory, drop_in })
 }
 

@@ -66,7 +66,9 @@ impl Tool for Docker {
             restrict(DOCKER_HUB, "docker.service", "--registry-mirror");
         }
         for key in INSECURE_OR_BLOCKED_REGISTRY_KEYS {
-            array_strings(&settings[key]).for_each(|scope| restrict(registry_pattern_from_setting(scope), path, key));
+            for scope in array_strings(&settings[key]) {
+                restrict(registry_pattern_from_setting(scope), path, key);
+            }
         }
         for flag in INSECURE_OR_BLOCKED_REGISTRY_FLAGS {
             for scope in service.flag_values(&[flag]) {
@@ -143,7 +145,10 @@ impl Tool for Docker {
 /// Returns whether Docker is running with the containerd image store. The older stores use mirrors only for Docker Hub.
 fn runs_with_containerd_store(machine: &Machine) -> bool {
     // A query would start a stopped Docker through its socket unit.
-    let program = machine.find_program("docker").filter(|_| machine.exists("/run/docker.pid"));
+    if !machine.exists("/run/docker.pid") {
+        return false;
+    }
+    let program = machine.find_program("docker");
     let status = program.and_then(|it| machine.host.run(&[&it, "info", "--format", "{{.DriverStatus}}"]).ok());
     status.is_some_and(|status| status.contains("io.containerd.snapshotter"))
 }
@@ -224,7 +229,9 @@ fn without_registry_mirror(path: &str, text: Option<String>) -> Result<Option<St
         if other_mirrors.is_empty() && !proxy_mirrors.is_empty() {
             property.remove()
         } else {
-            proxy_mirrors.into_iter().for_each(|mirror| mirror.remove())
+            for mirror in proxy_mirrors {
+                mirror.remove();
+            }
         }
     }
     Ok(Some(root.to_string()))

@@ -21,9 +21,12 @@ impl InstalledFiles {
     pub(super) fn parse(text: &str) -> Self {
         let mut inventory = Self::default();
         for (owner, rest) in text.lines().filter_map(|line| line.split_once(' ')) {
-            match rest.strip_suffix('/').filter(|_| owner == SHARED_OWNER) {
-                Some(directory) => inventory.add_created_directory(directory),
-                None => inventory.entries.entry(owner.to_owned()).or_default().push(rest.to_owned()),
+            if owner == SHARED_OWNER
+                && let Some(directory) = rest.strip_suffix('/')
+            {
+                inventory.add_created_directory(directory);
+            } else {
+                inventory.entries.entry(owner.to_owned()).or_default().push(rest.to_owned());
             }
         }
         inventory

@@ -202,8 +202,10 @@ impl<'a> Machine<'a> {
     /// Returns whether something exists at `path` that the setup has not created, or that the administrator has edited
     /// since.
     pub(super) fn has_non_imirror_file(&self, path: &str) -> bool {
+        if is_reserved_for_imirror(path) {
+            return false;
+        }
         match self.read_file_or_symlink(path) {
-            _ if is_reserved_for_imirror(path) => false,
             Ok(None) => false,
             Ok(Some(FileOrSymlink::Link(target))) => !target.contains("imirror"),
             Ok(Some(FileOrSymlink::File { text, .. })) if text.is_empty() => !may_be_emptied_imirror_file(path),

@@ -23,7 +23,8 @@ pub(super) fn is_controlled_by_user(root: &Path, path: &str, metadata: &Metadata
     }
     // The permissions of links and devices do not decide what they contain. In a sticky directory, users can change
     // only their own entries, which are checked separately.
-    if !(metadata.is_file() || metadata.is_dir() && mode & STICKY_BIT == 0) {
+    let is_non_sticky_directory = metadata.is_dir() && mode & STICKY_BIT == 0;
+    if !metadata.is_file() && !is_non_sticky_directory {
         return false;
     }
     let is_root_group =
@@ -31,7 +32,10 @@ pub(super) fn is_controlled_by_user(root: &Path, path: &str, metadata: &Metadata
     // With an access control list, the group's bits show the most that any of the listed users can do.
     let has_access_list =
         || rustix::fs::lgetxattr(root.join(&path[1..]), "system.posix_acl_access", &mut [0_u8; 0][..]).is_ok();
-    mode & OTHER_WRITE_BIT != 0 || mode & GROUP_WRITE_BIT != 0 && (!is_root_group() || has_access_list())
+    if mode & OTHER_WRITE_BIT != 0 {
+        return true;
+    }
+    mode & GROUP_WRITE_BIT != 0 && (!is_root_group() || has_access_list())
 }
 
 /// Returns whether `group` is `staff` on a system that lets this group write to /usr/local, which is an option on

@@ -27,7 +27,9 @@ pub(super) fn repeat_until_settings_are_stable<T>(
     loop {
         let before = modification_times();
         // Ignore a daemon that stays busy, because it triggers another refresh when it has finished.
-        tools().for_each(|tool| drop(tool.wait_until_idle(machine)));
+        for tool in tools() {
+            drop(tool.wait_until_idle(machine));
+        }
         let result = refresh();
         if modification_times() == before || repetitions == REFRESH_REPETITIONS_MAX {
             return result;

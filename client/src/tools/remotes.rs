@@ -135,10 +135,12 @@ impl Tool for OstreeBasedTool {
     }
 
     fn validate(&self, machine: &Machine) -> Result<()> {
-        let arguments = match self.name {
-            "flatpak" => vec!["remotes", "--system", "--columns=name"],
-            _ if machine.exists("/ostree/repo/config") => vec!["remote", "list", "--repo=/ostree/repo"],
-            _ => return Ok(()),
+        let arguments = if self.name == "flatpak" {
+            vec!["remotes", "--system", "--columns=name"]
+        } else if machine.exists("/ostree/repo/config") {
+            vec!["remote", "list", "--repo=/ostree/repo"]
+        } else {
+            return Ok(());
         };
         let Some(program) = machine.find_program(self.name) else { return Ok(()) };
         machine.host.run(&[vec![program.as_str()], arguments].concat()).map(drop)
@@ -350,7 +352,10 @@ fn point_remotes_at_mirror_lists(text: &str, lists: &BTreeMap<&str, String>) -> 
             }
             _ => edited += line.text,
         }
-        if let Some(list) = desired.filter(|_| current != desired && updated_remotes.insert(remote.name)) {
+        if let Some(list) = desired
+            && current != desired
+            && updated_remotes.insert(remote.name)
+        {
             edited += &format!("{CONTENT_URL_KEY}=mirrorlist=file://{list}\n");
         }
     }

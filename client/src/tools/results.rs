@@ -69,7 +69,9 @@ impl RunResults {
         }
         if run.is_dry_run {
             results.lines.entry("previewed").or_default();
-            change_set.changes.iter().for_each(|change| results.add("previewed", change.path.clone()));
+            for change in &change_set.changes {
+                results.add("previewed", change.path.clone());
+            }
         }
         if action != Action::Undo {
             results.describe_other_tools(run, report);
@@ -124,11 +126,10 @@ impl RunResults {
         if is_success {
             append_lines(&directory.join("tools"), &self.working_tools)?;
         }
-        match is_success {
-            _ if run.is_dry_run => Ok(()),
-            true => delete_journal(run.machine),
-            false => restore_from_journal(run.machine),
+        if run.is_dry_run {
+            return Ok(());
         }
+        if is_success { delete_journal(run.machine) } else { restore_from_journal(run.machine) }
     }
 }
 

@@ -50,7 +50,9 @@ impl SetupRun<'_> {
             if is_opt_in && !is_set_up && !is_selected && tool.should_suggest_opt_in(self.machine) {
                 report.add(name, ReportLineKind::Found, "yes");
             }
-            if let Some(failure) = self.inventory.last_failure(name).filter(|_| is_selected && self.skips_failed_tools)
+            if let Some(failure) = self.inventory.last_failure(name)
+                && is_selected
+                && self.skips_failed_tools
             {
                 let reason = format!("{failure} (at the last setup; run imirror-setup to repeat the test)");
                 report.add_bypass(name, BypassReason::Hook, reason);
@@ -59,9 +61,13 @@ impl SetupRun<'_> {
                     report.add(name, ReportLineKind::Refused, reason);
                     ToolSetupPlan::default()
                 });
-                plan.skipped.iter().for_each(|skipped| report.add(name, ReportLineKind::Skipped, skipped));
-                for line in plan.pending.values().filter(|_| is_set_up && self.skips_failed_tools) {
-                    report.add_bypass(name, BypassReason::Incomplete, line);
+                for skipped in &plan.skipped {
+                    report.add(name, ReportLineKind::Skipped, skipped);
+                }
+                if is_set_up && self.skips_failed_tools {
+                    for line in plan.pending.values() {
+                        report.add_bypass(name, BypassReason::Incomplete, line);
+                    }
                 }
                 plans.push((tool, plan));
             }
@@ -108,7 +114,7 @@ impl SetupRun<'_> {
 
     fn is_tool_selected(&self, tool: &dyn Tool) -> bool {
         let is_set_up = self.inventory.is_tool_set_up(tool.name());
-        let selects = |name: &String| tool.is_selected_by(name) || name == ALL_GROUP && is_set_up;
+        let selects = |name: &String| tool.is_selected_by(name) || (name == ALL_GROUP && is_set_up);
         self.requested_tools.is_empty() || self.requested_tools.iter().any(selects)
     }
 
@@ -163,7 +169,8 @@ impl SetupRun<'_> {
                 change_set.add_file_list_changes(self.machine, self.inventory, self.file_list_with_failures(&report));
             }
             let mut test_report = SetupReport::default();
-            let is_applied = !(self.is_dry_run || targets.is_empty() && change_set.changes.is_empty());
+            let has_work = !targets.is_empty() || !change_set.changes.is_empty();
+            let is_applied = has_work && !self.is_dry_run;
             let failures = if is_applied {
                 self.apply_changes_and_test_tools(&targets, &change_set, &mut test_report)?
             } else {
@@ -182,7 +189,9 @@ impl SetupRun<'_> {
             }
             restore_from_journal(self.machine)?;
             targets.retain(|target| failures.iter().all(|(name, _)| *name != target.tool.name()));
-            failures.into_iter().for_each(|(name, reason)| report.add(name, ReportLineKind::Failed, reason));
+            for (name, reason) in failures {
+                report.add(name, ReportLineKind::Failed, reason);
+            }
         }
     }
 
@@ -207,7 +216,7 @@ impl SetupRun<'_> {
         let mut list = self.inventory.clone();
         for name in report.tools_with(ReportLineKind::Selected) {
             let reason = report.line_texts(name, ReportLineKind::Failed).pop();
-            list.set_last_failure(name, reason.filter(|_| !self.inventory.is_tool_set_up(name)));
+            list.set_last_failure(name, if self.inventory.is_tool_set_up(name) { None } else { reason });
         }
         list
     }
@@ -276,7 +285,9 @@ impl SetupRun<'_> {
 
     fn add_changes_to_report(&self, targets: &[ToolWithPlan], change_set: &FileChangeSet, report: &mut SetupReport) {
         for (name, files) in &change_set.files {
-            files.iter().for_each(|path| report.add(name, ReportLineKind::File, path));
+            for path in files {
+                report.add(name, ReportLineKind::File, path);
+            }
         }
         for target in targets {
             let name = target.tool.name();
@@ -287,17 +298,24 @@ impl SetupRun<'_> {
                 .collect();
             for change in &changes {
                 report.add(name, ReportLineKind::Changed, &change.path);
-                if let Some(unit) = units::unit_name(&change.path).filter(|_| change.before.is_none()) {
+                if let Some(unit) = units::unit_name(&change.path)
+                    && change.before.is_none()
+                {
                     report.add(name, ReportLineKind::Unit, unit);
                 }
             }
-            if target.will_be_set_up() && !self.inventory.is_tool_set_up(name) {
-                target.tool.opt_in_drawback().inspect(|drawback| report.add(name, ReportLineKind::Drawback, drawback));
+            if target.will_be_set_up()
+                && !self.inventory.is_tool_set_up(name)
+                && let Some(drawback) = &target.tool.opt_in_drawback()
+            {
+                report.add(name, ReportLineKind::Drawback, drawback);
             }
             if !changes.is_empty() && !self.is_dry_run {
-                let after_edit = target.tool.note_after_edit().filter(|_| !target.edits.is_empty());
+                let after_edit = if target.edits.is_empty() { None } else { target.tool.note_after_edit() };
                 let notes = target.plan.notes.iter().map(String::as_str).chain(after_edit);
-                notes.for_each(|note| report.add(name, ReportLineKind::Note, note));
+                for note in notes {
+                    report.add(name, ReportLineKind::Note, note);
+                }
             }
         }
     }

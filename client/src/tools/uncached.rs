@@ -46,7 +46,9 @@ pub(super) fn report_uncached_updates(machine: &Machine, change_set: &FileChange
     if machine.exists(UBUNTU_PRO_PASSWORDS_PATH) {
         lines.push("Ubuntu Pro: its repositories require a password, which is never sent to a node".to_owned());
     }
-    lines.iter().for_each(|line| report.add("-", ReportLineKind::Uncovered, line));
+    for line in &lines {
+        report.add("-", ReportLineKind::Uncovered, line);
+    }
 }
 
 /// Returns the command that sets up `tool`, or the reason why `check` has ruled that out.

@@ -56,7 +56,9 @@ impl<'a> ProxyUnderTest<'a> {
         report: &mut SetupReport,
     ) -> Result<()> {
         tool.validate(self.machine).context("the tool did not pass its own check of its configuration")?;
-        tool.uncached_use(self.machine).inspect(|line| report.add(tool.name(), ReportLineKind::Skipped, line));
+        if let Some(line) = &tool.uncached_use(self.machine) {
+            report.add(tool.name(), ReportLineKind::Skipped, line);
+        }
         let get = |path: &str| {
             let url = format!("http://{}{path}", self.proxy.address);
             self.machine.host.get(&url).with_context(|| format!("the local proxy does not respond to {path}"))

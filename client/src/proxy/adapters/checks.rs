@@ -84,7 +84,8 @@ async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMa
     }
     match request_from_node(proxy, None, path, headers).await {
         Ok((node, _)) => Ok(format!("node {}", node.address())),
-        Err(failure) => match failure.status().filter(|_| is_by_digest) {
+        Err(failure) if !is_by_digest => Err(failure),
+        Err(failure) => match failure.status() {
             // A 504 to `only-if-cached` shows that the node supports requests by digest, and merely has not cached this
             // content.
             Some(StatusCode::GATEWAY_TIMEOUT) => Ok("node".to_owned()),

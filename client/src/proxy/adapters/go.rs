@@ -46,7 +46,8 @@ fn archive_and_checksum_urls(path: &str) -> Option<(Url, Url)> {
     let (checksum_host, archive) = path.strip_prefix("/go/")?.split_once('/')?;
     let (module, version) = archive.split_once('/')?.1.strip_suffix(".zip")?.split_once("/@v/")?;
     let lookup_url = Url::from_parts(true, checksum_host, &format!("/lookup/{module}@{version}"));
-    Url::parse(&format!("https://{archive}")).ok().zip(lookup_url.ok())
+    let archive_url = Url::parse(&format!("https://{archive}")).ok()?;
+    Some((archive_url, lookup_url.ok()?))
 }
 
 /// Returns the digest of a module's zip archive from the line `MODULE VERSION h1:BASE64` in a record of Go's checksum

@@ -80,14 +80,14 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 }
 
 async fn serve_file_or_relay(proxy: Arc<Proxy>, request: Request) -> Response {
-    let file = LfsFile::from_path_on_proxy(request.uri().path()).filter(|_| is_get_or_head(&request));
+    let file = if is_get_or_head(&request) { LfsFile::from_path_on_proxy(request.uri().path()) } else { None };
     let path = file.as_ref().map_or(path_and_query(&request), |file| &file.path);
     let Ok(url) = Url::from_parts(true, &proxy.hub_host, path) else { return response::empty(StatusCode::BAD_REQUEST) };
     match file {
         Some(file) if request.method() == Method::HEAD => file.head_response(),
         Some(file) => {
             let is_private = request.uri().path().starts_with(PRIVATE_FILE_PREFIX);
-            let authorization = request.headers().get(AUTHORIZATION).filter(|_| is_private).cloned();
+            let authorization = if is_private { request.headers().get(AUTHORIZATION).cloned() } else { None };
             if is_private && authorization.is_none() {
                 let failure = Failure::declined("the request for a private file has no access token");
                 return failure.into_response(&url, StatusCode::UNAUTHORIZED);
@@ -279,8 +279,10 @@ impl LfsFile {
     /// small file, which has a Git hash instead of a SHA-256 and is not cached.
     fn from_response(response: &UpstreamResponse) -> Option<Self> {
         let header = |name: &str| response.headers.get(name)?.to_str().ok();
-        let (repository, _, file) =
-            split_repository_revision_file(response.url.path()).filter(|_| response.status.is_redirection())?;
+        if !response.status.is_redirection() {
+            return None;
+        }
+        let (repository, _, file) = split_repository_revision_file(response.url.path())?;
         let commit =
             header(COMMIT_HEADER.as_str()).filter(|commit| commit.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
         Some(Self {

@@ -57,19 +57,18 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         }
         None => None,
     };
-    let result = match digest_and_prefix_length {
-        _ if !is_whole_file_or_resume_request(&request) => relay_head_or_range(&proxy, &request, &url).await,
-        Some((digest, repository_length)) => {
-            let content = VerifiableContent::requested_by_url(digest, &url, repository_length);
-            deliver_verified(&proxy, &request, content).await
+    let result = if !is_whole_file_or_resume_request(&request) {
+        relay_head_or_range(&proxy, &request, &url).await
+    } else if let Some((digest, repository_length)) = digest_and_prefix_length {
+        let content = VerifiableContent::requested_by_url(digest, &url, repository_length);
+        deliver_verified(&proxy, &request, content).await
+    } else if name == "superblock" {
+        serve_superblock(&proxy, &request, &url).await
+    } else {
+        if name == "config" {
+            preconnect_to_origin(&proxy, &url, forwardable_request_headers(request.headers()));
         }
-        None if name == "superblock" => serve_superblock(&proxy, &request, &url).await,
-        None => {
-            if name == "config" {
-                preconnect_to_origin(&proxy, &url, forwardable_request_headers(request.headers()));
-            }
-            return Failure::declined("this OSTree file has no known digest to verify it with").into_redirect(&url);
-        }
+        return Failure::declined("this OSTree file has no known digest to verify it with").into_redirect(&url);
     };
     result.unwrap_or_else(|failure| match failure.status() {
         // Do not log a 404, because libostree routinely requests files that do not exist.

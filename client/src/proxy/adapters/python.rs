@@ -77,7 +77,10 @@ async fn serve_package_file(proxy: &Arc<Proxy>, request: &Request, url: &Url) ->
 fn digest_from_url_path(url: &Url) -> Option<Digest> {
     let (directories, name) = split_directories_and_file(url);
     let is_companion = [WHEEL_METADATA_SUFFIX, ".asc"].iter().any(|suffix| name.ends_with(suffix));
-    digest_in_pypi_path(&directories).filter(|_| !is_companion)
+    if is_companion {
+        return None;
+    }
+    digest_in_pypi_path(&directories)
 }
 
 async fn serve_index_page(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
@@ -115,7 +118,9 @@ async fn fetch_index_page(proxy: &Arc<Proxy>, url: &Url, mut headers: HeaderMap)
     let etag = cached.as_ref().and_then(|page| page.headers.etag.as_deref());
     headers.extend(etag.map(|etag| (IF_NONE_MATCH, sanitised_header_value(etag))));
     let response = proxy.http.fetch_following_redirects(Method::GET, url, headers).await?;
-    if let Some(mut page) = cached.filter(|_| response.status == StatusCode::NOT_MODIFIED) {
+    if let Some(mut page) = cached
+        && response.status == StatusCode::NOT_MODIFIED
+    {
         page.headers.url = response.url.to_string();
         return Ok(page);
     }

@@ -42,7 +42,7 @@ impl ProxyVariables {
         };
         let proxy =
             ["https_proxy", "all_proxy"].into_iter().find_map(|name| Some(parse_supported_proxy(name, &value(name)?)));
-        let exceptions = value("no_proxy").filter(|_| proxy.is_some()).unwrap_or_default();
+        let exceptions = if proxy.is_some() { value("no_proxy").unwrap_or_default() } else { String::new() };
         Self { proxy, exceptions }
     }
 
@@ -50,7 +50,10 @@ impl ProxyVariables {
     pub(super) fn proxy_for(&self, origin: &Uri) -> Result<Option<ProxyUrl>, String> {
         // The matcher only evaluates the exceptions, because it silently ignores a proxy that it cannot parse.
         let matcher = Matcher::builder().all("placeholder").no(self.exceptions.clone()).build();
-        matcher.intercept(origin).and_then(|_| self.proxy.clone()).transpose()
+        if matcher.intercept(origin).is_none() {
+            return Ok(None);
+        }
+        self.proxy.clone().transpose()
     }
 }
 

@@ -106,7 +106,10 @@ impl HttpClient {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let response = self.send_to_origin(method.clone(), &url, headers.clone(), None).await?;
-            let location = response.headers.get(LOCATION).filter(|_| is_followed_redirect(response.status));
+            if !is_followed_redirect(response.status) {
+                return Ok(response);
+            }
+            let location = response.headers.get(LOCATION);
             let Some(target) = location.and_then(|location| safe_redirect_target(&url, location.as_bytes())) else {
                 return Ok(response);
             };

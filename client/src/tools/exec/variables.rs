@@ -98,7 +98,9 @@ impl CommandContext<'_> {
             );
         }
         self.add_settings_file("uv/uv.toml", &uv::settings_file(pypi), environment)?;
-        uv::variables(pypi, &self.proxy_address).into_iter().for_each(|(name, value)| environment.set(name, value));
+        for (name, value) in uv::variables(pypi, &self.proxy_address) {
+            environment.set(name, value);
+        }
         Ok(())
     }
 
@@ -129,7 +131,10 @@ impl CommandContext<'_> {
     fn read_files(&self, paths: impl IntoIterator<Item = PathBuf>) -> impl Iterator<Item = (String, String)> {
         paths.into_iter().filter_map(|path| {
             let path = std::path::absolute(path).ok()?.to_str()?.to_owned();
-            let text = self.machine.read_lossy(&path).ok().filter(|_| self.machine.exists(&path))?;
+            if !self.machine.exists(&path) {
+                return None;
+            }
+            let text = self.machine.read_lossy(&path).ok()?;
             Some((path, text))
         })
     }

@@ -47,7 +47,8 @@ fn write_wrapper(directory: &str, tool: &str, path: &Path) -> Result<Option<Path
     if path.starts_with(directory) || !is_executable(path) {
         return Ok(None);
     }
-    let (path, real_path) = (std::path::absolute(path)?, path.canonicalize()?);
+    let real_path = path.canonicalize()?;
+    let path = std::path::absolute(path)?;
     let program = path.to_str().context("the path of a tool is not valid UTF-8")?;
     let quote = |text: &str| shlex::try_quote(text).map(String::from).context("a path contains a null byte");
     let script =

@@ -80,7 +80,9 @@ impl ServedImages {
     pub(super) fn record_rate_limit(&self, url: &Url, now: Instant) -> bool {
         let mut state = self.0.lock();
         let part = state.parts.get(url.key_hash()).filter(|part| now - part.served_at < PULL_DURATION_MAX);
-        part.inspect(|part| state.rate_limited.insert(part.parent, now)).is_some()
+        let Some(part) = part else { return false };
+        state.rate_limited.insert(part.parent, now);
+        true
     }
 
     /// Returns whether `url` is an index of which the registry has just refused a manifest.
