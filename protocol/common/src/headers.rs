@@ -41,7 +41,8 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
         headers.remove(name);
     }
     remove_headers_if(headers, |name| {
-        HOP_BY_HOP_HEADERS.contains(&name) || name.starts_with("proxy-") && name != "proxy-status"
+        let is_for_proxy = name.starts_with("proxy-") && name != "proxy-status";
+        is_for_proxy || HOP_BY_HOP_HEADERS.contains(&name)
     });
 }
 

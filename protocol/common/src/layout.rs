@@ -12,7 +12,10 @@ pub fn ostree_object_digest(directories: &[&str], name: &str) -> Option<Digest> 
         (rest, "commit" | "dirtree" | "dirmeta") => (rest, Algorithm::Sha256),
         _ => return None,
     };
-    Digest::from_hex(algorithm, &format!("{first}{rest}")).filter(|_| first.len() == 2)
+    if first.len() != 2 {
+        return None;
+    }
+    Digest::from_hex(algorithm, &format!("{first}{rest}"))
 }
 
 /// Recognises a part of an OSTree static delta, `deltas/XX/REST/0`. The server can regenerate it under the same name.
@@ -39,5 +42,8 @@ pub fn gvariant_offset_width(len: usize) -> usize {
 pub fn digest_in_pypi_path(directories: &[&str]) -> Option<Digest> {
     let [.., "packages", first, second, rest] = *directories else { return None };
     let is_split = first.len() == 2 && second.len() == 2;
-    Digest::from_hex(Algorithm::Blake2b256, &[first, second, rest].concat()).filter(|_| is_split)
+    if !is_split {
+        return None;
+    }
+    Digest::from_hex(Algorithm::Blake2b256, &[first, second, rest].concat())
 }

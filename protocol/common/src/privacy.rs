@@ -77,7 +77,8 @@ fn login_length(url: &str) -> Option<usize> {
     // only inside the first path segment, as in `USER:12/34@HOST`, or before an unmistakable host.
     let ends_login = |at: &usize| {
         let Some(path) = url.get(authority.len() + 1..*at) else { return true };
-        is_malformed || !path.is_empty() && !path.contains(['/', '?']) || starts_with_host(&url[at + 1..])
+        let is_in_first_segment = !path.is_empty() && !path.contains(['/', '?']);
+        is_malformed || is_in_first_segment || starts_with_host(&url[at + 1..])
     };
     let at_signs = url.rmatch_indices('@').map(|(at, _)| at);
     at_signs.filter(|at| !url[*at..].starts_with("@sha256:")).find(ends_login).map(|at| at + 1)
@@ -87,7 +88,8 @@ fn login_length(url: &str) -> Option<usize> {
 fn starts_with_host(text: &str) -> bool {
     let host = text.split(['/', ':']).next().unwrap_or_default();
     let is_domain = host.rsplit_once('.').is_some_and(|(_, last)| last.bytes().all(|byte| byte.is_ascii_alphabetic()));
-    is_domain && host.len() < text.len() || host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok()
+    let is_ip_address = host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok();
+    is_ip_address || (is_domain && host.len() < text.len())
 }
 
 /// Redacts all URLs in `text`. Credentials are removed, and anything else that looks like a secret becomes `***`.
@@ -152,9 +154,10 @@ fn redact_path(path: &str) -> Option<String> {
         // Digests, timestamps and package file names look random but are not secret.
         let is_public = before(i, 2) == "by-hash"
             || matches!(before(i, 1), "guids" | "blobstore")
-            || i + 1 == source_length && segment.contains('.')
+            || (i + 1 == source_length && segment.contains('.'))
             || segment.starts_with("sha256:");
-        before(i, 1) == "priv" && !segment.is_empty() || !is_public && looks_like_token(without_timestamp(segment))
+        let is_marked_private = before(i, 1) == "priv" && !segment.is_empty();
+        is_marked_private || (!is_public && looks_like_token(without_timestamp(segment)))
     };
     let end = segments.iter().position(|segment| *segment == "pool").map_or(source_length, |pool| pool + 1);
     let secrets: Vec<usize> = (0..end).filter(|i| is_secret(*i)).collect();

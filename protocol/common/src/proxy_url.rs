@@ -58,7 +58,8 @@ pub fn proxy_variable_text(value: &OsStr) -> String {
 }
 
 fn parse_address(address: &str) -> Option<(&str, Option<u16>)> {
-    let (host, port) = address.rsplit_once(':').filter(|_| !address.ends_with(']')).unwrap_or((address, ""));
+    let host_and_port = if address.ends_with(']') { None } else { address.rsplit_once(':') };
+    let (host, port) = host_and_port.unwrap_or((address, ""));
     let port = if port.is_empty() { None } else { Some(port.parse().ok().filter(|port: &u16| *port != 0)?) };
     let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
     let ipv6 = || host.strip_prefix('[')?.strip_suffix(']').filter(|ip| ip.parse::<Ipv6Addr>().is_ok());

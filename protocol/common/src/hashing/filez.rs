@@ -63,7 +63,10 @@ impl FilezHasher {
 
     /// Returns the checksum, or `None` if the input was not a complete and valid `.filez`.
     pub(super) fn finish(self) -> Option<[u8; 32]> {
-        let content = self.content.filter(|_| !self.is_broken)?;
+        if self.is_broken {
+            return None;
+        }
+        let content = self.content?;
         let is_complete = content.remaining == 0 && content.has_ended == content.is_file;
         is_complete.then(|| self.sha256.finalize().into())
     }

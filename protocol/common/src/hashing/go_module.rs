@@ -103,7 +103,9 @@ impl GoModuleHasher {
         let mut listing = Context::new(&SHA256);
         for file in &self.files {
             let hex = Digest::new(Algorithm::Sha256, &file.sha256)?.hex();
-            [hex.as_bytes(), b"  ", &file.name, b"\n"].into_iter().for_each(|part| listing.update(part));
+            for part in [hex.as_bytes(), b"  ", &file.name, b"\n"] {
+                listing.update(part);
+            }
         }
         listing.finish().as_ref().try_into().ok()
     }

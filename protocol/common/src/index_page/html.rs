@@ -24,7 +24,8 @@ pub(super) fn visit_links(
         let ([href, metadata, old_metadata], end) =
             find_attributes(text, tag + name_length, ["href", "data-core-metadata", "data-dist-info-metadata"]);
         let value = |range: Range<usize>| std::str::from_utf8(&text[range]).ok();
-        if let Some(range) = href.filter(|_| is_link)
+        if is_link
+            && let Some(range) = href
             && let Some(target) = value(range.clone())
         {
             let is_quoted = matches!(text[range.start - 1], b'"' | b'\'');

@@ -108,8 +108,8 @@ pub fn rewrite_links(
         }
         let (address, fragment) = link.target.split_once('#').unwrap_or((&link.target, ""));
         let Some(url) = parse_location(&base, address.as_bytes()) else { return Ok(()) };
-        let fragment =
-            fragment_with_hash(fragment, link.hash.as_deref().filter(|_| fragments == LinkFragments::WithDigest));
+        let hash = if fragments == LinkFragments::WithDigest { link.hash.as_deref() } else { None };
+        let fragment = fragment_with_hash(fragment, hash);
         let link_route = if link.is_base {
             // The `<base>` URL always points at the cache, because the rewritten links are relative to it.
             base = url.clone();

@@ -72,7 +72,10 @@ pub fn host_serving_registry(registry: &str) -> &str {
 
 /// Returns the path and query with which a client requests a registry's URL from a node, or `None` for any other URL.
 pub fn registry_path_on_node(url: &Url) -> Option<String> {
-    RegistryPath::parse(url.path()).filter(|_| url.is_https())?;
+    if !url.is_https() {
+        return None;
+    }
+    RegistryPath::parse(url.path())?;
     let separator = if url.query().is_some() { '&' } else { '?' };
     Some(format!("{}{separator}ns={}", url.path_and_query(), url.authority()))
 }

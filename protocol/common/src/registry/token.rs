@@ -68,10 +68,13 @@ impl TokenServer {
     /// Reads `Bearer realm="URL",service="NAME",scope="repository:NAME:pull"`.
     fn from_challenge(registry: &Url, challenge: &str) -> Option<Self> {
         let (scheme, parameters) = challenge.trim_start().split_once(' ')?;
+        if !scheme.eq_ignore_ascii_case("bearer") {
+            return None;
+        }
         let mut server = None;
         let mut service = None;
         let mut scope = None;
-        for (name, value) in challenge_parameters(parameters).filter(|_| scheme.eq_ignore_ascii_case("bearer")) {
+        for (name, value) in challenge_parameters(parameters) {
             match &*name.to_ascii_lowercase() {
                 "realm" => server = redirect::safe_redirect_target(registry, value.as_bytes()),
                 "service" => service = Some(value.to_owned()),
