@@ -59,7 +59,7 @@ impl NodeConnectionError {
 
 /// If this command runs as root while an unprivileged user runs a node on this machine, returns that user's name.
 pub(super) fn node_owner_if_caller_is_root() -> Option<String> {
-    rustix::process::geteuid().is_root().then(install::takeover::unprivileged_node_owner).flatten()
+    if rustix::process::geteuid().is_root() { install::takeover::unprivileged_node_owner() } else { None }
 }
 
 /// Sends an HTTP request without a body to the node's control socket, and returns the JSON response. There is no

@@ -144,7 +144,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Run => {
             log::init_logging(arguments.log.as_deref())?;
             let loaded = load()?;
-            loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+            for warning in &loaded.warnings {
+                tracing::warn!("{warning}");
+            }
             loaded.check_node_can_start()?;
             let listen = loaded.config.listen;
             daemon::run(loaded).map_err(|error| install::apt_cacher_ng::explain_port_conflict(error, listen))?;
@@ -270,11 +272,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             })?;
             let has_warning =
                 !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.describe_problem().is_some());
-            return Ok(ExitCode::from(if !doctor::has_no_failed_check(&findings) || strict && has_warning {
-                4
-            } else {
-                0
-            }));
+            let has_failed = !doctor::has_no_failed_check(&findings) || (strict && has_warning);
+            return Ok(ExitCode::from(if has_failed { 4 } else { 0 }));
         }
         Command::Completions { shell } => {
             let mut script = Vec::new();

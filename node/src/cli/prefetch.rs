@@ -208,7 +208,10 @@ fn format_status(prefetcher: &PrefetcherStatus) -> String {
 
 /// Formats the usage of what all nodes that are up have prefetched. Returns nothing for a node without peers.
 fn format_site_usage(status: &Status) -> String {
-    let usage = status.site_prefetched_bytes().describe(format_bytes).filter(|_| status.has_peers());
+    if !status.has_peers() {
+        return String::new();
+    }
+    let usage = status.site_prefetched_bytes().describe(format_bytes);
     usage.map_or_else(String::new, |usage| format!("Prefetched by the site:  {usage}\n"))
 }
 

@@ -81,12 +81,12 @@ pub(super) fn format_url_lookup(found: &UrlLookupResult, now: Timestamp) -> Stri
             Some(false) => "; the cached file does not match",
             None => "",
         };
-        let text = match &listed.digest {
-            _ if listed.generation == "superseded" => {
-                "the repository now lists other versions instead of this file".to_owned()
-            }
-            Some(digest) => format!("the {} metadata lists {digest}{verified}", listed.generation),
-            None => format!("the {} metadata lists this file", listed.generation),
+        let text = if listed.generation == "superseded" {
+            "the repository now lists other versions instead of this file".to_owned()
+        } else if let Some(digest) = &listed.digest {
+            format!("the {} metadata lists {digest}{verified}", listed.generation)
+        } else {
+            format!("the {} metadata lists this file", listed.generation)
         };
         row("repo", &text);
         if !listed.root.is_empty() {
@@ -109,12 +109,13 @@ pub(super) fn format_verify_progress(report: &CacheVerificationProgress) -> Stri
 }
 
 pub(super) fn format_verify_result(report: &CacheVerificationProgress) -> String {
-    let found = match report.dropped {
-        _ if report.failed => "some files could not be read; see the node's log".into(),
-        0 => "no damage found".into(),
-        dropped => {
-            format!("{dropped} were damaged or missing and have been removed; they will be downloaded again on request")
-        }
+    let dropped = report.dropped;
+    let found = if report.failed {
+        "some files could not be read; see the node's log".to_owned()
+    } else if dropped == 0 {
+        "no damage found".to_owned()
+    } else {
+        format!("{dropped} were damaged or missing and have been removed; they will be downloaded again on request")
     };
     format!("{} objects, {} read: {found}\n", report.objects, format_bytes(report.bytes))
 }
@@ -148,12 +149,13 @@ pub(super) fn format_drain_progress(report: &DrainProgress) -> String {
 }
 
 pub(super) fn format_drain_result(report: &DrainProgress) -> String {
-    let left = match report.left {
-        _ if report.failed => "the drain failed because the node cannot read its cache index. See the node's log, and \
-                               run this command again"
-            .to_owned(),
-        0 => "all files are also cached on other nodes, so this node can be stopped now".to_owned(),
-        left => format!("{left} could not be copied to another node and will be downloaded again on request"),
+    let left = if report.failed {
+        "the drain failed because the node cannot read its cache index. See the node's log, and run this command again"
+            .to_owned()
+    } else if report.left == 0 {
+        "all files are also cached on other nodes, so this node can be stopped now".to_owned()
+    } else {
+        format!("{} could not be copied to another node and will be downloaded again on request", report.left)
     };
     format!("{} handed over; {left}\n", report.handed)
 }

@@ -348,7 +348,8 @@ pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()
         loaded.settings.iter().any(|setting| setting.key == "state_dir" && setting.origin == "default");
     let is_replaced_by_service =
         Path::new(control::SERVICE_CONTROL_SOCKET).exists() && UnixStream::connect(&loaded.config.socket).is_err();
-    if !has_default_state_dir || loaded.config.state_dir.join("node.key").exists() && !is_replaced_by_service {
+    let has_own_node = loaded.config.state_dir.join("node.key").exists() && !is_replaced_by_service;
+    if !has_default_state_dir || has_own_node {
         return Ok(());
     }
     let has_service = Path::new(install::SYSTEMD_UNIT_PATH).exists();

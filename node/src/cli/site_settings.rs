@@ -29,7 +29,8 @@ pub(super) fn copy_for_join(
     mut write: impl FnMut(&Path, &[u8]) -> io::Result<()>,
 ) -> String {
     let unfinished = loaded.sources.copy_record().filter(|record| !record.is_complete);
-    if loaded.config.is_workstation() || loaded.config.site.token.as_ref() == Some(token) && unfinished.is_none() {
+    let has_joined = loaded.config.site.token.as_ref() == Some(token) && unfinished.is_none();
+    if loaded.config.is_workstation() || has_joined {
         return String::new();
     }
     let mut known_nodes = unfinished.iter().map(|record| &record.address).chain(&loaded.config.site.seeds);
@@ -70,13 +71,14 @@ fn copy(
         .context("this machine extends a repository that the site no longer has. Check its [repos] settings")?;
     let notes: String = notes.into_iter().map(|note| note + "\n").collect();
     let record = CopyRecord { address: node.to_string(), name: settings.name, is_complete: true };
-    let report = match save(loaded, &record, &toml, write)? {
-        _ if toml.is_empty() => format!("{node} has no settings to copy.\n"),
-        Some(file) => {
-            let shown = toml.lines().map(|line| format!("  {}\n", truncate(line, SHOWN_SETTING_WIDTH_MAX)));
-            format!("Copied the site's settings from {node} to {}:\n{}", file.display(), shown.collect::<String>())
-        }
-        None => bail!("the node reads only the file that --config names. Add these keys to it:\n{toml}{notes}"),
+    let saved_file = save(loaded, &record, &toml, write)?;
+    let report = if toml.is_empty() {
+        format!("{node} has no settings to copy.\n")
+    } else if let Some(file) = saved_file {
+        let shown = toml.lines().map(|line| format!("  {}\n", truncate(line, SHOWN_SETTING_WIDTH_MAX)));
+        format!("Copied the site's settings from {node} to {}:\n{}", file.display(), shown.collect::<String>())
+    } else {
+        bail!("the node reads only the file that --config names. Add these keys to it:\n{toml}{notes}");
     };
     Ok(sanitise_for_terminal(&(report + &notes)))
 }

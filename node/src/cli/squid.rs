@@ -433,7 +433,10 @@ struct HelperRequest {
 
 impl HelperRequest {
     fn parse_line(&self) -> Option<ParsedHelperRequest<'_>> {
-        ParsedHelperRequest::parse(&self.line).filter(|_| self.is_complete)
+        if !self.is_complete {
+            return None;
+        }
+        ParsedHelperRequest::parse(&self.line)
     }
 
     fn channel_id(&self) -> Option<&str> {

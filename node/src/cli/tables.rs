@@ -91,15 +91,17 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp, wid
     };
     let headings =
         ["CLIENT", "HOST NAME", "SYSTEM", "SETUP", "VERSION", "LAST SEEN", "REQUESTS", "RECEIVED", "SAVED", "NODE"];
-    let mut screen = match clients.clients.is_empty() {
-        true if clients.known > 0 => format!("None of the {} known clients matches.\n", clients.known),
-        true => "No clients have used this node yet.\n".to_owned(),
-        false => format_table(
+    let mut screen = if !clients.clients.is_empty() {
+        format_table(
             headings,
             clients.clients.iter().map(row),
             width,
             &["REQUESTS", "NODE", "VERSION", "SETUP", "SAVED", "SYSTEM"],
-        ),
+        )
+    } else if clients.known > 0 {
+        format!("None of the {} known clients matches.\n", clients.known)
+    } else {
+        "No clients have used this node yet.\n".to_owned()
     };
     screen += &wrap_lines(&format_repository_reports(clients, now), width, 2);
     screen += &match &clients.activity {

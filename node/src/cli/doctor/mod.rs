@@ -355,8 +355,10 @@ fn ca_certificates_finding(count: usize, error: Option<String>) -> Finding {
 /// Builds the finding for the name servers in `/etc/resolv.conf`. `unresponsive` lists the name servers that did not
 /// respond.
 fn name_servers_finding(config: &Config, servers: &[String], unresponsive: &[String]) -> Finding {
+    if !config.upstream.uplink {
+        return ok_finding("name servers", "not needed because this node has no uplink");
+    }
     match (servers, unresponsive, &config.upstream.proxy) {
-        _ if !config.upstream.uplink => ok_finding("name servers", "not needed because this node has no uplink"),
         ([], _, None) => {
             let advice = "Add a name server to /etc/resolv.conf, or set `[upstream] proxy` so that the parent proxy resolves names.";
             warning_finding("name servers", "none in /etc/resolv.conf, so mirror host names may not resolve", advice)

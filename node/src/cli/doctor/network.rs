@@ -135,8 +135,10 @@ fn firewall_finding(firewall: DetectedFirewall, listen: SocketAddr, front: Optio
     let front =
         front.map(|front| format!(", {}/tcp for clients of the central proxy", front.port())).unwrap_or_default();
     let ports = format!("{port}/tcp for clients{front}, {port}/udp and 5353/udp for other nodes", port = listen.port());
+    if listen.ip().is_loopback() {
+        return ok_finding("firewall", "not relevant: the node serves this machine only");
+    }
     match firewall {
-        _ if listen.ip().is_loopback() => ok_finding("firewall", "not relevant: the node serves this machine only"),
         DetectedFirewall::None => ok_finding("firewall", "no firewall drops incoming packets by default"),
         DetectedFirewall::Firewalld => warning_finding(
             "firewall",

@@ -190,7 +190,7 @@ fn file_mode(path: &Path, bytes: &[u8]) -> FileMode {
         return FileMode::Exact(0o644);
     }
     // If the service's user does not exist yet, `deploy/tmpfiles.d/imirror.conf` sets the group later.
-    let user = path.starts_with(SERVICE_DIRS[0]).then(|| User::look_up(SERVICE_USER)).flatten();
+    let user = if path.starts_with(SERVICE_DIRS[0]) { User::look_up(SERVICE_USER) } else { None };
     user.map_or(FileMode::Exact(0o640), |user| FileMode::ForGroup(user.group))
 }
 

@@ -209,7 +209,9 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
         bail!(apt_cacher_ng::switching_steps(Path::new(apt_cacher_ng::CONFIG_DIR), command.as_deref()));
     }
     let changes_node = options.take_over.is_some() || options.workstation || !flags.settings.is_empty();
-    if let Some(package_manager) = package_manager.filter(|_| !changes_node) {
+    if let Some(package_manager) = package_manager
+        && !changes_node
+    {
         bail!(
             "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `sudo imirror \
              join TOKEN` and `sudo systemctl restart imirror`. To remove imirror, run {}",
@@ -237,7 +239,8 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
     // The lock makes the unit that starts with the node leave the setup to this command, which shows its messages.
     let client_setup_lock = options.workstation.then(workstation::lock_client_setup).transpose()?;
     // A node with a new state directory stays in its site.
-    let moved_token = loaded.config.site.token.clone().filter(|_| planned.state_dir != loaded.config.state_dir);
+    let moved_token =
+        if planned.state_dir != loaded.config.state_dir { loaded.config.site.token.clone() } else { None };
     let previous = StateBeforeInstall::capture(loaded, custom_dirs.as_deref().unwrap_or_default());
     let mut replaced = ReplacedFiles::default();
     let mut takeover = None;
@@ -344,7 +347,10 @@ fn choose_node_to_take_over(
     if let Some(user) = &options.take_over {
         return Ok((Some(ManuallyStartedNode::for_user(user)?), None));
     }
-    let Some(found) = (!has_node).then(ManuallyStartedNode::find).flatten() else { return Ok((None, None)) };
+    if has_node {
+        return Ok((None, None));
+    }
+    let Some(found) = ManuallyStartedNode::find() else { return Ok((None, None)) };
     Ok(match found.confirm_takeover() {
         Some(true) => (Some(found), None),
         Some(false) => (None, None),

@@ -199,7 +199,9 @@ impl Takeover {
         let copied = self.moves.into_iter().filter(|moved| moved.is_copy).map(|moved| moved.from);
         let emptied = SERVICE_AND_USER_DIR_PAIRS.iter().map(|(_, from)| self.user.home.join(from));
         let backup = SERVICE_AND_USER_DIR_PAIRS.iter().map(|(to, _)| Path::new(to).join(ROLLBACK_DIR_NAME));
-        copied.chain(emptied).chain(backup).for_each(|path| drop(remove_file_or_tree(&path)));
+        for path in copied.chain(emptied).chain(backup) {
+            drop(remove_file_or_tree(&path));
+        }
         let name = &self.user.name;
         let settings = self.user.home.join(".config/imirror");
         let settings = if settings.exists() {

@@ -79,7 +79,9 @@ impl Conversion {
         converter.convert_address();
         converter.convert_upstream();
         converter.convert_restrictions();
-        settings.rules.iter().for_each(|(rule, lines)| converter.convert_rule(rule, lines));
+        for (rule, lines) in &settings.rules {
+            converter.convert_rule(rule, lines);
+        }
         if !converter.direct_hosts.is_empty() {
             let hosts = Vec::from_iter(converter.direct_hosts.clone());
             converter.set(DIRECT_FLAG, "upstream", "no_proxy", hosts);
@@ -131,10 +133,11 @@ impl Converter<'_> {
         let file_patterns = (!self.serves_all_files()).then_some((&FILE_PATTERN_OPTIONS[..], file_advice));
         for (key, (name, value)) in &self.settings.options {
             let loss = NOTICEABLE_OPTIONS.into_iter().chain(file_patterns).find(|(keys, _)| keys.contains(&&**key));
-            match loss.filter(|_| !value.is_empty() && !HARMLESS_VALUES.contains(&&**value)) {
-                Some((_, explanation)) => self.report_loss(name, explanation),
-                None if CONVERTED_OPTIONS.contains(&&**key) => {}
-                None => _ = self.dropped.insert(name.clone()),
+            let is_harmless = value.is_empty() || HARMLESS_VALUES.contains(&&**value);
+            if !is_harmless && let Some((_, explanation)) = loss {
+                self.report_loss(name, explanation);
+            } else if !CONVERTED_OPTIONS.contains(&&**key) {
+                self.dropped.insert(name.clone());
             }
         }
     }

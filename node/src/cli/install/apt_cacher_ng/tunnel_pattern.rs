@@ -44,7 +44,12 @@ fn expand(chars: &mut Peekable<Chars<'_>>) -> Option<Vec<String>> {
                 finished.extend(std::mem::replace(&mut current, vec![String::new()]));
                 continue;
             }
-            '(' => expand(chars).filter(|_| chars.next().is_some())?,
+            '(' => {
+                let group = expand(chars)?;
+                // Consume the closing parenthesis.
+                chars.next()?;
+                group
+            }
             '.' if chars.next_if(|c| matches!(c, '*' | '+')).is_some() => vec!["*".into()],
             '\\' => vec![chars.next().filter(|c| ".-:".contains(*c))?.into()],
             '*' => return None,
