@@ -70,7 +70,9 @@ fn format_commented_out_keys(keys: &[Key]) -> String {
     let mut lines = String::new();
     for key in keys {
         let name = key.name.rsplit('.').next().unwrap_or_default();
-        key.help.iter().for_each(|line| lines += &format!("#{line}\n"));
+        for line in key.help {
+            lines += &format!("#{line}\n");
+        }
         if key.scope == KeyScope::Site {
             lines += "# Site-wide.\n";
         }
@@ -97,7 +99,7 @@ pub fn is_section(name: &str) -> bool {
 /// a section.
 pub fn keys_in_section(name: &str) -> Vec<String> {
     let repo = match name.strip_prefix("repos.") {
-        Some(repo) => Some(name).filter(|_| !repo.contains('.')),
+        Some(repo) => (!repo.contains('.')).then_some(name),
         None => (name == "repos").then_some("repos.NAME"),
     };
     match repo {

@@ -94,8 +94,10 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
         Ok(token) => (token, None),
         Err(problem) => (None, Some(problem)),
     };
-    let config = Config::read(&mut raw, "").ok().filter(|_| raw.problems.is_empty());
-    let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut raw.problems)))?;
+    let mut config = match Config::read(&mut raw, "") {
+        Ok(config) if raw.problems.is_empty() => config,
+        _ => return Err(ConfigError(std::mem::take(&mut raw.problems))),
+    };
     if is_workstation && !config.clients.permits(Ipv4Addr::LOCALHOST.into()) {
         // A workstation serves its own machine, whichever other clients are allowed.
         config.clients.allow.push(super::ClientNetwork::Net(IpAddr::from(Ipv4Addr::LOCALHOST).into()));

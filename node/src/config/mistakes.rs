@@ -23,7 +23,8 @@ pub(super) fn ignored_drop_in_warnings(dir: &Path) -> Vec<String> {
             || name == "README"
             || name.contains(".dpkg-")
             || BACKUP_FILE_SUFFIXES.iter().any(|ending| name.ends_with(ending));
-        let (path, renamed) = (path.display(), path.with_extension("toml"));
+        let renamed = path.with_extension("toml");
+        let path = path.display();
         (!is_intended).then(|| {
             format!("{path} is ignored, because only *.toml files are read. Rename it to {}", renamed.display())
         })

@@ -117,8 +117,8 @@ impl RawSettings {
             Err(error) => {
                 let at = error.span().map_or(text.len(), |span| span.start);
                 let mut message = format!("invalid TOML: {}", error.message().lines().collect::<Vec<_>>().join(", "));
-                if let Some(key) =
-                    error.span().and_then(|key| text.get(key)).filter(|_| message.ends_with("duplicate key"))
+                if let Some(key) = error.span().and_then(|key| text.get(key))
+                    && message.ends_with("duplicate key")
                 {
                     message += &format!(" `{key}`");
                 }

@@ -43,8 +43,10 @@ impl SavedSettings {
 }
 
 fn without_secret(key: &str, value: &RawValue) -> String {
+    if !is_secret(key, value) {
+        return value.to_string();
+    }
     match value {
-        _ if !is_secret(key, value) => value.to_string(),
         RawValue::Text(url) if key == "upstream.proxy" => {
             let scheme = if url.to_ascii_lowercase().starts_with("https://") { "https" } else { "http" };
             format!("\"{scheme}://(secret)@{}\"", url.rsplit('@').next().unwrap_or_default())

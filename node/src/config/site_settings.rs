@@ -142,7 +142,10 @@ fn is_loopback(host: &str) -> bool {
 
 /// Returns the name of the settings that are copied together with `key`: its repository, or else the key alone.
 fn unit_of(key: &str) -> &str {
-    key.rsplit_once('.').filter(|_| key.starts_with("repos.")).map_or(key, |(repo, _)| repo)
+    if !key.starts_with("repos.") {
+        return key;
+    }
+    key.rsplit_once('.').map_or(key, |(repo, _)| repo)
 }
 
 #[cfg(test)]

@@ -81,7 +81,10 @@ impl ConfigSources {
             return Some(BTreeSet::new());
         }
         let (mut raw, _) = self.read_current();
-        Config::read(&mut raw, "").ok().filter(|_| raw.problems.is_empty())?;
+        Config::read(&mut raw, "").ok()?;
+        if !raw.problems.is_empty() {
+            return None;
+        }
         let has_changed =
             |key: &&String| self.loaded.get(*key).map(|it| &it.value) != raw.settings.get(*key).map(|it| &it.value);
         Some(self.loaded.keys().chain(raw.settings.keys()).filter(has_changed).cloned().collect())
@@ -92,7 +95,10 @@ impl ConfigSources {
         let dirs = self.process_env.config_dirs();
         // A user's first file would hide the files in /etc.
         let dir = if self.process_env.config_files().is_empty() { dirs.first() } else { dirs.last() };
-        Some(dir.filter(|_| self.overrides.file.is_none())?.join(COPIED_SETTINGS_FILE))
+        if self.overrides.file.is_some() {
+            return None;
+        }
+        Some(dir?.join(COPIED_SETTINGS_FILE))
     }
 
     /// Reads the record of the settings that were copied from the site, if there is one.
