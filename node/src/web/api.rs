@@ -60,9 +60,9 @@ pub(crate) async fn serve_authorised_request(
             let Some(page) = AutoUpdatingPage::at_path(target.path) else { return Refusal::NotFound.into_response() };
             backend.refresh_peer_status_reports().await;
             let span = ChartTimeSpan::from_name(form_parameter(query, "span").as_deref().unwrap_or("hour"));
-            let traffic = match span.filter(|_| page.has_traffic_chart()) {
-                Some(span) => Some((span, backend.series(span).await)),
-                None => None,
+            let traffic = match span {
+                Some(span) if page.has_traffic_chart() => Some((span, backend.series(span).await)),
+                _ => None,
             };
             html_response(with_site_snapshot(backend, |snapshot| page.render(snapshot, traffic)))
         }

@@ -188,8 +188,10 @@ impl<'a> EndpointTarget<'a> {
             Callers::Local => caller != Caller::Network,
             Callers::Operator => caller == Caller::Operator,
         };
+        if !is_permitted {
+            return Err(Refusal::NotFound);
+        }
         let (allowed, refusal) = match methods {
-            _ if !is_permitted => return Err(Refusal::NotFound),
             Methods::Offered(allowed) => (allowed, Refusal::MethodNotAllowed(allowed)),
             Methods::Unlisted(allowed) => (allowed, Refusal::NotFound),
         };

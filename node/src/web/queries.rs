@@ -52,7 +52,7 @@ pub(crate) fn parse_file_list_query(query: &str) -> Result<FileListQuery, Fault>
 /// Formats the query string for a page of `/-/machines`. Parameters with their default value are left out.
 pub(crate) fn client_query_string(query: &ClientQuery, page: usize) -> String {
     let ClientQuery { search, system, outdated, silent, fixed_list, bypassing, sort, reverse } = query;
-    let sort = sort.to_possible_value().filter(|_| *sort != ClientSortOrder::default());
+    let sort = if *sort == ClientSortOrder::default() { None } else { sort.to_possible_value() };
     let page = if page > 1 { page.to_string() } else { String::new() };
     let flag = |is_set: &bool| if *is_set { "on" } else { "" };
     let parameters = [

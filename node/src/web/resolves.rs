@@ -48,7 +48,7 @@ fn is_same_server(claimed: IpAddr, own: &[IpAddr], ends: ConnectionEnds) -> bool
         if claimed.is_loopback() {
             own == claimed && (client.is_loopback() || is_node(client))
         } else {
-            own == claimed || own.is_loopback() && is_node(claimed)
+            own == claimed || (own.is_loopback() && is_node(claimed))
         }
     })
 }

@@ -174,9 +174,8 @@ const NAVIGATION_LINKS: [(&str, &str); 8] = [
 impl AutoUpdatingPage {
     /// Returns the automatically updating page at the URL path `path`, which must not have a query string.
     pub(super) fn at_path(path: &str) -> Option<&'static Self> {
-        AUTO_UPDATING_PAGES
-            .iter()
-            .find(|page| page.path == path || page.path == OVERVIEW_PAGE.path && matches!(path, "/" | "/-"))
+        let path = if matches!(path, "/" | "/-") { OVERVIEW_PAGE.path } else { path };
+        AUTO_UPDATING_PAGES.iter().find(|page| page.path == path)
     }
 
     pub(super) fn has_traffic_chart(&self) -> bool {

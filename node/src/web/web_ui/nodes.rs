@@ -35,12 +35,12 @@ impl<'a> DisplayedNode<'a> {
     fn all(snapshot: &SiteSnapshot<'a>) -> Vec<Self> {
         let status = snapshot.status;
         let running = status.site.nodes.iter().map(|member| {
-            let (cache, downloads, settings) = match &member.report {
-                _ if member.id == status.node.id => {
-                    (Some(&status.cache), &status.downloads[..], Some(&status.settings))
-                }
-                Some(report) => (report.cache.as_ref(), &report.downloads[..], Some(&report.settings)),
-                None => (None, &[][..], None),
+            let (cache, downloads, settings) = if member.id == status.node.id {
+                (Some(&status.cache), &status.downloads[..], Some(&status.settings))
+            } else if let Some(report) = &member.report {
+                (report.cache.as_ref(), &report.downloads[..], Some(&report.settings))
+            } else {
+                (None, &[][..], None)
             };
             let today = member.today.unwrap_or_default();
             let description = match member.state.as_str() {
@@ -155,7 +155,9 @@ fn cache_usage_cell(bytes: u64, cache: Option<&CacheUsage>) -> Cell {
 
 fn group_nodes_by_zone<'a, 'n>(nodes: &'a [DisplayedNode<'n>]) -> BTreeMap<&'n str, Vec<&'a DisplayedNode<'n>>> {
     let mut zones: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    nodes.iter().for_each(|node| zones.entry(node.details.zone.as_str()).or_default().push(node));
+    for node in nodes {
+        zones.entry(node.details.zone.as_str()).or_default().push(node);
+    }
     zones
 }
 
@@ -164,10 +166,12 @@ pub(super) fn zone_table(snapshot: &SiteSnapshot<'_>) -> Markup {
         let best = |rate: fn(&NodeVersionAndNetwork) -> Option<u64>| {
             nodes.iter().filter_map(|node| rate(node.details)).max().map_or_else(Cell::unknown_value, link_speed_cell)
         };
-        let role = match nodes.iter().any(|node| node.details.is_parent) {
-            _ if zone == snapshot.status.site.own_zone() => "This node's zone",
-            true => "Parent zone: downloads from upstream on behalf of this node's zone",
-            false => "",
+        let role = if zone == snapshot.status.site.own_zone() {
+            "This node's zone"
+        } else if nodes.iter().any(|node| node.details.is_parent) {
+            "Parent zone: downloads from upstream on behalf of this node's zone"
+        } else {
+            ""
         };
         let count = Cell::formatted_number(nodes.len() as u64);
         vec![Cell::text(zone), count, best(|it| it.upstream_rate), best(|it| it.link_rate), Cell::text(role)]
