@@ -33,7 +33,9 @@ pub fn render_metrics(
     write_bypass_metrics(&mut page, status);
     write_repository_metrics(&mut page, status);
     write_peer_metrics(&mut page, peer_counters);
-    telemetry.all_counters().into_iter().for_each(|metric| metric.export(&mut page));
+    for metric in telemetry.all_counters() {
+        metric.export(&mut page);
+    }
     let dropped = telemetry.access_log().map_or(0, |log| log.dropped_line_count());
     page.write_unlabelled_metric(
         "imirror_access_log_dropped_total",
@@ -150,7 +152,9 @@ fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
         "gauge",
         "Files listed in the parsed package indexes of a repository.",
     );
-    top_level_files().for_each(|top_level| page.write_sample(&[("root", &top_level.url)], top_level.packages));
+    for top_level in top_level_files() {
+        page.write_sample(&[("root", &top_level.url)], top_level.packages);
+    }
     page.start_metric_family(
         "imirror_repo_made_timestamp_seconds",
         "gauge",
@@ -164,8 +168,9 @@ fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
         "gauge",
         "Time at which the node started serving the repository's current metadata.",
     );
-    top_level_files()
-        .for_each(|top_level| page.write_sample(&[("root", &top_level.url)], top_level.since.unix_seconds()));
+    for top_level in top_level_files() {
+        page.write_sample(&[("root", &top_level.url)], top_level.since.unix_seconds());
+    }
     let prefetcher = &status.helper;
     for (name, help, value) in [
         ("imirror_helper_wanted_packages", "Packages selected for prefetching.", prefetcher.wanted),

@@ -268,7 +268,7 @@ impl Telemetry {
         let saved = if outcome.avoided_upstream_download() { bytes } else { 0 };
         self.bytes_saved.add(saved);
         // Do not list a server for a failed or denied request, because its name may be a typo.
-        let server = server.filter(|_| !matches!(outcome, Outcome::Error | Outcome::Denied));
+        let server = if matches!(outcome, Outcome::Error | Outcome::Denied) { None } else { server };
         self.savings.record_served_response(now, client, server, outcome, bytes);
     }
 

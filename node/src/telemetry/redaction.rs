@@ -40,7 +40,9 @@ impl<T: RedactSecrets> RedactSecrets for Vec<T> {
 
 impl<T: RedactSecrets> RedactSecrets for Option<T> {
     fn hide(&mut self) {
-        self.iter_mut().for_each(T::hide);
+        if let Some(value) = self {
+            value.hide();
+        }
     }
 }
 

@@ -146,7 +146,8 @@ impl UsageStatistics {
     pub(super) fn record_refused_client(&self, now: Timestamp, client: IpAddr) {
         let refused = &mut self.0.lock().refused;
         let (sums, last_seen) = refused.entry(client).or_default();
-        (sums.requests, *last_seen) = (sums.requests + 1, now);
+        sums.requests += 1;
+        *last_seen = now;
         shrink_table_if_full(refused, USAGE_TABLE_ENTRIES_MAX);
     }
 

@@ -23,7 +23,8 @@ pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
             _ => match star {
                 Some((at, taken)) => {
                     star = Some((at, taken + 1));
-                    (p, n) = (at + 1, taken + 1);
+                    p = at + 1;
+                    n = taken + 1;
                 }
                 None => return false,
             },

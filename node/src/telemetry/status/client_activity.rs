@@ -88,8 +88,12 @@ impl ClientActivity {
 
     /// Adds the same client's activity at another node.
     pub fn merge(&mut self, other: Self) {
-        other.requests.into_iter().take(ACTIVE_MINUTES_MAX).for_each(|requests| self.add_requests(requests));
-        other.errors.into_iter().take(CLIENT_ERRORS_MAX).for_each(|error| self.add_error(error));
+        for requests in other.requests.into_iter().take(ACTIVE_MINUTES_MAX) {
+            self.add_requests(requests);
+        }
+        for error in other.errors.into_iter().take(CLIENT_ERRORS_MAX) {
+            self.add_error(error);
+        }
         self.slow_downloads.extend(other.slow_downloads);
         self.slow_downloads.sort_by_key(|download| std::cmp::Reverse((download.at, download.seconds)));
         self.slow_downloads.truncate(SERIES_MAX);
@@ -111,7 +115,8 @@ impl ClientActivity {
     fn add_error(&mut self, mut new: ClientError) {
         if let Some(index) = self.errors.iter().position(|it| it.server == new.server && it.cause == new.cause) {
             let known = self.errors.remove(index);
-            (new.at, new.times) = (new.at.max(known.at), new.times.saturating_add(known.times));
+            new.at = new.at.max(known.at);
+            new.times = new.times.saturating_add(known.times);
         }
         self.errors.insert(self.errors.iter().take_while(|known| known.at > new.at).count(), new);
         self.errors.truncate(CLIENT_ERRORS_MAX);

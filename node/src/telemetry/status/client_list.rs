@@ -109,7 +109,8 @@ pub(super) fn sum_by_machine<'a>(mut parts: Vec<(&'a str, &ClientStatistics)>) -
         let Some((_, sum)) = rows.get_mut(position) else {
             let mut row = ClientStatistics { machine_id: id.cloned(), ..client.clone() };
             if !addresses.insert(&client.name) {
-                (row.name, row.host_name) = (row.identity().to_owned(), None);
+                row.name = row.identity().to_owned();
+                row.host_name = None;
             }
             rows.push((node, row));
             continue;
@@ -123,7 +124,8 @@ pub(super) fn sum_by_machine<'a>(mut parts: Vec<(&'a str, &ClientStatistics)>) -
         sum.system = sum.system.take().or_else(|| client.system.clone());
         sum.repositories = RepositoryReport::latest(sum.repositories.take(), client.repositories.clone());
         if sum.follows_site.is_none() {
-            (sum.follows_site, sum.client_version) = (client.follows_site, client.client_version.clone());
+            sum.follows_site = client.follows_site;
+            sum.client_version = client.client_version.clone();
         }
     }
     rows
@@ -191,7 +193,10 @@ impl ClientQuery {
     /// Returns the address of the client in `output` if this query searches for a client and has found exactly one.
     pub fn only_match(&self, output: &ClientsCommandOutput) -> Option<IpAddr> {
         let [only] = &output.clients[..] else { return None };
-        only.client.name.parse().ok().filter(|_| !self.search.is_empty())
+        if self.search.is_empty() {
+            return None;
+        }
+        only.client.name.parse().ok()
     }
 
     /// Sorts `clients`, which must be ordered by the time at which they were last seen.

@@ -128,7 +128,9 @@ impl Status {
     /// Returns the problems of all nodes, most urgent first. `health` is that of the node that has produced this status.
     pub fn problems(&self, health: &Health, now: Timestamp) -> Vec<Problem> {
         let mut problems = problems_of_node(&self.node.name, health, &self.settings);
-        problems.iter_mut().for_each(|problem| problem.is_own = true);
+        for problem in &mut problems {
+            problem.is_own = true;
+        }
         problems
             .extend(self.peer_status_reports().flat_map(|(node, it)| problems_of_node(node, &it.health, &it.settings)));
         problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
