@@ -108,8 +108,11 @@ impl QuoteState {
     /// Processes the next character and returns whether it is inside a quoted string.
     fn is_quoted(&mut self, c: char) -> bool {
         let is_inside_quotes = self.open;
+        if self.escaped {
+            self.escaped = false;
+            return is_inside_quotes;
+        }
         match c {
-            _ if self.escaped => self.escaped = false,
             '\\' if self.open => self.escaped = self.escapes,
             '"' => self.open = !self.open,
             _ => {}

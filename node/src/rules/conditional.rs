@@ -53,11 +53,10 @@ pub fn evaluate_preconditions(
         return PreconditionResult::PreconditionFailed;
     }
     if request.contains_key(IF_NONE_MATCH) {
-        return match any_etag_matches(request, IF_NONE_MATCH, stored, etags_match_weakly) {
-            true if is_get_or_head => PreconditionResult::NotModified,
-            true => PreconditionResult::PreconditionFailed,
-            false => PreconditionResult::Full,
-        };
+        if !any_etag_matches(request, IF_NONE_MATCH, stored, etags_match_weakly) {
+            return PreconditionResult::Full;
+        }
+        return if is_get_or_head { PreconditionResult::NotModified } else { PreconditionResult::PreconditionFailed };
     }
     match (date_header(request, IF_MODIFIED_SINCE), date_header(stored, LAST_MODIFIED)) {
         (Some(since), Some(modified)) if is_get_or_head && modified == since => PreconditionResult::NotModified,

@@ -3,6 +3,9 @@
 //!
 //! **Either a digest makes the content certain, or upstream decides**, within the limits of a [`FreshnessPolicy`].
 //!
+//! A digest is certain if the URL contains it, or if the client's metadata lists it and the package was not recently
+//! rebuilt under its name. Any other copy needs a *confirmation*: upstream has sent the copy, or has revalidated it.
+//!
 //! 1. [`requirement`] derives what a request needs from its URL, its headers and the repository's metadata.
 //! 2. [`judge`] compares one copy with that requirement.
 //! 3. [`after_revalidation`] decides about a copy once upstream has confirmed it, or has failed to do so.
@@ -132,30 +135,58 @@ pub fn judge<'a>(needed: &'a Requirement, copy: CopyFacts<'_>) -> Verdict<'a> {
 
 /// Like [`judge`], for a repetition of the request at the time `requested_at`, while the metadata is unchanged.
 pub fn judge_at<'a>(needed: &'a Requirement, copy: CopyFacts<'_>, requested_at: Timestamp) -> Verdict<'a> {
-    // Validators cannot expose damage, or a rebuild with the same size and date. A file that is still arriving is
-    // exempt, because its client would have to wait for the end, or download it a second time.
-    let proof = || needed.listed.checksum_to_prove(copy.version).filter(|_| !copy.is_arriving);
-    if let Some(checksum) = needed.expected.checksum().or_else(proof) {
-        match copy.version.digest {
-            Some(digest) if *digest == checksum.digest => {}
-            Some(digest) if digest.algorithm() == checksum.digest.algorithm() => return Verdict::Refuse,
-            _ if copy.version.total.zip(checksum.size).is_some_and(|(a, b)| a != b) => return Verdict::Refuse,
-            _ => return Verdict::Verify(&checksum.digest),
-        }
+    if let Some(checksum) = checksum_to_match(needed, copy)
+        && let Some(objection) = objection_by_checksum(checksum, copy.version)
+    {
+        return objection;
     }
+    // Either a digest makes the content certain, or upstream decides.
     if needed.expected.digest().is_some() {
-        Verdict::Serve(Permit { is_stale: needed.is_guess })
-    } else if !copy.is_plain_file {
-        Verdict::Refuse
-    } else if copy.confirmed_at < needed.not_before {
-        Verdict::Revalidate
-    } else if copy.confirmed_at > requested_at || requested_at.since(copy.confirmed_at) < needed.max_age_of(copy) {
-        Verdict::Serve(Permit { is_stale: false })
-    } else if needed.directives.only_if_cached && !needed.directives.revalidate {
-        Verdict::Serve(Permit { is_stale: true })
-    } else {
-        Verdict::Revalidate
+        return Verdict::Serve(Permit { is_stale: needed.is_guess });
     }
+    judge_by_confirmation(needed, copy, requested_at)
+}
+
+/// Returns the checksum that the copy must match, if there is one.
+fn checksum_to_match<'a>(needed: &'a Requirement, copy: CopyFacts<'_>) -> Option<&'a ExpectedChecksum> {
+    if let Some(certain) = needed.expected.checksum() {
+        return Some(certain);
+    }
+    // The client of a file that is still arriving would have to wait for the end, or download it a second time.
+    if copy.is_arriving {
+        return None;
+    }
+    // Validators cannot expose damage, or a rebuild with the same size and date. A listed checksum can.
+    needed.listed.checksum_to_prove(copy.version)
+}
+
+/// Returns `None` if the copy is known to match `checksum`, and otherwise whether to refuse the copy or to verify it.
+fn objection_by_checksum<'a>(checksum: &'a ExpectedChecksum, copy: FileVersion<'_>) -> Option<Verdict<'a>> {
+    if copy.digest == Some(&checksum.digest) {
+        return None;
+    }
+    let has_other_digest = copy.digest.is_some_and(|digest| digest.algorithm() == checksum.digest.algorithm());
+    let has_other_size = copy.total.zip(checksum.size).is_some_and(|(actual, listed)| actual != listed);
+    if has_other_digest || has_other_size { Some(Verdict::Refuse) } else { Some(Verdict::Verify(&checksum.digest)) }
+}
+
+/// Judges a copy without a certain digest by how recently upstream has confirmed it.
+fn judge_by_confirmation(needed: &Requirement, copy: CopyFacts<'_>, requested_at: Timestamp) -> Verdict<'static> {
+    if !copy.is_plain_file {
+        return Verdict::Refuse;
+    }
+    if copy.confirmed_at < needed.not_before {
+        return Verdict::Revalidate;
+    }
+    let is_fresh = copy.confirmed_at > requested_at || requested_at.since(copy.confirmed_at) < needed.max_age_of(copy);
+    if is_fresh {
+        return Verdict::Serve(Permit { is_stale: false });
+    }
+    let accepts_stale = needed.directives.only_if_cached && !needed.directives.revalidate;
+    if accepts_stale {
+        return Verdict::Serve(Permit { is_stale: true });
+    }
+    Verdict::Revalidate
 }
 
 /// Decides whether a copy may be served after upstream has been contacted for the request.
@@ -262,7 +293,10 @@ impl Requirement {
         let ListedVersions { guess, current, retained, .. } = &self.listed;
         let checksum = guess.as_ref().or(current.as_ref()).or(retained.first().map(|(checksum, _)| checksum))?;
         let is_undecided = self.expected.class == ContentClass::Package && self.expected.digest().is_none();
-        (is_undecided && !self.directives.only_if_cached).then(|| Self {
+        if !is_undecided || self.directives.only_if_cached {
+            return None;
+        }
+        Some(Self {
             expected: self.expected.clone().with_checksum(checksum),
             directives: RequestDirectives { only_if_cached: true, ..self.directives },
             is_guess: true,
@@ -273,13 +307,16 @@ impl Requirement {
     /// Returns whether `copy` may outrank an older version on all mirrors for a while, because they may be lagging. That
     /// does not hold for a package whose metadata may list the older build.
     pub fn may_prefer_newer(&self, copy: CopyFacts<'_>) -> bool {
-        self.expected.class != ContentClass::Package
-            || self.listed.retained.is_empty() && copy.confirmed_at >= self.not_before
+        if self.expected.class != ContentClass::Package {
+            return true;
+        }
+        self.listed.retained.is_empty() && copy.confirmed_at >= self.not_before
     }
 
     /// Returns whether a parent cache must not respond from its own copy.
     pub fn distrusts_parent_caches(&self) -> bool {
-        self.directives.revalidate || self.expected.digest().is_none() && self.listed.has_several_builds()
+        let is_build_uncertain = self.expected.digest().is_none() && self.listed.has_several_builds();
+        self.directives.revalidate || is_build_uncertain
     }
 
     /// Returns how old another node's confirmation may be.
@@ -290,21 +327,31 @@ impl Requirement {
     /// Returns whether the same request from any other client has the same requirement.
     pub fn is_same_for_all_clients(&self) -> bool {
         let ListedVersions { for_client, current, .. } = &self.listed;
-        !self.expected.may_change()
-            && !self.is_guess
-            && (for_client.is_none() || for_client == current && !self.listed.has_several_builds())
+        if self.expected.may_change() || self.is_guess {
+            return false;
+        }
+        let expects_the_only_build = for_client == current && !self.listed.has_several_builds();
+        for_client.is_none() || expects_the_only_build
     }
 
+    /// Returns how long a confirmation of `copy` lasts.
     fn max_age_of(&self, copy: CopyFacts<'_>) -> Duration {
-        // A copy with a digest has once been listed in metadata, whose successor may list another build.
-        let lifetime = || remaining_explicit_lifetime(copy.version.headers).filter(|_| copy.version.digest.is_none());
-        let max_age = self.max_age.or_else(|| Some(lifetime()?.min(UPSTREAM_LIFETIME_MAX))).unwrap_or_default();
+        let max_age = self.max_age.unwrap_or_else(|| lifetime_from_upstream(copy.version));
         if copy.is_arriving || copy.is_confirmed_during_request {
             max_age.max(SHARED_CONFIRMATION_AGE_MAX)
         } else {
             max_age
         }
     }
+}
+
+/// Returns how long upstream's headers allow a copy to be served without revalidation.
+fn lifetime_from_upstream(copy: FileVersion<'_>) -> Duration {
+    // A copy with a digest has once been listed in metadata, whose successor may list another build.
+    if copy.digest.is_some() {
+        return Duration::ZERO;
+    }
+    remaining_explicit_lifetime(copy.headers).unwrap_or_default().min(UPSTREAM_LIFETIME_MAX)
 }
 
 /// Describes a copy on this node or on a peer.

@@ -1,12 +1,16 @@
-//! The rules of a shared HTTP cache (RFC 9110, RFC 9111) as pure functions. Callers pass in the time, and nothing here
-//! accesses the store or the network. For repository content, [`copies`] decides which copy a client gets, and
-//! [`packages`] has the other exceptions. [`quirks`] has workarounds for particular servers and distributions.
+//! The rules for caching and for access, as pure functions. Callers pass in the time, and nothing here uses the store or
+//! the network.
+//!
+//! * [`access`] decides what a client may reach at all.
+//! * For repository content, [`copies`] decides which copy a client gets, and [`packages`] has the other exceptions to
+//!   HTTP caching. [`quirks`] has workarounds for particular servers and distributions.
+//! * Other content follows the rules of a shared HTTP cache (RFC 9110, RFC 9111).
 //!
 //! The http-cache-semantics crate is not used, for three reasons. It combines policy and headers in an opaque object
 //! that would have to be stored in addition to the node's own cache index entry. It treats `private="…"` like a bare
 //! `private`. It does not implement invalidation (RFC 9111 4.4).
 //!
-//! A request uses the modules in this order:
+//! A request for other content uses the modules in this order:
 //!
 //! 1. `hops` rejects forwarding loops.
 //! 2. `shared_request` builds an upstream request whose response can be served to several clients.
@@ -20,7 +24,7 @@
 //! different servers.
 //!
 //! [`Provenance`] describes where the bytes of a download come from, and `reading` what a client may read of them.
-//! [`access`] decides what a client may reach at all, and [`stale_metadata`] when an error is better than a stale copy.
+//! [`stale_metadata`] decides when an error is better than a stale copy.
 
 pub mod access;
 mod age;

@@ -91,9 +91,11 @@ pub fn is_unexpected_web_page(expected: &ExpectedContent, url: &Url, headers: &H
     if expected.class == ContentClass::MutableMetadata && names_web_page(url) {
         return false;
     }
+    if family::is_html(first_bytes) {
+        return true;
+    }
     let is_package = expected.class == ContentClass::Package;
-    family::is_html(first_bytes)
-        || is_package && has_html_content_type(headers) && !family::first_bytes_match_file_type(url, first_bytes)
+    is_package && has_html_content_type(headers) && !family::first_bytes_match_file_type(url, first_bytes)
 }
 
 /// Returns whether `Content-Type` is HTML or XHTML.
@@ -119,7 +121,9 @@ pub fn merge_not_modified_headers(head: &CachedResponseHead, headers: &HeaderMap
     updated.headers.remove(AGE);
     add_etags(&mut updated.headers, headers);
     let mut updates = headers_to_store(headers);
-    [CONTENT_TYPE, DATE, ETAG].iter().for_each(|name| drop(updates.remove(name)));
+    for name in [CONTENT_TYPE, DATE, ETAG] {
+        updates.remove(name);
+    }
     merge_updated_headers(&mut updated.headers, &updates);
     updated
 }
@@ -131,8 +135,11 @@ fn headers_to_store(headers: &HeaderMap) -> HeaderMap {
 /// Returns the response's explicit lifetime for a shared cache (RFC 9111 4.2.1), minus its age on arrival.
 pub fn remaining_explicit_lifetime(headers: &HeaderMap) -> Option<Duration> {
     let directives = Directives::from_headers(headers);
-    let explicit = directives.directive_duration("s-maxage").or_else(|| directives.directive_duration("max-age"));
-    explicit.filter(|_| !directives.has("no-cache")).map(|lifetime| lifetime.saturating_sub(age_header(headers)))
+    if directives.has("no-cache") {
+        return None;
+    }
+    let lifetime = directives.directive_duration("s-maxage").or_else(|| directives.directive_duration("max-age"))?;
+    Some(lifetime.saturating_sub(age_header(headers)))
 }
 
 #[cfg(test)]

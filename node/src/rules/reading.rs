@@ -83,7 +83,7 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     let total = download.trusted_total;
     let head = cross_server::head_for_url(download.head, download.unverified.url, reader.url);
     // Only a digest shows that the client's own server has the same content.
-    let own_url = reader.sources.first().filter(|_| download.has_exact_digest);
+    let own_url = if download.has_exact_digest { reader.sources.first() } else { None };
     let holds_back = own_url.is_some() && should_hold_back(provenance, reader.expected);
     let is_unnamed = |server| !reader.sources.iter().any(|url| is_same_origin(url, server));
     let is_relayed = download.current_mirror.is_none() && !provenance.is_cached_copy();

@@ -30,11 +30,12 @@ pub struct RangeRequest {
 /// needed if the digest is known, because the finished download is verified.
 pub fn build_resume_request(version: FileVersion<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
     let validator = strong_validator(version.headers);
-    let from = match (&validator, same_source) {
-        _ if version.digest.is_some() => start,
-        (Some(_), true) => start,
-        (Some(_), false) if version.total.is_some() => start.saturating_sub(RESUME_OVERLAP_BYTES),
-        _ => 0,
+    let from = if can_resume_without_comparing(version, start, same_source) {
+        start
+    } else if validator.is_some() && version.total.is_some() {
+        start.saturating_sub(RESUME_OVERLAP_BYTES)
+    } else {
+        0
     };
     let mut headers = HeaderMap::new();
     if from > 0 || end.is_some() {
@@ -45,7 +46,7 @@ pub fn build_resume_request(version: FileVersion<'_>, start: u64, end: Option<u6
         if let Ok(range) = HeaderValue::try_from(range) {
             headers.insert(RANGE, range);
         }
-        if let (Some(validator), true) = (validator, same_source) {
+        if same_source && let Some(validator) = validator {
             headers.insert(IF_RANGE, validator);
         }
     }
@@ -55,7 +56,10 @@ pub fn build_resume_request(version: FileVersion<'_>, start: u64, end: Option<u6
 /// Returns whether a mirror can continue `version` at `offset` although the earlier bytes are no longer there to compare.
 /// Without a digest, only the server that has issued a strong validator can.
 pub fn can_resume_without_comparing(version: FileVersion<'_>, offset: u64, same_source: bool) -> bool {
-    offset == 0 || version.digest.is_some() || same_source && strong_validator(version.headers).is_some()
+    if offset == 0 || version.digest.is_some() {
+        return true;
+    }
+    same_source && strong_validator(version.headers).is_some()
 }
 
 /// The position of a response body within the whole file.
@@ -109,7 +113,7 @@ pub fn locate_response_body_in_file(
         has_different_coding
             || version.definitely_differs_from(FileVersion { headers, total, digest: None }, same_source)
     };
-    if has_different_size || version.digest.is_none() && is_different_version() {
+    if has_different_size || (version.digest.is_none() && is_different_version()) {
         Err(changed())
     } else {
         Ok(BodyPositionInFile { at, total })
@@ -127,10 +131,12 @@ pub fn continues_same_version(version: FileVersion<'_>, from: u64, status: Statu
 /// Returns a validator that is allowed in `If-Range`: a strong entity tag, or else `Last-Modified` if it is strong (RFC
 /// 9110 13.1.5).
 pub fn strong_validator(headers: &HeaderMap) -> Option<HeaderValue> {
-    match headers.get(ETAG) {
-        Some(tag) if tag.as_bytes().starts_with(b"\"") => Some(tag.clone()),
-        _ => headers.get(LAST_MODIFIED).filter(|_| is_last_modified_strong(headers)).cloned(),
+    if let Some(tag) = headers.get(ETAG)
+        && tag.as_bytes().starts_with(b"\"")
+    {
+        return Some(tag.clone());
     }
+    if is_last_modified_strong(headers) { headers.get(LAST_MODIFIED).cloned() } else { None }
 }
 
 /// Returns whether `Last-Modified` is old enough to be a strong validator (RFC 9110 8.8.2.2). A file that was modified

@@ -109,7 +109,7 @@ fn revalidation_reason(
     } else {
         request_directives.directive_duration("max-stale")
     };
-    let max_stale = tolerance.filter(|_| allows_serving_stale(&response_directives));
+    let max_stale = if allows_serving_stale(&response_directives) { tolerance } else { None };
     if let Some(max_age) = request_directives.directive_duration("max-age")
         && age > max_age.saturating_add(max_stale.unwrap_or_default())
         && !is_immutable

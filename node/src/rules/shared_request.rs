@@ -19,7 +19,8 @@ const CONDITIONAL_HEADERS: [HeaderName; 5] =
 pub fn shareable_request_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     let mut shared = HeaderMap::new();
     for (name, value) in headers.iter().filter(|(name, _)| !is_dropped_from_shared_request(name)) {
-        if is_cache_poisoning_header(name) || carries_credentials(name) && !is_standard_credential_header(name) {
+        let is_custom_credential = carries_credentials(name) && !is_standard_credential_header(name);
+        if is_cache_poisoning_header(name) || is_custom_credential {
             return None;
         }
         shared.append(name, value.clone());

@@ -161,7 +161,8 @@ pub fn client_specific_headers(headers: &HeaderMap) -> HeaderMap {
         .headers_named_by_directive("no-cache")
         .chain(directives.headers_named_by_directive("private"))
         .collect();
-    filter_headers(headers, |name| *name == SET_COOKIE || is_end_to_end_header(name) && qualified.contains(name))
+    let is_private = |name: &HeaderName| is_end_to_end_header(name) && qualified.contains(name);
+    filter_headers(headers, |name| *name == SET_COOKIE || is_private(name))
 }
 
 pub(super) fn filter_headers(headers: &HeaderMap, is_kept: impl Fn(&HeaderName) -> bool) -> HeaderMap {

@@ -20,11 +20,16 @@ pub fn vary_header_names(headers: &HeaderMap) -> Option<Vec<HeaderName>> {
     for line in headers.get_all(VARY) {
         for name in line.to_str().ok()?.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             // `HeaderName` accepts `*` as a valid name, so it must be rejected explicitly.
-            names.push(HeaderName::try_from(name).ok().filter(|_| !name.contains('*'))?);
+            if name.contains('*') {
+                return None;
+            }
+            names.push(HeaderName::try_from(name).ok()?);
         }
     }
     let is_encoded = headers.get(CONTENT_ENCODING).is_some_and(|v| !v.as_bytes().eq_ignore_ascii_case(b"identity"));
-    names.extend(is_encoded.then_some(ACCEPT_ENCODING));
+    if is_encoded {
+        names.push(ACCEPT_ENCODING);
+    }
     names.sort_by(|a, b| a.as_str().cmp(b.as_str()));
     names.dedup();
     (names.len() <= VARY_HEADER_NAMES_MAX).then_some(names)

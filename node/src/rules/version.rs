@@ -62,14 +62,17 @@ impl FileVersion<'_> {
     /// still prove that the versions are the same, but matching dates do not.
     pub fn compare(self, theirs: FileVersion<'_>, same_server: bool) -> VersionOrder {
         let has_different_size = self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs);
-        let tag = theirs.headers.get(ETAG).filter(|_| self.headers.contains_key(ETAG));
+        let tag = if self.headers.contains_key(ETAG) { theirs.headers.get(ETAG) } else { None };
         let same_tag =
             tag.map(|b| etags(self.headers).any(|a| a == b || etags_match_weakly(a.as_bytes(), b.as_bytes())));
         let etags_differ = same_server && same_tag == Some(false);
         let strong = tag.is_some_and(|b| etags(self.headers).any(|a| a == b) && !b.as_bytes().starts_with(b"W/"));
+        let has_same_digest = self.digest.is_some() && self.digest == theirs.digest;
+        let is_same_by_strong_tag = strong && !has_different_size;
+        if has_same_digest || is_same_by_strong_tag {
+            return VersionOrder::Same;
+        }
         match (date_header(self.headers, LAST_MODIFIED), date_header(theirs.headers, LAST_MODIFIED)) {
-            _ if self.digest.is_some() && self.digest == theirs.digest => VersionOrder::Same,
-            _ if strong && !has_different_size => VersionOrder::Same,
             // A weak tag only guarantees equivalent meaning, so the dates must not differ either.
             (a, b) if same_tag == Some(true) && !has_different_size && (a == b || a.is_none() || b.is_none()) => {
                 VersionOrder::Same
@@ -88,7 +91,7 @@ impl FileVersion<'_> {
         };
         self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs)
             || differs(LAST_MODIFIED)
-            || same_server && differs(ETAG)
+            || (same_server && differs(ETAG))
     }
 }
 
@@ -113,7 +116,9 @@ pub fn has_reliable_etag(headers: &HeaderMap) -> bool {
 pub fn conditional_headers(headers: &HeaderMap) -> HeaderMap {
     let mut conditions = HeaderMap::new();
     let tags: Vec<&[u8]> = etags(headers).map(HeaderValue::as_bytes).collect();
-    if let (false, Ok(tags)) = (tags.is_empty(), HeaderValue::from_bytes(&tags.join(&b", "[..]))) {
+    if !tags.is_empty()
+        && let Ok(tags) = HeaderValue::from_bytes(&tags.join(&b", "[..]))
+    {
         conditions.insert(IF_NONE_MATCH, tags);
     }
     if let Some(date) = headers.get(LAST_MODIFIED) {
