@@ -46,7 +46,10 @@ impl Proxy {
         expected: &ExpectedContent,
     ) -> Option<ExpectedContent> {
         let lacks_checksum = expected.class == ContentClass::Package && expected.selector == VersionSelector::Immutable;
-        let client = request.client.filter(|_| lacks_checksum && request.method == Method::GET)?;
+        if !lacks_checksum || request.method != Method::GET {
+            return None;
+        }
+        let client = request.client?;
         let mut checksums = self.snapshots.checksums_by_path(&request.key, client).into_iter();
         let checksum = checksums.next()?;
         // Two repositories can use one path for different files. An outdated package index cannot rule that out.

@@ -1,5 +1,8 @@
 //! Finds the copy that a request for repository content gets: the stored file, a running download, or the result of a
-//! fetch. This module chooses where to look, and `rules/copies.rs` decides whether a copy may be served.
+//! fetch. These are the last three of the five stages that `proxy/mod.rs` lists.
+//!
+//! `rules/copies.rs` decides whether a copy may be served. This module chooses where to look, and has conditions of its
+//! own: when to join a download, to check for damage, to ignore a range, and to replace an error with a fallback.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -26,8 +29,8 @@ use crate::telemetry::Outcome;
 const PACKAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Proxy {
-    /// Responds with the content that the request needs. If upstream had to decide and cannot, a copy of the most likely
-    /// build is better than an error.
+    /// Serves the content that the request needs. If upstream fails or lacks the file, falls back to a substitute
+    /// signature, or to a copy of the package's most likely build.
     pub(super) async fn respond_from_copy_or_upstream(
         &self,
         request: &ClientRequest,
@@ -38,9 +41,11 @@ impl Proxy {
         if let Some(response) = self.serve_signature(request, needed).await {
             return response;
         }
-        let result = match signed_package(&request.key).filter(|_| !needed.directives.only_if_cached) {
-            Some(_) => Box::pin(self.fetch_signature_or_substitute(request, needed)).await,
-            None => self.find_copy_or_fetch(request, needed).await,
+        let is_package_signature = signed_package(&request.key).is_some();
+        let result = if is_package_signature && !needed.directives.only_if_cached {
+            Box::pin(self.fetch_signature_or_substitute(request, needed)).await
+        } else {
+            self.find_copy_or_fetch(request, needed).await
         };
         let status = status_of(&result);
         if status == StatusCode::NOT_MODIFIED {
@@ -156,6 +161,7 @@ impl Proxy {
         (response.status != StatusCode::GATEWAY_TIMEOUT).then_some(response)
     }
 
+    /// Serves a stored copy or a running download that satisfies the request. Otherwise continues with a fetch.
     async fn find_copy_or_fetch(&self, request: &ClientRequest, needed: &Requirement) -> Result<ProxyResponse, Fault> {
         if needed.directives.only_if_cached
             && let Some(stored) = self.open_fallback_metadata(request).await
@@ -190,10 +196,10 @@ impl Proxy {
             let response = download.and_then(|it| respond_from(&it, Outcome::PeerHit));
             return Ok(response.unwrap_or_else(|| ProxyResponse::only_if_cached_miss(request)));
         }
-        match cached {
-            None if request.method == Method::HEAD => self.respond_to_head(request, needed).await,
-            cached => self.fetch_and_respond(request, needed, cached, checked_at).await,
+        if cached.is_none() && request.method == Method::HEAD {
+            return self.respond_to_head(request, needed).await;
         }
+        self.fetch_and_respond(request, needed, cached, checked_at).await
     }
 
     /// Revalidates `cached`, or else fetches the file. The cache had `checked_at` insertions before the lookup.
@@ -228,7 +234,9 @@ impl Proxy {
             fetch = fetch.forcing_revalidation();
         }
         let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
-        if let (FetchOutcome::UpstreamOlder, Some(address)) = (&outcome, address) {
+        if matches!(outcome, FetchOutcome::UpstreamOlder)
+            && let Some(address) = address
+        {
             delayed_updates.record_affected_client(key, address, started_at);
         }
         if !has_joined && cached.is_none() && needed.expected.digest().is_none() {
@@ -263,8 +271,10 @@ impl Proxy {
     /// Serves a cached file that is already open and needs no revalidation, and prepares the response for the fast path.
     fn serve_open_object(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
         let hot = self.components().store.lookup_open_object(&request.key.key_hash())?;
-        let permit = judge(needed, facts_of_entry(&hot.entry)).permit();
-        let permit = permit.filter(|_| !self.snapshots.checks_signature_of(&request.key))?;
+        let permit = judge(needed, facts_of_entry(&hot.entry)).permit()?;
+        if self.snapshots.checks_signature_of(&request.key) {
+            return None;
+        }
         let stored = StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() };
         let response = self.respond_from_cache(request, stored, permit, Outcome::Hit);
         if !needed.is_examined_for_damage(&request.key) {
@@ -342,8 +352,12 @@ impl Proxy {
             FetchOutcome::SmallResponse(response) => return Ok(self.forward_buffered_response(request, &response)),
             FetchOutcome::Unshared(response, _) => {
                 // The response can be used only if it has the whole content and this client did not request a range.
-                let response = response.lock().take().filter(|response| response.status != StatusCode::PARTIAL_CONTENT);
-                return match response.filter(|_| !request.headers.contains_key(RANGE)) {
+                let is_range_request = request.headers.contains_key(RANGE);
+                let response = response
+                    .lock()
+                    .take()
+                    .filter(|response| !is_range_request && response.status != StatusCode::PARTIAL_CONTENT);
+                return match response {
                     Some(response) => self.uncached_repository_response(request, needed, *response),
                     None => self.fetch_for_client_uncached(request, needed).await,
                 };

@@ -99,11 +99,14 @@ impl<'a> RequestLineRef<'a> {
         target: &'a str,
         headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
     ) -> Option<Self> {
-        let (form, rest) = match (target.strip_prefix("http://"), target.strip_prefix("https://")) {
-            (Some(rest), _) => (TargetForm::Http, rest),
-            (_, Some(rest)) => (TargetForm::Https, rest),
-            _ if target.starts_with('/') => (TargetForm::Origin, target),
-            _ => return None,
+        let (form, rest) = if let Some(rest) = target.strip_prefix("http://") {
+            (TargetForm::Http, rest)
+        } else if let Some(rest) = target.strip_prefix("https://") {
+            (TargetForm::Https, rest)
+        } else if target.starts_with('/') {
+            (TargetForm::Origin, target)
+        } else {
+            return None;
         };
         let (authority, path) = rest.split_at(rest.find(['/', '?'])?);
         if authority.is_empty() != (form == TargetForm::Origin) || target.contains('#') || method != "GET" {
@@ -131,9 +134,12 @@ fn host_if_fast_path_eligible<'a>(headers: impl IntoIterator<Item = (&'a str, &'
         }
         let harmless = ["user-agent", "accept", "accept-encoding", "accept-language", "referer"].iter().any(has_name);
         let persistent = || ["connection", "proxy-connection"].iter().any(has_name);
-        harmless || persistent() && value.eq_ignore_ascii_case(b"keep-alive")
+        harmless || (persistent() && value.eq_ignore_ascii_case(b"keep-alive"))
     });
-    std::str::from_utf8(host.filter(|_| is_eligible)?).ok()
+    if !is_eligible {
+        return None;
+    }
+    std::str::from_utf8(host?).ok()
 }
 
 /// Returns the host name if the port is 80 or absent, and otherwise an empty string.
@@ -263,7 +269,7 @@ impl Proxy {
         }
         let expected = &needed.expected;
         let now = self.components().clock.now();
-        let top_level = needed.listed.top_level.as_ref().filter(|_| expected.class == ContentClass::Package);
+        let top_level = if expected.class == ContentClass::Package { needed.listed.top_level.as_ref() } else { None };
         // Count requests by the content's digest, whichever URL they use.
         let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
         let entry = FastPathEntry {

@@ -20,12 +20,13 @@ impl GeneratedCacheEntryKind {
     /// Returns the kinds of cache entries that the node may have generated for `url`, such as rewritten index pages. A
     /// purge of `url` must remove them too.
     pub(super) fn possible_kinds_for_url(url: &Url) -> &'static [Self] {
-        match RegistryPath::parse(url.path()) {
-            _ if url.query().is_some() => &[],
-            Some(content) if content.kind == ResourceKind::Manifest => &[Self::LastManifest],
-            _ if url.path().ends_with('/') => &[Self::JsonPage, Self::HtmlPage],
-            _ => &[],
+        if url.query().is_some() {
+            return &[];
         }
+        if RegistryPath::parse(url.path()).is_some_and(|content| content.kind == ResourceKind::Manifest) {
+            return &[Self::LastManifest];
+        }
+        if url.path().ends_with('/') { &[Self::JsonPage, Self::HtmlPage] } else { &[] }
     }
 
     /// Returns the URL under which this kind of generated entry is cached for `url`.

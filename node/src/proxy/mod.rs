@@ -1,11 +1,19 @@
-//! Turns a client request into a response, in these stages:
+//! Turns a client request into a response. The server handles connections and sockets, and calls [`Proxy::handle`].
 //!
-//! 1. Classify the URL.
-//! 2. Determine what the request needs.
-//! 3. Find a copy that satisfies the request, or fetch one (`copies.rs`).
-//! 4. Stream it to the client.
+//! `route_by_content_class` classifies the URL and chooses one of four paths:
 //!
-//! Connections and sockets are handled by the server, which passes in a request and sends the response.
+//! * Repository content, such as packages and their metadata, takes the five stages below.
+//! * A file in a build repository, such as Maven's, takes them by way of `build_files.rs`.
+//! * Other content is cached by `rfc9111.rs`, if the configuration enables that.
+//! * All remaining requests, such as those for packages with credentials, are forwarded uncached by `pass.rs`.
+//!
+//! Each stage adds one thing and calls the next. The first two are in this file, and the others are in `copies.rs`.
+//!
+//! 1. `serve_with_mismatch_retry` determines the request's [`Requirement`], and retries after a checksum mismatch.
+//! 2. `serve_and_count` counts the request, so that the site knows which files are popular.
+//! 3. `serve_with_fallbacks` replaces an upstream error with a likely copy from within the site.
+//! 4. `look_up_and_serve` looks for a stored copy or a running download. A hit ends here.
+//! 5. `fetch_and_serve` revalidates the stored copy, or fetches the file from a peer or from upstream.
 
 mod buffering;
 mod build_files;
@@ -85,7 +93,7 @@ pub struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Returns this request without the `Range` that `permit` rules out, if any.
+    /// Returns this request without its `Range` if the copy is stale and `If-Range` is absent. See [`Permit::is_stale`].
     fn limited_by(&self, permit: Permit) -> Cow<'_, Self> {
         let mut request = Cow::Borrowed(self);
         if permit.is_stale() && self.headers.contains_key(RANGE) && !self.headers.contains_key(IF_RANGE) {
@@ -137,16 +145,18 @@ impl Proxy {
 
     /// Handles a request. Errors are converted into error responses.
     pub fn handle(&self, request: ClientRequest, body: Option<RequestBody>) -> BoxFuture<'_, ProxyResponse> {
-        // The future takes tens of kilobytes, which every caller would otherwise copy on its stack.
+        // The future is boxed because it takes tens of kilobytes, which every caller would copy on its stack.
         let Some(location) = queue_redirect::location_for_dnf(&request) else {
             return Box::pin(self.respond(request, body));
         };
+        // dnf would time out while its download is queued, so it is redirected to the same URL in the meantime.
         let proxy = self.clone();
         let requester = request.requester.clone();
         let handling = Box::pin(async move { proxy.respond(request, body).await });
         Box::pin(queue_redirect::redirect_while_queued(location, move || requester.is_held_back(), handling))
     }
 
+    /// Routes the request, and converts a failure into an error response.
     async fn respond(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {
         let url = request.url.clone();
         let has_credentials = privacy::has_credentials(&request.headers);
@@ -163,12 +173,14 @@ impl Proxy {
         }
     }
 
+    /// Chooses among the four paths that are listed at the top of this file.
     async fn route_by_content_class(
         &self,
         request: ClientRequest,
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
         self.check_for_forwarding_loop(&request.headers)?;
+        // A client must not read or replace a cache entry whose key the node has made up.
         if own_label(request.key.as_str()).is_some() {
             return self.pass_through(request, body).await;
         }
@@ -177,27 +189,28 @@ impl Proxy {
             && self.components().options.generations.checksum_from_python_index_page(&request.key).is_some()
         {
             // A Python source archive cannot be recognised by its name, only by its link on an index page.
-            (classification.class, classification.family) = (ContentClass::Package, Some(Family::Python));
+            classification.class = ContentClass::Package;
+            classification.family = Some(Family::Python);
         }
         // A request with credentials bypasses the cache and the peers.
         let has_credentials = request.headers.keys().any(carries_credentials);
         let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
-        if classification.family != Some(Family::Python) && self.components().options.repos.is_build_file(&request.key)
-        {
-            if is_get_or_head && !has_credentials {
+        let is_cacheable_request = is_get_or_head && !has_credentials;
+        let options = &self.components().options;
+        if classification.family != Some(Family::Python) && options.repos.is_build_file(&request.key) {
+            if is_cacheable_request {
                 return Box::pin(self.serve_build_file(request)).await;
             }
             return self.pass_through_and_invalidate(request, body).await;
         }
-        match classification.class.is_repository_content() {
-            true if is_get_or_head && !has_credentials => {
-                self.serve_repository_content(&request, &classification).await?.verify_if_empty().await
+        if classification.class.is_repository_content() {
+            if is_cacheable_request {
+                return self.serve_repository_content(&request, &classification).await?.verify_if_empty().await;
             }
-            false if self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 => {
-                self.serve_non_repository_content(request, body).await
-            }
-            _ => self.pass_through_and_invalidate(request, body).await,
+        } else if options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 {
+            return self.serve_non_repository_content(request, body).await;
         }
+        self.pass_through_and_invalidate(request, body).await
     }
 
     /// Serves a GET or HEAD for repository content. If upstream's file does not match the checksum in the client's
@@ -211,6 +224,7 @@ impl Proxy {
         let url = &request.key;
         let directives = RequestDirectives::from_headers(&request.headers);
         let needed = snapshots.prepare_requirement(url, &request.url, classification, request.client, directives).await;
+        // The first attempt is skipped if a mismatch is already known.
         let mut failed_attempt = None;
         if !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {
             let response = self.serve_from_cache_or_fetch(request, &needed).await;
@@ -220,16 +234,17 @@ impl Proxy {
             failed_attempt = Some(response);
         }
         let decision = snapshots.decide_checksum_after_mismatch(url, &request.sources, classification, &needed);
-        match (Box::pin(decision).await, failed_attempt) {
-            (ChecksumMismatchDecision::Enforced(current), Some(response))
-                if current.expected.digest() == needed.expected.digest() =>
-            {
-                response
+        match Box::pin(decision).await {
+            ChecksumMismatchDecision::Enforced(current) => {
+                // A second attempt with the same checksum would fail in the same way.
+                if current.expected.digest() == needed.expected.digest()
+                    && let Some(response) = failed_attempt
+                {
+                    return response;
+                }
+                self.serve_from_cache_or_fetch(request, &current).await
             }
-            (ChecksumMismatchDecision::Enforced(current), _) => self.serve_from_cache_or_fetch(request, &current).await,
-            (ChecksumMismatchDecision::Disputed(current), _) => {
-                self.serve_despite_checksum_mismatch(request, current).await
-            }
+            ChecksumMismatchDecision::Disputed(current) => self.serve_despite_checksum_mismatch(request, current).await,
         }
     }
 
@@ -281,8 +296,8 @@ impl Proxy {
     /// version.
     fn record_served_metadata(&self, request: &ClientRequest, status: StatusCode, top_level: ServedMetadata<'_>) {
         // apt resumes the complete file of a failed refresh, and takes a 416 to mean that it has this version.
-        let has_it = matches!(status, StatusCode::NOT_MODIFIED | StatusCode::RANGE_NOT_SATISFIABLE);
-        if request.method == Method::GET && (status.is_success() || has_it) {
+        let client_has_version = matches!(status, StatusCode::NOT_MODIFIED | StatusCode::RANGE_NOT_SATISFIABLE);
+        if request.method == Method::GET && (status.is_success() || client_has_version) {
             self.snapshots.record_metadata_served_to_client(request.client, &request.key, top_level);
         }
     }
@@ -303,11 +318,14 @@ impl Proxy {
 
 /// Returns how a request that reads `download` after a fetch is counted and logged.
 fn outcome_of_download(download: &Download, has_joined: bool, was_cached: bool) -> Outcome {
-    match (has_joined, was_cached) {
-        (true, _) => Outcome::Collapsed,
-        (false, _) if download.source_peer().is_some() => Outcome::PeerHit,
-        (false, true) => Outcome::RefreshModified,
-        (false, false) => Outcome::Miss,
+    if has_joined {
+        Outcome::Collapsed
+    } else if download.source_peer().is_some() {
+        Outcome::PeerHit
+    } else if was_cached {
+        Outcome::RefreshModified
+    } else {
+        Outcome::Miss
     }
 }
 

@@ -44,14 +44,16 @@ impl Proxy {
                 None => (None, CacheDecision::Fetch),
             }
         };
+        if !uses_rfc9111 && !expected.class.is_repository_content() {
+            return (expected, entry, "forward it to upstream without caching it");
+        }
         let description = match decision {
-            _ if !uses_rfc9111 && !expected.class.is_repository_content() => {
-                "forward it to upstream without caching it"
-            }
             CacheDecision::Serve(_) => "serve it from the cache without contacting upstream",
             CacheDecision::ServeAndValidate(_) => "serve it from the cache and then revalidate it with upstream",
             CacheDecision::Validate => "revalidate it with upstream, then serve it from the cache",
-            _ if uses_rfc9111 => "fetch it from upstream and cache it if HTTP caching rules allow",
+            CacheDecision::Fetch | CacheDecision::NotCached if uses_rfc9111 => {
+                "fetch it from upstream and cache it if HTTP caching rules allow"
+            }
             CacheDecision::Fetch | CacheDecision::NotCached => "fetch it from upstream and cache it",
         };
         (expected, entry, description)
@@ -79,8 +81,8 @@ impl Proxy {
         let site = &self.components().site;
         let fetch =
             self.components().new_fetch_for(self.components().options.repos.resolve(key), needed, FetchPurpose::Client);
-        let is_elsewhere =
-            |key| downloads.is_downloading(key) || fetch.plan.may_use_peers && site.is_available_from_peers(key);
+        let is_on_peer = |key| fetch.plan.may_use_peers && site.is_available_from_peers(key);
+        let is_elsewhere = |key| downloads.is_downloading(key) || is_on_peer(key);
         !revalidate && [fetch.key, key.key_hash()].iter().any(is_elsewhere)
     }
 

@@ -28,7 +28,10 @@ const PLACE_KEPT_FOR: Duration = Duration::from_secs(5);
 pub(super) fn location_for_dnf(request: &ClientRequest) -> Option<HeaderValue> {
     let package_manager = package_manager_for_user_agent(request.headers.get(USER_AGENT)?.as_bytes())?;
     let can_redirect = package_manager.name == "dnf" && request.method == Method::GET && request.url.query().is_none();
-    let file_name = request.url.path().rsplit('/').next().filter(|_| can_redirect)?;
+    if !can_redirect {
+        return None;
+    }
+    let file_name = request.url.path().rsplit('/').next()?;
     HeaderValue::try_from(format!("./{file_name}")).ok()
 }
 

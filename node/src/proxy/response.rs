@@ -139,8 +139,10 @@ impl ProxyResponse {
     pub fn or_redirect_to_upstream(self, url: &Url) -> Self {
         let is_error = self.status.is_client_error() || self.status.is_server_error();
         let is_final = matches!(self.status, StatusCode::NOT_FOUND | StatusCode::GONE);
-        let location = (is_error && !is_final).then(|| HeaderValue::try_from(url.as_str()).ok()).flatten();
-        let Some(location) = location else { return self };
+        if !is_error || is_final {
+            return self;
+        }
+        let Ok(location) = HeaderValue::try_from(url.as_str()) else { return self };
         let proxy_status = self.headers.get(PROXY_STATUS).cloned();
         let proxy_status = proxy_status
             .or_else(|| proxy_status_header_value(&format!("{} responded with {}", url.host(), self.status)));

@@ -35,7 +35,8 @@ impl Proxy {
         request: ClientRequest,
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
-        if body.is_some() || request.method != Method::GET && request.method != Method::HEAD {
+        let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
+        if body.is_some() || !is_get_or_head {
             return self.pass_through_and_invalidate(request, body).await;
         }
         let mut fetch = self.non_repository_fetch_for(&request);

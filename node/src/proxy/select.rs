@@ -77,7 +77,9 @@ impl Proxy {
             self.components().hops.cache_status(outcome),
         );
         // For content cached under RFC 9111, keep the stored `Date`, which each 304 updates.
-        if let Some(date) = head.headers.get(DATE).filter(|_| !entry.class.is_repository_content()) {
+        if !entry.class.is_repository_content()
+            && let Some(date) = head.headers.get(DATE)
+        {
             headers.insert(DATE, date.clone());
         }
         let selected = apply_conditions_and_ranges(request, &head, Some(entry.size), headers);
@@ -203,8 +205,8 @@ fn apply_conditions_and_ranges(
         }
     }
     // Ranges apply only to a GET whose response would otherwise be 200 (RFC 9110, section 14.2).
-    let ranges = request.method == Method::GET && head.status == StatusCode::OK;
-    let range = request.headers.get(RANGE).and_then(|v| v.to_str().ok()).filter(|_| ranges);
+    let allows_ranges = request.method == Method::GET && head.status == StatusCode::OK;
+    let range = if allows_ranges { request.headers.get(RANGE).and_then(|v| v.to_str().ok()) } else { None };
     let requested = match (range, total) {
         (Some(range), Some(total)) if conditional::if_range_allows_range(&request.headers, &head.headers) => {
             range::parse_range_header(range, total)
@@ -218,7 +220,8 @@ fn apply_conditions_and_ranges(
     let known_total = total.unwrap_or_default();
     let whole = |headers: &mut HeaderMap| {
         // A 204 response must not have a `Content-Length` (RFC 9110, section 8.6).
-        set_content_length(headers, total.filter(|_| head.status != StatusCode::NO_CONTENT));
+        let length = if head.status == StatusCode::NO_CONTENT { None } else { total };
+        set_content_length(headers, length);
         (head.status, RemainingBodySegments::whole(total))
     };
     let (status, segments) = match requested {

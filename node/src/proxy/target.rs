@@ -72,14 +72,17 @@ pub fn parse_target(
     }
     let Some(rest) = path.strip_prefix('/') else { return Err(Fault::bad_request("the request target is malformed")) };
     // apt-cacher-ng accepts `//HOST/PATH`, which results from joining its URL and a path that both have a slash.
-    let (first, tail) = Some(split_first_segment(rest.trim_start_matches('/')))
-        .filter(|(name, _)| name.contains('.') || *name == "HTTPS" || is_repo(name))
-        .filter(|_| !headers.contains_key(VIA))
-        .unwrap_or_else(|| split_first_segment(rest));
-    if let Some(target) = parse_mirror_list_path(path).filter(|_| first.is_empty() || first == "-") {
+    let (name, after_name) = split_first_segment(rest.trim_start_matches('/'));
+    let names_upstream = name.contains('.') || name == "HTTPS" || is_repo(name);
+    let (first, tail) =
+        if names_upstream && !headers.contains_key(VIA) { (name, after_name) } else { split_first_segment(rest) };
+    if (first.is_empty() || first == "-")
+        && let Some(target) = parse_mirror_list_path(path)
+    {
         return target;
     }
-    if first.is_empty() && !rest.starts_with('/') || first == "-" {
+    let is_root = first.is_empty() && !rest.starts_with('/');
+    if is_root || first == "-" {
         let is_own_host = host.is_none_or(|host| is_ip_or_own_hostname(host, &is_own_name));
         return Ok(ParsedTarget::Own { path: path.to_owned(), is_own_host });
     }
