@@ -95,7 +95,7 @@ impl RepositorySnapshots {
             self.wait_for_switch(url).await;
         }
         // A machine that is being installed may never have read the checksum file that its address once received.
-        let client = client.filter(|_| !classification.is_installer);
+        let client = if classification.is_installer { None } else { client };
         let generation = |top_level: &Url| self.state.client_generations.generation(client?, top_level, class, now);
         let mut listed = options.generations.listed_versions_after_parsing(url, classification, generation).await;
         if class == ContentClass::MutableMetadata && listed.retained.is_empty() {
@@ -105,7 +105,9 @@ impl RepositorySnapshots {
             listed.differs_on_other_mirror = self.is_cached_package_outdated(url, client).await;
         }
         if class != ContentClass::Package
-            && let Some((client, top_level)) = client.zip(listed.for_client.as_ref().and(listed.top_level.as_ref()))
+            && listed.for_client.is_some()
+            && let Some(client) = client
+            && let Some(top_level) = &listed.top_level
             && let Some(object) = self.state.client_generations.get(client, top_level)
         {
             self.state.rechecks.record_acceptance(object);
@@ -302,7 +304,10 @@ impl RepositorySnapshots {
         url: &Url,
         top_level: ServedMetadata<'_>,
     ) {
-        let Some(client) = client.filter(|_| root::locate_top_level_metadata(url).is_some()) else { return };
+        let Some(client) = client else { return };
+        if root::locate_top_level_metadata(url).is_none() {
+            return;
+        }
         let now = self.components().clock.now();
         self.components().options.generations.record_metadata_request(url, now);
         let record_version = |object| self.state.client_generations.record(client, url, object, now);

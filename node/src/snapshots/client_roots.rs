@@ -114,7 +114,10 @@ impl ClientMetadataVersions {
         let is_refreshing = || {
             self.0.get(&(client.without_connection(), key)).is_some_and(|(_, at)| now.since(at) < REFRESH_DURATION_MAX)
         };
-        self.is_on_connection(client, key) || class != ContentClass::Package && is_refreshing()
+        if self.is_on_connection(client, key) {
+            return true;
+        }
+        class != ContentClass::Package && is_refreshing()
     }
 
     /// Returns the version of `top_level` that applies to a request for a file of this `class`.
@@ -196,9 +199,9 @@ impl MetadataRevalidationLimiter {
     /// Records whether upstream responded to a revalidation in time.
     pub(super) fn record_revalidation_result(&self, top_level: &Url, has_responded: bool, now: Timestamp) {
         if has_responded {
-            drop(self.failed_at.remove(&top_level.key_hash()))
+            self.failed_at.remove(&top_level.key_hash());
         } else {
-            self.failed_at.insert(top_level.key_hash(), now)
+            self.failed_at.insert(top_level.key_hash(), now);
         }
     }
 

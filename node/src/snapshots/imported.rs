@@ -22,7 +22,10 @@ pub fn imported_package_url(file_name: &str) -> Option<Url> {
     let url_of = |name: &str| package_request_url(IMPORTED_PACKAGES_BASE, name);
     let classification = classify_url(&url_of(file_name)?);
     let is_package = classification.class == ContentClass::Package && !classification.is_installer;
-    let format = classification.family.filter(|_| is_package)?.metadata_format()?;
+    if !is_package {
+        return None;
+    }
+    let format = classification.family?.metadata_format()?;
     url_of(&format.importable_file_name(file_name)?)
 }
 
@@ -38,7 +41,9 @@ impl RepositorySnapshots {
             return;
         }
         self.load_index_that_lists(url, client, IndexDemand::Required).await;
-        if let Some((entry, checksum)) = entry.zip(components.options.generations.current_checksum(url)) {
+        if let Some(checksum) = components.options.generations.current_checksum(url)
+            && let Some(entry) = entry
+        {
             self.link_if_other_digest_matches(&entry, url, &checksum).await;
         }
     }

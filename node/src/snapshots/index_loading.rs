@@ -235,7 +235,7 @@ impl RepositorySnapshots {
     pub(super) fn fetch_for_listed_file(&self, file: &ListedFile, is_by_hash: bool) -> FetchRequest {
         let repos = &self.components().options.repos;
         let mut resolved = repos.resolve(&file.url);
-        if let Some(hashed) = file.by_hash_url().filter(|_| is_by_hash) {
+        if is_by_hash && let Some(hashed) = file.by_hash_url() {
             // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
             // URL.
             resolved.sources.splice(0..0, repos.resolve(&hashed).sources);

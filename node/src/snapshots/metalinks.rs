@@ -42,11 +42,14 @@ impl RepositorySnapshots {
         let cached = self.find_newest_cached(&fetch, &valid).await;
         let is_on_peer = newest.plan.may_use_peers && self.components().site.is_available_from_peers(&newest.key);
         let (client_is_served, _serving) = oneshot::channel();
-        let found = match &cached {
-            Some((0, entry)) => return self.use_cached_repomd(&fetch, entry).await,
-            _ if is_on_peer => return self.register_repomd(self.fetch_file_or_switch_metadata(newest).await).await,
-            _ => self.search_mirrors(&newest, &valid, cached.as_ref().map(|(rank, _)| *rank), client_is_served).await,
-        };
+        if let Some((0, entry)) = &cached {
+            return self.use_cached_repomd(&fetch, entry).await;
+        }
+        if is_on_peer {
+            return self.register_repomd(self.fetch_file_or_switch_metadata(newest).await).await;
+        }
+        let cached_rank = cached.as_ref().map(|(rank, _)| *rank);
+        let found = self.search_mirrors(&newest, &valid, cached_rank, client_is_served).await;
         match (found, cached) {
             (Ok(found), Some((rank, entry))) if rank <= found.rank => self.use_cached_repomd(&fetch, &entry).await,
             (Ok(found), _) => self.use_found_repomd(fetch, &valid, found).await,

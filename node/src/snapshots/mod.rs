@@ -187,11 +187,11 @@ impl RepositorySnapshots {
             self.revalidate_top_level_metadata(url, RequestDirectives::default()),
         )
         .await;
-        let stored = self
-            .components()
-            .find_cached_entry(url, &needed.expected)
-            .await
-            .filter(|_| root::locate_top_level_metadata(url).is_some())?;
+        let stored = self.components().find_cached_entry(url, &needed.expected).await?;
+        let is_top_level = root::locate_top_level_metadata(url).is_some();
+        if !is_top_level {
+            return None;
+        }
         let fallback = if revalidated == Ok(false) { self.fallback_for_outage(url).await } else { None };
         let stored = fallback.unwrap_or(stored);
         let digest = Digest::new(

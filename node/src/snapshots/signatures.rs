@@ -197,8 +197,10 @@ impl RepositorySnapshots {
         let store = &self.components().store;
         let url = fetch.url.clone();
         let generations = &self.components().options.generations;
-        let current =
-            generations.current_metadata_hash(top_level).filter(|_| !generations.is_being_replaced(top_level));
+        let mut current = generations.current_metadata_hash(top_level);
+        if generations.is_being_replaced(top_level) {
+            current = None;
+        }
         let class = ContentClass::MutableMetadata;
         let now = self.components().clock.now();
         let object = match client.and_then(|it| self.state.client_generations.generation(it, top_level, class, now)) {

@@ -75,7 +75,9 @@ impl RepositorySnapshots {
         let key = next_version_key(&fetch.url);
         download.metadata =
             NewObjectMetadata { key, digest: fetch.needed.expected.digest().cloned(), ..download.metadata };
-        (download.options.withhold_tail, download.options.on_complete, download.options.throttle) = (false, None, None);
+        download.options.withhold_tail = false;
+        download.options.on_complete = None;
+        download.options.throttle = None;
         let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(fetch.url.key_hash()), fetch);
         let snapshots = self.clone();
         let old = fetch.clone();
@@ -144,7 +146,8 @@ impl RepositorySnapshots {
             },
             Err((fault, response)) => (fault, response.map(FetchOutcome::for_single_client)),
         };
-        match pass_through.filter(|_| fetch.plan.may_pass_through) {
+        let pass_through = if fetch.plan.may_pass_through { pass_through } else { None };
+        match pass_through {
             Some(outcome) => {
                 // Discard the parsed old metadata, because clients now request the files that the new metadata lists.
                 // The old checksums may not match those files.

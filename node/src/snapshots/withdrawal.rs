@@ -46,7 +46,8 @@ impl RepositorySnapshots {
             self.components().store.mark_revalidated(cached, None);
             return false;
         }
-        at_supplier.is_some() && (at_others.is_empty() || at_others.contains(&Some(false))) || has_long_been_older()
+        let is_withdrawn = at_supplier.is_some() && (at_others.is_empty() || at_others.contains(&Some(false)));
+        is_withdrawn || has_long_been_older()
     }
 
     /// Returns whether the first of `sources` that responds serves the metadata `object`, which may be cached as
