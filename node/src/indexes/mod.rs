@@ -60,7 +60,8 @@ fn accepted_media_types(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).filter_map(move |range| {
         let mut parts = range.split(';').map(str::trim);
-        parts.next().filter(|_| !parts.any(is_zero))
+        let media_type = parts.next()?;
+        if parts.any(is_zero) { None } else { Some(media_type) }
     })
 }
 
@@ -93,7 +94,9 @@ fn set_html_content_type(request: &HeaderMap, response: &mut HeaderMap) {
     let accepts = |media_type| accepted_media_types(request).any(|accepted| accepted == media_type);
     let parameters =
         response.get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok()?.strip_prefix(HTML_MEDIA_TYPE));
-    if let Some(parameters) = parameters.filter(|_| accepts(PEP_691_HTML_MEDIA_TYPE) && !accepts(HTML_MEDIA_TYPE))
+    if let Some(parameters) = parameters
+        && accepts(PEP_691_HTML_MEDIA_TYPE)
+        && !accepts(HTML_MEDIA_TYPE)
         && let Ok(media_type) = HeaderValue::try_from(format!("{PEP_691_HTML_MEDIA_TYPE}{parameters}"))
     {
         response.insert(CONTENT_TYPE, media_type);
