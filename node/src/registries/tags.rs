@@ -84,8 +84,11 @@ async fn resolve_tag(
     // The digest of a tag may depend on the manifest formats that the client accepts.
     let accepted =
         client_request.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
-    headers
-        .extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
+    if !accepted.is_empty()
+        && let Ok(accepted) = accepted.join(", ").parse()
+    {
+        headers.append(ACCEPT, accepted);
+    }
     let request = Request::new(Method::HEAD, client_request.url.clone(), headers, client_request.requester.clone());
     let upstreams = &proxy.components().upstreams;
     if !has_cached_manifest {
