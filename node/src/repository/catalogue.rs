@@ -156,7 +156,10 @@ impl PackageCatalogue {
         let (numbers, hash) = mapping.read(trailer..trailer + TRAILER_LEN)?.split_at(16);
         let number =
             |at: usize| usize::try_from(u64::from_le_bytes(numbers[at..at + 8].try_into().unwrap_or_default()));
-        let (Ok(count), Ok(index), true) = (number(0), number(8), hasher.finalize().as_bytes() == hash) else {
+        if hasher.finalize().as_bytes() != hash {
+            return Err(corrupt_error());
+        }
+        let (Ok(count), Ok(index)) = (number(0), number(8)) else {
             return Err(corrupt_error());
         };
         let arches =
@@ -314,7 +317,10 @@ impl PackageCatalogue {
     }
 
     fn package_at_offset(&self, offset: usize) -> Option<Package> {
-        let record = self.decode_record(offset).filter(|_| self.is_record_intact(offset))?;
+        let record = self.decode_record(offset)?;
+        if !self.is_record_intact(offset) {
+            return None;
+        }
         Some(Package {
             path: record.path.to_owned(),
             name: record.name.to_owned(),

@@ -331,8 +331,11 @@ impl KnownRepositories {
         let configured = || self.find_configured_for_url(url).and_then(|(_, repo, path)| repo.resolve_path(path).ok());
         let listed = || {
             let listed = self.lock_client_mirror_lists();
+            if listed.is_empty() {
+                return None;
+            }
             let text = url.as_str();
-            let mut dirs = text.rmatch_indices('/').filter(|_| !listed.is_empty());
+            let mut dirs = text.rmatch_indices('/');
             dirs.find_map(|(at, _)| listed.get(&text[..at])?.resolve_path(&text[at..]).ok())
         };
         configured()

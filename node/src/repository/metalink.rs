@@ -81,10 +81,10 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
         }
     }
     if mirrors.is_empty() {
-        Err(BadMirrorList::NoMirrors)
-    } else {
-        Ok(MirrorList { mirrors, repomd: is_xml.then(|| parse_repomd_versions(text)).flatten() })
+        return Err(BadMirrorList::NoMirrors);
     }
+    let repomd = if is_xml { parse_repomd_versions(text) } else { None };
+    Ok(MirrorList { mirrors, repomd })
 }
 
 /// Extracts the current and older versions of `repomd.xml` that a metalink lists as valid. Returns `None` if the

@@ -158,10 +158,12 @@ impl<R: Read> ZchunkReader<R> {
         if self.compressed.len() != chunk.compressed {
             return Err(invalid_zchunk_error("a chunk is truncated"));
         }
-        match &mut self.decompressor {
-            _ if chunk.compressed == 0 => self.decompressed.clear(),
-            Some(decompressor) => self.decompressed = decompressor.decompress(&self.compressed, chunk.decompressed)?,
-            None => std::mem::swap(&mut self.compressed, &mut self.decompressed),
+        if chunk.compressed == 0 {
+            self.decompressed.clear();
+        } else if let Some(decompressor) = &mut self.decompressor {
+            self.decompressed = decompressor.decompress(&self.compressed, chunk.decompressed)?;
+        } else {
+            std::mem::swap(&mut self.compressed, &mut self.decompressed);
         }
         if self.decompressed.len() == chunk.decompressed {
             Ok(())

@@ -102,7 +102,9 @@ impl MetadataGeneration {
         path: &str,
         classification: &UrlClassification,
     ) -> Vec<ExpectedChecksum> {
-        match classification.digest.as_ref().filter(|_| !classification.may_have_wrong_digest_in_name()) {
+        let certain_digest =
+            if classification.may_have_wrong_digest_in_name() { None } else { classification.digest.as_ref() };
+        match certain_digest {
             None => self.checksums_for_path(top_level, path),
             Some(_) if classification.class == ContentClass::Package => Vec::new(),
             Some(digest) => {

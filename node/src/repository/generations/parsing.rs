@@ -305,7 +305,8 @@ impl MetadataGenerations {
         let (changed, count) = {
             let mut state = self.write_state();
             let needs_rewrite = std::mem::take(&mut state.needs_full_rewrite);
-            (state.retained_versions_record(url).filter(|_| !needs_rewrite), state.top_level_metadata_count())
+            let changed = if needs_rewrite { None } else { state.retained_versions_record(url) };
+            (changed, state.top_level_metadata_count())
         };
         dir.save_retained_versions(changed, count, || self.read_state().retained_versions_records());
         self.delete_unused_metadata_files();

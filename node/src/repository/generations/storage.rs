@@ -75,9 +75,11 @@ impl MetadataDir {
         count: usize,
         all_records: impl FnOnce() -> Vec<RetainedVersionsRecord>,
     ) {
-        let written = match changed.filter(|_| self.logged_records.load(Ordering::Relaxed) < count / 4 + 16) {
-            Some(record) => self.append_record_to_log(&record),
-            None => self.rewrite_all_records("roots", &all_records()),
+        let is_log_short = self.logged_records.load(Ordering::Relaxed) < count / 4 + 16;
+        let written = if is_log_short && let Some(record) = changed {
+            self.append_record_to_log(&record)
+        } else {
+            self.rewrite_all_records("roots", &all_records())
         };
         if let Err(error) = written {
             tracing::warn!(%error, "cannot save the list of known repositories; after a restart, their metadata will be parsed again");
@@ -157,7 +159,8 @@ impl MetadataDir {
         for file in fs::read_dir(&self.path)?.flatten() {
             let name = file.file_name().to_string_lossy().into_owned();
             let is_metadata_file = [".root", ".list"].iter().any(|suffix| name.ends_with(suffix));
-            if name.ends_with(TEMPORARY_FILE_SUFFIX) || is_metadata_file && !needed.contains(&name) {
+            let is_unused = is_metadata_file && !needed.contains(&name);
+            if name.ends_with(TEMPORARY_FILE_SUFFIX) || is_unused {
                 let _ = fs::remove_file(file.path());
             }
         }

@@ -160,10 +160,10 @@ impl MetadataGenerations {
     /// for its architecture. Metadata that this node has never seen may still list the package. That is harmless: no
     /// client of this node uses such metadata, so no client will request the package.
     pub fn is_package_superseded(&self, url: &Url) -> bool {
-        let Some(name_with_arch) = package_name_with_arch(url).filter(|_| !self.is_listed_in_retained_metadata(url))
-        else {
+        let Some(name_with_arch) = package_name_with_arch(url) else { return false };
+        if self.is_listed_in_retained_metadata(url) {
             return false;
-        };
+        }
         let arch = name_with_arch.rsplit_once(':').map_or("", |(_, arch)| arch);
         let serves_arch = |top_level: &TopLevelMetadata| {
             let current = top_level.generations.first()?;
