@@ -122,7 +122,9 @@ pub fn parse_dependencies<'t>(metadata_format: &dyn MetadataFormat, text: &'t st
     let mut index_by_name: BTreeMap<&str, usize> = BTreeMap::new();
     let mut merged: Vec<Dependency<'_>> = Vec::new();
     for dependency in metadata_format.parse_dependencies(text) {
-        if let ([relation], false) = (&dependency.any_of[..], dependency.is_optional) {
+        if !dependency.is_optional
+            && let [relation] = &dependency.any_of[..]
+        {
             if let Some(Dependency { any_of, .. }) =
                 index_by_name.get(relation.name).and_then(|index| merged.get_mut(*index))
             {
@@ -160,8 +162,8 @@ pub(super) fn parse_unspaced_relation(text: &str) -> Option<Requirement<'_>> {
     let (name, bound) = text.split_at(at);
     let name = name.split('@').next()?;
     let (operator, version) = bound.split_at(bound.find(|c| !is_operator_char(c)).unwrap_or(bound.len()));
-    let bounds =
-        VersionOperator::parse(operator).filter(|_| !version.is_empty()).map(|comparison| (comparison, version));
+    let comparison = if version.is_empty() { None } else { VersionOperator::parse(operator) };
+    let bounds = comparison.map(|comparison| (comparison, version));
     (!name.is_empty()).then(|| Requirement { name, bounds: bounds.into_iter().collect() })
 }
 

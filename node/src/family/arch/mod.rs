@@ -27,8 +27,10 @@ const PACKAGE_MANAGERS: [PackageManagerInfo; 1] = [PackageManagerInfo {
 
 /// Returns the URL of the package whose detached signature is at `url`, if there is one.
 pub fn signed_package(url: &Url) -> Option<Url> {
-    let package =
-        url.as_str().strip_suffix(".sig").filter(|_| url.query().is_none() && url.path().contains(".pkg.tar"))?;
+    let package = url.as_str().strip_suffix(".sig")?;
+    if url.query().is_some() || !url.path().contains(".pkg.tar") {
+        return None;
+    }
     Url::parse(package).ok()
 }
 
@@ -95,7 +97,10 @@ impl DistributionRules for ArchRules {
     /// Extracts the name and architecture from `NAME-VERSION-RELEASE-ARCH.pkg.tar.zst`.
     fn package_name_and_arch<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, compression) = file.split_once(".pkg.tar")?;
-        let (rest, arch) = stem.rsplit_once('-').filter(|_| !compression.ends_with(".sig"))?;
+        if compression.ends_with(".sig") {
+            return None;
+        }
+        let (rest, arch) = stem.rsplit_once('-')?;
         Some((strip_last_hyphenated_parts(rest, 2)?, arch))
     }
 

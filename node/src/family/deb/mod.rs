@@ -51,7 +51,8 @@ impl FamilyRules for DebRules {
 
     fn file_name_has_version(&self, file: &str) -> Option<bool> {
         let parts: Vec<&str> = strip_package_extension(file)?.split('_').collect();
-        Some(parts.get(1).is_some_and(|part| begins_with_digit(part) || parts.len() > 2 && has_digit(part)))
+        let has_arch = parts.len() > 2;
+        Some(parts.get(1).is_some_and(|part| begins_with_digit(part) || (has_arch && has_digit(part))))
     }
 
     fn magic_numbers(&self) -> &'static [MagicNumber] {

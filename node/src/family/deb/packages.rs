@@ -161,7 +161,8 @@ pub(super) fn for_each_paragraph(
         if text.is_empty() && is_in_paragraph {
             on_paragraph(&fields)?;
             fields.values.fill(None);
-            (current, is_in_paragraph) = (None, false);
+            current = None;
+            is_in_paragraph = false;
         }
         if read == 0 {
             return Ok(());

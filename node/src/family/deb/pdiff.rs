@@ -19,7 +19,11 @@ const EDITS_PER_PATCH_MAX: usize = 500_000;
 pub fn locate_patched_index(url: &Url) -> Option<(Url, Url)> {
     let (index, _) = url.as_str().rsplit_once(".diff/")?;
     let is_package_index = index.ends_with("/Packages") || index.ends_with("/Sources");
-    Url::parse(index).ok().zip(Url::parse(&format!("{index}.diff/Index")).ok()).filter(|_| is_package_index)
+    if !is_package_index {
+        return None;
+    }
+    let patch_list = Url::parse(&format!("{index}.diff/Index")).ok()?;
+    Some((Url::parse(index).ok()?, patch_list))
 }
 
 /// For a patch of any index that is requested by its name, returns the URL of its list and the patch's file name.

@@ -15,7 +15,10 @@ impl MetadataFormat for RpmRules {
     }
 
     fn dirs_covered_by_metadata_file<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
-        Some(RepositoryDirs::from_single_dir(dir.strip_suffix("/repodata").filter(|_| name == "repomd.xml")?))
+        if name != "repomd.xml" {
+            return None;
+        }
+        Some(RepositoryDirs::from_single_dir(dir.strip_suffix("/repodata")?))
     }
 
     fn allows_package_paths_from_parent_dir(&self) -> bool {

@@ -168,9 +168,9 @@ fn classify_mirror_list(url_path: &UrlPath<'_>) -> PathClassification {
         _ => false,
     };
     let release = url_path.dirs().skip_while(|dir| *dir != "mirrorlist").nth(1);
-    let by_path = release.is_some_and(|release| release.starts_with(|c: char| c.is_ascii_digit()));
-    (by_query || by_path && is_alphanumeric_or_any_of(&url_path.name, "-_"))
-        .then_some((ContentClass::MutableMetadata, None))
+    let has_release = release.is_some_and(|release| release.starts_with(|c: char| c.is_ascii_digit()));
+    let by_path = has_release && is_alphanumeric_or_any_of(&url_path.name, "-_");
+    (by_query || by_path).then_some((ContentClass::MutableMetadata, None))
 }
 
 /// The files in an installation tree's `images` directory. Only these names are treated as installer files, because

@@ -89,7 +89,8 @@ pub(super) fn read_packages(
                     ("metadata", None) => is_primary = true,
                     ("package", None) if is_primary && !is_empty => package = Some(PartialPackage::default()),
                     (name, Some(package)) => {
-                        text_element = package.start_element(name, &element)?.filter(|_| !is_empty);
+                        let started = package.start_element(name, &element)?;
+                        text_element = if is_empty { None } else { started };
                         value.clear();
                     }
                     _ => {}
@@ -250,7 +251,10 @@ impl PartialPackage {
     /// Returns the finished package, or `None` if it is outside the repository or lacks a supported digest, a size or a
     /// valid path.
     fn finish(self) -> io::Result<Option<Package>> {
-        let (Some(path), Some(digest), false) = (self.path, self.digest, self.is_external) else { return Ok(None) };
+        if self.is_external {
+            return Ok(None);
+        }
+        let (Some(path), Some(digest)) = (self.path, self.digest) else { return Ok(None) };
         // Old repositories omit the package size. Such packages are skipped.
         let Some(size) = self.size else { return Ok(None) };
         // Skip a package with an invalid path instead of rejecting the whole package index.

@@ -42,7 +42,8 @@ pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<MetadataListing> {
                     }
                     ("location", Some(data)) => {
                         let is_external = attribute_value(&element, "xml:base")?.is_some_and(|base| !base.is_empty());
-                        data.path = attribute_value(&element, "href")?.filter(|_| !is_external);
+                        let href = attribute_value(&element, "href")?;
+                        data.path = if is_external { None } else { href };
                     }
                     ("checksum", Some(_)) => {
                         digest_algorithm = attribute_value(&element, "type")?.and_then(|t| parse_digest_algorithm(&t))
