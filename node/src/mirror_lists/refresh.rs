@@ -106,7 +106,7 @@ impl MirrorListRefresher {
             };
             let now = self.clock.now();
             self.refresh_mirror_lists_where(|repo, attempts| {
-                is_forced || repo.name().is_some() && is_refresh_due(attempts, now)
+                is_forced || (repo.name().is_some() && is_refresh_due(attempts, now))
             });
         }
     }
