@@ -80,7 +80,7 @@ impl Proxy {
     /// request instead.
     async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
         let classification = self.components().options.repos.classify(&request.key);
-        let mut response = self.serve_repository_content(request, &classification).await?;
+        let mut response = self.serve_with_mismatch_retry(request, &classification).await?;
         let is_refused = matches!(response.status.as_u16(), 302 | 303 | 307 | 400..=404);
         let is_login_page = response.outcome == Outcome::Pass && has_html_content_type(&response.headers);
         let may_need_login = (is_refused || is_login_page) && has_custom_header(&request.headers);

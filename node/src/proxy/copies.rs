@@ -31,7 +31,7 @@ const PACKAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 impl Proxy {
     /// Serves the content that the request needs. If upstream fails or lacks the file, falls back to a substitute
     /// signature, or to a copy of the package's most likely build.
-    pub(super) async fn respond_from_copy_or_upstream(
+    pub(super) async fn serve_with_fallbacks(
         &self,
         request: &ClientRequest,
         needed: &Requirement,
@@ -45,7 +45,7 @@ impl Proxy {
         let result = if is_package_signature && !needed.directives.only_if_cached {
             Box::pin(self.fetch_signature_or_substitute(request, needed)).await
         } else {
-            self.find_copy_or_fetch(request, needed).await
+            self.look_up_and_serve(request, needed).await
         };
         let status = status_of(&result);
         if status == StatusCode::NOT_MODIFIED {
@@ -99,7 +99,7 @@ impl Proxy {
             self.serve_substitute_signature(request).await
         };
         let result = tokio::select! {
-            result = self.find_copy_or_fetch(request, needed) => result,
+            result = self.look_up_and_serve(request, needed) => result,
             Some(response) = if_mirror_is_silent => return Ok(response),
         };
         match status_of(&result).as_u16() {
@@ -131,7 +131,7 @@ impl Proxy {
         let directives = RequestDirectives { only_if_cached: true, ..RequestDirectives::default() };
         let needed = self.components().requirement_for(&key, classify_url(&key).expected_content(), directives);
         let request = ClientRequest { sources: vec![key.clone()], key, line: None, ..request.clone() };
-        self.find_copy_or_fetch(&request, &needed).await.ok().filter(|response| response.status.is_success())
+        self.look_up_and_serve(&request, &needed).await.ok().filter(|response| response.status.is_success())
     }
 
     /// Returns `request` without its range if the client's part may be damaged. Only a client that sends `If-Range` accepts
@@ -157,12 +157,12 @@ impl Proxy {
     }
 
     async fn serve_most_likely_build(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
-        let response = Box::pin(self.find_copy_or_fetch(request, &needed.fallback()?)).await.ok()?;
+        let response = Box::pin(self.look_up_and_serve(request, &needed.fallback()?)).await.ok()?;
         (response.status != StatusCode::GATEWAY_TIMEOUT).then_some(response)
     }
 
     /// Serves a stored copy or a running download that satisfies the request. Otherwise continues with a fetch.
-    async fn find_copy_or_fetch(&self, request: &ClientRequest, needed: &Requirement) -> Result<ProxyResponse, Fault> {
+    async fn look_up_and_serve(&self, request: &ClientRequest, needed: &Requirement) -> Result<ProxyResponse, Fault> {
         if needed.directives.only_if_cached
             && let Some(stored) = self.open_fallback_metadata(request).await
             && let Some(permit) = judge(needed, facts_of_entry(&stored.entry)).permit()
@@ -199,11 +199,11 @@ impl Proxy {
         if cached.is_none() && request.method == Method::HEAD {
             return self.respond_to_head(request, needed).await;
         }
-        self.fetch_and_respond(request, needed, cached, checked_at).await
+        self.fetch_and_serve(request, needed, cached, checked_at).await
     }
 
     /// Revalidates `cached`, or else fetches the file. The cache had `checked_at` insertions before the lookup.
-    async fn fetch_and_respond(
+    async fn fetch_and_serve(
         &self,
         request: &ClientRequest,
         needed: &Requirement,

@@ -205,7 +205,7 @@ impl Proxy {
         }
         if classification.class.is_repository_content() {
             if is_cacheable_request {
-                return self.serve_repository_content(&request, &classification).await?.verify_if_empty().await;
+                return self.serve_with_mismatch_retry(&request, &classification).await?.verify_if_empty().await;
             }
         } else if options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 {
             return self.serve_non_repository_content(request, body).await;
@@ -215,7 +215,7 @@ impl Proxy {
 
     /// Serves a GET or HEAD for repository content. If upstream's file does not match the checksum in the client's
     /// metadata, retries with the checksum in the newest metadata.
-    async fn serve_repository_content(
+    async fn serve_with_mismatch_retry(
         &self,
         request: &ClientRequest,
         classification: &UrlClassification,
@@ -227,7 +227,7 @@ impl Proxy {
         // The first attempt is skipped if a mismatch is already known.
         let mut failed_attempt = None;
         if !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {
-            let response = self.serve_from_cache_or_fetch(request, &needed).await;
+            let response = self.serve_and_count(request, &needed).await;
             if response.is_ok() || !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {
                 return response;
             }
@@ -242,7 +242,7 @@ impl Proxy {
                 {
                     return response;
                 }
-                self.serve_from_cache_or_fetch(request, &current).await
+                self.serve_and_count(request, &current).await
             }
             ChecksumMismatchDecision::Disputed(current) => self.serve_despite_checksum_mismatch(request, current).await,
         }
@@ -255,7 +255,7 @@ impl Proxy {
         request: &ClientRequest,
         mut needed: Requirement,
     ) -> Result<ProxyResponse, Fault> {
-        let mut response = match self.serve_from_cache_or_fetch(request, &needed).await {
+        let mut response = match self.serve_and_count(request, &needed).await {
             // A response whose length differs from the expected length is rejected before it is downloaded, so request
             // the file again and pass it through.
             Err(fault) if matches!(fault.cause, Cause::Malformed { .. }) => {
@@ -271,16 +271,12 @@ impl Proxy {
     }
 
     /// Serves the content from a copy within the site, or else fetches it, and counts the request.
-    async fn serve_from_cache_or_fetch(
-        &self,
-        request: &ClientRequest,
-        needed: &Requirement,
-    ) -> Result<ProxyResponse, Fault> {
+    async fn serve_and_count(&self, request: &ClientRequest, needed: &Requirement) -> Result<ProxyResponse, Fault> {
         let site = &self.components().site;
         let key = needed.expected.cache_lookup_key(&request.key);
         // The object is counted first, because its count decides whether a peer's copy is cached here too.
         site.count_client_request(&ObjectRequestCounter::new(&key, None));
-        let response = self.respond_from_copy_or_upstream(request, needed).await?;
+        let response = self.serve_with_fallbacks(request, needed).await?;
         // Only a package that exists is counted, so that invented names cannot displace real ones in the prefetch plan.
         let exists = response.status.is_success() || response.status == StatusCode::NOT_MODIFIED;
         if needed.expected.class == ContentClass::Package

@@ -188,14 +188,14 @@ impl World {
     fn request(&mut self, request: Request, server: &Server) -> Response {
         let needed = self.requirement(request);
         let mut response = Response { needs_digest: needed.expected.digest().is_some(), ..Response::default() };
-        self.find_copy_or_fetch(request, &needed, server, &mut response);
+        self.look_up_and_serve(request, &needed, server, &mut response);
         if let Some(fallback) = needed.fallback().filter(|_| response.served.is_none()) {
-            self.find_copy_or_fetch(request, &fallback, server, &mut response);
+            self.look_up_and_serve(request, &fallback, server, &mut response);
         }
         response
     }
 
-    fn find_copy_or_fetch(&mut self, request: Request, needed: &Requirement, server: &Server, response: &mut Response) {
+    fn look_up_and_serve(&mut self, request: Request, needed: &Requirement, server: &Server, response: &mut Response) {
         let may_ask = !needed.directives.only_if_cached;
         for holder in [request.node, 1 - request.node] {
             let Some(mut copy) = self.copies[holder] else { continue };
