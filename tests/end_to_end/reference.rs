@@ -27,7 +27,7 @@ const DOCUMENTED_LIMITS: [(&str, &str, &str); 11] = [
     ),
     ("length of a URL | 16 KiB", "protocol/common/src/url.rs", "LEN_MAX: usize = 16 * 1024;"),
     ("response | 600 seconds", "node/src/server/client.rs", "WRITE_TIMEOUT: Duration = Duration::from_secs(600)"),
-    ("upstream connection | 32", "node/src/upstream/limiter/lane.rs", "LANE_REQUESTS_MAX: usize = 32;"),
+    ("upstream connection | 32", "node/src/upstream/limits/limiter/lane.rs", "LANE_REQUESTS_MAX: usize = 32;"),
     ("is tracked | 4,096", "node/src/repository/generations/state.rs", "TRACKED_REPOSITORIES_MAX: usize = 4096;"),
     ("`access.log` | 256 MiB", "node/src/telemetry/access_log.rs", "LOG_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;"),
 ];

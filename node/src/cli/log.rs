@@ -104,6 +104,31 @@ const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("server::page", &["web::web_ui"]),
     ("store::place", &["store::location"]),
     ("store::room", &["store::capacity"]),
+    ("upstream::connect", &["upstream::connections::connect"]),
+    ("upstream::destination", &["upstream::connections::destination"]),
+    ("upstream::detour", &["upstream::connections::detour"]),
+    ("upstream::dial", &["upstream::connections::dial"]),
+    ("upstream::dispatch", &["upstream::limits::dispatch"]),
+    ("upstream::exchange", &["upstream::http_versions::exchange"]),
+    ("upstream::file_refusal", &["upstream::limits::file_refusal"]),
+    ("upstream::health", &["upstream::host_health::outages"]),
+    ("upstream::http2", &["upstream::http_versions::http2"]),
+    ("upstream::limiter", &["upstream::limits::limiter"]),
+    ("upstream::order", &["upstream::limits::order"]),
+    ("upstream::parent", &["upstream::connections::parent"]),
+    ("upstream::parent_limit", &["upstream::connections::parent_limit"]),
+    ("upstream::pipelining", &["upstream::http_versions::pipelining"]),
+    ("upstream::pool", &["upstream::connections::pool"]),
+    ("upstream::probes", &["upstream::host_health::probes"]),
+    ("upstream::queue", &["upstream::limits::queue"]),
+    ("upstream::records", &["upstream::host_health::records"]),
+    ("upstream::repository_pauses", &["upstream::limits::repository_pauses"]),
+    ("upstream::requester", &["upstream::limits::requester"]),
+    ("upstream::resolve", &["upstream::connections::resolve"]),
+    ("upstream::stream", &["upstream::connections::stream"]),
+    ("upstream::tls", &["upstream::connections::tls"]),
+    ("upstream::uplink_check", &["upstream::host_health::uplink_check"]),
+    ("upstream::weaknesses", &["upstream::host_health::weaknesses"]),
 ];
 
 fn translate_former_module_names(filter: &str) -> String {
@@ -258,6 +283,26 @@ mod tests {
             ("info,imirror::store[{url,key}]=debug,hyper[send{n=1}]=trace", "info,imirror::store=debug,hyper=trace"),
         ] {
             assert_eq!(parse_log_filter(filter), expected.parse().ok(), "{filter}");
+        }
+    }
+
+    #[test]
+    fn former_upstream_filters_select_the_same_messages() {
+        for (name, module, is_selected) in [
+            ("connect", "connections::connect", true),
+            ("connect", "connections::pool", false),
+            ("connections", "connections::pool", true),
+            ("detour::race", "connections::detour::race", true),
+            ("health", "host_health::outages", true),
+            ("health", "host_health::records", false),
+            ("http2", "http_versions::http2", true),
+            ("limiter", "limits::limiter::refusals", true),
+            // A filter selects every module whose path starts with its text.
+            ("parent", "connections::parent_limit", true),
+        ] {
+            let filter = parse_log_filter(&format!("info,imirror::upstream::{name}=debug")).unwrap();
+            let target = format!("imirror::upstream::{module}");
+            assert_eq!(filter.would_enable(&target, &Level::DEBUG), is_selected, "{name}: {module}");
         }
     }
 

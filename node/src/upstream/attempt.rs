@@ -10,16 +10,17 @@ use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_
 use http::{HeaderMap, Method, StatusCode, Uri};
 use parking_lot::Mutex;
 
-use super::connect::{ConnectDeadline, NextHop, address_health_key};
-use super::detour::{Detour, DetourFailure, DialProgress, ERROR_FROM_HOST, Usability};
-use super::exchange::{self, Exchange};
+use super::connections::connect::{ConnectDeadline, NextHop, address_health_key};
+use super::connections::detour::{Detour, DetourFailure, DialProgress, ERROR_FROM_HOST, Usability};
+use super::connections::parent;
+use super::connections::pool::{Connection, PoolRoute};
 use super::expectation::ResponseValidator;
-use super::pool::{Connection, PoolRoute};
-use super::queue::Ticket;
-use super::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
+use super::host_health::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
+use super::http_versions::exchange::{self, Exchange};
+use super::limits::queue::Ticket;
 use super::{
     Request, Requester, SLOW_HOST_RESPONSE_TIME, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse, blocked,
-    headers, host_and_port, origin_of, parent, strip_hop_by_hop,
+    headers, host_and_port, origin_of, strip_hop_by_hop,
 };
 use crate::cluster::site::{DeclinedDetour, DetourPurpose};
 use crate::config::ParentProxy;

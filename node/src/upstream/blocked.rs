@@ -3,10 +3,10 @@
 
 use http::{HeaderMap, StatusCode};
 
-use super::health::host_and_port;
-use super::parent::EXCEPTION_ADVICE;
-use super::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
-use super::{UpstreamClient, UpstreamResponse, parent};
+use super::connections::parent::{self, EXCEPTION_ADVICE};
+use super::host_health::outages::host_and_port;
+use super::host_health::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
+use super::{UpstreamClient, UpstreamResponse};
 use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};

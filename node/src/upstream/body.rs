@@ -14,10 +14,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
 use super::Timeouts;
-use super::exchange::{Http1Body, fault_from_hyper_error};
-use super::http2::Http2Body;
-use super::pipelining::PipelinedBody;
-use super::queue::Ticket;
+use super::http_versions::exchange::{Http1Body, fault_from_hyper_error};
+use super::http_versions::http2::Http2Body;
+use super::http_versions::pipelining::PipelinedBody;
+use super::limits::queue::Ticket;
 use crate::fault::{Cause, Fault};
 use crate::os::rate::RateLimiter;
 

@@ -1,49 +1,24 @@
 //! The HTTP client for all requests to upstream servers and the parent proxy. Callers decide what to request.
 //!
-//! [`UpstreamClient::send`] performs one exchange: `connect` opens a stream to a permitted address, `exchange` sends
-//! the request and waits for the response headers, `expectation` validates them, and `body` streams the content.
-//! `records` stores why a server is avoided, and `health` contains the rules for avoiding it. `weaknesses` remembers
-//! why a mirror is tried later. `detour` connects through another server of the site, as far as `access` permits.
+//! [`UpstreamClient::send`] performs one exchange, as far as `access` permits: `connections` opens a stream,
+//! `http_versions` sends the request and waits for the response headers, `expectation` validates them, and `body`
+//! streams the content. `host_health` tracks which servers to avoid.
 //!
-//! [`UpstreamClient::fetch`] also follows redirects, and keeps within the limits of each host. `limiter` decides when
-//! and how a request is sent, `queue` makes the request wait for that decision, and `dispatch` carries it out: with
-//! `exchange`, `http2` or `pipelining`. `file_refusal` keeps the refusal of a single file from counting as a limit.
-//! `requester` tells the limiter which clients wait for a request, and `order` keeps the requests of each client connection in order.
+//! [`UpstreamClient::fetch`] also follows redirects, and uses `limits` to keep within the limits of each host.
 
 mod access;
 mod attempt;
 mod blocked;
 mod body;
 mod byteranges;
-mod connect;
-pub mod destination;
-mod detour;
-mod dial;
-mod dispatch;
-mod exchange;
+mod connections;
 mod expectation;
-mod file_refusal;
 mod headers;
-mod health;
-mod http2;
-mod limiter;
-mod order;
-mod parent;
-mod parent_limit;
-mod pipelining;
-mod pool;
-mod probes;
-mod queue;
-mod records;
+mod host_health;
+mod http_versions;
+mod limits;
 mod redirect;
 mod registries;
-mod repository_pauses;
-mod requester;
-mod resolve;
-mod stream;
-mod tls;
-mod uplink_check;
-mod weaknesses;
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicUsize;
@@ -57,18 +32,18 @@ use http::{HeaderMap, Method, StatusCode};
 
 pub use body::UpstreamBody;
 pub use byteranges::RangesReader;
-pub use connect::NextHop;
-pub use destination::ListenAddress;
-pub use exchange::RequestBody;
+pub use connections::connect::NextHop;
+pub use connections::destination::ListenAddress;
+pub use connections::stream::UpstreamStream;
 pub use headers::{identify_client, original_parallelism, package_manager_user_agent, run_of_user_agent};
-pub use health::host_and_port;
+pub use host_health::outages::host_and_port;
+pub use http_versions::exchange::RequestBody;
 pub use imirror_common::headers::strip_hop_by_hop;
-pub use limiter::{ClientId, Parallelism, SMALL_FILE_BYTES_MAX};
-pub use order::RequestOrder;
+pub use limits::limiter::{ClientId, Parallelism, SMALL_FILE_BYTES_MAX};
+pub use limits::order::RequestOrder;
+pub use limits::requester::{ClientPresence, Requester, UnadmittedRequester};
 pub use redirect::resolve_reference;
 pub use registries::registry_key;
-pub use requester::{ClientPresence, Requester, UnadmittedRequester};
-pub use stream::UpstreamStream;
 
 use crate::cluster::site::DetourPurpose;
 use crate::config;
@@ -80,17 +55,17 @@ use crate::os::rate::RateLimiter;
 use crate::rules::access::{AccessRules, Admitted};
 use crate::telemetry::status::UpstreamLimit;
 use attempt::Sender;
-use connect::{ConnectDeadline, Connector};
-use detour::{Detour, DialProgress, Usability};
-use health::{PublicServers, ReachabilityProbes, is_overload_status};
-use pool::{Connection, ConnectionPool, IDLE_CONNECTION_TIMEOUT};
-use queue::{HostQueue, HostQueues};
-use records::{HealthRecordScope, HealthRecords};
+use connections::connect::{ConnectDeadline, Connector};
+use connections::detour::{Detour, DialProgress, Usability};
+use connections::pool::{Connection, ConnectionPool, IDLE_CONNECTION_TIMEOUT};
+use connections::resolve::HostResolver;
+use connections::tls::TlsClient;
+use host_health::outages::{PublicServers, ReachabilityProbes, is_overload_status};
+use host_health::records::{HealthRecordScope, HealthRecords};
+use host_health::weaknesses::MirrorRecords;
+use limits::queue::{HostQueue, HostQueues};
+use limits::repository_pauses::RepositoryPauses;
 use registries::RegistryTokensAndBackoffs;
-use repository_pauses::RepositoryPauses;
-use resolve::HostResolver;
-use tls::TlsClient;
-use weaknesses::MirrorRecords;
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;
@@ -208,7 +183,7 @@ impl UpstreamClient {
         rules: AccessRules,
     ) -> Self {
         let records = Arc::new(HealthRecords::new(clock.clone()));
-        let parent_name = config.proxy.as_ref().map(parent::describe_parent_proxy).unwrap_or_default();
+        let parent_name = config.proxy.as_ref().map(connections::parent::describe_parent_proxy).unwrap_or_default();
         Self(Arc::new(UpstreamClientInner {
             connector: Arc::new(Connector::new(config.clone(), listen_address, resolver, tls, records.clone(), rules)),
             pool: Arc::new(ConnectionPool::new(clock.clone())),

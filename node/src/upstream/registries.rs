@@ -19,8 +19,8 @@ use imirror_common::registry::{
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::health::{host_and_port, parse_retry_after};
-use super::records::{HealthRecordKey, HealthRecordScope, ServerHealth};
+use super::host_health::outages::{host_and_port, parse_retry_after};
+use super::host_health::records::{HealthRecordKey, HealthRecordScope, ServerHealth};
 use super::{Request, Requester, Timeouts, UpstreamClient, UpstreamResponse, redirect};
 use crate::content::{KeyHash, Url};
 use crate::family::{RegistryPath, ResourceKind};

@@ -179,7 +179,7 @@ fn proxy_addresses_in_same_ip_family_as_node_are_tried_first() {
     let addresses = ["[2001:db8::4]:3129", "192.0.2.4:3129", "[2001:db8::5]:3129"].map(|it| it.parse().unwrap());
     for (own, first) in [(Some("192.0.2.1"), 1), (Some("2001:db8::1"), 0), (None, 0)] {
         let mut sorted = addresses;
-        connect::prefer_own_ip_family(own.map(|own| own.parse().unwrap()), &mut sorted);
+        connections::connect::prefer_own_ip_family(own.map(|own| own.parse().unwrap()), &mut sorted);
         assert_eq!(sorted[0], addresses[first], "{own:?}");
     }
 }

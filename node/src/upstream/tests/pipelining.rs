@@ -44,11 +44,11 @@ async fn fetch_files(client: &UpstreamClient, base: &Url) -> Vec<String> {
 
 /// Returns whether the client would put a request in a pipeline.
 async fn is_pipelining(client: &UpstreamClient, url: &Url) -> bool {
-    let profile = limiter::RequestProfile { can_pipeline: true, ..Default::default() };
+    let profile = limits::limiter::RequestProfile { can_pipeline: true, ..Default::default() };
     let ticket = client.0.queues.enqueue(&origin_of(url), profile, &Requester::for_tests());
     matches!(
         ticket.wait_for_turn(&Requester::for_tests(), TEST_TIMEOUTS.connect).await,
-        Ok(crate::upstream::queue::Turn::Pipeline(_))
+        Ok(crate::upstream::limits::queue::Turn::Pipeline(_))
     )
 }
 
@@ -204,7 +204,10 @@ async fn response_that_is_being_buffered_is_held_back_but_not_queued() {
     let requester = request.requester.clone();
     let mut response = std::pin::pin!(client.fetch(request));
     while requester.is_queued() || !requester.is_held_back() {
-        assert!(tokio::time::timeout(limiter::TICK, &mut response).await.is_err(), "the request was never held back");
+        assert!(
+            tokio::time::timeout(limits::limiter::TICK, &mut response).await.is_err(),
+            "the request was never held back"
+        );
     }
 }
 

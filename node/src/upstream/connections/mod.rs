@@ -1,0 +1,16 @@
+//! Opens connections to upstream servers, and keeps idle ones for reuse.
+//!
+//! `connect` opens a `stream`: `resolve` finds the addresses, `destination` checks them, `dial` tries them, and `tls`
+//! encrypts the connection. `parent` and `parent_limit` handle the parent proxy, and `detour` connects through another
+//! server of the site. `pool` holds the idle connections.
+
+pub(super) mod connect;
+pub(super) mod destination;
+pub(super) mod detour;
+mod dial;
+pub(super) mod parent;
+mod parent_limit;
+pub(super) mod pool;
+pub(super) mod resolve;
+pub(super) mod stream;
+pub(super) mod tls;

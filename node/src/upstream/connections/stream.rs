@@ -1,0 +1,151 @@
+//! A TCP or TLS stream to a server or the parent proxy. It counts received bytes, so that a dead pooled connection can
+//! be distinguished from an interrupted response.
+
+use std::fmt;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+
+use super::detour::DetourSlot;
+use super::tls::ALPN_HTTP2;
+use crate::cluster::links::PeerStream;
+use crate::os::net;
+use crate::upstream::limits::queue::Ticket;
+
+/// A shared counter of the bytes received on a stream. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(in crate::upstream) struct ReceivedBytesCounter(Arc<AtomicU64>);
+
+impl ReceivedBytesCounter {
+    pub(in crate::upstream) fn total(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// A TCP or TLS stream that counts the bytes it receives.
+#[derive(Debug)]
+pub struct UpstreamStream {
+    transport: Box<dyn Transport>,
+    received: ReceivedBytesCounter,
+    is_http2: bool,
+    /// The lane that a tunnel occupies at the parent proxy for as long as the tunnel is open.
+    parent_ticket: Option<Ticket>,
+    _detour_slot: Option<DetourSlot>,
+}
+
+trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {
+    fn socket(&self) -> Option<&TcpStream>;
+}
+
+impl Transport for TcpStream {
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self)
+    }
+}
+
+impl Transport for TlsStream<UpstreamStream> {
+    fn socket(&self) -> Option<&TcpStream> {
+        self.get_ref().0.transport.socket()
+    }
+}
+
+impl Transport for PeerStream {
+    fn socket(&self) -> Option<&TcpStream> {
+        None
+    }
+}
+
+impl UpstreamStream {
+    pub(in crate::upstream) fn plain(stream: TcpStream) -> Self {
+        let received = ReceivedBytesCounter::default();
+        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: None }
+    }
+
+    pub(in crate::upstream) fn detour(stream: PeerStream, slot: DetourSlot) -> Self {
+        let received = ReceivedBytesCounter::default();
+        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: Some(slot) }
+    }
+
+    pub(in crate::upstream) fn tls(mut stream: TlsStream<Self>) -> Self {
+        let (inner, session) = stream.get_mut();
+        let is_http2 = session.alpn_protocol() == Some(ALPN_HTTP2);
+        let parent_ticket = inner.parent_ticket.take();
+        Self {
+            transport: Box::new(stream),
+            received: ReceivedBytesCounter::default(),
+            is_http2,
+            parent_ticket,
+            _detour_slot: None,
+        }
+    }
+
+    pub(in crate::upstream) fn with_parent_ticket(self, ticket: Ticket) -> Self {
+        Self { parent_ticket: Some(ticket), ..self }
+    }
+
+    /// Returns whether the server selected HTTP/2 in the TLS handshake.
+    pub(in crate::upstream) fn is_http2(&self) -> bool {
+        self.is_http2
+    }
+
+    /// Returns whether this stream is a tunnel, and other requests are waiting for a connection to the parent proxy.
+    pub(in crate::upstream) fn blocks_requests_to_parent(&self) -> bool {
+        self.parent_ticket.as_ref().is_some_and(|ticket| ticket.queue().has_waiting_requests())
+    }
+
+    /// Returns whether the server has neither closed an idle stream nor sent anything on it.
+    pub(in crate::upstream) fn is_open_and_silent(&mut self) -> bool {
+        let mut cx = Context::from_waker(Waker::noop());
+        Pin::new(self).poll_read(&mut cx, &mut ReadBuf::new(&mut [0])).is_pending()
+    }
+
+    pub(in crate::upstream) fn has_lost_packets(&self) -> bool {
+        self.transport.socket().is_some_and(net::has_lost_packets)
+    }
+
+    pub(in crate::upstream) fn received_bytes_counter(&self) -> ReceivedBytesCounter {
+        self.received.clone()
+    }
+}
+
+impl AsyncRead for UpstreamStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.transport).poll_read(cx, buf))?;
+        let read = buf.filled().len() - before;
+        self.received.0.fetch_add(read as u64, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for UpstreamStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.transport).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.transport).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.transport.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_shutdown(cx)
+    }
+}
