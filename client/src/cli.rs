@@ -12,8 +12,9 @@ use imirror_common::privacy::redact_login;
 
 /// Connect this machine to an imirror site.
 ///
-/// The setup script, the package manager hooks and the systemd units run these subcommands, except `exec`. To set up a
-/// client, check it or undo its setup, use the setup script, which is installed as /usr/local/sbin/imirror-setup.
+/// To set up a client, check it or undo its setup, use the setup script, which is installed as
+/// /usr/local/sbin/imirror-setup. That script, the package manager hooks and the systemd units run further subcommands,
+/// which are not listed here.
 #[derive(Debug, Parser)]
 #[command(name = "client", bin_name = "imirror client", no_binary_name = true, arg_required_else_help = true)]
 struct ClientArguments {
@@ -25,7 +26,7 @@ struct ClientArguments {
 enum ClientCommand {
     /// Run one command with the cache for pip, uv, conda, pixi, Go and Hugging Face.
     ///
-    /// Runs a local proxy beside the command, and configures only the tools that use their public default servers.
+    /// Runs a local proxy beside the command, and configures only the tools that use their public default hosts.
     /// Changes none of your settings, and needs neither root nor systemd. If no node responds, the command runs
     /// unchanged. On a client that is set up, `imirror-exec` is a short name for this subcommand.
     Exec(crate::tools::exec::ExecArguments),
@@ -43,6 +44,7 @@ enum ClientCommand {
     ///
     /// The local proxy gets content from a node, verifies its digest, and falls back to the origin. systemd starts it
     /// when a tool connects. It logs every failure to stderr.
+    #[command(hide = true)]
     Proxy(crate::proxy::Args),
 }
 

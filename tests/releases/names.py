@@ -4,6 +4,9 @@ import re
 import subprocess
 from collections.abc import Iterator
 
+# The help does not list these subcommands of `imirror client`, but installed scripts and systemd units run them.
+HIDDEN_CLIENT_COMMANDS = ["setup", "undo", "status", "restore", "refresh", "choose", "probe", "relay", "pin", "proxy"]
+
 
 def commands(binary: str, path: tuple[str, ...] = (), inherited: frozenset[str] = frozenset()) -> dict[str, list[str]]:
     """Maps each subcommand to the flags, flag values and environment variables that it adds to those of its parent."""
@@ -13,7 +16,10 @@ def commands(binary: str, path: tuple[str, ...] = (), inherited: frozenset[str] 
     lists += re.findall(r"^ {10}- ([\w-]+)", text, re.MULTILINE)
     words = frozenset(re.findall(r"[\w-]+", " ".join(lists)))
     found = {" ".join(path): sorted(words - inherited)}
-    for name in re.findall(r"^  (?!help )([a-z][a-z-]*)  ", text, re.MULTILINE):
+    names = re.findall(r"^  (?!help )([a-z][a-z-]*)  ", text, re.MULTILINE)
+    if path == ("client",) and "setup" not in names:
+        names += HIDDEN_CLIENT_COMMANDS
+    for name in names:
         found |= commands(binary, (*path, name), inherited | words)
     return found
 

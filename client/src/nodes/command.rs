@@ -25,9 +25,10 @@ pub enum NodeCommand {
     /// Print the node that this machine should use now
     ///
     /// Prints HOST:PORT and exits with status 0. If downloads should bypass the cache, prints nothing and exits with
-    /// status 3 (no node responds) or 4 (the server given with --server is much nearer than any node).
+    /// status 3 (no node responds) or 4 (the host given with --server is much nearer than any node).
+    #[command(hide = true)]
     Choose {
-        /// Bypass the cache if the server of this URL is much nearer than any node
+        /// Bypass the cache if the host of this URL is much nearer than any node
         #[arg(long, value_name = "URL")]
         server: Option<String>,
         /// Do not choose this node
@@ -44,8 +45,9 @@ pub enum NodeCommand {
     ///
     /// Exits with status 0 if the node responds with 200, with status 3 if it does not respond within two seconds, and
     /// with status 5 if it sends any other response.
+    #[command(hide = true)]
     Probe {
-        /// Send this User-Agent header, because some upstream servers accept only known package managers
+        /// Send this User-Agent header, because some upstream hosts accept only known package managers
         #[arg(long, value_name = "TEXT", value_parser = parse_header_value)]
         user_agent: Option<String>,
         /// The node to send the request to
@@ -62,6 +64,7 @@ pub enum NodeCommand {
     ///
     /// Prints the loopback address to connect to, and runs until its parent process exits. Downloads fail when the node
     /// has sent nothing on any connection for ten seconds.
+    #[command(hide = true)]
     Relay {
         /// The node to relay connections to
         #[arg(value_name = "HOST:PORT")]
@@ -70,6 +73,7 @@ pub enum NodeCommand {
     /// Print the settings file that pins a site's key and lists its nodes
     ///
     /// The setup script installs the output as /usr/local/lib/imirror/site.
+    #[command(hide = true)]
     Pin {
         /// Accept only the site with this public key, instead of the site of the first node that responds
         #[arg(long)]

@@ -27,13 +27,17 @@ pub(crate) enum ToolCommand {
     /// Point container tools, pip, Flatpak and others at the local proxy.
     ///
     /// This is a step of the setup script. Run imirror-setup instead.
+    #[command(hide = true)]
     Setup(ToolSetupArguments),
     /// Stop container tools, pip, Flatpak and others from using the local proxy. This is a step of `imirror-setup
     /// --undo`.
+    #[command(hide = true)]
     Undo(ToolSetupArguments),
     /// Test whether container tools, pip, Flatpak and others use the cache. This is a step of `imirror-setup --status`.
+    #[command(hide = true)]
     Status(ToolSetupArguments),
     /// Restore the files that an unfinished `setup` or `undo` has changed.
+    #[command(hide = true)]
     Restore {
         /// Work on the system under this directory.
         #[arg(long, value_name = "DIR")]
@@ -43,6 +47,7 @@ pub(crate) enum ToolCommand {
     ///
     /// For example, the mirror list of a Flatpak remote follows the remote's URL. systemd runs this command when the
     /// settings change, at boot, and once a day.
+    #[command(hide = true)]
     Refresh,
 }
 

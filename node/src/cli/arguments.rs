@@ -280,8 +280,8 @@ pub(super) enum Command {
     },
     /// Run the local proxy and the client's helper commands.
     ///
-    /// The setup script, the package manager hooks and the systemd units on a client run these subcommands.
-    /// `imirror client --help` lists them.
+    /// The setup script, the package manager hooks and the systemd units on a client run most of these subcommands.
+    /// `imirror client --help` lists only those that you run yourself.
     #[command(after_help = "Example:\n  imirror client help", disable_help_flag = true)]
     Client {
         /// The client subcommand and its arguments.
