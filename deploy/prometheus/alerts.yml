@@ -25,7 +25,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} upstreams of {{ $labels.instance }} are unreachable"
-          description: "Cached files are served without revalidation, and other requests fail. Run `imirror status` on the node to list the servers."
+          description: "Cached files are served without revalidation, and other requests fail. Run `imirror status` on the node to list the hosts."
       - alert: ImirrorSiteSplit
         expr: imirror_site_nodes < scalar(max(imirror_site_nodes))
         for: 10m

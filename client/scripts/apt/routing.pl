@@ -1,7 +1,7 @@
 
 # --- Deciding which requests go to the node
 
-my $UNSIGNED = 'only HTTPS protects this source, so its metadata comes from the server';
+my $UNSIGNED = 'only HTTPS protects this source, so its metadata comes from upstream';
 my $STALE = 'the node has only an old copy of its metadata';
 
 # Maps the URL prefixes of servers that require authentication to the reason for bypassing the cache.
@@ -34,10 +34,10 @@ sub route_request {
   my $settings = settings_for_server($uri);
   return (undef, 'a node follows redirects, which AllowRedirect forbids')
     if $settings =~ /::allowredirect=(?:0|no|false|without|off|disable)$/im;
-  return (undef, 'its server has other settings than the previous one') if $settings ne ($node_settings // $settings);
+  return (undef, 'its host has other settings than the previous one') if $settings ne ($node_settings // $settings);
   return (undef, 'a .onion name must not be looked up in DNS') if $server =~ /[.]onion(?::\d+)?\z/i;
   return (undef, $STALE) if matching_prefixes($uri, @stale_directories);
-  return (undef, 'its server does not respond to the node') if $has_timed_out{$uri};
+  return (undef, 'its host does not respond to the node') if $has_timed_out{$uri};
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
   return (undef, $authenticated_prefixes{$prefix}) if $prefix;
   my $host = lc $server =~ s/:\d*\z//r;
@@ -133,7 +133,7 @@ sub is_enabled {
 }
 
 sub find_passwords {
-  my $why = 'its server requires a user name and a password, which are never sent to a node';
+  my $why = 'its host requires a user name and a password, which are never sent to a node';
   for my $text (map { read_file($_) } configured_files('netrc'), configured_files('netrcparts')) {
     while ($text =~ m{\bmachine\s+(?:(https?)://)?(\S+)}g) {
       $authenticated_prefixes{lc "$_://$2"} = $why for $1 || qw(http https);
@@ -143,7 +143,7 @@ sub find_passwords {
 }
 
 sub find_client_certificates {
-  my $why = 'its server requires a client certificate, which is never sent to a node';
+  my $why = 'its host requires a client certificate, which is never sent to a node';
   for my $name (grep { /\Aacquire::https::(?:.*::)?sslcert\z/ && $setting{$_} } keys %setting) {
     my ($host) = $name =~ /\Aacquire::https::(.*)::sslcert\z/;
     $authenticated_prefixes{'https://' . ($host // q{})} = $why;

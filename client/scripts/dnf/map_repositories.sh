@@ -255,7 +255,7 @@ may_use_node() {
     upstream_urls="$upstream_urls${upstream_urls:+ }$url"
   done
   original=${list:-${upstream_urls%% *}}
-  why='its server requires a password or a client certificate, which is never sent to a node'
+  why='its host requires a password or a client certificate, which is never sent to a node'
   [ -z "$has_credentials" ] || return
   case $gpgcheck$repo_gpgcheck in *1*) is_signed=yes ;; *) is_signed='' ;; esac
   # A repository bypasses the cache if any of its URLs is excluded, or if it is unsigned and has any HTTPS URL.

@@ -41,7 +41,8 @@ print_bypass_reason() { # EXPLANATION
     '/etc/hosts has'*) say hosts ;;
     'the proxy '* | *'from a proxy or firewall'*) say proxy ;;
     *': not permitted: '*) say refused ;;
-    *Dir::Bin::Methods* | *AllowRedirect* | 'its server has other settings'*) say settings ;;
+    *Dir::Bin::Methods* | *AllowRedirect*) say settings ;;
+    'its host has other settings'* | 'its server has other settings'*) say settings ;;
     'a copy of its mirror list'* | 'no node responds') say hook ;;
     *) say upstream ;;
   esac

@@ -136,7 +136,7 @@ map_to_node() { # URL IS_SIGNED
   may_request_from_node "$1" "$2" || return
   at_node "$1" || { why='unsupported URL scheme or format' && return 1; }
   node_can_serve "$1" && return
-  why="$node cannot reach the upstream server"
+  why="$node cannot reach the upstream host"
   [ -z "${IMIRROR_CHECK:-}" ] || request 10 "$at/"
   return 1
 }

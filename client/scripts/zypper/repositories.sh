@@ -129,7 +129,7 @@ check_url() { # url|list URL
   if ! is_cacheable "$plain_url" "$is_signed" "$1" && { [ "$why" != "$UNSIGNED" ] || ! has_password "$2"; }; then
     exclude_repository "$why"
   elif has_password "$2"; then
-    exclude_repository 'its server requires a password, which is never sent to a node'
+    exclude_repository 'its host requires a password, which is never sent to a node'
   elif [ -z "$query" ]; then
     query=$1=$2
   fi

@@ -329,7 +329,7 @@ pub(super) fn pin_site_key(
             bail!("the node at {address} belongs to a site with another key. Compare the key with `imirror site show`")
         }
         (None, Some((address, NodeListResponse::NotFound))) => {
-            bail!("the server at {address} does not serve a signed node list. If it is an imirror node, upgrade it")
+            bail!("the host at {address} does not serve a signed node list. If it is an imirror node, upgrade it")
         }
         (None, None) => {
             let details: String = probes

@@ -363,7 +363,7 @@ impl VerifyingDownload {
         let stated = response.and_then(|response| response.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
         // Some servers send a length of zero in response to every HEAD request.
         let Some(length) = stated.filter(|length| *length > 0).or(announced) else {
-            return Err(Failure::declined("neither the node nor the origin server states the file's length"));
+            return Err(Failure::declined("neither the node nor upstream states the file's length"));
         };
         if announced.is_some_and(|announced| announced != length) || self.buffer.received_bytes() > length {
             return Err(wrong_length_failure(&self.body, length));
@@ -450,7 +450,7 @@ impl VerifyingDownload {
                 0
             }
         };
-        failure.log(&self.content.url, "Retrying at the origin server for");
+        failure.log(&self.content.url, "Retrying upstream for");
         if self.source.is_node() {
             self.source = DownloadSource::Origin { bypass_reason: failure };
         }

@@ -162,10 +162,9 @@ impl NodeSelectorState {
         let choice = self.choices.get(server).filter(|(time, _)| now - *time < NODE_CHOICE_EXPIRY_AGE);
         let (decision, needs_search) = match (choice, self.last_failed_search) {
             (Some((time, node)), _) => {
-                let decision = node.clone().map_or(
-                    RoutingDecision::Bypass("the origin server is much nearer than any node"),
-                    RoutingDecision::Use,
-                );
+                let decision = node
+                    .clone()
+                    .map_or(RoutingDecision::Bypass("upstream is much nearer than any node"), RoutingDecision::Use);
                 (decision, now - *time >= NODE_CHOICE_REFRESH_AGE)
             }
             (None, Some(time)) if self.is_searching || now - time < NODE_SEARCH_RETRY_INTERVAL => {

@@ -178,7 +178,7 @@ impl SharedProgress {
         let pause = self.last_comparison.map_or(FIRST_COMPARISON_PAUSE, |(_, pause)| pause.saturating_mul(2));
         self.last_comparison = Some((now, pause));
         if self.speed_under_comparison.take().is_some_and(|speed| origin_speed > speed * ORIGIN_SPEEDUP_MIN) {
-            self.drop_reason.get_or_insert("is much slower than the origin server");
+            self.drop_reason.get_or_insert("is much slower than upstream");
         }
     }
 }

@@ -75,7 +75,7 @@ impl Proxy {
             .require_status(StatusCode::OK)
             .await?;
         let text = response.body.read_to_end(TOKEN_RESPONSE_BYTES_MAX, &self.memory).await?;
-        let message = || format!("the registry's token server {} sent a response without a token", url.authority());
+        let message = || format!("the registry's token service {} sent a response without a token", url.authority());
         BearerToken::parse(&text).ok_or_else(|| Failure::new(FailureKind::InvalidContent, message()))
     }
 }

@@ -43,6 +43,6 @@ pub(super) fn installation_prefix(program: &str) -> &str {
 /// Returns `host` if it is a plain `HOST[:PORT]`, which is safe in every settings file.
 pub(super) fn require_plain_host_name(host: &str) -> Result<&str> {
     let is_plain = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-:".contains(c));
-    ensure!(is_plain, "the tool's default server, {host:?}, is not a plain host name");
+    ensure!(is_plain, "the tool's default host, {host:?}, is not a plain host name");
     Ok(host)
 }

@@ -194,7 +194,7 @@ fn plan_repository(machine: &Machine, repository: &str) -> Result<String> {
     let Some(restriction) = restrictions.iter().find(applies) else { return Ok(String::new()) };
     let paths: Vec<_> = glob_non_imirror_files(machine, SIGNATURE_LOCATIONS_GLOB).collect();
     let settings = signature_settings_for_mirror(machine, &paths, repository)?;
-    ensure!(!settings.is_empty(), "{}, and registries.d names no server for them", restriction.reason);
+    ensure!(!settings.is_empty(), "{}, and registries.d names no host for them", restriction.reason);
     Ok(settings)
 }
 

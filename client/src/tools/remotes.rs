@@ -265,7 +265,7 @@ impl<'a> Remote<'a> {
         let download = || -> Result<Vec<String>> {
             let response = machine.host.get(list_url).with_context(|| format!("cannot download {list_url}"))?;
             let mut servers = public_urls_in_mirror_list(if response.status == 200 { &response.body } else { "" });
-            ensure!(!servers.is_empty(), "the mirror list {list_url} lists no https:// server");
+            ensure!(!servers.is_empty(), "the mirror list {list_url} lists no https:// mirror");
             servers.retain(|server| server != self.url());
             servers.truncate(UPSTREAM_MIRRORS_PER_LIST_MAX);
             // The remote's own server comes last, in case all mirrors have gone.

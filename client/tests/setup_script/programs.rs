@@ -409,7 +409,7 @@ fn explanations_of_the_hooks_are_reduced_to_fixed_reasons() {
     let sources = read_script_sources();
     for (file, explanation, reason) in [
         ("apt/routing.pl", "it is excluded with imirror-setup --exclude", "excluded"),
-        ("apt/routing.pl", "its server requires a user name and a password, which are never sent to a node", "private"),
+        ("apt/routing.pl", "its host requires a user name and a password, which are never sent to a node", "private"),
         ("apt/routing.pl", "a .onion name must not be looked up in DNS", "private"),
         ("apt/routing.pl", "the URL already points to a node", "unsupported"),
         ("apt/routing.pl", "a node follows redirects, which AllowRedirect forbids", "settings"),
@@ -419,7 +419,7 @@ fn explanations_of_the_hooks_are_reduced_to_fixed_reasons() {
         ("shared/client.sh", "possibly from a proxy or firewall on the way to", "proxy"),
         ("shared/client.sh", "$node responded with status $code", "upstream"),
         ("dnf/proxy.sh", "the proxy ${effective_proxy##*@} does not forward requests", "proxy"),
-        ("zypper/repositories.sh", "its server requires a password, which is never sent to a node", "private"),
+        ("zypper/repositories.sh", "its host requires a password, which is never sent to a node", "private"),
     ] {
         assert!(sources[file].contains(explanation), "{file}: {explanation}");
         let functions =

@@ -74,7 +74,7 @@ pub(super) fn format_status(
     }
     if !(status.site.servers.is_empty() && clients.is_empty()) {
         screen.add_blank_line();
-        screen.add_list("servers", 3, &status.site.servers, format_upstream_server_row);
+        screen.add_list("hosts", 3, &status.site.servers, format_upstream_server_row);
         screen.add_list("clients", 3, &clients, |(_, client)| format_client(client, now));
     }
     screen.add_list("slow", 2, &status.slow_clients_among(&clients), ToString::to_string);

@@ -207,7 +207,7 @@ fn format_client_activity(activity: &ClientActivity, now: Timestamp, width: usiz
     if !activity.errors.is_empty() {
         screen += "\nRecent errors:\n";
         screen +=
-            &format_table(["LAST", "TIMES", "SERVER", "ERROR"], activity.errors.iter().map(error), width, &["TIMES"]);
+            &format_table(["LAST", "TIMES", "HOST", "ERROR"], activity.errors.iter().map(error), width, &["TIMES"]);
     }
     screen
 }
@@ -228,10 +228,10 @@ pub(super) fn format_cached_files(listing: &FileListing, pattern: &str, now: Tim
             replace_control_characters(&redact_login(pattern))
         ),
         _ => format_table(
-            ["SIZE", "COPIES", "HITS", "LAST USED", "SERVER", "FILE"],
+            ["SIZE", "COPIES", "HITS", "LAST USED", "HOST", "FILE"],
             listing.files.iter().map(row),
             width,
-            &["SERVER", "LAST USED", "HITS"],
+            &["HOST", "LAST USED", "HITS"],
         ),
     };
     table + &format_table_footnotes(&listing.describe_omitted_files())

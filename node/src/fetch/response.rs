@@ -377,7 +377,7 @@ impl Fetcher {
                 tracing::debug!(url = %fetch.url, %fault, "upstream failed for an optional metadata file; responding with 404 so that the client uses the cached alternative");
                 let status = StatusCode::NOT_FOUND;
                 let headers = HeaderMap::new();
-                let body = "Not Found\n\nThe upstream server failed, and this optional file is not cached. \
+                let body = "Not Found\n\nThe upstream host failed, and this optional file is not cached. \
                             The repository can be used without this file.\n"
                     .into();
                 FetchOutcome::SmallResponse(Arc::new(BufferedResponse { status, headers, body, via: "none".into() }))

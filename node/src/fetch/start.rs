@@ -153,10 +153,10 @@ impl Fetcher {
             fetcher.components().checksum_mismatches.record_mirror(mirror, &digest);
             let listed = fetcher.components().options.generations.current_checksum(mirror);
             if accountable.contains(mirror) || listed.is_some_and(|listed| listed.digest == digest) {
-                tracing::warn!(source = %mirror, %fault, "a server sent wrong bytes; other servers will be tried first");
+                tracing::warn!(source = %mirror, %fault, "a host sent wrong bytes; other mirrors will be tried first");
                 fetcher.components().upstreams.record_wrong_content_from_host(mirror, fault);
             } else {
-                tracing::info!(source = %mirror, %fault, "a server sent wrong bytes, or the requested digest is wrong");
+                tracing::info!(source = %mirror, %fault, "a host sent wrong bytes, or the requested digest is wrong");
             }
         }))
     }

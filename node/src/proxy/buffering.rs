@@ -99,7 +99,7 @@ impl Proxy {
             self.respond_from_running_download(&request, expected, download, permit, Outcome::Stale)
         });
         let mut response =
-            response.ok_or_else(|| Fault::internal("the only copy is an unverified download from another server"))?;
+            response.ok_or_else(|| Fault::internal("the only copy is an unverified download from another host"))?;
         self.buffer_body(&mut response, max).await?;
         Ok(response)
     }

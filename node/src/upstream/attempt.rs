@@ -73,7 +73,7 @@ impl AttemptResult {
     fn into_exchange(self) -> Result<Exchange, Fault> {
         match self {
             Self::Response(exchange) => Ok(*exchange),
-            Self::Http2Selected(_) => Err(Fault::internal("the server selected HTTP/2, which was not offered")),
+            Self::Http2Selected(_) => Err(Fault::internal("the host selected HTTP/2, which was not offered")),
         }
     }
 }

@@ -239,7 +239,7 @@ impl UpstreamBody {
             };
             let is_starved = stalled.await;
             if is_starved {
-                queue.avoid_http2(&"the server sends its streams one after another");
+                queue.avoid_http2(&"the host sends its streams one after another");
             }
             is_starved
         }
@@ -305,7 +305,7 @@ impl UpstreamBody {
             }
             Poll::Ready(Some(Err(cause))) => Poll::Ready(Err(self.abort(cause))),
             Poll::Ready(None) if self.remaining.is_some_and(|remaining| remaining > 0) => {
-                let detail = "the server closed the connection early".into();
+                let detail = "the host closed the connection early".into();
                 Poll::Ready(Err(self.abort(Cause::Truncated { host: self.host.clone(), detail })))
             }
             Poll::Ready(None) => {

@@ -339,7 +339,7 @@ fn corrupt_mirror_is_detected_and_avoided() {
     let first = get(&node, &bad, "large");
     assert!(first.body.len() < large.len(), "{} bytes", first.body.len());
     assert!(get(&node, &bad, "large").body == large);
-    assert!(node.log().contains("a server sent wrong bytes"), "{}", node.log());
+    assert!(node.log().contains("a host sent wrong bytes"), "{}", node.log());
     // From now on, the good mirror is tried first.
     assert!(get(&node, &bad, "next").body == next);
     assert_eq!((bad.body_bytes_sent("next_1_amd64.deb"), good.body_bytes_sent("next_1_amd64.deb")), (0, next.len()));

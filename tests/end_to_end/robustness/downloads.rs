@@ -258,7 +258,7 @@ fn digest_mismatch_after_retries_is_blamed_on_the_mirror() {
     // After the second interruption, the node moves on to the next mirror, which is the same mirror again.
     origin.put(&path, Page::new(pseudo_random_bytes(1, 300_000)).with_misbehaviour(Misbehaviour::CutAt(150_000, 2)));
     assert!(!node.get(&origin.url(&path)).complete);
-    node.wait_for(|| node.log().contains("a server sent wrong bytes"));
+    node.wait_for(|| node.log().contains("a host sent wrong bytes"));
 }
 
 #[test]

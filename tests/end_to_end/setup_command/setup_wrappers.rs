@@ -196,7 +196,7 @@ fn zypper_bypasses_the_cache_when_it_has_a_saved_password() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let saved = ("/etc/zypp/credentials.cat", "[BASE]\nusername = me\npassword = secret\n");
     let (client, output) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE, saved]);
-    assert!(output.contains("Not cached: [lab]: its server requires a password"), "{output}");
+    assert!(output.contains("Not cached: [lab]: its host requires a password"), "{output}");
     download_with_zypper(&client, "");
     assert_eq!(lab.package_download_counts(), (1, 0));
 }

@@ -63,7 +63,7 @@ fn upstream_mirror_list_is_reused_by_a_setup_and_renewed_by_a_refresh() {
     let config = format!("[remote \"os\"]\nurl=https://example.org\ncontenturl=mirrorlist={url}\n");
     let machine = TestMachine::with_files(&[("/etc/ostree/remotes.d/os.conf", &config)]);
     machine.responses.borrow_mut().insert(url, "<html>\n");
-    assert_reported(&machine.set_up(&[]), "ostree", ReportLineKind::Skipped, "lists no https:// server");
+    assert_reported(&machine.set_up(&[]), "ostree", ReportLineKind::Skipped, "lists no https:// mirror");
 
     machine.responses.borrow_mut().insert(url, "# comment\nhttps://a.example.org\n");
     machine.set_up(&[]);

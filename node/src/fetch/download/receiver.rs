@@ -217,7 +217,7 @@ impl Receiver {
         let url = &self.download.object_metadata().url;
         let failure = classify(&fault);
         if self.scheduler.first_new_offset(id).is_some() {
-            tracing::info!(%url, %fault, "a server or peer failed during a download");
+            tracing::info!(%url, %fault, "an upstream host or a peer failed during a download");
             // A mirror's error explains more than the failure of a peer that was tried instead.
             if fault.error_source != ErrorSource::Peer || self.last_fault.is_none() {
                 self.last_fault = Some(fault);

@@ -139,7 +139,7 @@ impl Transfer {
             Some(total) => Ok((end == total).then_some(end)),
             None if is_checked || !is_unframed => Ok(Some(end)),
             None => {
-                let detail = "the server closed the connection, and the response may be incomplete".into();
+                let detail = "the host closed the connection, and the response may be incomplete".into();
                 Err(Fault::new(Cause::Truncated { host: (*self.response.supplier.host).into(), detail }))
             }
         }

@@ -137,7 +137,7 @@ impl ClientError {
     /// Describes a `Fault::cause_label` in a few words.
     pub fn describe_cause_label(label: &str) -> String {
         let description = match label {
-            "status" => "the server responded with an error",
+            "status" => "the host responded with an error",
             "stalled" | "too-slow" | "truncated" => "the download was interrupted",
             "wrong-digest" => "checksum mismatch",
             "no-mirrors" => "the mirror list is unavailable",

@@ -225,7 +225,7 @@ fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> V
     for entry in &health.checksum_mismatches {
         let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
         let advice =
-            format!("The node {node} now tries other mirrors first. If this continues, tell the server's operator");
+            format!("The node {node} now tries other mirrors first. If this continues, tell the host's operator");
         add(ProblemKind::Mismatch, format!("checksum mismatch at {server}"), reason, &advice);
     }
     for problem in health.unreachable.iter().map(|entry| unreachable_problem(node, entry)) {

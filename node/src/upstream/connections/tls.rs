@@ -84,13 +84,13 @@ fn explain_tls_error(error: &io::Error, reason: Option<&Error>) -> String {
     use CertificateError::*;
     let advice = match reason {
         Some(Error::InvalidCertificate(Expired | ExpiredContext { .. })) => {
-            "check this machine's clock; if it is correct, the server's administrator must renew the certificate"
+            "check this machine's clock; if it is correct, the host's administrator must renew the certificate"
         }
         Some(Error::InvalidCertificate(NotValidYet | NotValidYetContext { .. })) => {
-            "set this machine's clock; if it is correct, the server's clock is wrong"
+            "set this machine's clock; if it is correct, the host's clock is wrong"
         }
         Some(Error::InvalidCertificate(NotValidForNameContext { presented, .. })) if presented.is_empty() => {
-            "the certificate has no subjectAltName, which the server's administrator must add. If you trust \
+            "the certificate has no subjectAltName, which the host's administrator must add. If you trust \
              the certificate, you can instead add the certificate itself to this machine's trust store \
              (update-ca-certificates, update-ca-trust) or to the file named by SSL_CERT_FILE"
         }
@@ -102,12 +102,12 @@ fn explain_tls_error(error: &io::Error, reason: Option<&Error>) -> String {
              (update-ca-certificates, update-ca-trust) or to the file named by SSL_CERT_FILE"
         }
         Some(Error::InvalidCertificate(_)) => {
-            "the server's administrator must reissue the certificate as a version 3 server certificate signed \
+            "the host's administrator must reissue the certificate as a version 3 server certificate signed \
              with SHA-256. If you trust the certificate, you can instead add the certificate itself to this \
              machine's trust store (update-ca-certificates, update-ca-trust) or to the file named by \
              SSL_CERT_FILE"
         }
-        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => "the server does not use TLS on that port",
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => "the host does not use TLS on that port",
         _ => return error.to_string(),
     };
     match reason {

@@ -166,7 +166,7 @@ pub(in crate::upstream) async fn send_request_on_connection(
         return Err(match fault.cause {
             Cause::Truncated { host, .. } if received.total() == received_before => Fault::new(Cause::Truncated {
                 host,
-                detail: "the server closed the connection without a response".into(),
+                detail: "the host closed the connection without a response".into(),
             }),
             _ => fault,
         });

@@ -233,7 +233,7 @@ impl PipelinedBody {
             buffer.reserve(remaining.min(self.read_max));
         }
         if buffer.is_empty() && ready!(pin!(stream.read_buf(buffer)).poll(cx))? == 0 {
-            return Poll::Ready(Err(io::Error::other("the server closed the connection early")));
+            return Poll::Ready(Err(io::Error::other("the host closed the connection early")));
         }
         let chunk = buffer.split_to(remaining.min(buffer.len()));
         self.remaining -= chunk.len() as u64;
@@ -321,10 +321,10 @@ impl ResponseReader {
                 Ok(())
             }
             Ok(_) if self.is_unproven => Err(Interrupted),
-            Ok(_) => Err(Mishandled("the server closed the connection without notice".into())),
+            Ok(_) => Err(Mishandled("the host closed the connection without notice".into())),
             // A pause within a response has nothing to do with pipelining.
             Err(_) if !self.buffer.is_empty() => Err(Interrupted),
-            Err(_) => Err(Mishandled("the server stopped responding".into())),
+            Err(_) => Err(Mishandled("the host stopped responding".into())),
         }
     }
 }

@@ -76,7 +76,7 @@ impl UpstreamClient {
             http2_failures += u32::from(matches!(result, Http2Closed));
             let refusal = match result {
                 Http2Closed if http2_failures >= ROUTINE_HTTP2_FAILURES_MAX => {
-                    ticket.queue().avoid_http2(&"the server keeps closing streams");
+                    ticket.queue().avoid_http2(&"the host keeps closing streams");
                     None
                 }
                 NotReached | Http2Closed => {

@@ -88,7 +88,7 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         (self_signed(HOST, VALID_YEARS, false), true, ""),
         (self_signed("other.example.org", VALID_YEARS, true), true, "no subjectAltName"),
         (self_signed(HOST, (2000, 2001), true), true, "renew the certificate"),
-        (self_signed(HOST, VALID_YEARS, true), false, "certificate: CaUsedAsEndEntity; the server's administrator"),
+        (self_signed(HOST, VALID_YEARS, true), false, "certificate: CaUsedAsEndEntity; the host's administrator"),
     ] {
         let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
         let client =

@@ -283,7 +283,7 @@ fn render_client_errors(activity: &ClientActivity, now: Timestamp) -> Markup {
         let cause = Cell::text(&error.describe_cause());
         vec![server, cause, Cell::formatted_number(error.times), minutes_ago_cell(error.at, now)]
     };
-    let table = Table::new("Errors of the client", &[Text("Server"), Prose("Error"), Minor("Times"), Minor("Last")]);
+    let table = Table::new("Errors of the client", &[Text("Host"), Prose("Error"), Minor("Times"), Minor("Last")]);
     table.with_rows(TABLE_ROWS_MAX, activity.errors.iter().map(row)).render()
 }
 

@@ -141,7 +141,7 @@ static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
         path: "/-/savings",
         title: "Savings",
         sections: &[
-            page_section("servers", Plain("By upstream server"), savings::render_savings_by_server),
+            page_section("servers", Plain("By upstream host"), savings::render_savings_by_server),
             page_section("days", Plain("By day"), savings::render_savings_by_day),
             page_section("hours", Plain("Today by hour"), savings::render_savings_by_hour),
         ],

@@ -98,9 +98,9 @@ pub(super) fn render_savings_by_server(snapshot: &SiteSnapshot<'_>) -> Markup {
         )
     });
     let remainder =
-        html!("Other<small>Tunnels, failed and unfinished requests, and traffic whose server was not recorded</small>");
+        html!("Other<small>Tunnels, failed and unfinished requests, and traffic whose host was not recorded</small>");
     let total = &snapshot.status.site.history.total;
-    render_savings_table("Savings by server", "Server", &rows.collect::<Vec<_>>(), total, remainder)
+    render_savings_table("Savings by upstream host", "Host", &rows.collect::<Vec<_>>(), total, remainder)
         + render_small_print(html!(
             "A byte counts as saved if a client received it without another download from upstream."
         ))

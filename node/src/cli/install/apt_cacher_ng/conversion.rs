@@ -36,11 +36,11 @@ const FILE_PATTERN_OPTIONS: [&str; 8] = [
 /// The other options whose loss clients notice, each with the consequence.
 const NOTICEABLE_OPTIONS: [(&[&str], &str); 7] = [
     (&["cafile", "capath"], "The node trusts only this machine's certificate authorities."),
-    (&["forcemanaged"], "The node serves every repository. To restrict the servers, set `[upstream] hosts`."),
+    (&["forcemanaged"], "The node serves every repository. To restrict the upstream hosts, set `[upstream] hosts`."),
     (&["localdirs"], "The node does not serve local directories. Publish them with a web server."),
     (&["offlinemode"], "The node contacts upstream. To prevent that, set `[upstream] uplink = false`."),
-    (&["nosslchecks"], "The node refuses servers with an invalid certificate."),
-    (&["requestappendix", "useragent"], "A server or proxy that requires these headers will refuse the node."),
+    (&["nosslchecks"], "The node refuses hosts with an invalid certificate."),
+    (&["requestappendix", "useragent"], "A host or proxy that requires these headers will refuse the node."),
     (&["usewrap"], "The node ignores hosts.allow and hosts.deny. To restrict the clients, set `[clients] allow`."),
 ];
 
