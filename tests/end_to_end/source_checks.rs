@@ -197,12 +197,6 @@ fn items_named_in_the_architecture_document_exist() {
             findings.report_unless(exists, || format!("there is no `{name}`"));
         }
     }
-    let tests = text.split("## Tests").nth(1).expect("a section on tests");
-    let modules: String = rust_sources("tests/end_to_end").into_values().collect();
-    for name in backticked_words(tests).filter(|name| is_snake_case_name(name)) {
-        let exists = modules.contains(&format!("mod {name};"));
-        findings.report_unless(exists, || format!("tests/end_to_end has no module `{name}`"));
-    }
     findings.assert_empty();
 }
 
@@ -266,9 +260,15 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
     let mut documents = files_under("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
     // This page is generated from the help texts.
     documents.remove(Path::new("docs/reference/commands.md"));
-    for name in
-        ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "client/README.md", "simulations/README.md"]
-    {
+    for name in [
+        "README.md",
+        "CHANGELOG.md",
+        "CONTRIBUTING.md",
+        "ARCHITECTURE.md",
+        "client/README.md",
+        "simulations/README.md",
+        "tests/README.md",
+    ] {
         documents.insert(name.into(), read_source(name));
     }
     documents
