@@ -1,4 +1,16 @@
 //! Turns the node's role into ordinary settings, so that the components need not know what a workstation is.
+//!
+//! # A workstation
+//!
+//! 1. `config/load.rs` lowers the defaults, and this module turns the role into ordinary settings such as trust and the
+//!    upload limit. The modules that handle requests do not know the role. `cli/install/workstation.rs` sets up the
+//!    machine's package managers.
+//! 2. Peers may supply only content with a known digest, which `snapshots/index_loading.rs` looks up if the package
+//!    manager has not requested the index.
+//! 3. `protocol/src/cluster/workstations.rs` decides which server downloads for a workstation, and whose copies count.
+//! 4. Servers watch each other with SWIM's probes and gossip. A pair of nodes that includes a workstation uses neither,
+//!    so that an idle machine can sleep. `protocol/src/cluster/presence.rs` pings such peers when a download begins,
+//!    and `cluster/site/roaming.rs` reports suspensions and new networks.
 
 use std::time::Duration;
 

@@ -3,6 +3,25 @@
 //! A zone is a group of nodes on one fast network. A zone behind a slow link lets its parent zone, which has better
 //! internet access, do its downloads, so that both zones get the content while it crosses the link once. A zone whose
 //! uplink has failed downloads through any zone that has its own uplink.
+//!
+//! # A download in a site with several zones
+//!
+//! 1. `protocol/src/zones.rs` classifies each peer as near or far, based on configured zone names, round-trip times and
+//!    test transfers. `protocol/src/zones/view.rs` groups the peers into zones and finds the parent zone.
+//!    `cluster/site/zones.rs` measures the round-trip times and link speeds.
+//! 2. `protocol/src/download/search.rs` first yields the nodes in its own zone that have the file, and then requests a
+//!    lease. `protocol/src/cluster/routing.rs` requests the zone's lease before the site's lease. In a site with one
+//!    zone, only the site's lease is requested. A node that knows a file's digest requests leases for both the digest
+//!    and the URL, in parallel. The lease for the URL lets that node share the download with nodes that lack the
+//!    metadata and know only the URL.
+//! 3. On the node that holds the zone's lease, `protocol/src/zones/route.rs` chooses the source: the parent zone, a
+//!    node in another zone that has the file, or upstream.
+//! 4. This module asks the parent zone to download the file, or tries another zone if upstream is unreachable. It also
+//!    records why the source was chosen, for `imirror why`.
+//!
+//! Timeouts for a peer grow with the round-trip time to that peer (`protocol/src/response_times.rs`). A node sends
+//! messages about zones only to peers that have sent a zone report, which shows that they support zones. Nodes that run
+//! an earlier version therefore never receive these messages, and remain members of the site.
 
 use std::sync::Arc;
 

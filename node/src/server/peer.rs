@@ -1,10 +1,20 @@
 //! Serves other nodes of the site from the cache or from downloads in progress. A peer's request normally never causes
-//! a download from upstream. The exception is a peer in another zone (a group of nodes behind a slower link), which can
+//! a download from upstream. Only a workstation or a peer in another zone (a group of nodes behind a slower link) can
 //! ask this node to download a file on its behalf (see `fetch/zones.rs`).
 //!
 //! This module opens no connections; it responds on a stream that it is given. Cached bytes are verified before they
 //! are sent. If a cached file turns out to be corrupt partway through, the stream ends and the peer continues from
 //! another source.
+//!
+//! # A request from a peer
+//!
+//! 1. `cluster/links.rs` accepts a QUIC stream from a node that has proved that it belongs to the site.
+//! 2. This module reads the request and uses `fetch/for_peers.rs` to find the object in the cache or among the running
+//!    downloads.
+//! 3. A completely cached object is transferred in 64 KiB blocks. The receiving node verifies each block against the
+//!    object's hash before it forwards any byte of that block (`cluster/transfer.rs`).
+//! 4. The transfer uses quinn's Cubic. `cluster/send_queue.rs` keeps it from filling the queue of the sender's own
+//!    interface.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,17 @@
 //! A download's place in the relay chain of its file. [`imirror_protocol::chains`] describes the chains.
+//!
+//! # A crowd
+//!
+//! 1. Before a fetch of a file with a digest looks for sources, it joins the file's relay chain. The tracker
+//!    (`protocol/src/chains.rs`) tells it to follow a peer, or to lead. A leader continues as in any other miss.
+//!    `protocol/src/link.rs` derives from each node's interface how fast it can relay. If a holder or a server has
+//!    enough capacity for the whole crowd, all nodes lead, and so read from it.
+//! 2. `fetch/download/relay.rs` passes the bytes on in small pieces, and withholds only the last byte until they are
+//!    verified. If they are wrong, it retracts them, and the nodes behind it start over.
+//! 3. The tracker can assign another source at any time, and the scheduler then continues from there.
+//! 4. Meanwhile the scheduler tries other holders and mirrors, as `protocol/src/comparison.rs` decides. Followers take
+//!    turns to do so (`protocol/src/chains/turns.rs`). `fetch/download/faster_mirrors.rs` gets the rest from a mirror
+//!    that only one client has named, and verifies it first.
 
 use std::sync::Arc;
 use std::time::Duration;

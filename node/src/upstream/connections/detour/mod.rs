@@ -4,6 +4,13 @@
 //!
 //! The rest of the node sees an ordinary exchange, so limits, revalidation, redirects and leases work as usual. A
 //! request that arrives over a detour never takes another one, and therefore cannot loop.
+//!
+//! # A server without an uplink
+//!
+//! 1. If a connection to a mirror or the parent proxy fails or is late, this module asks the other servers for a stream
+//!    (`cluster/site/detour.rs`). `race.rs` keeps this node's own attempt running until the response is usable.
+//! 2. On the first server that can connect, `server/detour.rs` checks that server's rules, and forwards one request.
+//! 3. If that server's route fails, `failover.rs` repeats the request through the next server.
 
 mod failover;
 mod race;
