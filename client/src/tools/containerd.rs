@@ -17,6 +17,7 @@ use super::plan::{ThirdPartyFileEdit, ToolSetupPlan};
 use super::registries::{
     has_hosts_toml, plan_hosts_toml_files, read_certs_d_restrictions, select_unrestricted_registries,
 };
+use super::report::NO_CRI_REASON;
 use super::service_settings::ServiceFlagsAndEnvironment;
 use super::{PROXY_ADDRESS, Tool, units};
 
@@ -175,7 +176,7 @@ fn read_config_files(machine: &Machine, path: &str, text: &str) -> Result<Config
     let main = parse_toml(path, text)?;
     let is_cri_disabled =
         array_strings(&main["disabled_plugins"]).any(|name| name == "cri" || CRI_PLUGIN_NAMES.contains(&name));
-    ensure!(!is_cri_disabled, "{path} disables the CRI plugin, so this containerd does not pull images for Kubernetes");
+    ensure!(!is_cri_disabled, "{path} {NO_CRI_REASON}");
     ensure!(
         main["version"].as_u64().is_some_and(|version| version >= 2) || object_entries(&main).next().is_none(),
         "{path} uses containerd's old format of version 1. Convert the file to version 2 or later"

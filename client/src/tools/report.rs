@@ -10,6 +10,11 @@ use super::exclusions::EXCLUDED_REASON;
 
 pub(super) const UNINSTALLED_REASON: &str = "the tool is no longer installed";
 pub(super) const NO_SYSTEMD_REASON: &str = "the local proxy requires systemd";
+pub(super) const NO_CRI_REASON: &str =
+    "disables the CRI plugin, so this containerd does not pull images for Kubernetes";
+
+/// The endings of the refusals that leave the administrator nothing to repair.
+const UNSUPPORTED_REASONS: [&str; 3] = [UNINSTALLED_REASON, NO_SYSTEMD_REASON, NO_CRI_REASON];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReportLineKind {
@@ -80,7 +85,7 @@ impl SetupReport {
         let verdict = match kind {
             ReportLineKind::Cached => "cached",
             ReportLineKind::Skipped | ReportLineKind::Refused if text.contains(EXCLUDED_REASON) => "excluded",
-            ReportLineKind::Refused if [UNINSTALLED_REASON, NO_SYSTEMD_REASON].contains(&text) => "unsupported",
+            ReportLineKind::Refused if UNSUPPORTED_REASONS.iter().any(|it| text.ends_with(*it)) => "unsupported",
             ReportLineKind::Failed | ReportLineKind::Refused => "hook",
             ReportLineKind::Skipped => "unsupported",
             _ => return None,
@@ -138,7 +143,11 @@ mod tests {
         }
         report.add("docker", ReportLineKind::Refused, UNINSTALLED_REASON);
         report.add("flatpak", ReportLineKind::Refused, NO_SYSTEMD_REASON);
+        report.add("containerd", ReportLineKind::Refused, format!("/etc/containerd/config.toml {NO_CRI_REASON}"));
         let verdicts: Vec<_> = report.lines().filter_map(|(_, kind, text)| report.verdict(kind, text)).collect();
-        assert_eq!(verdicts, ["hosts", "excluded", "hook", "hook", "cached", "unsupported", "unsupported"]);
+        assert_eq!(
+            verdicts,
+            ["hosts", "excluded", "hook", "hook", "cached", "unsupported", "unsupported", "unsupported"]
+        );
     }
 }
