@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn backoff_is_announced_once_and_new_peers_get_the_remaining_time() {
-        let (mut backoffs, mut out) = (UpstreamBackoffs::default(), Outbox::default());
+        let mut backoffs = UpstreamBackoffs::default();
+        let mut out = Outbox::default();
         let node = |number| NodeId([number; 16]);
         let peers = || [node(2), node(3)].into_iter();
         let announcement = |peer, seconds| (node(peer), Message::BackOff(UPSTREAM, seconds));

@@ -512,8 +512,8 @@ impl Cluster {
         &mut self,
         action: impl FnOnce(&mut SharedRevalidations, &LeaseContext<'_>, &mut Outbox),
     ) {
-        let (coordinators, response_times) =
-            (&self.zones.view.revalidation_coordinators, self.membership.response_timeouts());
+        let coordinators = &self.zones.view.revalidation_coordinators;
+        let response_times = self.membership.response_timeouts();
         let context = LeaseContext { now: self.now, own: self.own, coordinators, response_times };
         action(&mut self.revalidations, &context, &mut self.out);
     }
@@ -531,7 +531,8 @@ impl Cluster {
 
     /// Runs the periodic tasks, such as dropping expired state and replicating popular objects.
     fn run_housekeeping(&mut self) {
-        let (now, is_workstation) = (self.now, self.config.is_workstation);
+        let now = self.now;
+        let is_workstation = self.config.is_workstation;
         self.housekeeping_at =
             now + if is_workstation { WORKSTATION_HOUSEKEEPING_INTERVAL } else { HOUSEKEEPING_INTERVAL };
         self.ticks += 1;

@@ -239,7 +239,8 @@ impl Meter {
 
     /// Returns the mean of the last `count` samples, or the last sample if the source has recovered.
     fn rate_over(&self, count: usize) -> Option<u64> {
-        let (latest, count) = (*self.samples.front()?, count.min(self.samples.len()));
+        let latest = *self.samples.front()?;
+        let count = count.min(self.samples.len());
         Some(latest.max(self.samples.iter().take(count).map(|sample| sample / count as u64).sum()))
     }
 }
@@ -355,7 +356,8 @@ impl SourceComparison {
             return Decision::Stay;
         };
         // A client that downloads one file after the other will probably need as much again as it has so far.
-        let (remaining, expected) = (meter.remaining, meter.remaining.max(meter.received));
+        let remaining = meter.remaining;
+        let expected = meter.remaining.max(meter.received);
         let best_rate = meter.best_rate().filter(|best| !situation.is_busy || is_trickle(*best));
         let other_peers = self.rate_of_other_peers(now, situation.current);
         let rate_against = |alternative: SourceId| {

@@ -326,8 +326,8 @@ impl Dialler {
             Some(candidate) => self.candidates.insert(address, candidate),
             None => self.candidates.remove(&address),
         };
-        let (previous, peer) =
-            (previous.and_then(|previous| previous.peer), candidate.and_then(|candidate| candidate.peer));
+        let previous = previous.and_then(|previous| previous.peer);
+        let peer = candidate.and_then(|candidate| candidate.peer);
         if previous != peer {
             if let Some(previous) = previous
                 && let Some(addresses) = self.peer_addresses.get_mut(&previous)
@@ -393,7 +393,8 @@ mod tests {
 
     #[test]
     fn failed_dials_are_retried_indefinitely_with_bounded_delay() {
-        let (mut dialler, mut random) = (Dialler::default(), Random::seeded(1));
+        let mut dialler = Dialler::default();
+        let mut random = Random::seeded(1);
         dialler.add_discovered_address(instant_at(0), OWN_NODE_ID, address(1), None);
         let mut now = instant_at(0);
         for _ in 0..100 {
@@ -407,7 +408,8 @@ mod tests {
 
     #[test]
     fn connected_peers_are_not_dialled() {
-        let (mut dialler, mut random) = (Dialler::default(), Random::seeded(1));
+        let mut dialler = Dialler::default();
+        let mut random = Random::seeded(1);
         let peer = NodeId([1; 16]);
         dialler.add_member_address(instant_at(0), OWN_NODE_ID, peer, address(1));
         assert!(dialler.addresses_of(peer).eq([address(1)]));
@@ -466,7 +468,8 @@ mod tests {
 
     #[test]
     fn addresses_of_one_peer_are_staggered_until_one_connects() {
-        let (mut dialler, peer) = (Dialler::default(), NodeId([9; 16]));
+        let mut dialler = Dialler::default();
+        let peer = NodeId([9; 16]);
         (1..=3)
             .for_each(|number| dialler.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), Some(peer)));
         assert_eq!(dialler.start_due_dials(instant_at(0), |_| false).len(), 1);

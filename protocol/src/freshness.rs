@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn concurrent_queries_share_one_revalidation() {
-        let (mut coordinator, mut out) = (SharedRevalidations::default(), Outbox::default());
+        let mut coordinator = SharedRevalidations::default();
+        let mut out = Outbox::default();
         let coordinators = [node(1)];
         for requester in 2..=5 {
             coordinator.handle_freshness_query(instant_at(0), node(requester), KEY, 1000, &mut out);
@@ -277,7 +278,8 @@ mod tests {
 
     #[test]
     fn failed_revalidation_passes_to_the_next_waiting_node() {
-        let (mut coordinator, mut out) = (SharedRevalidations::default(), Outbox::default());
+        let mut coordinator = SharedRevalidations::default();
+        let mut out = Outbox::default();
         let coordinators = [node(1)];
         (2..=4)
             .for_each(|requester| coordinator.handle_freshness_query(instant_at(0), node(requester), KEY, 0, &mut out));
@@ -304,7 +306,8 @@ mod tests {
 
     #[test]
     fn node_revalidates_itself_two_seconds_after_a_peer_has_stalled() {
-        let (mut requester, mut out) = (SharedRevalidations::default(), Outbox::default());
+        let mut requester = SharedRevalidations::default();
+        let mut out = Outbox::default();
         let context = LeaseContext {
             now: instant_at(0),
             own: node(2),
@@ -322,7 +325,8 @@ mod tests {
 
     #[test]
     fn silent_coordinator_leads_to_local_revalidation() {
-        let (mut requester, mut out) = (SharedRevalidations::default(), Outbox::default());
+        let mut requester = SharedRevalidations::default();
+        let mut out = Outbox::default();
         let coordinators = [node(1)];
         requester.query_freshness(
             &LeaseContext {
@@ -343,7 +347,8 @@ mod tests {
 
     #[test]
     fn long_round_trip_to_the_coordinator_delays_a_revalidation_by_at_most_two_seconds() {
-        let (mut requester, mut response_times) = (SharedRevalidations::default(), ResponseTimeouts::default());
+        let mut requester = SharedRevalidations::default();
+        let mut response_times = ResponseTimeouts::default();
         response_times.record_round_trip(node(1), Duration::from_secs(2), false);
         let context = LeaseContext {
             now: instant_at(0),

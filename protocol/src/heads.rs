@@ -125,7 +125,9 @@ mod tests {
 
     #[test]
     fn only_updates_after_the_first_status_summary_are_gossiped() {
-        let (mut table, mut out, mut random) = (NodeStatusTable::default(), Outbox::default(), Random::seeded(1));
+        let mut table = NodeStatusTable::default();
+        let mut out = Outbox::default();
+        let mut random = Random::seeded(1);
         let now = Instant::from_micros(1_000_000);
         let node = NodeId([1; 16]);
         let status = NodeStatusSummary {

@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn exactly_one_of_two_dials_is_kept() {
-        let (a, b) = (NodeId([1; 16]), NodeId([2; 16]));
+        let a = NodeId([1; 16]);
+        let b = NodeId([2; 16]);
         assert_ne!(a.wins_simultaneous_dial(b), b.wins_simultaneous_dial(a));
     }
 

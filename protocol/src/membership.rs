@@ -592,7 +592,8 @@ impl Codec<SwimIdentity> for PacketCodec {
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<foca::Header<SwimIdentity>, BadPacket> {
         use foca::Message as M;
-        let (src, dst) = (read_node_id(&mut buf)?, read_node_id(&mut buf)?);
+        let src = read_node_id(&mut buf)?;
+        let dst = read_node_id(&mut buf)?;
         let kind = buf.try_get_u8()?;
         let probe_number = if kind < 6 { buf.try_get_u8()? } else { 0 };
         let src_node_incarnation = read_incarnation(&mut buf)?;

@@ -179,7 +179,8 @@ impl PurgeTracker {
     pub(crate) fn send_remembered_purges(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
         for purge in self.history.iter().filter(|purge| purge.age(now) < PURGE_HISTORY_TTL) {
             let RememberedPurge { id, target, cause, .. } = purge;
-            let (age, target) = (saturating_millis(purge.age(now)), target.clone());
+            let age = saturating_millis(purge.age(now));
+            let target = target.clone();
             out.send(peer, Message::Purge(Purge { id: *id, age, cause: *cause, response: false, target }));
         }
     }
@@ -296,8 +297,10 @@ mod tests {
 
     #[test]
     fn purge_sums_responses_and_times_out_on_silent_peers() {
-        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
-        let (peers, members) = ((2..=6).map(node).collect(), (2..=5).map(node).collect());
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
+        let peers = (2..=6).map(node).collect();
+        let members = (2..=5).map(node).collect();
         tracker.send_to_peers(
             instant_at(0),
             (7, single_key_target(), PurgeCause::Purged),
@@ -325,7 +328,8 @@ mod tests {
 
     #[test]
     fn member_without_a_connection_is_reported_as_silent() {
-        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
         let purge = (7, single_key_target(), PurgeCause::Purged);
         tracker.send_to_peers(instant_at(0), purge, true, (Vec::new(), alloc::vec![node(2)]), &mut out);
         assert_eq!(
@@ -336,8 +340,12 @@ mod tests {
 
     #[test]
     fn burst_of_prefix_purges_is_sent_at_four_per_second_and_the_excess_is_reported() {
-        let (mut tracker, mut out, peer) = (PurgeTracker::default(), Outbox::default(), alloc::vec![node(2)]);
-        let (mut sent_at, mut unconfirmed, mut now) = (Vec::new(), 0, instant_at(0));
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
+        let peer = alloc::vec![node(2)];
+        let mut sent_at = Vec::new();
+        let mut unconfirmed = 0;
+        let mut now = instant_at(0);
         for id in 0..130 {
             let purge = (id, prefix_target(id), PurgeCause::Purged);
             tracker.send_to_peers(now, purge, true, (peer.clone(), peer.clone()), &mut out);
@@ -365,7 +373,8 @@ mod tests {
 
     #[test]
     fn purge_that_fails_or_exceeds_the_limit_is_not_confirmed() {
-        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
         for id in 0..=CONCURRENT_LOCAL_PURGES_MAX as u64 {
             tracker.handle_received_purge(instant_at(0), node(2), purge_message(id, 0, prefix_target(id)), &mut out);
         }
@@ -375,14 +384,16 @@ mod tests {
 
     #[test]
     fn received_purge_is_applied_once_and_forwarded_with_its_age() {
-        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
         tracker.handle_received_purge(
             instant_at(10_000),
             node(2),
             purge_message(7, 4000, single_key_target()),
             &mut out,
         );
-        let (target, age) = (single_key_target(), Duration::from_secs(4));
+        let target = single_key_target();
+        let age = Duration::from_secs(4);
         assert_eq!(out.pop(), Some(Output::Purge { id: 7, target, cause: PurgeCause::Purged, age }));
         tracker.report_purge_applied(7, 1, &mut out);
         assert_eq!(out.take_messages(), [(node(2), Message::Purged(7, 1))]);
@@ -395,7 +406,8 @@ mod tests {
 
     #[test]
     fn object_revalidated_after_a_purge_is_kept() {
-        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
         let prefix_target = |prefix: &[u8]| PurgeTarget::Below(BoundedBytes::truncated(prefix));
         tracker.send_to_peers(
             instant_at(60_000),
@@ -429,7 +441,8 @@ mod tests {
 
     #[test]
     fn remembered_and_running_purges_are_bounded() {
-        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
         for id in 0..10_000 {
             let mut key = [0; 16];
             key[..8].copy_from_slice(&u64::to_le_bytes(id));
@@ -474,7 +487,8 @@ mod tests {
 
     #[test]
     fn purge_from_before_this_node_started_keeps_its_age() {
-        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
         tracker.handle_received_purge(
             instant_at(1000),
             node(2),
@@ -490,7 +504,9 @@ mod tests {
 
     #[test]
     fn older_purge_does_not_replace_a_newer_purge_of_the_same_target() {
-        let (mut tracker, mut out, now) = (PurgeTracker::default(), Outbox::default(), instant_at(100_000));
+        let mut tracker = PurgeTracker::default();
+        let mut out = Outbox::default();
+        let now = instant_at(100_000);
         tracker.handle_received_purge(now, node(2), purge_message(8, 1000, single_key_target()), &mut out);
         tracker.handle_received_purge(now, node(3), purge_message(7, 60_000, single_key_target()), &mut out);
         assert_eq!(tracker.matching_purge_cause(now, &[KEY], "", Duration::from_secs(30)), Some(PurgeCause::Purged));

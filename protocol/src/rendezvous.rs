@@ -9,7 +9,8 @@ use crate::identity::{Key, NodeId, rendezvous_hash};
 /// Returns the coordinator for `key` among `members`, and the deputy that takes over if the coordinator is gone. Either
 /// is `None` if there are too few members.
 pub fn coordinator_and_deputy(key: Key, members: impl IntoIterator<Item = NodeId>) -> (Option<NodeId>, Option<NodeId>) {
-    let (mut first, mut second) = (None, None);
+    let mut first = None;
+    let mut second = None;
     for member in members {
         let entry = Some((rendezvous_hash(member, key), member));
         if entry > first {

@@ -340,7 +340,8 @@ impl PeerInventoryCopy {
     /// If the next request starts to copy the peer's whole inventory into a new table, returns the estimated size of
     /// that table in bytes.
     fn full_copy_size_estimate(&self) -> Option<usize> {
-        let (epoch, count) = (self.reported_state.0, self.expected_key_count());
+        let epoch = self.reported_state.0;
+        let count = self.expected_key_count();
         let is_repair = self.epoch == epoch && !self.table.is_overfull();
         let starts_full_copy = self.new_copy.is_none() && !is_repair && self.next_inventory_request().is_some();
         starts_full_copy.then(|| usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(3))
@@ -350,7 +351,8 @@ impl PeerInventoryCopy {
     /// whole list, also allocates the new table for it.
     fn prepare_inventory_request(&mut self, request: InventoryRequest) -> Message {
         if self.full_copy_size_estimate().is_some() {
-            let (epoch, count) = (self.reported_state.0, self.expected_key_count());
+            let epoch = self.reported_state.0;
+            let count = self.expected_key_count();
             let dimensions = TableDimensions::for_key_count(count);
             let sequences = vec![0; dimensions.page_count()];
             self.new_copy =

@@ -186,7 +186,8 @@ impl Replication {
     ) -> Vec<(NodeId, Key, NodeId)> {
         self.pending_copies.retain(|_, (_, until)| now < *until);
         self.refusals.retain(|_, refusal| now < refusal.until + REFUSED_COPY_PAUSE_MAX);
-        let (mut copies, requesters) = (Vec::new(), core::mem::take(&mut self.recent_requesters));
+        let mut copies = Vec::new();
+        let requesters = core::mem::take(&mut self.recent_requesters);
         for (key, demand) in self.site_wide.most_requested(now, OBJECTS_CHECKED_PER_ROUND_MAX) {
             if demand < REQUESTS_FOR_SECOND_COPY_MIN || self.pending_copies.len() >= PENDING_COPIES_MAX {
                 break;
@@ -347,7 +348,8 @@ mod tests {
 
     #[test]
     fn copy_goes_to_a_node_that_is_downloading_the_object() {
-        let (mut replication, now) = (Replication::new(2), instant_at(0));
+        let mut replication = Replication::new(2);
+        let now = instant_at(0);
         let candidates =
             [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 250, false), copy_candidate(3, 0, 100, false)];
         let counts = [ObjectRequestCount { key: KEY, amount: REQUESTS_FOR_SECOND_COPY_MIN }];
@@ -381,7 +383,8 @@ mod tests {
 
     #[test]
     fn new_coordinator_receives_the_total_request_count() {
-        let (mut replication, mut out) = (Replication::new(3), Outbox::default());
+        let mut replication = Replication::new(3);
+        let mut out = Outbox::default();
         (0..10).for_each(|_| replication.record_requests(instant_at(0), KEY, 1));
         replication.report_request_counts(instant_at(2000), node(1), |_| Some(node(2)), &mut out);
         replication.record_requests(instant_at(2000), KEY, 1);
@@ -391,7 +394,8 @@ mod tests {
 
     #[test]
     fn request_counts_are_reported_again_when_the_coordinator_leaves() {
-        let (mut replication, mut out) = (Replication::new(3), Outbox::default());
+        let mut replication = Replication::new(3);
+        let mut out = Outbox::default();
         (0..10).for_each(|_| replication.record_requests(instant_at(0), KEY, 1));
         replication.report_request_counts(instant_at(2000), node(1), |_| Some(node(2)), &mut out);
         assert_eq!(take_request_count_reports(&mut out), [(node(2), 10)]);

@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn differences_and_sums_saturate() {
-        let (early, late) = (Instant::from_micros(5), Instant::from_micros(9));
+        let early = Instant::from_micros(5);
+        let late = Instant::from_micros(9);
         assert_eq!(late.since(early), Duration::from_micros(4));
         assert_eq!(early.since(late), Duration::ZERO);
         assert_eq!(late + Duration::MAX, Instant::from_micros(u64::MAX));

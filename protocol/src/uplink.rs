@@ -42,9 +42,10 @@ impl UplinkUsers {
 
     /// Records whether a peer is downloading from upstream.
     pub(crate) fn set_peer_downloading(&mut self, from: NodeId, is_downloading: bool) {
-        match is_downloading {
-            true => drop(self.downloading_peers.insert(from)),
-            false => drop(self.downloading_peers.remove(&from)),
+        if is_downloading {
+            drop(self.downloading_peers.insert(from))
+        } else {
+            drop(self.downloading_peers.remove(&from))
         }
     }
 
@@ -69,7 +70,8 @@ mod tests {
 
     #[test]
     fn uplink_use_is_announced_once_and_repeated_to_new_peers() {
-        let (mut uplink, mut out) = (UplinkUsers::default(), Outbox::default());
+        let mut uplink = UplinkUsers::default();
+        let mut out = Outbox::default();
         let peers = || [node(2), node(3)].into_iter();
         uplink.set_own_downloading(false, peers(), &mut out);
         uplink.announce_to_new_peer(node(4), &mut out);

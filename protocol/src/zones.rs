@@ -239,7 +239,8 @@ impl Zones {
             (LinkMeasurement::Probe { is_fast }, Some(subnet)) => self.probes.record(now, subnet, is_fast),
             (LinkMeasurement::Probe { .. }, None) => {}
         }
-        let (own_zone, probes) = (self.configured.as_deref(), &self.probes);
+        let own_zone = self.configured.as_deref();
+        let probes = &self.probes;
         self.peers
             .iter_mut()
             .filter_map(|(node, peer)| peer.update_zone_membership(own_zone, probes).then_some(*node))
@@ -365,7 +366,9 @@ mod tests {
 
     #[test]
     fn round_trip_of_the_handshake_never_moves_a_neighbour_to_another_zone() {
-        let (mut zones, peer, start) = (Zones::new(NodeId([1; 16]), None), NodeId([2; 16]), Instant::default());
+        let mut zones = Zones::new(NodeId([1; 16]), None);
+        let peer = NodeId([2; 16]);
+        let start = Instant::default();
         let round_trip = 5 * SAME_ZONE_ON_LINK_RTT_MAX;
         let path = PeerPathStats { round_trip, least_round_trip: round_trip, is_on_link: true };
         zones.register_connected_peer(start, peer, None);

@@ -185,7 +185,8 @@ impl Chain {
         match event {
             ChainEvent::Joined(assignment) => {
                 member.assignment = assignment;
-                let (first, member) = (&self.members[0], &self.members[index]);
+                let first = &self.members[0];
+                let member = &self.members[index];
                 // The lease will direct a leader that has no source yet to the node that is using the uplink.
                 let has_lease =
                     member.progress.source == Some(LeaderSource::Upstream) && first.progress.source.is_none();
@@ -253,7 +254,8 @@ impl Chain {
     fn insert(&mut self, new: Member, wait: Duration, relays: &Relays) -> usize {
         let start = self.members.first().map_or(0, |first| relays.get(first.node).position);
         let distance = |member: &Member| relays.get(member.node).position.wrapping_sub(start);
-        let (standing, own_distance) = (new.standing(relays), distance(&new));
+        let standing = new.standing(relays);
+        let own_distance = distance(&new);
         let stays_ahead = |member: &Member| match member.standing(relays).cmp(&standing) {
             Ordering::Less => true,
             Ordering::Equal => distance(member) <= own_distance || member.is_ahead_by(wait, &new, relays),

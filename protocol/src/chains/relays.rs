@@ -141,9 +141,12 @@ impl Relays {
     pub(super) fn record_sole_source(&mut self, now: Instant, source: NodeId, reader: NodeId) {
         let Some(rate) = self.get(reader).rate else { return };
         for (node, relay) in &mut self.nodes {
-            let is_refuted = |demotion: &mut Demotion| match *node == source {
-                true => demotion.is_for_sending() && is_clearly_faster(rate, demotion.rate),
-                false => demotion.accuser == Some(reader) && !is_clearly_faster(rate, demotion.rate),
+            let is_refuted = |demotion: &mut Demotion| {
+                if *node == source {
+                    demotion.is_for_sending() && is_clearly_faster(rate, demotion.rate)
+                } else {
+                    demotion.accuser == Some(reader) && !is_clearly_faster(rate, demotion.rate)
+                }
             };
             if relay.demotion.take_if(is_refuted).is_some() {
                 self.doubts_readers_until = now + DEMOTION_DURATION;

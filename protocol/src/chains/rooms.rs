@@ -62,16 +62,18 @@ impl Survey {
     pub(super) fn conclude(mut self, current: Vec<NodeId>, rate: u64) -> SurveyResult {
         let resolution = (QUEUE_BYTES_MIN * 1_000_000 / rate.max(1)).clamp(QUEUE_MICROS_MIN.0, QUEUE_MICROS_MIN.1);
         if let Some((nodes, order)) = self.proposal.take() {
-            return match self.delays_between(&nodes).is_improvement(&order, resolution) {
-                true => SurveyResult::Better(order.into_iter().map(|index| nodes[index]).collect()),
-                false => SurveyResult::Unchanged,
+            return if self.delays_between(&nodes).is_improvement(&order, resolution) {
+                SurveyResult::Better(order.into_iter().map(|index| nodes[index]).collect())
+            } else {
+                SurveyResult::Unchanged
             };
         }
         let delays = self.delays_between(&current);
         let order = delays.nearest_neighbour_order(resolution);
-        match delays.is_improvement(&order, resolution) {
-            true => SurveyResult::Unconfirmed(Self { proposal: Some((current, order)), ..Self::default() }),
-            false => SurveyResult::Unchanged,
+        if delays.is_improvement(&order, resolution) {
+            SurveyResult::Unconfirmed(Self { proposal: Some((current, order)), ..Self::default() })
+        } else {
+            SurveyResult::Unchanged
         }
     }
 

@@ -27,7 +27,8 @@ fn place(number: u8) -> (u128, Link) {
 
 /// Returns a reporter that has reported one new download to node 0.
 fn waiting_reporter() -> (Reporter, Outbox) {
-    let (mut reporter, mut out) = (Reporter::default(), Outbox::default());
+    let mut reporter = Reporter::default();
+    let mut out = Outbox::default();
     reporter.handle(START, ChainInput::Join { key: KEY, size: None, mirror: None }, &mut out);
     reporter.take_report(START, node(0), Duration::ZERO);
     (reporter, out)
@@ -91,8 +92,8 @@ fn nodes_do_not_take_turns_to_request_a_missing_file() {
 #[test]
 fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
     for (size, leader) in [(260_000, 0), (50_000_000, 1)] {
-        let (mut relays, mut chain) =
-            (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None), None));
+        let mut relays = relays::Relays::default();
+        let mut chain = chain::Chain::new(START, ChainEvent::Joined(None), None);
         relays.record_report(START, node(0), place(0), Some(1000));
         relays.record_slow_sender(START, node(0), node(1));
         for number in 0..2 {
@@ -205,7 +206,8 @@ fn attempts_and_pauses_double_while_repairs_do_not_help() {
 
 #[test]
 fn all_readers_leave_a_slow_leader_when_one_of_them_takes_the_lead() {
-    let (mut relays, mut chain) = (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None), None));
+    let mut relays = relays::Relays::default();
+    let mut chain = chain::Chain::new(START, ChainEvent::Joined(None), None);
     let progress = |received| DownloadProgress { key: KEY, size: 50_000_000, received, source: None };
     for (number, received) in [(0, 20_000_000), (1, 0), (2, 0)] {
         relays.record_report(START, node(number), place(number), None);

@@ -121,7 +121,8 @@ impl Tracker {
     }
 
     fn record_new_leader(&mut self, now: Instant, key: Key, node: NodeId) {
-        let (lag, has_compared) = (self.lagging.remove(&node), now < self.relays.get(node).compares_until);
+        let lag = self.lagging.remove(&node);
+        let has_compared = now < self.relays.get(node).compares_until;
         match (self.chains.get(&key).map(|chain| &chain.members[..]), lag) {
             (Some([first, second, ..]), _) if second.node == node && !has_compared => {
                 self.leader_swaps.record(now, self.relays.get(first.node).rate.unwrap_or(0), [node], &self.relays);
@@ -287,7 +288,8 @@ impl Tracker {
     /// because of its reader.
     fn first_slow_hop(&self, now: Instant) -> Option<(NodeId, NodeId)> {
         let slow_hops = self.measured_hops(now).filter_map(|(rate, reader_id, source_id)| {
-            let (source, reader) = (self.relays.get(source_id), self.relays.get(reader_id));
+            let source = self.relays.get(source_id);
+            let reader = self.relays.get(reader_id);
             // A source that has fallen behind may have become slow itself.
             let source_rate = source.rate.filter(|_| self.lagging.contains_key(&source_id)).unwrap_or(source.best_rate);
             // The order already accounts for the links.
@@ -358,7 +360,8 @@ impl Tracker {
     fn find_untried_leader(&self, now: Instant) -> Option<Key> {
         let is_doubtful = |chain: &Chain| {
             let [first, second, ..] = &chain.members[..] else { return false };
-            let (leader, successor) = (self.relays.get(first.node), self.relays.get(second.node));
+            let leader = self.relays.get(first.node);
+            let successor = self.relays.get(second.node);
             let Some(rate) = leader.rate.filter(|rate| *rate > 0) else { return false };
             first.leads()
                 && first.progress.source.is_some()

@@ -31,8 +31,8 @@ impl Cluster {
 
     pub(super) fn handle_chain_report(&mut self, from: NodeId, report: &ChainReport) {
         if self.is_workstation(from) == self.config.is_workstation {
-            let (mut tracker, place) =
-                (core::mem::take(&mut self.chain_tracker), (self.address_as_number(from), self.link_of(from)));
+            let mut tracker = core::mem::take(&mut self.chain_tracker);
+            let place = (self.address_as_number(from), self.link_of(from));
             tracker.handle_report(self.now, from, place, report, |key| self.source_outside_chain(key));
             self.chain_tracker = tracker;
         }
@@ -47,7 +47,8 @@ impl Cluster {
     }
 
     pub(super) fn handle_chain_plan(&mut self, from: NodeId, plan: &ChainPlan) {
-        let (mut reporter, mut out) = (core::mem::take(&mut self.chain_reporter), core::mem::take(&mut self.out));
+        let mut reporter = core::mem::take(&mut self.chain_reporter);
+        let mut out = core::mem::take(&mut self.out);
         let is_usable = |peer| {
             self.peers.has_sent_hello(peer) && !self.health.is_banned(self.now, peer) && !self.avoids_source(peer)
         };
@@ -69,9 +70,10 @@ impl Cluster {
     }
 
     pub(super) fn handle_survey_ping(&mut self, from: NodeId, is_response: bool) {
-        match is_response {
-            true => self.chain_reporter.record_ping_response(self.now, from),
-            false => self.send(from, Message::SurveyPing(true)),
+        if is_response {
+            self.chain_reporter.record_ping_response(self.now, from)
+        } else {
+            self.send(from, Message::SurveyPing(true))
         }
     }
 
@@ -99,9 +101,10 @@ impl Cluster {
         let tracker = self.chain_reporter.chosen_tracker().unwrap_or_else(|| self.choose_tracker());
         let response_time = self.membership.response_timeouts().for_lease_from(tracker);
         let report = self.chain_reporter.take_report(self.now, tracker, response_time);
-        match tracker == self.own {
-            true => self.handle_chain_report(tracker, &report),
-            false => self.send(tracker, Message::ChainReport(report)),
+        if tracker == self.own {
+            self.handle_chain_report(tracker, &report)
+        } else {
+            self.send(tracker, Message::ChainReport(report))
         }
     }
 
@@ -116,9 +119,10 @@ impl Cluster {
 
     /// Returns a first guess of where `node` is in the network. Neighbouring addresses often share a switch.
     fn address_as_number(&self, node: NodeId) -> u128 {
-        let address = match node == self.own {
-            true => self.config.addresses.first().copied(),
-            false => self.membership.live_members().get(&node).and_then(|member| member.address),
+        let address = if node == self.own {
+            self.config.addresses.first().copied()
+        } else {
+            self.membership.live_members().get(&node).and_then(|member| member.address)
         };
         match address.map(|address| address.ip()) {
             Some(IpAddr::V4(address)) => address.to_bits().into(),

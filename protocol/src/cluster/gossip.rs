@@ -215,7 +215,8 @@ impl Cluster {
     /// Requests updates of the peers' inventories of cached keys, from each peer for which a request is due.
     pub(super) fn request_peer_inventories(&mut self) {
         let now = self.now;
-        let (peers, members) = (&self.peers, self.membership.live_members());
+        let peers = &self.peers;
+        let members = self.membership.live_members();
         let connected = |peer| peers.has_sent_hello(peer) && members.contains_key(&peer);
         self.replicas.send_due_inventory_requests(now, connected, &mut self.out);
         self.inventory_checked_at = now;

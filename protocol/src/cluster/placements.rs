@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn a_new_node_gets_its_share_when_clients_are_set_up_again() {
-        let (mut client_assignments, clients) = (ClientAssignments::default(), Vec::from_iter(0..40));
+        let mut client_assignments = ClientAssignments::default();
+        let clients = Vec::from_iter(0..40);
         assert_eq!(clients_per_node(&mut client_assignments, &test_node_ids(1), &clients), [40]);
         assert_eq!(clients_per_node(&mut client_assignments, &test_node_ids(2), &clients), [20, 20]);
         assert_eq!(

@@ -86,9 +86,10 @@ impl Cluster {
     }
 
     fn presence_wait_max(&self) -> Duration {
-        match self.site_has_workstations() {
-            true => (2 * FIRST_PING_TIMEOUT).max(self.longest_lease_timeout()) + TIMER_LAG_ALLOWANCE,
-            false => Duration::ZERO,
+        if self.site_has_workstations() {
+            (2 * FIRST_PING_TIMEOUT).max(self.longest_lease_timeout()) + TIMER_LAG_ALLOWANCE
+        } else {
+            Duration::ZERO
         }
     }
 
@@ -155,9 +156,10 @@ impl Cluster {
             return;
         }
         let was_connected = self.peers.has_sent_hello(peer);
-        let first_timeout = match was_connected {
-            true => FIRST_PING_TIMEOUT.max(self.membership.response_timeouts().for_lease_from(peer) / 2),
-            false => UNCONNECTED_MEMBER_FIRST_TIMEOUT,
+        let first_timeout = if was_connected {
+            FIRST_PING_TIMEOUT.max(self.membership.response_timeouts().for_lease_from(peer) / 2)
+        } else {
+            UNCONNECTED_MEMBER_FIRST_TIMEOUT
         };
         self.presence.checks.insert(peer, PresenceCheck { first_timeout, missed_pings: 0, was_connected });
         self.presence.timeouts.set(peer, Some(self.now + first_timeout));

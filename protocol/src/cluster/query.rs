@@ -88,7 +88,8 @@ impl Cluster {
         // other remote zones. From any other zone, the object would have to cross two slow links instead of one.
         let (in_parent, elsewhere): (Vec<NodeId>, Vec<NodeId>) =
             far.into_iter().partition(|peer| self.zones.is_in_parent_zone(*peer));
-        let (sources, mut others) = (self.rank_download_sources(key, near), self.rank_download_sources(key, elsewhere));
+        let sources = self.rank_download_sources(key, near);
+        let mut others = self.rank_download_sources(key, elsewhere);
         others.sort_by_cached_key(|source| self.zones.upstream_route_if_faster(source.peer).is_some());
         let far_sources = [self.rank_download_sources(key, in_parent), others].concat();
         let is_popular =

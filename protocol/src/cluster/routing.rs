@@ -76,7 +76,8 @@ impl Cluster {
         if let Some(route) = self.route_without_lease(key, details).filter(|_| broken.is_none()) {
             return self.out.push(Output::Routed { key, route });
         }
-        let (scope, alias) = (self.initial_lease_scope(), UrlLeaseState::Resolved(None));
+        let scope = self.initial_lease_scope();
+        let alias = UrlLeaseState::Resolved(None);
         self.request_lease_in_scope(
             key,
             LeaseRequest { details, broken, scope, has_zone_lease: false, grant: None, alias },

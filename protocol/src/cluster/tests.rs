@@ -246,7 +246,8 @@ fn own_address_is_not_dialled_again() {
     let address = "192.0.2.1:3142".parse().unwrap();
     cluster.handle(instant_at(0), Input::Discovered { address, peer: None });
     assert_eq!(take_outputs(&mut cluster), [Output::Dial(address)]);
-    let (peer, connection) = (cluster.own_node_id(), ConnectionId(1));
+    let peer = cluster.own_node_id();
+    let connection = ConnectionId(1);
     cluster.handle(instant_at(1), Input::Connected { peer, connection, address: Some(address), dialled: true });
     let [Output::Send { frame, .. }] = &take_outputs(&mut cluster)[..] else { panic!("expected one Hello") };
     cluster.handle(instant_at(1), Input::Received { from: peer, bytes: frame.clone() });
@@ -330,7 +331,8 @@ impl ConnectedNodePair {
         let new = |number| Cluster::new(Config::default(), NodeId([number; 16]), Incarnation(5), 1, instant_at(0));
         let mut pair = Self { first: new(1), second: new(9), recorded_frames: Vec::new(), now: 0 };
         let connection = ConnectionId(1);
-        let (first, second) = (pair.first.own_node_id(), pair.second.own_node_id());
+        let first = pair.first.own_node_id();
+        let second = pair.second.own_node_id();
         pair.first.handle(instant_at(0), Input::Connected { peer: second, connection, address: None, dialled: false });
         pair.second.handle(instant_at(0), Input::Connected { peer: first, connection, address: None, dialled: true });
         pair.run(1000);
@@ -340,7 +342,8 @@ impl ConnectedNodePair {
     fn run(&mut self, millis: u64) {
         let end = self.now + millis;
         while self.now < end {
-            let (first, second) = (self.first.own_node_id(), self.second.own_node_id());
+            let first = self.first.own_node_id();
+            let second = self.second.own_node_id();
             self.first.handle(instant_at(self.now), Input::Tick);
             self.second.handle(instant_at(self.now), Input::Tick);
             for output in take_outputs(&mut self.first) {
@@ -382,7 +385,8 @@ fn only_one_of_two_nodes_with_an_object_may_evict_it() {
 #[test]
 fn replayed_messages_change_nothing() {
     let mut pair = ConnectedNodePair::new();
-    let (peer, third) = (pair.second.own_node_id(), NodeId([8; 16]));
+    let peer = pair.second.own_node_id();
+    let third = NodeId([8; 16]);
     let sources = |pair: &ConnectedNodePair| pair.first.plan_download_from_peers(KEY).sources.len();
     pair.second.handle(instant_at(pair.now), Input::Stored(KEY));
     pair.run(1000);

@@ -60,8 +60,8 @@ impl Cluster {
     /// Returns the zone, transfer rates and client addresses of `node`, which can be this node or a peer.
     pub fn node_network_info(&self, node: NodeId) -> NodeNetworkInfo {
         let own = (node == self.own).then(|| self.own_zone_report());
-        let (report, is_near) =
-            (own.as_ref().or_else(|| self.zones.zone_report_of(node)), !self.zones.is_in_other_zone(node));
+        let report = own.as_ref().or_else(|| self.zones.zone_report_of(node));
+        let is_near = !self.zones.is_in_other_zone(node);
         let zone = match report.filter(|report| !report.zone.is_empty()) {
             Some(report) if !is_near || report.is_configured => report.zone.to_string(),
             _ if is_near => self.zones.view.name.clone(),
@@ -225,7 +225,9 @@ impl Cluster {
             return;
         }
         self.zones_refreshed_at = self.now;
-        let (own, own_name, profiles) = (self.own, self.own_profile().name, &self.profiles);
+        let own = self.own;
+        let own_name = self.own_profile().name;
+        let profiles = &self.profiles;
         let name_of = |node| {
             let name = if node == own { Some(&own_name) } else { profiles.get(&node).map(|profile| &profile.name) };
             name.map(|name| &**name).filter(|name| !name.is_empty())
@@ -233,7 +235,8 @@ impl Cluster {
         let coordinators_before = core::mem::take(&mut self.zones.view.coordinators);
         let before = (self.zones.view.zone_count(), self.zones.view.parent.clone());
         self.zones.rebuild_topology(self.now, &self.coordinators, name_of);
-        let (zones, parent) = (self.zones.view.zone_count(), self.zones.view.parent.clone());
+        let zones = self.zones.view.zone_count();
+        let parent = self.zones.view.parent.clone();
         if (zones, &parent) != (before.0, &before.1) {
             self.out.push(Output::ZonesChanged { zones, own: self.zones.view.name.clone(), parent });
         }
@@ -253,7 +256,8 @@ impl Cluster {
     }
 
     fn send_due_zone_messages(&mut self) {
-        let (now, report) = (self.now, self.own_zone_report());
+        let now = self.now;
+        let report = self.own_zone_report();
         if now >= self.zone_report_at && has_zone_report_changed(&self.zone_report, &report) {
             (self.zone_report, self.zone_report_at) = (report, now + ZONE_REPORT_INTERVAL_MIN);
             self.schedule_zone_recomputation();
@@ -280,9 +284,10 @@ impl Cluster {
     /// Returns what the network interface of `node` permits, which can be this node or a peer.
     pub(super) fn link_of(&self, node: NodeId) -> Link {
         let reported = |it: &ZoneReport| NetworkInterface { speed: it.interface_speed, is_wireless: it.is_wireless.0 };
-        let interface = match node == self.own {
-            true => self.zones.capacity.interface,
-            false => self.zones.zone_report_of(node).map(reported).unwrap_or_default(),
+        let interface = if node == self.own {
+            self.zones.capacity.interface
+        } else {
+            self.zones.zone_report_of(node).map(reported).unwrap_or_default()
         };
         Link::new(interface, self.is_workstation(node))
     }

@@ -24,7 +24,8 @@ impl Node {
     /// Downloads a file, and returns the seconds that it took and its last source. `rate` returns the rate of a source
     /// at an offset of the file.
     fn download(&mut self, size: u64, sources: &[SourceId], rate: impl Fn(SourceId, u64) -> u64) -> (f64, SourceId) {
-        let (started_at, mut remaining_bytes) = (self.now, size);
+        let started_at = self.now;
+        let mut remaining_bytes = size;
         let mut current = sources[self.comparison.choose(self.now, sources)];
         let mut running: Option<(Trial, Instant, (u64, u64))> = None;
         self.comparison.begin_transfer(self.now, current, size);
@@ -33,7 +34,8 @@ impl Node {
             let [own, other] = [Some(current), running.map(|(trial, ..)| trial.source)]
                 .map(|source| source.map_or(0, |source| rate(source, size - remaining_bytes)));
             let share = |own: u64, other| bytes_in(STEP, own.min(self.link.saturating_sub(other).max(self.link / 2)));
-            let (bytes, tried) = (share(own, other).min(remaining_bytes), share(other, own));
+            let bytes = share(own, other).min(remaining_bytes);
+            let tried = share(other, own);
             remaining_bytes -= bytes;
             self.comparison.record_bytes(self.now, current, bytes);
             if let Some((trial, since, counts)) = &mut running {
@@ -83,7 +85,8 @@ fn slow_mirror_is_left_and_avoided_until_its_rate_is_forgotten() {
 /// Returns whether a client leaves another client's mirror, which sends 50 kB/s, for its own. That sends 4 MB/s, but only
 /// after `header_time`.
 fn changes_to_mirror_with_late_headers(remaining_bytes: u64, header_time: Duration) -> bool {
-    let (mut comparison, mut now) = (SourceComparison::new(0), Instant::default());
+    let mut comparison = SourceComparison::new(0);
+    let mut now = Instant::default();
     comparison.begin_transfer(now, FIRST, remaining_bytes);
     for _ in 0..200 {
         now = now + STEP;
@@ -190,7 +193,8 @@ fn relay_is_left_for_a_mirror_that_was_fast_earlier_only_if_that_wins_a_trial() 
 
 #[test]
 fn pause_of_this_node_does_not_count_against_the_source() {
-    let (mut comparison, start) = (SourceComparison::new(0), Instant::default());
+    let mut comparison = SourceComparison::new(0);
+    let start = Instant::default();
     comparison.begin_transfer(start, HOLDER, 100 * MB);
     let situation = Situation {
         current: HOLDER,
@@ -204,7 +208,8 @@ fn pause_of_this_node_does_not_count_against_the_source() {
 
 #[test]
 fn holder_that_shares_the_link_with_relays_is_not_left_for_upstream() {
-    let (mut comparison, mut now) = (SourceComparison::new(0), Instant::default());
+    let mut comparison = SourceComparison::new(0);
+    let mut now = Instant::default();
     let rates = [(HOLDER, MB / 10), (SourceId::Relays, MB), (FIRST, MB)];
     rates.iter().for_each(|(source, _)| comparison.begin_transfer(now, *source, 10 * MB));
     for _ in 0..300 {
@@ -242,8 +247,10 @@ fn holder_that_was_busy_during_a_trial_is_measured_before_it_is_left() {
 #[test]
 fn trial_that_ends_in_slow_start_is_repeated_once_if_the_download_is_long() {
     for (size, is_repeated) in [(50 * MB, true), (5 * MB, false)] {
-        let (mut comparison, mut now) = (SourceComparison::new(0), Instant::default());
-        let (owner, alternatives) = (SourceOwner::ThisDownload, &[FIRST]);
+        let mut comparison = SourceComparison::new(0);
+        let mut now = Instant::default();
+        let owner = SourceOwner::ThisDownload;
+        let alternatives = &[FIRST];
         let situation = Situation { current: HOLDER, is_busy: false, owner, alternatives, remaining_bytes: size };
         comparison.begin_transfer(now, HOLDER, size);
         let mut decisions = (0..1000).map(|_| {
@@ -252,7 +259,8 @@ fn trial_that_ends_in_slow_start_is_repeated_once_if_the_download_is_long() {
             comparison.decide(now, situation)
         });
         let Some(Decision::Try(_, trial)) = decisions.find(|it| *it != Decision::Stay) else { panic!("no trial") };
-        let (header_time, slow_start) = (Duration::from_millis(800), Duration::from_millis(1200));
+        let header_time = Duration::from_millis(800);
+        let slow_start = Duration::from_millis(1200);
         assert_eq!(trial.body_timeout(header_time) > slow_start, is_repeated);
         let second = comparison.repeat_trial(now, trial, slow_start);
         assert_eq!(second.is_some(), is_repeated);

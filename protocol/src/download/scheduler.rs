@@ -189,7 +189,8 @@ impl Scheduler {
         count: u64,
         comparison: &mut SourceComparison,
     ) -> Option<Range<u64>> {
-        let (index, front) = (self.index_of(id)?, self.front());
+        let index = self.index_of(id)?;
+        let front = self.front();
         let transfer = &mut self.transfers[index];
         (transfer.at, transfer.heard_at, transfer.is_reported_silent) = (transfer.at.saturating_add(count), now, false);
         if !transfer.supplies() {
@@ -394,7 +395,8 @@ impl Scheduler {
         let uses_far_holders = self.is_outage || matches!(self.properties.kind, DownloadKind::Stream { .. });
         let far = circumstances.holders.far_sources.iter().filter(|_| uses_far_holders);
         let holders = circumstances.holders.sources.iter().chain(far).map(|holder| holder.peer);
-        let (key, may_use_peers) = (self.search.key(), self.restarts < ATTEMPTS_WITH_PEERS_MAX);
+        let key = self.search.key();
+        let may_use_peers = self.restarts < ATTEMPTS_WITH_PEERS_MAX;
         let holders =
             holders.filter(|peer| may_use_peers && !self.wrong_content_sources.contains(&Source::Peer(*peer)));
         match self.search.next_step(holders.map(|peer| (peer, key)), circumstances.lease) {
@@ -437,7 +439,8 @@ impl Scheduler {
         if let Some(Source::Peer(peer)) = source.filter(|_| !is_excused) {
             self.search.record_failure(peer, self.search.key());
         }
-        let (suppliers, mirrors) = (core::mem::take(&mut self.suppliers), self.usable_mirror_count());
+        let suppliers = core::mem::take(&mut self.suppliers);
+        let mirrors = self.usable_mirror_count();
         let has_other_source = match reason {
             Restart::Retracted => true,
             Restart::WrongDigest { suspects_peer } => {

@@ -108,10 +108,11 @@ impl SourceSearch {
 
     /// Creates the search for the first request, after the download has joined the chain if it can.
     pub fn for_first_request(key: Key, has_joined_chain: bool, holders: &PeerDownloadPlan) -> Self {
-        match has_joined_chain {
-            true => Self::new(key, ChainPlace::Waiting { failed: None }),
+        if has_joined_chain {
+            Self::new(key, ChainPlace::Waiting { failed: None })
+        } else {
             // Without a chain, the coordinator keeps a crowd from overrunning the only node that has the file.
-            false => Self { skips_holders: holders.has_single_source(), ..Self::new(key, ChainPlace::Outside) },
+            Self { skips_holders: holders.has_single_source(), ..Self::new(key, ChainPlace::Outside) }
         }
     }
 

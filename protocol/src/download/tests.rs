@@ -24,10 +24,12 @@ fn assert_completes_within(bench: &Bench, millis: u64) -> Outcome {
 #[test]
 fn follower_takes_the_lead_only_after_the_leaders_slow_start() {
     for (invited_at, latency, takes_lead) in [(1000, 50, true), (1000, 800, false), (7000, 800, true)] {
-        let (at, comparison) = (|millis: u64| Instant::from_micros(millis * 1000), &mut SourceComparison::new(0));
-        let (key, leader) = (Key([0; 16]), NodeId([1; 16]));
-        let (search, properties) =
-            (SourceSearch::new(key, ChainPlace::Following(leader)), Bench::new(MB, []).properties);
+        let at = |millis: u64| Instant::from_micros(millis * 1000);
+        let comparison = &mut SourceComparison::new(0);
+        let key = Key([0; 16]);
+        let leader = NodeId([1; 16]);
+        let search = SourceSearch::new(key, ChainPlace::Following(leader));
+        let properties = Bench::new(MB, []).properties;
         let mut scheduler = Scheduler::new(properties, search, Some(Source::Peer(leader)), Some(0..MB));
         scheduler.add_mirror(key, MirrorRole::Own);
         scheduler.adopt(at(0), Body::Peer { is_holder: false, is_far: false }, false);
@@ -199,7 +201,8 @@ fn download_waits_out_a_short_outage_but_a_stream_and_a_replica_do_not() {
 #[test]
 fn search_tries_the_chain_the_holders_the_coordinators_choice_and_then_upstream() {
     use {SearchStep::*, SiteRequest::*};
-    let (key, [predecessor, holder, named]) = (Key([1; 16]), [1, 2, 3].map(|number| NodeId([number; 16])));
+    let key = Key([1; 16]);
+    let [predecessor, holder, named] = [1, 2, 3].map(|number| NodeId([number; 16]));
     let mut search = SourceSearch::new(key, ChainPlace::Following(predecessor));
     let next = |search: &mut SourceSearch, lease| search.next_step([(holder, key)], lease);
     assert_eq!(next(&mut search, HeldLease::Upstream), Site(ReleaseLease));
@@ -226,8 +229,10 @@ fn draw_download(seed: u64) -> (Bench, u64) {
         state = (state ^ state >> 29).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (state >> 32) % bound
     };
-    let (mirrors, holders) = (1 + below(3), below(4));
-    let (healthy, size) = (below(mirrors), (1 + below(40)) * MB);
+    let mirrors = 1 + below(3);
+    let holders = below(4);
+    let healthy = below(mirrors);
+    let size = (1 + below(40)) * MB;
     let kind = match below(4) {
         0 => STREAM,
         1 if holders > 0 => DownloadKind::Replica,
@@ -250,7 +255,8 @@ fn draw_download(seed: u64) -> (Bench, u64) {
         server
     };
     let servers: Vec<_> = (0..mirrors + holders).map(draw_server).collect();
-    let (rate, own_rate) = (servers[healthy as usize].rate, if below(4) == 0 { MB } else { u64::MAX });
+    let rate = servers[healthy as usize].rate;
+    let own_rate = if below(4) == 0 { MB } else { u64::MAX };
     (Bench { own_rate, ..with_kind(kind, Bench::new(size, servers)) }, rate.min(own_rate))
 }
 
@@ -263,7 +269,8 @@ fn download_with_generated_faults_stays_close_to_its_healthy_mirror() {
     for seed in 0..seeds {
         let (bench, rate) = draw_download(seed);
         let outcome = bench.run();
-        let (needed, sent) = (bench.size + outcome.discarded, outcome.sent.iter().sum::<u64>());
+        let needed = bench.size + outcome.discarded;
+        let sent = outcome.sent.iter().sum::<u64>();
         // A peer is kept while it has a third of a mirror's rate, and a short trial sees a distant mirror at half of its
         // rate. Each other source can cost the timeout of a trial and the samples before it.
         let time_limit = 6 * needed * 1000 / rate + 15_000 * (bench.servers.len() as u64 - 1) + 1000;

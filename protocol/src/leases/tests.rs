@@ -15,7 +15,8 @@ fn instant_at(millis: u64) -> Instant {
 }
 
 fn coordinator_after_lease_requests(requesters: impl Iterator<Item = u8>) -> (DownloadLeases, Vec<LeaseDecision>) {
-    let (mut leases, coordinators) = (DownloadLeases::new(LeaseScope::Site), [node(1)]);
+    let mut leases = DownloadLeases::new(LeaseScope::Site);
+    let coordinators = [node(1)];
     let context = LeaseContext {
         now: instant_at(0),
         own: node(1),
@@ -81,7 +82,8 @@ fn node_downloads_on_its_own_when_no_coordinator_responds() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
-    let (mut leases, mut out) = (DownloadLeases::new(LeaseScope::Site), Outbox::default());
+    let mut leases = DownloadLeases::new(LeaseScope::Site);
+    let mut out = Outbox::default();
     let context = |now| LeaseContext {
         now,
         own,
@@ -111,7 +113,8 @@ fn suspended_requester_extends_its_timeout() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
-    let (mut leases, mut out) = (DownloadLeases::new(LeaseScope::Site), Outbox::default());
+    let mut leases = DownloadLeases::new(LeaseScope::Site);
+    let mut out = Outbox::default();
     let context = |now| LeaseContext {
         now,
         own,
@@ -134,7 +137,9 @@ fn suspended_requester_extends_its_timeout() {
 
 #[test]
 fn object_with_one_holder_is_relayed_by_its_readers() {
-    let (mut leases, coordinators, holder) = (DownloadLeases::new(LeaseScope::Site), [node(1)], Some(node(2)));
+    let mut leases = DownloadLeases::new(LeaseScope::Site);
+    let coordinators = [node(1)];
+    let holder = Some(node(2));
     let context = LeaseContext {
         now: instant_at(0),
         own: node(1),
@@ -159,7 +164,8 @@ fn requester_reads_from_a_peer_with_the_object_even_if_granted_the_lease() {
         response_times: ResponseTimeouts::without_slow_peers(),
     };
     let expected = Some(Output::Follow { key: KEY, peer: node(7) });
-    let (mut leases, mut out) = (DownloadLeases::new(LeaseScope::Site), Outbox::default());
+    let mut leases = DownloadLeases::new(LeaseScope::Site);
+    let mut out = Outbox::default();
     leases.request_lease(&context(instant_at(0)), KEY, None, Some(node(7)), &mut out);
     out.take_messages();
     leases.handle_lease_response(&context(instant_at(1)), first.unwrap(), KEY, LeaseDecision::Granted, &mut out);

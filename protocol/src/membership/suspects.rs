@@ -94,7 +94,8 @@ impl SuspectedMembers {
 /// Returns the members that the SWIM packet reports as down, each with the offset at which its entry in the packet
 /// ends.
 pub(super) fn members_reported_down(packet: &[u8]) -> Vec<(SwimIdentity, usize)> {
-    let (mut rest, mut reports) = (packet, Vec::new());
+    let mut rest = packet;
+    let mut reports = Vec::new();
     if PacketCodec.decode_header(&mut rest).is_err() {
         return reports;
     }

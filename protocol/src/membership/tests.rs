@@ -111,7 +111,8 @@ fn isolated_node_is_declared_dead_and_rejoins() {
 fn short_suspension_removes_no_member() {
     let mut site = SimulatedSite::new(5);
     site.run(Duration::from_secs(5));
-    let (suspended, from) = (site.nodes.swap_remove(4), site.now);
+    let suspended = site.nodes.swap_remove(4);
+    let from = site.now;
     site.nodes.push(Membership::new(swim_identity(4, 1), Random::seeded(9)));
     site.isolated.insert(4);
     site.run(Duration::from_millis(900));

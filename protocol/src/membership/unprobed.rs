@@ -123,8 +123,8 @@ impl Membership {
     }
 
     fn send_without_gossip(&mut self, dst: SwimIdentity, message: Message<SwimIdentity>) {
-        let (header, mut packet) =
-            (Header { src: *self.own_swim_identity(), src_incarnation: 0, dst, message }, Vec::new());
+        let header = Header { src: *self.own_swim_identity(), src_incarnation: 0, dst, message };
+        let mut packet = Vec::new();
         if PacketCodec.encode_header(&header, &mut packet).is_ok() {
             self.runtime.send_to(dst, &packet);
         }
@@ -136,7 +136,8 @@ impl Membership {
         let mut rest = packet;
         PacketCodec.decode_header(&mut rest).ok()?;
         let header = &packet[..packet.len() - rest.len()];
-        let (mut count, mut reports) = (0_u16, Vec::new());
+        let mut count = 0_u16;
+        let mut reports = Vec::new();
         for _ in 0..rest.try_get_u16().ok()? {
             let member = PacketCodec.decode_member(&mut rest).ok()?;
             if self.probes(member.id().node) {

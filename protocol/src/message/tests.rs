@@ -218,7 +218,8 @@ fn messages_without_appended_fields_are_decoded() {
     for (bytes, message) in golden.iter().zip(expected) {
         assert_eq!(Message::decode(bytes), Ok((Some(message.clone()), &[][..])));
         // Older nodes can also read the current encoding, because the original fields come first.
-        let (current, before) = (message.encode(), split_frame(bytes).unwrap().1);
+        let current = message.encode();
+        let before = split_frame(bytes).unwrap().1;
         assert_eq!(&split_frame(&current).unwrap().1[..before.len()], before);
     }
 }

@@ -63,7 +63,8 @@ fn example_responses() -> Vec<ResponseFrame> {
 
 #[test]
 fn encoding_matches_the_golden_bytes() {
-    let (sevens, eights) = ("07".repeat(32), "08".repeat(32));
+    let sevens = "07".repeat(32);
+    let eights = "08".repeat(32);
     let key = hex(b"key for examples");
     let described = "c801010465746167032231220101020309090903613a62";
     assert_eq!(hex(&example_request().encode()), format!("0138{key}01{sevens}01010101ac0200"));
@@ -137,7 +138,8 @@ fn partial_object_info_from_an_earlier_version_has_age_zero() {
 #[test]
 fn data_frame_can_be_sent_without_copying_its_data() {
     for length in [0, 1, 127, 128, 16_383, 16_384, DATA_FRAME_BYTES_MAX] {
-        let (piece, head) = (vec![7; length], data_frame_header(length));
+        let piece = vec![7; length];
+        let head = data_frame_header(length);
         assert_eq!(ResponseFrame::Piece(piece.clone()).encode(), Ok([&head, &piece[..]].concat()), "{length}");
         assert!(is_data_frame(head[0]));
     }

@@ -145,7 +145,8 @@ impl ZoneTopology {
     /// Parent zones cannot form a loop: a hub is chosen only if it has no parent, and any other parent has a higher
     /// rate than its child.
     fn choose_parent_zone(&self) -> Option<String> {
-        let (own_reach, own_rate) = (self.own_reach(), self.own.upstream_rate);
+        let own_reach = self.own_reach();
+        let own_rate = self.own.upstream_rate;
         let is_suitable = |zone: &Zone| {
             let is_hub = zone.is_hub_for(own_reach) && !zone.has_parent && !zone.may_depend_on_local_uplink(own_rate);
             let has_faster_uplink = is_clearly_faster(zone.upstream_rate, own_rate) == Some(true);

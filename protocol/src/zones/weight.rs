@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn link_is_busy_for_a_while_after_clients_have_filled_it() {
-        let (mut capacity, now) = (ServingRateEstimator::default(), Instant::default());
+        let mut capacity = ServingRateEstimator::default();
+        let now = Instant::default();
         capacity.record_client_traffic(now, 2_500_000, 1);
         assert!(!capacity.is_link_busy(now), "one slow client does not fill the link");
         capacity.record_client_traffic(now, 100_000_000, 1);
@@ -69,7 +70,8 @@ mod tests {
 
     #[test]
     fn weight_drops_only_after_saturation_and_recovers_with_a_faster_transfer() {
-        let (mut capacity, now) = (ServingRateEstimator::default(), Instant::default());
+        let mut capacity = ServingRateEstimator::default();
+        let now = Instant::default();
         let mut weight_after = |bytes_per_second, waiting_clients| {
             capacity.record_client_traffic(now, bytes_per_second, waiting_clients);
             capacity.estimated_serving_mbits(now)

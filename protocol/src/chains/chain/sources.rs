@@ -81,11 +81,13 @@ impl Chain {
         crowd: u64,
         relays: &Relays,
     ) -> bool {
-        let (reader, link) = (relays.get(member.node), relays.get(predecessor).link);
-        let is_faster = match link.is_wireless {
+        let reader = relays.get(member.node);
+        let link = relays.get(predecessor).link;
+        let is_faster = if link.is_wireless {
             // The crowd would have to share the channel as well.
-            true => shared.rate > link.send_rate,
-            false => (shared.rate / crowd.max(1)).min(reader.link.receive_rate) > link.send_rate,
+            shared.rate > link.send_rate
+        } else {
+            (shared.rate / crowd.max(1)).min(reader.link.receive_rate) > link.send_rate
         };
         is_faster
             && shared.node.is_none_or(|node| match self.index_of(node) {
@@ -100,7 +102,8 @@ impl Chain {
         if self.empty_downloads >= EMPTY_DOWNLOADS_MAX {
             return None;
         }
-        let (member, predecessors) = (&self.members[index], &self.members[..index]);
+        let member = &self.members[index];
+        let predecessors = &self.members[..index];
         let reader = relays.get(member.node);
         let is_healthy = |node: NodeId| !relays.is_doubtful_source(node, member.node);
         // A source whose download has ended still sends the rest. If it cannot, its reader reports that. A

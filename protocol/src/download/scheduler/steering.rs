@@ -85,10 +85,11 @@ impl Scheduler {
             if now < self.steering.gives_up_at && (pending.purpose == Purpose::Trial || repeated <= limit) {
                 return self.poll_again_at(self.steering.gives_up_at);
             }
-            match is_invited {
+            if is_invited {
                 // An invitation has a short deadline, so missing it does not count as a failure of the source.
-                true => self.transfers.retain(|transfer| transfer.purpose != Purpose::Replacement),
-                false => self.handle_failure(now, pending.id, Failure::INTERRUPTED, comparison),
+                self.transfers.retain(|transfer| transfer.purpose != Purpose::Replacement)
+            } else {
+                self.handle_failure(now, pending.id, Failure::INTERRUPTED, comparison)
             }
         }
         if let Some(invitation) = circumstances.invitation.filter(|_| self.search.predecessor().is_some()) {
@@ -199,9 +200,10 @@ impl Scheduler {
         let Some(gap) = self.missing.first().cloned() else { return };
         let followed = self.at_front().next().map_or(Duration::ZERO, |transfer| now.since(transfer.opened_at));
         // Only a source that has proved faster is worth a long wait.
-        let timeout = match is_invited {
-            true => (followed / SLOW_START_RESPONSE_TIMES).min(RESPONSE_TIMEOUT_MIN),
-            false => RESPONSE_TIMEOUT_MAX,
+        let timeout = if is_invited {
+            (followed / SLOW_START_RESPONSE_TIMES).min(RESPONSE_TIMEOUT_MIN)
+        } else {
+            RESPONSE_TIMEOUT_MAX
         };
         self.open(now, source, gap, Purpose::Replacement);
         (self.steering.gives_up_at, self.steering.is_invited) = (now + timeout, is_invited);

@@ -38,7 +38,9 @@ pub(super) struct Server {
 }
 
 pub(super) const fn holder(rate: u64) -> Server {
-    let (pause, fade, outage) = (0..0, 0..0, 0..0);
+    let pause = 0..0;
+    let fade = 0..0;
+    let outage = 0..0;
     Server {
         role: None,
         rate,
@@ -246,8 +248,11 @@ impl Run<'_> {
     }
 
     fn serve(&mut self, connection: &mut Connection) -> Option<Event> {
-        let (server, time, id) = (&self.bench.servers[connection.server], self.outcome.time, connection.id);
-        let (silence, is_holder) = (Duration::from_millis(time - connection.active_at), server.role.is_none());
+        let server = &self.bench.servers[connection.server];
+        let time = self.outcome.time;
+        let id = connection.id;
+        let silence = Duration::from_millis(time - connection.active_at);
+        let is_holder = server.role.is_none();
         // A holder's lie shows in the first block.
         if server.outage.contains(&time) || is_holder && server.lies {
             let kind = if connection.is_open { MirrorFailure::BadResponse } else { MirrorFailure::NoResponse };
