@@ -181,7 +181,8 @@ impl Chain {
             self.insert(member, WAIT_FOR_NEWCOMER_MAX, relays)
         });
         let member = &mut self.members[index];
-        (member.progress, member.reported_at) = (progress, now);
+        member.progress = progress;
+        member.reported_at = now;
         match event {
             ChainEvent::Joined(assignment) => {
                 member.assignment = assignment;

@@ -108,7 +108,8 @@ impl Relays {
         }
         let relay = self.nodes.entry(node).or_insert(Relay { position: address, ..Relay::default() });
         relay.expire(now);
-        (relay.link, relay.active_until) = (link, now + SILENCE_TIMEOUT);
+        relay.link = link;
+        relay.active_until = now + SILENCE_TIMEOUT;
         if let Some(rate) = rate {
             relay.is_speeding_up = relay.rate.is_some_and(|before| rate.saturating_sub(before) > before / 8);
             let sustained = rate.min(relay.rate.replace(rate).unwrap_or(0));
@@ -126,8 +127,13 @@ impl Relays {
         let Relay { rate, best_rate, slow_reader, .. } = self.get(reader);
         let rate = rate.unwrap_or(0);
         // The node that was slow behind this reader may be fast.
-        slow_reader.into_iter().for_each(|node| self.update(node, |relay| relay.demotion = None));
-        self.update(reader, |relay| (relay.demotion, relay.slow_reader) = (Some(Demotion::new(now, rate, None)), None));
+        if let Some(node) = slow_reader {
+            self.update(node, |relay| relay.demotion = None);
+        }
+        self.update(reader, |relay| {
+            relay.demotion = Some(Demotion::new(now, rate, None));
+            relay.slow_reader = None;
+        });
         let is_credible = now >= self.doubts_readers_until || is_clearly_faster(best_rate, rate);
         self.update(source, |relay| {
             if relay.slow_reader.replace(reader).is_some_and(|earlier| earlier != reader) && is_credible {
@@ -164,7 +170,8 @@ impl Relays {
     /// Returns whether `source` is demoted, or may be the reason why `reader` is.
     pub(super) fn is_doubtful_source(&self, source: NodeId, reader: NodeId) -> bool {
         let source = self.get(source);
-        source.demotion.is_some() || source.slow_reader == Some(reader) && self.get(reader).demotion.is_some()
+        let may_have_slowed_reader = source.slow_reader == Some(reader) && self.get(reader).demotion.is_some();
+        source.demotion.is_some() || may_have_slowed_reader
     }
 
     /// Redistributes the positions of the nodes in `order`, so that they follow each other on the ring in that order.
@@ -219,7 +226,8 @@ impl Relay {
     fn expire(&mut self, now: Instant) {
         self.demotion.take_if(|demotion| now >= demotion.until);
         if now >= self.active_until {
-            (self.rate, self.active_since) = (None, now);
+            self.rate = None;
+            self.active_since = now;
         }
         if now.since(self.active_until) >= RATE_TTL {
             *self =

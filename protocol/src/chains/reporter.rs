@@ -109,7 +109,9 @@ impl OwnDownload {
             Assignment::Follow(_) => self.assignment == Some(assignment),
         };
         if !is_unchanged {
-            (self.assignment, self.failed_source, self.gives_up_at) = (Some(assignment), None, None);
+            self.assignment = Some(assignment);
+            self.failed_source = None;
+            self.gives_up_at = None;
             out.push(Output::Assigned { key: self.progress.key, assignment });
         }
     }
@@ -119,7 +121,8 @@ impl OwnDownload {
     }
 
     fn entry(&self, event: ChainEvent) -> (DownloadProgress, ChainEvent) {
-        (DownloadProgress { source: self.progress.source.filter(|_| self.leads()), ..self.progress }, event)
+        let source = if self.leads() { self.progress.source } else { None };
+        (DownloadProgress { source, ..self.progress }, event)
     }
 }
 
@@ -152,7 +155,8 @@ impl Reporter {
             return out.push(Output::Assigned { key, assignment: LEAD });
         }
         if self.measure_at.is_none() {
-            (self.measure_at, self.is_tracker_outdated) = (Some(now + REPORT_INTERVAL), true);
+            self.measure_at = Some(now + REPORT_INTERVAL);
+            self.is_tracker_outdated = true;
             self.samples = VecDeque::from([(now, self.received_bytes)]);
         }
         let download = OwnDownload {
@@ -172,7 +176,8 @@ impl Reporter {
     fn report_failure(&mut self, key: Key, peer: NodeId) {
         let download = self.downloads.get_mut(&key).filter(|it| it.assignment == Some(Assignment::Follow(peer)));
         let Some(download) = download else { return };
-        (download.assignment, download.failed_source) = (None, Some(peer));
+        download.assignment = None;
+        download.failed_source = Some(peer);
         // Each failure can have cost a timeout, so only a few are tolerated.
         download.assignment_count += ASSIGNMENTS_PER_DOWNLOAD_MAX / 8;
         self.events.push(download.entry(ChainEvent::SourceFailed(peer)));
@@ -207,7 +212,8 @@ impl Reporter {
         self.events.retain(|(_, event)| *event != ChainEvent::Running);
         let known = self.downloads.values().filter(|download| download.is_known_to_tracker);
         self.events.extend(known.map(|download| download.entry(ChainEvent::Running)));
-        (self.is_report_due, self.is_tracker_outdated) = (true, true);
+        self.is_report_due = true;
+        self.is_tracker_outdated = true;
     }
 
     pub(crate) const fn is_report_due(&self) -> bool {
@@ -216,7 +222,7 @@ impl Reporter {
 
     /// Returns the tracker for the next report, or `None` if the caller must choose one.
     pub(crate) fn chosen_tracker(&self) -> Option<NodeId> {
-        self.tracker.filter(|_| !self.is_tracker_outdated)
+        if self.is_tracker_outdated { None } else { self.tracker }
     }
 
     /// Returns whether `node` has recently failed to respond as the tracker.
@@ -250,7 +256,8 @@ impl Reporter {
         }
         self.response_due_at.get_or_insert(now + SILENCE_TIMEOUT.max(response_time));
         let events = BoundedVec::truncated(self.events.drain(..self.events.len().min(ENTRIES_PER_MESSAGE_MAX)));
-        (self.is_report_due, self.is_tracker_outdated) = (!self.events.is_empty(), false);
+        self.is_report_due = !self.events.is_empty();
+        self.is_tracker_outdated = false;
         let round_trips =
             if self.survey_started_at.is_none() { core::mem::take(&mut self.round_trips) } else { Vec::new() };
         let longest = self.downloads.values().max_by_key(|it| it.progress.size.saturating_sub(it.progress.received));
@@ -270,18 +277,20 @@ impl Reporter {
         if self.tracker != Some(from) {
             return false;
         }
-        (self.response_due_at, self.may_compare) = (None, plan.may_compare);
+        self.response_due_at = None;
+        self.may_compare = plan.may_compare;
         for &(key, assignment) in plan.assignments.iter() {
             let Some(download) = self.downloads.get_mut(&key) else { continue };
             if now >= download.counts_assignment_at {
                 download.assignment_count += 1;
                 download.counts_assignment_at = now + REPORT_INTERVAL;
             }
+            if download.assignment_count > ASSIGNMENTS_PER_DOWNLOAD_MAX {
+                download.assign(Assignment::Lead { replaces: download.failed_source }, out);
+                self.leave(key, false);
+                continue;
+            }
             match assignment {
-                _ if download.assignment_count > ASSIGNMENTS_PER_DOWNLOAD_MAX => {
-                    download.assign(Assignment::Lead { replaces: download.failed_source }, out);
-                    self.leave(key, false);
-                }
                 Assignment::Follow(peer) if !is_usable(peer) => {
                     download.assignment = Some(assignment);
                     self.report_failure(key, peer);
@@ -294,7 +303,8 @@ impl Reporter {
         }
         let starts_survey = plan.starts_survey && self.measure_at.is_some() && self.survey_started_at.is_none();
         if starts_survey {
-            (self.survey_started_at, self.round_trips) = (Some(now), Vec::new());
+            self.survey_started_at = Some(now);
+            self.round_trips = Vec::new();
         }
         starts_survey
     }
@@ -310,7 +320,9 @@ impl Reporter {
     /// Starts over if `peer` is the tracker, because messages to and from it may have been lost.
     pub(crate) fn handle_peer_lost(&mut self, peer: NodeId) {
         if self.tracker.take_if(|tracker| *tracker == peer).is_some() {
-            (self.response_due_at, self.may_compare, self.is_report_due) = (None, false, !self.downloads.is_empty());
+            self.response_due_at = None;
+            self.may_compare = false;
+            self.is_report_due = !self.downloads.is_empty();
         }
     }
 
@@ -320,7 +332,9 @@ impl Reporter {
     }
 
     pub(crate) fn run_due_timers(&mut self, now: Instant, out: &mut Outbox) {
-        if let Some(tracker) = self.tracker.filter(|_| self.response_due_at.is_some_and(|at| at <= now)) {
+        if let Some(tracker) = self.tracker
+            && self.response_due_at.is_some_and(|at| at <= now)
+        {
             self.skipped_until.retain(|_, until| now < *until);
             self.skipped_until.insert(tracker, now + SILENT_TRACKER_SKIP_PERIOD);
             self.handle_peer_lost(tracker);

@@ -291,7 +291,8 @@ impl Tracker {
             let source = self.relays.get(source_id);
             let reader = self.relays.get(reader_id);
             // A source that has fallen behind may have become slow itself.
-            let source_rate = source.rate.filter(|_| self.lagging.contains_key(&source_id)).unwrap_or(source.best_rate);
+            let is_lagging = self.lagging.contains_key(&source_id);
+            let source_rate = if is_lagging { source.rate.unwrap_or(source.best_rate) } else { source.best_rate };
             // The order already accounts for the links.
             let expected = source_rate.min(source.link.send_rate).min(reader.link.send_rate);
             // A leader stays first even if it is accused, and only a further reader can clear it.
@@ -390,7 +391,7 @@ impl Tracker {
         self.relays.update(second.node, |relay| relay.rate_at_leader_swap = rate);
         self.relays.update(first.node, |relay| {
             relay.leader_swaps = relay.leader_swaps.saturating_add(1);
-            relay.rate_at_leader_swap = rate.filter(|_| relay.leader_swaps >= LEADER_SWAPS_MAX);
+            relay.rate_at_leader_swap = if relay.leader_swaps >= LEADER_SWAPS_MAX { rate } else { None };
             // A node declines to lead during TCP's slow start, so each invitation comes later than the one before.
             relay.keeps_lead_until = now + SETTLING_TIME * (1 << relay.leader_swaps.min(LEADER_SWAPS_MAX));
         });

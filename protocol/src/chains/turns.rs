@@ -74,7 +74,8 @@ impl Turns {
 
     fn begin(&mut self, now: Instant, node: NodeId, duration: Duration, relays: &mut Relays) {
         self.pause = (self.pause + PAUSES.0).min(PAUSES.1);
-        (self.next_at, self.settles_at) = (now + self.pause, now + TURN_DURATION);
+        self.next_at = now + self.pause;
+        self.settles_at = now + TURN_DURATION;
         relays.update(node, |relay| relay.compares_until = now + duration);
     }
 }

@@ -126,7 +126,7 @@ impl Chain {
         let running = predecessors.iter().rfind(|source| member.can_follow(source, relays)).map(|source| source.node);
         running
             .filter(|source| is_good(*source))
-            .or_else(|| finished().filter(|_| is_crowded && !member.leads()))
+            .or_else(|| if is_crowded && !member.leads() { finished() } else { None })
             .or(running)
     }
 }
