@@ -364,7 +364,7 @@ impl Cluster {
             self.purges.deadline(),
             self.replication.deadline(),
         ];
-        deadlines.into_iter().flatten().min().filter(|_| !self.has_left)
+        if self.has_left { None } else { deadlines.into_iter().flatten().min() }
     }
 
     fn handle_input(&mut self, input: Input) {

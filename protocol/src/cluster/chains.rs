@@ -56,7 +56,8 @@ impl Cluster {
         let is_near = |source: LeaderSource| source.peer().is_none_or(|peer| !self.is_in_other_zone(peer));
         let plan = &ChainPlan { invitation: plan.invitation.filter(|(_, source)| is_near(*source)), ..plan.clone() };
         let starts_survey = reporter.handle_plan(self.now, (from, plan), is_usable, &mut out);
-        (self.chain_reporter, self.out) = (reporter, out);
+        self.chain_reporter = reporter;
+        self.out = out;
         if starts_survey {
             let mut peers: Vec<NodeId> =
                 self.chain_candidates().map(|(node, _)| node).filter(|it| *it != self.own).collect();

@@ -180,16 +180,15 @@ impl Cluster {
         });
         match choose_copy_receiver_and_source(&self.candidates_in_own_zone(candidates.clone()), 2)
             .or_else(|| choose_copy_receiver_and_source(&candidates, 2))
-            .filter(|_| attempts_left > 0)
         {
-            Some((to, from)) => {
+            Some((to, from)) if attempts_left > 0 => {
                 self.pending_handovers.insert(
                     key,
                     PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, attempts_left: attempts_left - 1 },
                 );
                 self.send(to, Message::Copy(key, from));
             }
-            None => self.out.push(Output::HandedOver { key, to: None }),
+            _ => self.out.push(Output::HandedOver { key, to: None }),
         }
     }
 

@@ -63,7 +63,9 @@ impl Cluster {
             || fullness_changed
             || size_changed
         {
-            (self.own_status.load, self.own_status.free_space, self.own_status.bytes) = (load, free_space, bytes);
+            self.own_status.load = load;
+            self.own_status.free_space = free_space;
+            self.own_status.bytes = bytes;
             self.schedule_cache_status_update();
         }
     }

@@ -45,7 +45,7 @@ impl Cluster {
         let now = self.now;
         self.schedule_dial_check();
         if peer == self.own {
-            self.handle_self_connection(connection, address.filter(|_| dialled));
+            self.handle_self_connection(connection, if dialled { address } else { None });
             return;
         }
         match address {
@@ -395,7 +395,9 @@ impl Cluster {
             .liveness_of_members()
             .map(|liveness| liveness.identity)
             .find(|identity| identity.node == node);
-        if let Some(identity) = identity.filter(|_| self.peers.has_sent_hello(node)) {
+        if let Some(identity) = identity
+            && self.peers.has_sent_hello(node)
+        {
             self.membership.start_join_announcements(self.now, identity);
         }
         self.update_leases_in_both_scopes(|leases, _, _| leases.remove_departed_member(node));

@@ -73,7 +73,9 @@ impl Cluster {
             return;
         }
         self.recompute_zones_if_changed();
-        if let Some(route) = self.route_without_lease(key, details).filter(|_| broken.is_none()) {
+        if let Some(route) = self.route_without_lease(key, details)
+            && broken.is_none()
+        {
             return self.out.push(Output::Routed { key, route });
         }
         let scope = self.initial_lease_scope();
@@ -104,7 +106,9 @@ impl Cluster {
         // A download by digest normally also requests the download lease for the file's URL, to find a node that
         // downloads the file without knowing its digest. Skip that after a source has failed, because the node that is
         // found may be the failed source.
-        if let Some(alias) = request.details.alias.filter(|_| broken.is_none()) {
+        if let Some(alias) = request.details.alias
+            && broken.is_none()
+        {
             request.alias = self.request_url_lease(scope, key, alias);
         }
         self.lease_requests.insert(key, request);

@@ -79,7 +79,9 @@ impl Cluster {
     fn handle_hello_with_own_id(&mut self, sender: HelloSender) {
         if self.self_connections.open.iter().any(|entry| entry.introduced_as == sender) {
             for entry in core::mem::take(&mut self.self_connections.open) {
-                entry.address.into_iter().for_each(|address| self.dialler.mark_as_own_address(address));
+                if let Some(address) = entry.address {
+                    self.dialler.mark_as_own_address(address);
+                }
                 self.close_self_connection(entry.connection, None);
             }
             return;
@@ -112,9 +114,14 @@ impl Cluster {
         let incarnation = self.membership.own_swim_identity().incarnation;
         let fresh = Self::new(self.config.clone(), own, incarnation, self.random.next(), self.now);
         let former = core::mem::replace(self, fresh);
-        (self.out, self.dialler, self.inventory) = (former.out, former.dialler, former.inventory);
-        (self.purges, self.backoffs, self.package_requests) = (former.purges, former.backoffs, former.package_requests);
-        (self.pending_handovers, self.zones.capacity) = (former.pending_handovers, former.zones.capacity);
+        self.out = former.out;
+        self.dialler = former.dialler;
+        self.inventory = former.inventory;
+        self.purges = former.purges;
+        self.backoffs = former.backoffs;
+        self.package_requests = former.package_requests;
+        self.pending_handovers = former.pending_handovers;
+        self.zones.capacity = former.zones.capacity;
         self.inventory.restart_change_log(incarnation);
         self.set_draining(former.own_status.draining);
         self.broadcast_status();
@@ -126,7 +133,9 @@ impl Cluster {
         let open = &mut self.self_connections.open;
         if let Some(index) = open.iter().position(|entry| entry.connection == connection) {
             let address = open.swap_remove(index).address;
-            address.into_iter().for_each(|address| self.handle_dial_failure(address));
+            if let Some(address) = address {
+                self.handle_dial_failure(address);
+            }
         }
     }
 
@@ -145,6 +154,8 @@ impl Cluster {
     /// address is dialled again later.
     fn close_self_connection(&mut self, connection: ConnectionId, redial_address: Option<SocketAddr>) {
         self.out.push(Output::Disconnect { peer: self.own, connection, why: PeerFault::SelfConnection });
-        redial_address.into_iter().for_each(|address| self.handle_dial_failure(address));
+        if let Some(address) = redial_address {
+            self.handle_dial_failure(address);
+        }
     }
 }

@@ -44,8 +44,9 @@ impl Cluster {
     /// Returns whether this node refuses to read from `peer`, even if a coordinator names that peer. A workstation in
     /// another zone is often a laptop on a VPN, whose owner needs the upload of that line.
     pub(super) fn avoids_source(&self, peer: NodeId) -> bool {
-        self.config.is_workstation && self.health.keeps_failing(self.now, peer)
-            || self.is_workstation(peer) && self.is_in_other_zone(peer)
+        let keeps_failing = self.config.is_workstation && self.health.keeps_failing(self.now, peer);
+        let is_far_workstation = self.is_workstation(peer) && self.is_in_other_zone(peer);
+        keeps_failing || is_far_workstation
     }
 
     /// Returns the server of this zone that downloads `key` for this node, if this node is a workstation. The server
@@ -60,13 +61,21 @@ impl Cluster {
 
     /// Returns the source for a download that needs no lease, in a site with workstations.
     pub(super) fn route_without_lease(&self, key: Key, details: LeaseRequestDetails) -> Option<DownloadRoute> {
-        if let Some(server) = self.delegated_server(key).filter(|_| details.can_delegate) {
+        if let Some(server) = self.delegated_server(key)
+            && details.can_delegate
+        {
             return Some(DownloadRoute::Parent(server));
         }
         // The caller has not tried the peers that have the file only under its URL, if they had not been pinged yet.
-        let alias = details.alias.filter(|_| self.site_has_workstations())?;
+        let alias = details.alias?;
+        if !self.site_has_workstations() {
+            return None;
+        }
         let first_source = |key| self.plan_download_from_peers(key).sources.first().map(|source| source.peer);
-        let peer = first_source(alias).filter(|_| first_source(key).is_none())?;
+        let peer = first_source(alias)?;
+        if first_source(key).is_some() {
+            return None;
+        }
         Some(DownloadRoute::RunningDownload { peer, key: alias })
     }
 

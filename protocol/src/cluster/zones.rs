@@ -205,7 +205,9 @@ impl Cluster {
     }
 
     fn update_response_timeout(&mut self, peer: NodeId) {
-        if let Some(path) = self.zones.path_stats(peer).filter(|_| self.peers.is_connected(peer)) {
+        if let Some(path) = self.zones.path_stats(peer)
+            && self.peers.is_connected(peer)
+        {
             self.membership.response_timeouts_mut().record_round_trip(
                 peer,
                 path.round_trip,
@@ -259,7 +261,8 @@ impl Cluster {
         let now = self.now;
         let report = self.own_zone_report();
         if now >= self.zone_report_at && has_zone_report_changed(&self.zone_report, &report) {
-            (self.zone_report, self.zone_report_at) = (report, now + ZONE_REPORT_INTERVAL_MIN);
+            self.zone_report = report;
+            self.zone_report_at = now + ZONE_REPORT_INTERVAL_MIN;
             self.schedule_zone_recomputation();
             for peer in self.peers.handshaken_peers() {
                 self.out.send(peer, Message::Zone(self.zone_report.clone()));
@@ -307,8 +310,12 @@ pub(super) fn is_failure_report_credible(
     reporter: NodeId,
     node: NodeId,
 ) -> bool {
-    let Some(peer) = peers.get(node).filter(|_| reporter != node) else { return true };
-    let zone = |node| zones.zone_report_of(node).filter(|_| zones.is_in_other_zone(node)).map(|report| &report.zone);
+    if reporter == node {
+        return true;
+    }
+    let Some(peer) = peers.get(node) else { return true };
+    let zone =
+        |node| if zones.is_in_other_zone(node) { zones.zone_report_of(node).map(|report| &report.zone) } else { None };
     let is_close = !zones.is_in_other_zone(reporter) || zone(reporter).is_some_and(|name| Some(name) == zone(node));
     is_close && now.since(peer.last_received_at) >= FAILURE_DETECTION_TIME_MIN
 }
