@@ -192,7 +192,9 @@ impl Scheduler {
         let index = self.index_of(id)?;
         let front = self.front();
         let transfer = &mut self.transfers[index];
-        (transfer.at, transfer.heard_at, transfer.is_reported_silent) = (transfer.at.saturating_add(count), now, false);
+        transfer.at = transfer.at.saturating_add(count);
+        transfer.heard_at = now;
+        transfer.is_reported_silent = false;
         if !transfer.supplies() {
             self.record_trial_bytes(now, count, comparison);
             return None;
@@ -206,7 +208,8 @@ impl Scheduler {
             self.measure(now, count, comparison);
             return Some(new);
         }
-        (transfer.range.start, transfer.has_delivered) = (new.end, true);
+        transfer.range.start = new.end;
+        transfer.has_delivered = true;
         self.suppliers.insert(transfer.source);
         if front == Some(start) && transfer.purpose != Purpose::Reader {
             let source = transfer.source;
@@ -228,7 +231,8 @@ impl Scheduler {
         self.use_source(source);
         self.search.begin_again();
         self.retries.record_progress();
-        (self.retry_at, self.is_outage) = (Some(now), false);
+        self.retry_at = Some(now);
+        self.is_outage = false;
         if self.last_failure_at.take_if(|at| now.since(*at) >= timeouts::FAILED_SOURCE).is_some() {
             self.search.forget_failures();
             self.failed_mirrors.clear();
@@ -293,7 +297,9 @@ impl Scheduler {
             return;
         }
         let transfer = &mut self.transfers[index];
-        (transfer.at, transfer.body, transfer.heard_at) = (at, Some(body), now);
+        transfer.at = at;
+        transfer.body = Some(body);
+        transfer.heard_at = now;
         match transfer.purpose {
             Purpose::Trial => self.record_trial_response(now, comparison),
             Purpose::Replacement => self.change_to_replacement(now, index),
@@ -326,7 +332,10 @@ impl Scheduler {
         }
         self.last_failure_at = Some(now);
         if purpose == Purpose::Replacement {
-            return self.id_of(source).into_iter().for_each(|source| comparison.record_silence(now, source));
+            if let Some(source) = self.id_of(source) {
+                comparison.record_silence(now, source);
+            }
+            return;
         }
         if self.front() != Some(range.start) || self.at_front().next().is_some() {
             return;
@@ -339,7 +348,8 @@ impl Scheduler {
                 DownloadKind::Stream { .. } => self.retries.delay_for_stream(mirrors),
                 DownloadKind::Shared | DownloadKind::Replica => self.retries.delay_for_download(failure, mirrors),
             };
-            (self.retry_at, self.is_outage) = (delay.map(|delay| now + delay), failure.is_outage && body.is_none());
+            self.retry_at = delay.map(|delay| now + delay);
+            self.is_outage = failure.is_outage && body.is_none();
             self.search.begin_again();
         }
     }
@@ -358,8 +368,11 @@ impl Scheduler {
         }
         let may_change_source = self.properties.kind != DownloadKind::Replica || circumstances.has_readers;
         self.leave_waiting_relay_of_stream(now, comparison);
-        if let Some(gap) = self.missing.first().cloned().filter(|_| self.at_front().next().is_none()) {
-            let is_hopeless = !may_change_source || self.retry_at.is_none() && !self.is_outage;
+        if let Some(gap) = self.missing.first().cloned()
+            && self.at_front().next().is_none()
+        {
+            let is_out_of_retries = self.retry_at.is_none() && !self.is_outage;
+            let is_hopeless = !may_change_source || is_out_of_retries;
             match self.source {
                 None if is_hopeless => self.actions.push(Action::Fail),
                 None => self.source = self.search_for_source(now, circumstances),
@@ -436,7 +449,9 @@ impl Scheduler {
         let source = self.source.take();
         // An honest predecessor starts over too, so it is still the right source.
         let is_excused = reason == Restart::Retracted && self.search.predecessor().is_some();
-        if let Some(Source::Peer(peer)) = source.filter(|_| !is_excused) {
+        if let Some(Source::Peer(peer)) = source
+            && !is_excused
+        {
             self.search.record_failure(peer, self.search.key());
         }
         let suppliers = core::mem::take(&mut self.suppliers);
@@ -452,12 +467,13 @@ impl Scheduler {
                     .extend(suppliers.into_iter().filter(|source| !suspects_peer || source.peer().is_some()));
                 let has_other_mirror = mirrors > 1 && self.current_mirror().is_some();
                 // Other nodes may be reading from a member of a chain, and would each go upstream if it gave up.
-                (has_other_mirror || suspects_peer && self.search.is_in_chain())
-                    && self.restarts <= ATTEMPTS_WITH_PEERS_MAX + mirrors
+                let must_serve_chain = suspects_peer && self.search.is_in_chain();
+                (has_other_mirror || must_serve_chain) && self.restarts <= ATTEMPTS_WITH_PEERS_MAX + mirrors
             }
         };
         if self.restarts == ATTEMPTS_WITH_PEERS_MAX {
-            (self.search, self.awaits_assignment) = (SourceSearch::among_holders(self.search.key()), false);
+            self.search = SourceSearch::among_holders(self.search.key());
+            self.awaits_assignment = false;
             self.ask_site(SiteRequest::AbandonPeers);
         }
         has_other_source

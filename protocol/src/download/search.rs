@@ -152,7 +152,10 @@ impl SourceSearch {
         };
         let has_changed = self.place != place && self.is_in_chain();
         if has_changed {
-            (self.place, self.broken, self.named, self.lease_requests) = (place, broken, None, 0);
+            self.place = place;
+            self.broken = broken;
+            self.named = None;
+            self.lease_requests = 0;
         }
         has_changed
     }
@@ -176,7 +179,9 @@ impl SourceSearch {
 
     /// Lets the next search start with the holders, because the source that this one has found has had its turn.
     pub(super) const fn begin_again(&mut self) {
-        (self.named, self.lease_requests, self.skips_holders) = (None, 0, false);
+        self.named = None;
+        self.lease_requests = 0;
+        self.skips_holders = false;
     }
 
     pub(super) fn forget_failures(&mut self) {

@@ -90,7 +90,10 @@ impl Scheduler {
             self.poll_again_at(silent_from);
             return None;
         }
-        let oldest = self.at_front().next().filter(|_| self.at_front().count() < PARALLEL_TRANSFERS_MAX)?;
+        if self.at_front().count() >= PARALLEL_TRANSFERS_MAX {
+            return None;
+        }
+        let oldest = self.at_front().next()?;
         let source = match oldest.source {
             Source::Peer(_) => Source::Peer(self.further_holder(circumstances)?),
             Source::Mirror(index) => {
@@ -98,12 +101,12 @@ impl Scheduler {
                 // no response is open.
                 let may_change = self.properties.identity == Identity::Digest || oldest.body.is_none();
                 let count = self.usable_mirror_count();
-                let others = (1..count).map(|step| Source::Mirror((index + step) % count)).filter(|_| may_change);
+                let others = (1..count).map(|step| Source::Mirror((index + step) % count));
                 let requests_to = |source| self.at_front().filter(|transfer| transfer.source == source).count();
                 let may_reconnect = self.properties.identity != Identity::Unknown
                     && oldest.body.is_some()
                     && requests_to(oldest.source) == 1;
-                let others = others.filter(|other| requests_to(*other) == 0);
+                let others = others.filter(|other| may_change && requests_to(*other) == 0);
                 others.chain(may_reconnect.then_some(oldest.source)).find(|source| self.is_candidate(*source))?
             }
         };
@@ -160,7 +163,10 @@ impl Scheduler {
             && let Some(range) = self.wanted.as_mut().and_then(|wanted| wanted.pop_front())
         {
             let gap = self.missing.iter().find(|gap| gap.contains(&range.start));
-            if let Some(gap) = gap.filter(|_| !range.is_empty() && self.is_worth_own_request(range.start)) {
+            if let Some(gap) = gap
+                && !range.is_empty()
+                && self.is_worth_own_request(range.start)
+            {
                 self.open(now, source, self.up_to_next_transfer(range.start..range.end.min(gap.end)), Purpose::Reader);
             }
         }
@@ -177,10 +183,14 @@ impl Scheduler {
         let remaining_times = self.transfers.iter().enumerate().filter_map(|(index, transfer)| {
             let bytes = transfer.range.end - transfer.range.start;
             let can_split = transfer.supplies() && transfer.is_from_holder() && bytes > 2 * VERIFICATION_BLOCK_BYTES;
-            Some((time_for(bytes, transfer.rate.last_rate.filter(|_| can_split)?), index))
+            if !can_split {
+                return None;
+            }
+            Some((time_for(bytes, transfer.rate.last_rate?), index))
         });
         let slowest = remaining_times.max().filter(|(time, _)| may_split && *time > REMAINING_TIME_FOR_SPLIT_MIN);
-        let Some(((_, index), peer)) = slowest.zip(self.further_holder(circumstances)) else { return };
+        let Some((_, index)) = slowest else { return };
+        let Some(peer) = self.further_holder(circumstances) else { return };
         let range = self.first_unrequested_range().unwrap_or_else(|| {
             let slow = &mut self.transfers[index];
             let middle = slow.range.start.midpoint(slow.range.end).next_multiple_of(VERIFICATION_BLOCK_BYTES);

@@ -62,7 +62,9 @@ struct RunningTrial {
 
 impl Steering {
     pub(super) const fn begin_interval(&mut self, now: Instant, is_self_limited: bool) {
-        (self.interval_started_at, self.own_delay, self.is_self_limited) = (now, Duration::ZERO, is_self_limited);
+        self.interval_started_at = now;
+        self.own_delay = Duration::ZERO;
+        self.is_self_limited = is_self_limited;
     }
 }
 
@@ -92,12 +94,17 @@ impl Scheduler {
                 self.handle_failure(now, pending.id, Failure::INTERRUPTED, comparison)
             }
         }
-        if let Some(invitation) = circumstances.invitation.filter(|_| self.search.predecessor().is_some()) {
+        if let Some(invitation) = circumstances.invitation
+            && self.search.predecessor().is_some()
+        {
             let source = match invitation {
                 LeaderSource::Peer(peer) => Some(Source::Peer(peer)),
                 LeaderSource::Upstream => self.mirrors_with_role(MirrorRole::Own).next(),
             };
-            return source.into_iter().for_each(|source| self.request_replacement(now, source, true));
+            if let Some(source) = source {
+                self.request_replacement(now, source, true);
+            }
+            return;
         }
         let own = self.own_alternatives(circumstances);
         if let Some(faster) = self.compare(now, &own, SourceOwner::ThisDownload, circumstances, comparison) {
@@ -112,15 +119,19 @@ impl Scheduler {
     }
 
     fn own_alternatives(&self, circumstances: &Circumstances) -> Vec<Source> {
-        let compares_holders = match self.source {
+        let compares_holders = if self.search.predecessor().is_some() {
             // The tracker chooses among the peers for a follower, until it has no repair left.
-            _ if self.search.predecessor().is_some() => circumstances.has_turn_to_compare,
-            // A lone reader already reads from several holders.
-            Some(Source::Peer(_)) => !self.may_split(circumstances),
-            // An untrusted peer could spoil a response that is under way.
-            _ => self.properties.trusts_peers,
+            circumstances.has_turn_to_compare
+        } else {
+            match self.source {
+                // A lone reader already reads from several holders.
+                Some(Source::Peer(_)) => !self.may_split(circumstances),
+                // An untrusted peer could spoil a response that is under way.
+                _ => self.properties.trusts_peers,
+            }
         };
-        let holders = self.idle_holders(circumstances).filter(|_| compares_holders).take(COMPARED_HOLDERS_MAX);
+        let holder_count = if compares_holders { COMPARED_HOLDERS_MAX } else { 0 };
+        let holders = self.idle_holders(circumstances).take(holder_count);
         holders.map(Source::Peer).chain(self.mirrors_with_role(MirrorRole::Own)).collect()
     }
 
@@ -185,12 +196,15 @@ impl Scheduler {
         else {
             return;
         };
-        let Some((responded_at, rival_before)) = response.filter(|_| bytes > 0) else {
+        let Some((responded_at, rival_before)) = response else {
             return comparison.fail_trial(now, plan);
         };
+        if bytes == 0 {
+            return comparison.fail_trial(now, plan);
+        }
         let time = plan.transfer_time(responded_at.since(requested_at), now.since(responded_at));
         let can_repeat = bytes >= plan.bytes && self.remaining_bytes().is_some_and(|rest| rest >= plan.bytes);
-        if let Some(second) = can_repeat.then(|| comparison.repeat_trial(now, plan, time)).flatten() {
+        if can_repeat && let Some(second) = comparison.repeat_trial(now, plan, time) {
             return self.request_trial(now, source, second, rival);
         }
         comparison.finish_trial(now, plan, (bytes, comparison.received_from(rival).saturating_sub(rival_before)), time);
@@ -206,15 +220,18 @@ impl Scheduler {
             RESPONSE_TIMEOUT_MAX
         };
         self.open(now, source, gap, Purpose::Replacement);
-        (self.steering.gives_up_at, self.steering.is_invited) = (now + timeout, is_invited);
+        self.steering.gives_up_at = now + timeout;
+        self.steering.is_invited = is_invited;
         self.poll_again_at(self.steering.gives_up_at);
     }
 
     /// A server that ignores ranges repeats the start of the file. That is worthwhile only early on, or to get away from
     /// a peer that may trickle on purpose.
     pub(super) fn repeated_bytes_worth_a_change(&self) -> u64 {
+        if self.steering.is_invited {
+            return 0;
+        }
         match self.source {
-            _ if self.steering.is_invited => 0,
             Some(Source::Peer(_)) if !self.properties.trusts_peers => u64::MAX,
             _ => self.remaining_bytes().unwrap_or(0) / 4,
         }
@@ -223,7 +240,8 @@ impl Scheduler {
     /// Moves the replacement at `index`, which has responded, to the front.
     pub(super) fn change_to_replacement(&mut self, now: Instant, index: usize) {
         let mut transfer = self.transfers.remove(index);
-        (transfer.purpose, transfer.range.start) = (Purpose::Front, self.front().unwrap_or(transfer.range.end));
+        transfer.purpose = Purpose::Front;
+        transfer.range.start = self.front().unwrap_or(transfer.range.end);
         self.use_source(transfer.source);
         if let Some(former) = self.search.predecessor() {
             self.search.record_assignment(Assignment::Lead { replaces: None });
