@@ -217,7 +217,8 @@ impl DownloadLeases {
                 continue;
             };
             if download.tree.root_node() == from {
-                (download.until, download.is_provisional) = (now + LEASE_TTL, false);
+                download.until = now + LEASE_TTL;
+                download.is_provisional = false;
             } else if now >= download.until || download.is_provisional {
                 *download = LeasedDownload::new(from, now);
             }
@@ -235,7 +236,8 @@ impl DownloadLeases {
         }
         match self.downloads.get_mut(&key).filter(|download| download.tree.root_node() == from) {
             Some(download) => {
-                (download.is_complete, download.is_provisional) = (true, false);
+                download.is_complete = true;
+                download.is_provisional = false;
                 download.until = now + FINISHED_DOWNLOAD_RECORD_TTL;
             }
             // Record `from` as the node to read the object from. It has just cached the object, whereas the node that
@@ -440,12 +442,17 @@ impl DownloadLeases {
         }
         // Direct the requester to a node that probably has the object, unless one of the requester's sources has just
         // failed. The next node might not have the object either.
-        if let Some(holder) = holder.filter(|_| broken.is_none() && !self.downloads.contains_key(&key)) {
+        if let Some(holder) = holder
+            && broken.is_none()
+            && !self.downloads.contains_key(&key)
+        {
             self.track_leased_download(key, LeasedDownload::completed_by(holder, now));
         }
         match self.downloads.get_mut(&key) {
             Some(LeasedDownload { tree, .. }) if tree.root_node() != requester && Some(tree.root_node()) != broken => {
-                broken.into_iter().for_each(|broken| tree.remove(broken));
+                if let Some(broken) = broken {
+                    tree.remove(broken);
+                }
                 LeaseDecision::Follow(tree.assign_relay_source(requester))
             }
             _ => {

@@ -58,7 +58,9 @@ impl RelayTree {
         let source = best.map_or(self.downloader, |(_, node)| node);
         let readers = self.nodes.get(&requester).map_or(0, |entry| entry.readers);
         let is_tracked = self.nodes.len() < RELAY_TREE_NODES_MAX || self.nodes.contains_key(&requester);
-        if let Some(source_entry) = self.nodes.get_mut(&source).filter(|_| is_tracked) {
+        if let Some(source_entry) = self.nodes.get_mut(&source)
+            && is_tracked
+        {
             source_entry.readers = source_entry.readers.saturating_add(1);
             let depth = source_entry.depth.saturating_add(1);
             self.nodes.insert(requester, RelayTreeEntry { source, depth, readers });
