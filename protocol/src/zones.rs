@@ -112,7 +112,7 @@ impl PeerZoneState {
         let is_decided_by_name = own_zone.is_some() && self.configured_zone().is_some();
         let is_close =
             self.path.is_some_and(|path| !path.is_on_link && path.least_round_trip < SAME_ZONE_ROUTED_RTT_MAX);
-        self.subnet.filter(|_| is_close && !is_decided_by_name)
+        if is_close && !is_decided_by_name { self.subnet } else { None }
     }
 
     /// Decides again whether the peer is in another zone (`is_far`), and returns whether the result has changed.
@@ -155,7 +155,8 @@ impl Zones {
 
     pub(crate) fn register_connected_peer(&mut self, now: Instant, node: NodeId, address: Option<IpAddr>) {
         let peer = self.peers.entry(node).or_default();
-        (peer.connected_at, peer.subnet) = (now, address.map(Subnet::from));
+        peer.connected_at = now;
+        peer.subnet = address.map(Subnet::from);
     }
 
     pub(crate) fn record_role(&mut self, node: NodeId, is_workstation: bool) {

@@ -66,8 +66,11 @@ impl RateMeter {
         let rate_since = |since: Instant| {
             let within = self.downloads.iter().filter(|(start, _)| *start >= since);
             let bytes: u128 = within.map(|(_, bytes)| u128::from(*bytes)).sum();
+            if bytes < u128::from(RATE_SAMPLE_BYTES_MIN) {
+                return None;
+            }
             let rate = (bytes * 1_000_000).checked_div(now.since(since).as_micros())?;
-            u64::try_from(rate).ok().filter(|_| bytes >= u128::from(RATE_SAMPLE_BYTES_MIN))
+            u64::try_from(rate).ok()
         };
         // Consider only intervals that start at most twice this download's duration (or one second) ago. A longer
         // interval would probably include time in which the link was idle.

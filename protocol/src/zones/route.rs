@@ -90,7 +90,7 @@ impl Zones {
         // Such a node finds running downloads only through the site-wide download lease, which this node would not
         // request.
         let can_delegate = details.can_delegate && !has_parent_failed && !self.view.has_legacy_neighbour;
-        let parent = self.parent_zone().filter(|_| can_delegate);
+        let parent = if can_delegate { self.parent_zone() } else { None };
         let parent = parent.and_then(|zone| {
             coordinator_for_key(key, zone.delegates.iter().copied().filter(|peer| Some(*peer) != broken))
         });
