@@ -233,8 +233,10 @@ impl Meter {
 
     /// Returns the best of the last [`SAMPLES_BEFORE_LEAVING_SITE`] samples, once there are that many.
     fn best_rate(&self) -> Option<u64> {
-        let samples = self.samples.iter().copied().take(SAMPLES_BEFORE_LEAVING_SITE);
-        samples.max().filter(|_| self.samples.len() >= SAMPLES_BEFORE_LEAVING_SITE)
+        if self.samples.len() < SAMPLES_BEFORE_LEAVING_SITE {
+            return None;
+        }
+        self.samples.iter().copied().take(SAMPLES_BEFORE_LEAVING_SITE).max()
     }
 
     /// Returns the mean of the last `count` samples, or the last sample if the source has recovered.
@@ -336,7 +338,10 @@ impl SourceComparison {
         current_rate: impl Fn(SourceId) -> Option<u64>,
     ) -> Option<usize> {
         let rates = situation.alternatives.iter().enumerate().filter_map(|(index, source)| {
-            let rate = self.rate(now, *source).filter(|_| *source != situation.current)?;
+            if *source == situation.current {
+                return None;
+            }
+            let rate = self.rate(now, *source)?;
             (rate > situation.rate_to_beat(*source, current_rate(*source)?)).then_some((rate, index))
         });
         rates.max().map(|(_, index)| index)
@@ -371,19 +376,23 @@ impl SourceComparison {
                 || !source.is_mirror()
                 || self.has_won_trial(now, source) == Some(true)
         };
-        if let Some(index) = self.fastest_alternative(now, situation, |it| rate_against(it).filter(|_| is_proven(it))) {
+        let rate_against_proven = |source| if is_proven(source) { rate_against(source) } else { None };
+        if let Some(index) = self.fastest_alternative(now, situation, rate_against_proven) {
             return Decision::Change(index);
         }
         let unproven = self.fastest_alternative(now, situation, rate_against);
         let planned = situation.alternatives.iter().enumerate().find_map(|(index, &source)| {
-            let is_promising = self.may_have_recovered(now, source)
-                || unproven == Some(index) && self.has_won_trial(now, source).is_none();
+            let is_fastest_untried = unproven == Some(index) && self.has_won_trial(now, source).is_none();
+            let is_promising = self.may_have_recovered(now, source) || is_fastest_untried;
             let is_unknown = source != situation.current && (self.rate(now, source).is_none() || is_promising);
             let rate = rate_against(source)
                 .filter(|rate| is_unknown && expected >= bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, *rate))?;
             Some((index, self.plan_trial(now, situation, (source, is_promising), (rate, remaining))?))
         });
-        let Some((index, trial)) = planned.filter(|_| self.challenged.is_none()) else { return Decision::Stay };
+        if self.challenged.is_some() {
+            return Decision::Stay;
+        }
+        let Some((index, trial)) = planned else { return Decision::Stay };
         self.begin_trial(now, situation.current, trial);
         Decision::Try(index, trial)
     }
@@ -397,7 +406,10 @@ impl SourceComparison {
     /// `time`, which was too long to win. On a long path, a short trial measures only slow start. Its connection then
     /// has a window for at least half as many bytes, so that a second trial of that size measures the path.
     pub fn repeat_trial(&mut self, now: Instant, trial: Trial, time: Duration) -> Option<Trial> {
-        let current = self.challenged.filter(|_| trial.may_repeat && time > trial.time_limit)?;
+        if !trial.may_repeat || time <= trial.time_limit {
+            return None;
+        }
+        let current = self.challenged?;
         let second = Trial { bytes: bytes_of_second_trial(trial.bytes), may_repeat: false, ..trial };
         self.write_off_trial(now, trial);
         self.begin_trial(now, current, second);
@@ -433,11 +445,16 @@ impl SourceComparison {
         } else {
             certain.min(TRIAL_BYTES_MIN.1).max(rate / 10)
         };
-        let budget = match source {
-            _ if situation.owner == SourceOwner::OtherNode => 0,
-            SourceId::Mirror(_) => remaining.saturating_add_signed(self.credit) / TRIAL_SHARE_DIVISOR,
-            // Trying a peer uses no uplink bandwidth, but it slows this download and every node that reads from it.
-            SourceId::Relays | SourceId::Holder(_) => (remaining / TRIAL_SHARE_DIVISOR).max(least).max(RESERVE_BYTES),
+        let budget = if situation.owner == SourceOwner::OtherNode {
+            0
+        } else {
+            match source {
+                SourceId::Mirror(_) => remaining.saturating_add_signed(self.credit) / TRIAL_SHARE_DIVISOR,
+                // Trying a peer uses no uplink bandwidth, but it slows this download and every node that reads from it.
+                SourceId::Relays | SourceId::Holder(_) => {
+                    (remaining / TRIAL_SHARE_DIVISOR).max(least).max(RESERVE_BYTES)
+                }
+            }
         };
         let bytes = least.max(rate / 2).max(TRIAL_BYTES_MIN.0).min(budget.max(reserve)).min(situation.remaining_bytes);
         let rate_to_beat = situation.rate_to_beat(source, rate);
@@ -474,7 +491,8 @@ impl SourceComparison {
         } else {
             self.update_meter(now, trial.source, |meter| {
                 meter.add_sample(now, rate);
-                (meter.has_lost_trial, meter.last_trial) = (has_lost, Some((now, !has_lost)));
+                meter.has_lost_trial = has_lost;
+                meter.last_trial = Some((now, !has_lost));
             });
         }
         self.challenged = None;
@@ -500,7 +518,8 @@ impl SourceComparison {
             }
             meter.add_sample(now, 0);
             let pause = (2 * meter.retry.0).clamp(FAILED_TRIAL_PAUSES.0, FAILED_TRIAL_PAUSES.1);
-            (meter.has_lost_trial, meter.retry) = (true, (pause, now + pause));
+            meter.has_lost_trial = true;
+            meter.retry = (pause, now + pause);
         });
     }
 

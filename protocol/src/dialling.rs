@@ -113,7 +113,8 @@ impl Dialler {
         }
         let peer = peer.filter(|peer| *peer != own);
         if let Some(mut candidate) = self.candidates.get(&address).copied() {
-            (candidate.last_reported_at, candidate.is_parked) = (now, false);
+            candidate.last_reported_at = now;
+            candidate.is_parked = false;
             if !candidate.verified && peer.is_some() {
                 candidate.peer = peer;
             }
@@ -165,7 +166,8 @@ impl Dialler {
     /// Schedules a quick retry of all known addresses of a peer whose connection was lost.
     pub(crate) fn schedule_redial(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
         self.update_dial_state_of(peer, |candidate| {
-            (candidate.next_dial_at, candidate.is_parked) = (now + random.jitter(FIRST_REDIAL_DELAY / 4), false)
+            candidate.next_dial_at = now + random.jitter(FIRST_REDIAL_DELAY / 4);
+            candidate.is_parked = false;
         });
     }
 
@@ -192,7 +194,8 @@ impl Dialler {
     pub(crate) fn reset_backoff(&mut self, now: Instant, own: NodeId, peer: NodeId) {
         let next = now + initial_dial_delay(own, peer);
         self.update_dial_state_of(peer, |candidate| {
-            (candidate.failures, candidate.is_parked) = (0, false);
+            candidate.failures = 0;
+            candidate.is_parked = false;
             candidate.next_dial_at = candidate.next_dial_at.min(next);
         });
     }
@@ -303,9 +306,12 @@ impl Dialler {
 
     /// Returns when `start_due_dials` should be called again.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let due = match self.due.next_due_time() {
-            due if self.in_progress.len() < CONCURRENT_DIALS_MAX => due,
-            due => due.filter(|_| self.is_workstation).map(|due| due.max(self.next_batch_at)),
+        let due = if self.in_progress.len() < CONCURRENT_DIALS_MAX {
+            self.due.next_due_time()
+        } else if self.is_workstation {
+            self.due.next_due_time().map(|due| due.max(self.next_batch_at))
+        } else {
+            None
         };
         self.in_progress.values().copied().chain(due).min()
     }

@@ -53,8 +53,11 @@ struct RevalidationState {
 impl SharedRevalidations {
     /// Asks the node that coordinates `key` whether any node has revalidated `key` with upstream within `age`.
     pub(crate) fn query_freshness(&mut self, context: &LeaseContext<'_>, key: Key, age: Duration, out: &mut Outbox) {
+        if self.pending.len() >= TRACKED_REVALIDATIONS_MAX {
+            out.push(Output::Revalidate(key));
+            return;
+        }
         match coordinator_for_key(key, context.coordinators.iter().copied()) {
-            _ if self.pending.len() >= TRACKED_REVALIDATIONS_MAX => out.push(Output::Revalidate(key)),
             Some(coordinator) if coordinator != context.own => {
                 // The round-trip estimate can be many seconds after a network fault, but a client is waiting.
                 let deadline = context.response_deadline_for(coordinator, PEER_FRESHNESS_QUERY_TIMEOUT);

@@ -82,7 +82,8 @@ impl NodeStatusTable {
     pub(crate) fn take_due_direct_update(&mut self, now: Instant) -> bool {
         let is_due = self.is_direct_update_pending && self.next_direct_update <= now;
         if is_due {
-            (self.is_direct_update_pending, self.next_direct_update) = (false, now + DIRECT_UPDATE_INTERVAL_MIN);
+            self.is_direct_update_pending = false;
+            self.next_direct_update = now + DIRECT_UPDATE_INTERVAL_MIN;
         }
         is_due
     }

@@ -31,7 +31,10 @@ impl NodeId {
     /// Parses the 32 hexadecimal digits that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
         let is_hex = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        let number = u128::from_str_radix(text, 16).ok().filter(|_| is_hex)?;
+        if !is_hex {
+            return None;
+        }
+        let number = u128::from_str_radix(text, 16).ok()?;
         Some(Self(number.to_be_bytes()))
     }
 

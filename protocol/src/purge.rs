@@ -129,7 +129,8 @@ impl PurgeTracker {
         let age = Duration::from_millis(age);
         // A later purge of the same target removes everything that this purge would, and must stay in the history.
         let is_covered_by = |known: &RememberedPurge| {
-            known.id == id || (&known.target, known.cause) == (&target, cause) && known.age(now) < age
+            let is_later_purge = (&known.target, known.cause) == (&target, cause) && known.age(now) < age;
+            known.id == id || is_later_purge
         };
         if self.history.iter().any(is_covered_by) {
             if response {

@@ -204,14 +204,14 @@ impl InventoryReplicas {
 
     /// Returns when the next request for a peer's list of cached keys is due, or an unanswered request times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let waiting =
-            self.waiting.next_due_time().filter(|_| self.open_requests.len() < CONCURRENT_INVENTORY_REQUESTS_MAX);
+        let can_request = self.open_requests.len() < CONCURRENT_INVENTORY_REQUESTS_MAX;
+        let waiting = if can_request { self.waiting.next_due_time() } else { None };
         self.open_requests.values().map(|(_, until)| *until).chain(waiting).min()
     }
 
     /// Recomputes when this node must next ask `peer` for an update of its list of cached keys.
     fn reschedule_next_request(&mut self, peer: NodeId) {
-        let replica = self.replicas.get(&peer).filter(|_| !self.open_requests.contains_key(&peer));
+        let replica = if self.open_requests.contains_key(&peer) { None } else { self.replicas.get(&peer) };
         let replica =
             replica.filter(|replica| self.verifies_periodically || replica.next_inventory_request().is_some());
         self.waiting.set(peer, replica.and_then(PeerInventoryCopy::next_request_at));
@@ -276,7 +276,10 @@ impl InventoryReplicas {
         apply: impl FnOnce(&mut PeerInventoryCopy),
     ) {
         let expected = self.open_requests.get(&peer).is_some_and(|(sent, _)| *sent == request);
-        let Some(replica) = self.replicas.get_mut(&peer).filter(|_| expected) else {
+        if !expected {
+            return;
+        }
+        let Some(replica) = self.replicas.get_mut(&peer) else {
             return;
         };
         self.open_requests.remove(&peer);
