@@ -95,6 +95,7 @@ async fn find_digest_and_size(proxy: &Proxy, package: &Url) -> Result<(Digest, O
     let now = Instant::now();
     let directory = join_https_url(package, "./")?;
     let file = percent_decode_str(package.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
+    // If the index in memory lacks the package, the second pass reloads the index.
     for max_age in [CHANNEL_INDEX_TTL, Duration::ZERO] {
         let cell = proxy.conda_indexes.cell_for(&directory, |loaded_at| now.duration_since(loaded_at) <= max_age);
         let found = match cell.get_or_init(|| load_index(proxy, &directory)).await.index.as_ref() {
@@ -146,8 +147,9 @@ async fn find_in_shard(
 ) -> Result<Option<(Digest, Option<u64>)>, Failure> {
     // The file name is `NAME-VERSION-BUILD.SUFFIX`. A shard is named after its digest.
     let Some((shard, _)) = file.rsplitn(3, '-').nth(2).and_then(|name| shards.get(name)) else { return Ok(None) };
-    let base = Some(shards.shards_base_url.trim_end_matches('/')).filter(|base| !base.is_empty());
-    let reference = format!("{}/{}.msgpack.zst", base.unwrap_or("."), shard.hex());
+    let base = shards.shards_base_url.trim_end_matches('/');
+    let base = if base.is_empty() { "." } else { base };
+    let reference = format!("{base}/{}.msgpack.zst", shard.hex());
     Ok(fetch_index(proxy, directory, &reference).await?.get(file))
 }
 
