@@ -37,16 +37,16 @@ use peers::ClusterCallbacks;
 /// The grace period for responses that are in progress when the node is told to stop.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// How long a thread of the blocking pool waits for a job before it exits. The pool wakes its threads in turn, so it keeps
-/// as many as it gets jobs in this time.
+/// How long a thread of the blocking pool waits for a job before it exits. The pool rotates jobs among its
+/// threads, so every job within this period keeps one more thread alive.
 const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stack size of the runtime's threads. Unoptimised code keeps several copies of each nested future on the stack, so
 /// that an ordinary miss nearly fills Rust's default of 2 MiB. Optimised code keeps that default.
 const THREAD_STACK_BYTES: usize = if cfg!(debug_assertions) { 8 << 20 } else { 2 << 20 };
 
-/// A worker polls for I/O after every 61 tasks, and must not wake more than that. Its queue would otherwise overflow into
-/// one that it rarely serves, so that some of many busy connections wait several times as long as the others.
+/// The most I/O events that a Tokio worker takes in one poll. A worker runs 61 tasks between polls. If a poll woke more,
+/// they would overflow into the rarely served global queue, and some busy connections would wait several times as long.
 const IO_EVENTS_PER_TICK_MAX: usize = 32;
 
 /// Runs the node until it receives SIGTERM or SIGINT.
@@ -96,9 +96,11 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     let mut signals = Signals::new()?;
     let config = &mut loaded.config;
     let listener = bind_client_port(config, inherited)?;
-    let icp =
-        config.icp.listen.map(|address| Ok::<_, anyhow::Error>((address, bind_icp_socket(address)?))).transpose()?;
-    let front = config.central_proxy.listen.map(listen_for_central_proxy_clients).transpose()?;
+    let icp = match config.icp.listen {
+        Some(address) => Some((address, bind_icp_socket(address)?)),
+        None => None,
+    };
+    let front_listener = config.central_proxy.listen.map(listen_for_central_proxy_clients).transpose()?;
     ensure_parent_proxy_is_not_this_node(config)?;
     let mut listen = listener.local_addr()?;
     if config.is_workstation() {
@@ -128,13 +130,16 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         client_quota: Default::default(),
         tunnel_slots: Arc::new(Semaphore::new(CONNECT_TUNNELS_MAX)),
     });
-    let front = front.zip(CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy));
-    let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));
+    let front_end = CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy);
+    let serve_front_end = match (front_end, front_listener) {
+        (Some(front_end), Some(listener)) => Some(front_end.serve(listener, stopping.clone())),
+        _ => None,
+    };
     let mirror_lists = components.mirror_lists.clone();
     let clients_stopping = stopping.clone();
     let clients = tasks::spawn("accept clients", async move {
         mirror_lists.start().await;
-        tokio::join!(client_service.serve(listener, clients_stopping), OptionFuture::from(front));
+        tokio::join!(client_service.serve(listener, clients_stopping), OptionFuture::from(serve_front_end));
     });
     tasks::spawn("control socket", control::serve(socket, SocketKind::Control, components.clone(), stopping.clone()));
     if let Some(socket) = control::bind_public_socket(&components) {
@@ -155,7 +160,8 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     }
     tasks::spawn("sample statistics", sampling::sample_periodically(components.clone(), stopping));
     let prefetcher = tasks::spawn("prefetcher", components.prefetcher.clone().run());
-    if !components.log_startup_instructions() {
+    let has_logged_instructions = components.log_startup_instructions();
+    if !has_logged_instructions {
         tasks::spawn("log the setup command", components.clone().log_instructions_when_network_is_up());
     }
     service::notify_ready();
