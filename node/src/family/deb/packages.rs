@@ -97,11 +97,9 @@ fn read_source_package(
     let Some((files, algorithm)) = listed else { return Ok(()) };
     for line in files.lines().filter(|line| !line.trim().is_empty()) {
         let mut words = line.split_ascii_whitespace();
-        let checksum = words
-            .next()
-            .zip(words.next())
-            .and_then(|(digest, size)| Some((Digest::from_hex(*algorithm, digest)?, size.parse().ok()?)));
-        let (Some((digest, size)), Some(name)) = (checksum, words.next()) else {
+        let digest = words.next().and_then(|hex| Digest::from_hex(*algorithm, hex));
+        let size = words.next().and_then(|size| size.parse().ok());
+        let (Some(digest), Some(size), Some(name)) = (digest, size, words.next()) else {
             return Err(invalid_data_error(format!(
                 "the line {line:?} in Sources is not of the form DIGEST SIZE NAME"
             )));
@@ -146,7 +144,8 @@ pub(super) fn for_each_paragraph(
     let mut fields = ParagraphFields { names: field_names, values: vec![None; field_names.len()] };
     let mut line = Vec::new();
     let mut line_number = 0u64;
-    let mut current: Option<usize> = None;
+    // The index of the field that a continuation line extends, or `None` if that field is skipped.
+    let mut current_field: Option<usize> = None;
     let mut is_in_paragraph = false;
     loop {
         line.clear();
@@ -161,7 +160,7 @@ pub(super) fn for_each_paragraph(
         if text.is_empty() && is_in_paragraph {
             on_paragraph(&fields)?;
             fields.values.fill(None);
-            current = None;
+            current_field = None;
             is_in_paragraph = false;
         }
         if read == 0 {
@@ -170,7 +169,7 @@ pub(super) fn for_each_paragraph(
         match text {
             [] | [b'#', ..] => {}
             [b' ' | b'\t', rest @ ..] => {
-                let Some(value) = current.and_then(|index| fields.values[index].as_mut()) else {
+                let Some(value) = current_field.and_then(|index| fields.values[index].as_mut()) else {
                     if is_in_paragraph {
                         continue;
                     }
@@ -199,8 +198,9 @@ pub(super) fn for_each_paragraph(
                 let name = &text[..colon];
                 let value = text[colon + 1..].trim_ascii();
                 is_in_paragraph = true;
-                current = field_names.iter().position(|candidate| name.eq_ignore_ascii_case(candidate.as_bytes()));
-                if let Some(index) = current {
+                current_field =
+                    field_names.iter().position(|candidate| name.eq_ignore_ascii_case(candidate.as_bytes()));
+                if let Some(index) = current_field {
                     let value = std::str::from_utf8(value).map_err(|_| {
                         invalid_data_error(format!("line {line_number} of the metadata file is not UTF-8"))
                     })?;
