@@ -121,6 +121,7 @@ impl MetadataFormat for RpmRules {
     fn guess_current_releases(&self, dir: &str, now: Timestamp) -> Vec<String> {
         const RELEASES_IN_USE: u64 = 5;
         const HALF_A_YEAR: u64 = 365 * 24 * 3600 / 2;
+        // Fedora 42 was released on 15 April 2025.
         let reference_release = 42;
         let reference_time = 1_744_675_200;
         let newest = reference_release + now.unix_seconds().saturating_sub(reference_time) / HALF_A_YEAR;
