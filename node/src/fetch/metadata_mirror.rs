@@ -1,5 +1,5 @@
-//! Finds the mirror that has the served version of a repository's top-level metadata. That mirror is asked first for
-//! the files of which a lagging mirror has another version under the same name.
+//! Finds the mirror that has the served version of a repository's top-level metadata. A lagging mirror can have
+//! different content under the same file name, so such files are requested from the mirror of the metadata first.
 
 use super::{FetchRequest, SharedComponents};
 use crate::content::Url;
@@ -28,7 +28,7 @@ impl SharedComponents {
             }
             return;
         }
-        // Like apt, the node bypasses a redirector only for indexes.
+        // The metadata may have come through a redirector. Like apt, the node bypasses that only for indexes.
         if fetch.needed.expected.class != ContentClass::Package
             && let Some(release) =
                 mirrors.iter().find_map(|it| self.upstreams.mirror_of_release(it, &entry.head.headers))
@@ -59,8 +59,8 @@ impl SharedComponents {
             None => &fetch.needed.listed,
         };
         let build_of_client = listed.for_client.as_ref().or(listed.guess.as_ref());
-        let has_served_metadata = build_of_client.is_none() || build_of_client == listed.current.as_ref();
-        if listed.has_several_builds() && has_served_metadata { listed.top_level.clone() } else { None }
+        let expects_current_build = build_of_client.is_none() || build_of_client == listed.current.as_ref();
+        if listed.has_several_builds() && expects_current_build { listed.top_level.clone() } else { None }
     }
 }
 
