@@ -140,7 +140,9 @@ fn countme_request(list: &Url, admitted: &Admitted, bucket: usize, agent: &Heade
 fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: FirstAndLastCountedWeek) {
     if clients.len() >= COUNTED_CLIENTS_MAX && !clients.contains_key(&key) {
         let oldest = clients.iter().min_by_key(|(_, weeks)| weeks.last).map(|(key, _)| *key);
-        clients.retain(|key, _| Some(*key) != oldest);
+        if let Some(oldest) = oldest {
+            clients.remove(&oldest);
+        }
     }
     clients.insert(key, weeks);
 }
