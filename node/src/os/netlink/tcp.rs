@@ -42,16 +42,17 @@ pub fn tcp_send_stats_on_port(port: u16) -> Vec<TcpSendStats> {
 
 fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSendStats>> {
     let mut request = [0; NETLINK_HEADER_LEN + DIAG_REQUEST_LEN];
+    // `nlmsghdr` begins with the length, the type and the flags.
     request[..4].copy_from_slice(&((NETLINK_HEADER_LEN + DIAG_REQUEST_LEN) as u32).to_ne_bytes());
     request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
-    request[NETLINK_HEADER_LEN..NETLINK_HEADER_LEN + 3].copy_from_slice(&[
-        family,
-        libc::IPPROTO_TCP as u8,
-        1 << (INET_DIAG_INFO - 1),
-    ]);
-    request[NETLINK_HEADER_LEN + 4..NETLINK_HEADER_LEN + 8].copy_from_slice(&(1u32 << TCP_ESTABLISHED).to_ne_bytes());
-    request[NETLINK_HEADER_LEN + 8..NETLINK_HEADER_LEN + 10].copy_from_slice(&port.to_be_bytes());
+    // `inet_diag_req_v2` has the family, the protocol, bit masks of attributes and of states, and the local port.
+    let body = &mut request[NETLINK_HEADER_LEN..];
+    body[0] = family;
+    body[1] = libc::IPPROTO_TCP as u8;
+    body[2] = 1 << (INET_DIAG_INFO - 1);
+    body[4..8].copy_from_slice(&(1u32 << TCP_ESTABLISHED).to_ne_bytes());
+    body[8..10].copy_from_slice(&port.to_be_bytes());
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     send(&socket, &request, SendFlags::empty())?;
     let mut response = vec![0; NETLINK_DATAGRAM_BYTES_MAX];
@@ -62,7 +63,9 @@ fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSendStats>> {
         while let Some((message, rest)) =
             split_first_record(messages, NETLINK_HEADER_LEN, |header| bytes_at(header, 0).map_or(0, u32::from_ne_bytes))
         {
-            if bytes_at(message, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
+            // The dump ends with a message of another type: `NLMSG_DONE` or `NLMSG_ERROR`.
+            let message_type = bytes_at(message, 4).map(u16::from_ne_bytes);
+            if message_type != Some(SOCK_DIAG_BY_FAMILY) {
                 return Ok(connections);
             }
             connections.extend(parse_send_stats(&message[NETLINK_HEADER_LEN..]));
