@@ -85,7 +85,10 @@ impl<'a> PackageImporter<'a> {
             _ => fault.to_string(),
         })?;
         let linked = store.add_key_for_object_blocking(&entry, key, url).map_err(|fault| fault.to_string())?;
-        linked.map(|_| ImportOutcome::Imported(*size)).ok_or_else(|| "the file could not be added to the cache".into())
+        if linked.is_none() {
+            return Err("the file could not be added to the cache".into());
+        }
+        Ok(ImportOutcome::Imported(*size))
     }
 }
 
@@ -96,8 +99,8 @@ impl<'v> ListedPackages<'v> {
     fn of_views(views: &'v [RepositoryView]) -> Self {
         let mut listed: HashMap<_, Vec<_>> = HashMap::new();
         for catalogue in views.iter().flat_map(|view| &view.catalogues) {
-            for (position, package) in (0..catalogue.len()).filter_map(|at| Some((at, catalogue.package_summary(at)?)))
-            {
+            for position in 0..catalogue.len() {
+                let Some(package) = catalogue.package_summary(position) else { continue };
                 let file_name = package.path.rsplit('/').next().unwrap_or(package.path);
                 listed.entry((file_name, package.size)).or_default().push((&**catalogue, position));
             }
