@@ -3,7 +3,7 @@
 //! `route_by_content_class` classifies the URL and chooses one of four paths:
 //!
 //! * Repository content, such as packages and their metadata, takes the five stages below.
-//! * A file in a build repository, such as Maven's, takes them by way of `build_files.rs`.
+//! * A file in a build repository, such as Maven's, goes to `build_files.rs` and then through the same stages.
 //! * Other content is cached by `rfc9111.rs`, if the configuration enables that.
 //! * All remaining requests, such as those for packages with credentials, are forwarded uncached by `pass.rs`.
 //!
@@ -88,7 +88,7 @@ pub struct ClientRequest {
     pub line: Option<RequestLine>,
     /// Identifies the client and its connection.
     pub client: Option<ClientConnection>,
-    /// Makes the upstream requests for this request count as the demand of its client.
+    /// Attributes the resulting upstream requests to this client.
     pub requester: Requester,
 }
 
@@ -132,15 +132,8 @@ impl Proxy {
         let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| request.headers.contains_key(name));
         let trusts_dates = is_conditional || request.method == Method::HEAD;
         let requester = request.requester.clone();
-        FetchRequest {
-            headers,
-            trusts_dates,
-            requester,
-            ..self
-                .components()
-                .new_fetch_for(resolved, needed.clone(), FetchPurpose::Client)
-                .for_client_of(&request.url)
-        }
+        let fetch = self.components().new_fetch_for(resolved, needed.clone(), FetchPurpose::Client);
+        FetchRequest { headers, trusts_dates, requester, ..fetch.for_client_of(&request.url) }
     }
 
     /// Handles a request. Errors are converted into error responses.
@@ -291,7 +284,7 @@ impl Proxy {
     /// Records the top-level metadata that a client receives, because the client's next requests will refer to that
     /// version.
     fn record_served_metadata(&self, request: &ClientRequest, status: StatusCode, top_level: ServedMetadata<'_>) {
-        // apt resumes the complete file of a failed refresh, and takes a 416 to mean that it has this version.
+        // After a failed refresh, apt tries to resume even a complete file. It keeps that file if the response is 416.
         let client_has_version = matches!(status, StatusCode::NOT_MODIFIED | StatusCode::RANGE_NOT_SATISFIABLE);
         if request.method == Method::GET && (status.is_success() || client_has_version) {
             self.snapshots.record_metadata_served_to_client(request.client, &request.key, top_level);
