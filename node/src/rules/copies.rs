@@ -33,8 +33,8 @@ use crate::os::clock::Timestamp;
 /// upstream specifies. CDNs often specify a year for every file.
 const UPSTREAM_LIFETIME_MAX: Duration = Duration::from_secs(3600);
 
-/// A request for a file that is still arriving shares the confirmation with which the download began, for this long. A
-/// crowd therefore costs one upstream request.
+/// How long the confirmation with which a download began also counts for other requests for the file. Many simultaneous
+/// clients therefore cause only one upstream request.
 const SHARED_CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Returns what a request for `url` at the time `now` needs: a digest if one is certain, and otherwise a confirmation.
@@ -115,7 +115,7 @@ fn earliest_confirmation(
     listed: &ListedVersions,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    // Package managers demand the revalidation of all metadata, and a crowd must still share it.
+    // Package managers demand the revalidation of all metadata, but simultaneous requests must still share one.
     if expected.class != ContentClass::Package || window == FreshnessWindow::Immutable {
         return None;
     }
@@ -152,7 +152,7 @@ fn checksum_to_match<'a>(needed: &'a Requirement, copy: CopyFacts<'_>) -> Option
     if let Some(certain) = needed.expected.checksum() {
         return Some(certain);
     }
-    // The client of a file that is still arriving would have to wait for the end, or download it a second time.
+    // A running download can be verified only at its end. The client would have to wait, or download the file again.
     if copy.is_arriving {
         return None;
     }
@@ -195,8 +195,9 @@ pub fn after_revalidation(needed: &Requirement, copy: CopyFacts<'_>, upstream: U
         (Verdict::Serve(permit), _) => Some(permit),
         (Verdict::Revalidate, UpstreamResult::Confirmed) => Some(Permit { is_stale: false }),
         (Verdict::Revalidate, UpstreamResult::Unconfirmed) => {
-            let is_likely = needed.listed.guess.as_ref().is_none_or(|it| Some(&it.digest) == copy.version.digest);
-            is_likely.then_some(Permit { is_stale: true })
+            let agrees_with_guess =
+                needed.listed.guess.as_ref().is_none_or(|it| Some(&it.digest) == copy.version.digest);
+            agrees_with_guess.then_some(Permit { is_stale: true })
         }
         (Verdict::Verify(_) | Verdict::Refuse, _) => None,
     }
@@ -265,19 +266,21 @@ impl Requirement {
         self.expected.digest().is_some() || self.listed.current.is_some()
     }
 
-    /// Returns whether [`damage`] judges the copy of `url` for every request. A distribution's package is left to its
-    /// index until a package manager repeats its request.
+    /// Returns whether [`damage`] judges the copy of `url` for every request. A distribution's package is exempt until a
+    /// package manager repeats its request, because the package index normally exposes damage.
     pub fn is_examined_for_damage(&self, url: &Url) -> bool {
         if self.is_verifiable() {
             return false;
         }
         let UrlClassification { class, family, is_installer, .. } = classify_url(url);
         let has_indexes = family.is_some_and(|family| family.metadata_format().is_some());
-        !has_indexes || class != ContentClass::Package || is_installer || signed_package(url).is_some()
+        let is_signature = signed_package(url).is_some();
+        let is_distribution_package = has_indexes && class == ContentClass::Package && !is_installer && !is_signature;
+        !is_distribution_package
     }
 
-    /// Returns this requirement for a client that may have rejected the site's copy. Unless a digest can verify that copy or
-    /// the client is resuming it, only a new download satisfies it, which takes no longer than it would without a node.
+    /// Returns this requirement for a client that may have rejected the site's copy. The file must then be downloaded
+    /// again, as it would be without a node, unless a digest can verify the copy or the client is resuming it.
     pub fn suspecting_damage(self) -> Self {
         let is_settled = self.is_verifiable() || self.directives.has_local_copy;
         if is_settled { self } else { self.requiring_new_download() }
@@ -304,8 +307,8 @@ impl Requirement {
         })
     }
 
-    /// Returns whether `copy` may outrank an older version on all mirrors for a while, because they may be lagging. That
-    /// does not hold for a package whose metadata may list the older build.
+    /// Returns whether `copy` may be preferred for a while if all mirrors have an older version, because they may be
+    /// lagging. A package is not preferred if its metadata may list the older build.
     pub fn may_prefer_newer(&self, copy: CopyFacts<'_>) -> bool {
         if self.expected.class != ContentClass::Package {
             return true;
