@@ -23,17 +23,20 @@ const RECORD_BYTES: usize = CURRENT_RECORD_FORMAT.record_bytes();
 /// record of one version cannot be mistaken for a record of another.
 struct RecordFormat {
     name: &'static str,
-    sums: usize,
+    totals_field_count: usize,
 }
 
-const CURRENT_RECORD_FORMAT: RecordFormat = RecordFormat { name: "imirror history 2", sums: TOTALS_FIELD_COUNT };
+const CURRENT_RECORD_FORMAT: RecordFormat =
+    RecordFormat { name: "imirror history 2", totals_field_count: TOTALS_FIELD_COUNT };
 
 /// The previous record format, which lacks the final `bytes_saved` field.
-const PREVIOUS_RECORD_FORMAT: RecordFormat = RecordFormat { name: "imirror history 1", sums: TOTALS_FIELD_COUNT - 1 };
+const PREVIOUS_RECORD_FORMAT: RecordFormat =
+    RecordFormat { name: "imirror history 1", totals_field_count: TOTALS_FIELD_COUNT - 1 };
 
 impl RecordFormat {
     const fn record_bytes(&self) -> usize {
-        8 + self.sums * 8 + 8
+        // The start time, the totals and the checksum take eight bytes each.
+        8 + self.totals_field_count * 8 + 8
     }
 }
 
@@ -58,12 +61,13 @@ impl HistoryFile {
         let file = OpenOptions::new().create(true).read(true).write(true).truncate(false).mode(0o640).open(path)?;
         let mut bytes = Vec::new();
         (&file).take(history_file_size(&TrafficHistory::default()) as u64).read_to_end(&mut bytes)?;
-        let (sequence, history) = match (bytes.is_empty(), std::fs::File::open(legacy_path)) {
-            (true, Ok(legacy_file)) => {
-                legacy_file.take(history_file_size(&TrafficHistory::default()) as u64).read_to_end(&mut bytes)?;
-                decode_history(&bytes, &PREVIOUS_RECORD_FORMAT)
-            }
-            _ => decode_history(&bytes, &CURRENT_RECORD_FORMAT),
+        let (sequence, history) = if bytes.is_empty()
+            && let Ok(legacy_file) = std::fs::File::open(legacy_path)
+        {
+            legacy_file.take(history_file_size(&TrafficHistory::default()) as u64).read_to_end(&mut bytes)?;
+            decode_history(&bytes, &PREVIOUS_RECORD_FORMAT)
+        } else {
+            decode_history(&bytes, &CURRENT_RECORD_FORMAT)
         };
         Ok((Self { file, sequence }, history))
     }
@@ -116,10 +120,11 @@ fn decode_history(bytes: &[u8], record_format: &RecordFormat) -> (u64, TrafficHi
     let totals = records.by_ref().take(ALL_TIME_TOTALS_RECORD_COUNT).flatten();
     let (sequence, total) = totals.max_by_key(|(sequence, _)| *sequence).unwrap_or_default();
     history.total = total;
+    let is_imported = record_format.name != CURRENT_RECORD_FORMAT.name;
     for ring in &mut history.rings {
         for index in 0..ring.len() {
             if let Some(Some((start, sums))) = records.next() {
-                ring.restore_saved_interval(index, start, sums, record_format.name != CURRENT_RECORD_FORMAT.name);
+                ring.restore_saved_interval(index, start, sums, is_imported);
             }
         }
     }
@@ -145,7 +150,8 @@ fn decode_record(bytes: &[u8], record_format: &RecordFormat) -> Option<(u64, Tra
     let mut numbers = fields.chunks_exact(8).map(|field| field.try_into().map_or(0, u64::from_le_bytes));
     let start = numbers.next()?;
     let sums = TrafficTotals::from_field_array(std::array::from_fn(|_| numbers.next().unwrap_or(0)));
-    Some((start, if record_format.sums == TOTALS_FIELD_COUNT { sums } else { sums.with_estimated_bytes_saved() }))
+    let has_bytes_saved = record_format.totals_field_count == TOTALS_FIELD_COUNT;
+    Some((start, if has_bytes_saved { sums } else { sums.with_estimated_bytes_saved() }))
 }
 
 fn record_checksum(fields: &[u8], record_format: &RecordFormat) -> [u8; 8] {
