@@ -79,16 +79,8 @@ async fn resolve_tag(
     client_request: &ClientRequest,
     has_cached_manifest: bool,
 ) -> Result<UpstreamResponse, Fault> {
-    let mut headers = default_request_headers();
+    let mut headers = tag_lookup_headers(&client_request.headers);
     headers.extend(proxy.components().hops.loop_detection_headers(&client_request.headers));
-    // The digest of a tag may depend on the manifest formats that the client accepts.
-    let accepted =
-        client_request.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
-    if !accepted.is_empty()
-        && let Ok(accepted) = accepted.join(", ").parse()
-    {
-        headers.append(ACCEPT, accepted);
-    }
     let request = Request::new(Method::HEAD, client_request.url.clone(), headers, client_request.requester.clone());
     let upstreams = &proxy.components().upstreams;
     if !has_cached_manifest {
@@ -102,6 +94,18 @@ async fn resolve_tag(
         let waited_ms = u64::try_from(TAG_LOOKUP_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         Err(Fault::new(Cause::NoResponse { host: client_request.url.host().into(), waited_ms }))
     })
+}
+
+/// Returns the default headers with the client's `Accept`, because a tag's digest may depend on the accepted formats.
+fn tag_lookup_headers(client_headers: &HeaderMap) -> HeaderMap {
+    let mut headers = default_request_headers();
+    let accepted = client_headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
+    if !accepted.is_empty()
+        && let Ok(accepted) = accepted.join(", ").parse()
+    {
+        headers.insert(ACCEPT, accepted);
+    }
+    headers
 }
 
 fn content_digest_header(response: &UpstreamResponse) -> Option<Digest> {
@@ -166,5 +170,25 @@ impl LastKnownTagManifest {
 
     async fn remove(&self, proxy: &Proxy) {
         let _ = proxy.components().store.remove(self.0.key_hash()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn tag_lookup_accepts_only_the_formats_of_the_client() {
+        for (formats, expected) in [(vec![], "*/*"), (vec!["a/b", "c/d"], "a/b, c/d")] {
+            let mut client_headers = HeaderMap::new();
+            for format in formats {
+                client_headers.append(ACCEPT, HeaderValue::from_static(format));
+            }
+            let headers = tag_lookup_headers(&client_headers);
+            assert_eq!(headers.get_all(ACCEPT).iter().count(), 1);
+            assert_eq!(headers[ACCEPT], expected);
+        }
     }
 }
