@@ -43,9 +43,9 @@ impl UplinkUsers {
     /// Records whether a peer is downloading from upstream.
     pub(crate) fn set_peer_downloading(&mut self, from: NodeId, is_downloading: bool) {
         if is_downloading {
-            drop(self.downloading_peers.insert(from))
+            self.downloading_peers.insert(from);
         } else {
-            drop(self.downloading_peers.remove(&from))
+            self.downloading_peers.remove(&from);
         }
     }
 
