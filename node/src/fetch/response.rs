@@ -124,10 +124,12 @@ impl Fetcher {
             }
             StatusCode::OK if got_web_page => {
                 if !fetch.plan.may_pass_through || self.should_keep_cached_version(fetch, source, response) {
-                    results
-                        .record_failure(Fault::malformed_response(source.authority(), "a web page instead of the file"))
+                    results.record_failure(Fault::malformed_response(
+                        source.authority(),
+                        "a web page instead of the file",
+                    ));
                 } else {
-                    drop(results.web_page.get_or_insert(Box::new(received.response)))
+                    results.web_page.get_or_insert(Box::new(received.response));
                 }
                 None
             }
