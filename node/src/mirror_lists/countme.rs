@@ -88,7 +88,9 @@ impl CountmeReporter {
             return;
         }
         let first = previous_weeks.map_or(week, |weeks| weeks.first);
-        let Some(request) = countme_request(list, admitted, age_bucket(week - first), agent) else { return };
+        let Some(request) = countme_request(list, admitted, age_bucket(week.saturating_sub(first)), agent) else {
+            return;
+        };
         record_counted_client(&mut self.clients.lock(), key, FirstAndLastCountedWeek { first, last: week });
         let clients = self.clients.clone();
         let upstreams = self.upstreams.clone();
