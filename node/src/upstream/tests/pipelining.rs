@@ -48,7 +48,7 @@ async fn is_pipelining(client: &UpstreamClient, url: &Url) -> bool {
     let ticket = client.0.queues.enqueue(&origin_of(url), profile, &Requester::for_tests());
     matches!(
         ticket.wait_for_turn(&Requester::for_tests(), TEST_TIMEOUTS.connect).await,
-        Ok(crate::upstream::limits::queue::Turn::Pipeline(_))
+        Ok(limits::queue::Turn::Pipeline(_))
     )
 }
 
