@@ -372,9 +372,8 @@ impl World {
         }
         let step = match self.data.downloads.len() + self.data.client_requests.len() {
             0..=64 => 5 * MILLISECOND,
-            65..=4000 => 20 * MILLISECOND,
-            // With thousands of transfers, each takes minutes, so a coarse time step loses little precision.
-            _ => 100 * MILLISECOND,
+            // The step is also the delay of each hop, so a longer one makes the end of a long chain time out.
+            _ => 20 * MILLISECOND,
         };
         self.transfer_bytes_for_step(step);
         self.check_all_downloads();
