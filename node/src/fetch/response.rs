@@ -374,7 +374,7 @@ impl Fetcher {
             // giving up.
             (_, None, Some(fault))
                 if fault.http_status() != StatusCode::NETWORK_AUTHENTICATION_REQUIRED
-                    && is_url_cached(&self.components().store, root::fallback_metadata_url(&fetch.url)).await =>
+                    && self.has_alternative_to_optional_file(fetch).await =>
             {
                 tracing::debug!(url = %fetch.url, %fault, "upstream failed for an optional metadata file; responding with 404 so that the client uses the cached alternative");
                 let status = StatusCode::NOT_FOUND;
@@ -387,6 +387,14 @@ impl Fetcher {
             (_, None, Some(fault)) => FetchOutcome::Failed(fault),
             (None, None, None) => FetchOutcome::Failed(Fault::internal("no mirror could provide this file")),
         }
+    }
+
+    /// Returns whether the file of `fetch` is optional, and this node can serve the metadata that clients use without it.
+    async fn has_alternative_to_optional_file(&self, fetch: &FetchRequest) -> bool {
+        let Some(alternative) = root::fallback_metadata_url(&fetch.url) else { return false };
+        let components = self.components();
+        let is_on_peer = fetch.plan.may_use_peers && components.site.is_available_from_peers(&alternative.key_hash());
+        is_on_peer || is_url_cached(&components.store, Some(alternative)).await
     }
 
     /// Returns whether a new version of this file must wait until its signature and listed files are checked, instead

@@ -248,6 +248,21 @@ fn metadata_from_a_peer_follows_the_rule_for_stale_copies_while_upstream_is_sile
 }
 
 #[test]
+fn repository_without_inrelease_is_served_from_a_peer_during_an_outage() {
+    let mirror = Origin::start();
+    publish_deb_repository(&mirror, 1, &[("tool", b"build")]);
+    let plain_release = RELEASE_PATH.replace("InRelease", "Release");
+    mirror.put(&plain_release, mirror.page(RELEASE_PATH));
+    mirror.remove(RELEASE_PATH);
+    let site = start_site_with_config(2, &mirror, "");
+    assert_eq!(site[0].get(&mirror.url(&plain_release)).status, 200);
+    wait_until_all_know_object_count(&site, 0, 1);
+    mirror.set_down(true);
+    assert_eq!(site[1].get(&mirror.url(RELEASE_PATH)).status, 404);
+    assert_eq!(site[1].get(&mirror.url(&plain_release)).status, 200);
+}
+
+#[test]
 fn denial_by_the_parent_proxy_names_the_key_for_exceptions() {
     let [proxy, mirror] = [(); 2].map(|()| Origin::start());
     proxy.set_handler(|_| Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"));
