@@ -4,7 +4,10 @@ use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
 use http::StatusCode;
 use http::header::{IF_MODIFIED_SINCE, LAST_MODIFIED, USER_AGENT};
 use parking_lot::Mutex;
@@ -23,6 +26,10 @@ use crate::rules::version::date_header;
 use crate::telemetry::Outcome;
 
 const REMEMBERED_CLIENTS_MAX: usize = 1024;
+
+/// How long a request waits for its response before the uplink is probed in parallel. pacman gives up after ten seconds,
+/// which is too short to wait for a peer, the mirror and the probes one after another.
+const WAIT_BEFORE_PROBING: Duration = Duration::from_secs(6);
 
 /// The user agents with which the hooks of all releases test a repository. The real programs add their full version.
 const HOOK_USER_AGENTS: [&str; 2] = ["pacman/7 libalpm/15", "ZYpp 17"];
@@ -76,10 +83,32 @@ impl ClientService {
         route: Route,
         client: IpAddr,
     ) -> ProxyResponse {
-        let metadata = describe(&request, route).map(|it| (it, Box::new(request.clone())));
+        match describe(&request, route) {
+            Some(metadata) => Box::pin(self.handle_metadata_request(metadata, request, client)).await,
+            None => self.handle_with_one_wait(request, client).await,
+        }
+    }
+
+    async fn handle_metadata_request(
+        &self,
+        request: MetadataRequest,
+        original: ClientRequest,
+        client: IpAddr,
+    ) -> ProxyResponse {
         let received_at = self.clock.now();
-        let response = self.handle_with_one_wait(request, client).await;
-        let Some((request, original)) = metadata else { return response };
+        // No probe is sent unless this future is awaited.
+        let is_uplink_down = self.is_uplink_down(&original).boxed().shared();
+        let early_probe = is_uplink_down.clone();
+        let probe_if_late = async move {
+            tokio::time::sleep(WAIT_BEFORE_PROBING).await;
+            early_probe.await;
+            std::future::pending::<Infallible>().await
+        };
+        let handling = Box::pin(self.handle_with_one_wait(original.clone(), client));
+        let response = tokio::select! {
+            response = handling => response,
+            never = probe_if_late => match never {},
+        };
         if response.outcome != Outcome::Stale {
             if let Some(history) = self.client_histories.0.get(&client) {
                 match response.status.as_u16() {
@@ -90,7 +119,7 @@ impl ClientService {
             return response;
         }
         let history = self.client_histories.of(client);
-        if Box::pin(self.may_serve_stale(&history, &request, &original, received_at)).await {
+        if self.may_serve_stale(&history, &request, &original, received_at, is_uplink_down).await {
             history.lock().record_served_copy(&request, self.clock.now());
             return response;
         }
@@ -106,6 +135,7 @@ impl ClientService {
         request: &MetadataRequest,
         ClientRequest { key, headers, requester, .. }: &ClientRequest,
         received_at: Timestamp,
+        is_uplink_down: Shared<BoxFuture<'_, bool>>,
     ) -> bool {
         let components = self.proxy.components();
         let entry = components.store.lookup(key.key_hash()).await.unwrap_or_default();
@@ -121,10 +151,12 @@ impl ClientService {
             StaleVerdict::ServeIfStillFailing(mirrors) => {
                 components.upstreams.has_any_mirror_file(&mirrors, headers, requester).await != Some(true)
             }
-            StaleVerdict::ServeIfUplinkIsDown => {
-                components.upstreams.is_uplink_down(&request.url, &self.mirrors_in_use(), requester).await
-            }
+            StaleVerdict::ServeIfUplinkIsDown => is_uplink_down.await,
         }
+    }
+
+    async fn is_uplink_down(&self, request: &ClientRequest) -> bool {
+        self.proxy.components().upstreams.is_uplink_down(&request.url, &self.mirrors_in_use(), &request.requester).await
     }
 
     /// Returns the upstream URLs of the known top-level metadata, beginning with the most recently requested.

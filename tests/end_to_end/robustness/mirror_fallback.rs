@@ -263,6 +263,20 @@ fn repository_without_inrelease_is_served_from_a_peer_during_an_outage() {
 }
 
 #[test]
+fn uplink_is_probed_while_pacman_still_waits_for_its_database() {
+    let [other, mirror] = [(); 2].map(|()| Origin::start());
+    let node = Node::start(&[other.address(), mirror.address()], "");
+    publish_deb_repository(&other, 1, &[("tool", b"build")]);
+    fetch_metadata(&node, &other);
+    publish_arch_repository(&mirror, 1, b"build");
+    mirror.put(DATABASE_PATH, mirror.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    let mut pacman = Connection::open(&node.address());
+    let url = mirror.url(DATABASE_PATH);
+    pacman.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n{PACMAN}\r\n\r\n", mirror.address()));
+    node.wait_for(|| other.requests(RELEASE_PATH).iter().any(|request| request.method == "HEAD"));
+}
+
+#[test]
 fn denial_by_the_parent_proxy_names_the_key_for_exceptions() {
     let [proxy, mirror] = [(); 2].map(|()| Origin::start());
     proxy.set_handler(|_| Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"));
