@@ -8,13 +8,16 @@ use crate::content::Url;
 use crate::repository::KnownRepositories;
 use crate::upstream::resolve_reference;
 
-/// Replaces a root-relative `Location` in the response for the upstream URL `requested`. A target in the same repository
-/// becomes a path under `/NAME`, so that the client sends its token again. Any other target becomes upstream's URL.
+/// Translates `Location` in the response for the upstream URL `requested`. A target in the same repository becomes a path
+/// under `/NAME`, so that the client sends its token again. Any other root-relative target becomes upstream's URL.
 pub(super) fn translate_location(headers: &mut HeaderMap, requested: &Url, repos: &KnownRepositories) {
-    let location = headers.get(LOCATION).and_then(|value| value.to_str().ok());
-    let path = location.filter(|location| location.starts_with('/'));
-    let Some(target) = path.and_then(|path| resolve_reference(requested, path)) else { return };
-    let translated = path_on_node(&target, requested, repos).unwrap_or_else(|| target.as_str().to_owned());
+    let Some(location) = headers.get(LOCATION).and_then(|value| value.to_str().ok()) else { return };
+    let Some(target) = resolve_reference(requested, location) else { return };
+    let translated = match path_on_node(&target, requested, repos) {
+        Some(path) => path,
+        None if location.starts_with('/') => target.as_str().to_owned(),
+        None => return,
+    };
     if let Ok(value) = HeaderValue::try_from(translated) {
         headers.insert(LOCATION, value);
     }

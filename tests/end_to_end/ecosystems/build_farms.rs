@@ -328,7 +328,14 @@ fn redirect_of_a_request_with_a_token_keeps_its_target() {
     let path = format!("/maven{JAR}");
     let token = "Authorization: Bearer a";
     let outside = origin.url("/maven2/a");
-    for (sent, expected) in [("/maven/a?b=1", "/lab/a?b=1"), ("/maven2/a", outside.as_str()), ("a.jar", "a.jar")] {
+    let inside = origin.url("/maven/a");
+    for (sent, expected) in [
+        ("/maven/a?b=1", "/lab/a?b=1"),
+        (inside.as_str(), "/lab/a"),
+        ("/maven2/a", outside.as_str()),
+        (outside.as_str(), outside.as_str()),
+        ("a.jar", "/lab/org/lib/1.0/a.jar"),
+    ] {
         origin.put(&path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(sent.into())));
         assert_eq!(request(&node, "GET", JAR, token).header("location"), Some(expected));
         assert_eq!(node.get_with_headers(&origin.url(&path), &[token]).header("location"), Some(sent));
