@@ -80,14 +80,18 @@ impl Proxy {
     /// request instead.
     async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
         let classification = self.components().options.repos.classify(&request.key);
-        let mut response = self.serve_with_mismatch_retry(request, &classification).await?;
+        let is_up = || self.components().upstreams.known_outage_error(&request.url).is_none();
+        let mut response = match self.serve_with_mismatch_retry(request, &classification).await {
+            // A gateway can redirect the anonymous request to a login service that the node cannot reach.
+            Err(_) if has_custom_header(&request.headers) && is_up() => return self.forward_with_login(request).await,
+            result => result?,
+        };
         let is_refused = matches!(response.status.as_u16(), 302 | 303 | 307 | 400..=404);
         let is_login_page = response.outcome == Outcome::Pass && has_html_content_type(&response.headers);
         let may_need_login = (is_refused || is_login_page) && has_custom_header(&request.headers);
         if may_need_login || varies_by_custom_header(&request.headers, &response.headers) {
             drop(response);
-            let response = self.pass_through(request.clone(), None).await?;
-            return Ok(BuildResponse { response, is_anonymous: false });
+            return self.forward_with_login(request).await;
         }
         // Maven would return a load balancer's cookie with its further requests, which would then bypass the cache. A
         // redirect or a refusal can begin a login, and keeps its cookie.
@@ -95,6 +99,11 @@ impl Proxy {
             response.headers.remove(SET_COOKIE);
         }
         Ok(BuildResponse { response: response.verify_if_empty().await?, is_anonymous: true })
+    }
+
+    async fn forward_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
+        let response = self.pass_through(request.clone(), None).await?;
+        Ok(BuildResponse { response, is_anonymous: false })
     }
 
     /// Returns whether all upstreams count as down. They are probed first, so that the first job after an outage sees new

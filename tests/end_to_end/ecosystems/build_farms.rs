@@ -166,6 +166,16 @@ fn login_in_an_unknown_header_reaches_the_gateway_and_is_not_cached() {
 }
 
 #[test]
+fn login_header_is_forwarded_if_the_anonymous_request_ends_in_a_redirect_loop() {
+    let (origin, site) = start_site(&[], "");
+    origin.set_handler(|request| {
+        let page = Page::new(b"PK".into());
+        if request.headers.contains_key("badge") { page } else { page.with_status(302).with_header("Location: /login") }
+    });
+    assert_eq!(request(&site[0], "GET", JAR, "Badge: 1").body, b"PK");
+}
+
+#[test]
 fn cookie_from_an_anonymous_request_does_not_reach_the_build_tool() {
     let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
     for (method, path, status) in [("HEAD", JAR, 200), ("GET", POM, 404)] {
