@@ -21,7 +21,9 @@ use crate::fetch::copy_into_cache;
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
-use crate::rules::build_files::{RecordedStatus, cache_url_for_request, has_custom_header, varies_by_custom_header};
+use crate::rules::build_files::{
+    RecordedStatus, cache_url_for_request, has_custom_header, names_web_page, varies_by_custom_header,
+};
 use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
 use crate::store::NewObjectMetadata;
 use crate::telemetry::Outcome;
@@ -87,7 +89,9 @@ impl Proxy {
             result => result?,
         };
         let is_refused = matches!(response.status.as_u16(), 302 | 303 | 307 | 400..=404);
-        let is_login_page = response.outcome == Outcome::Pass && has_html_content_type(&response.headers);
+        // A login page cannot be told from a directory listing, and is cached like one.
+        let is_login_page = (response.outcome == Outcome::Pass || names_web_page(&request.key))
+            && has_html_content_type(&response.headers);
         let may_need_login = (is_refused || is_login_page) && has_custom_header(&request.headers);
         if may_need_login || varies_by_custom_header(&request.headers, &response.headers) {
             drop(response);

@@ -176,6 +176,16 @@ fn login_header_is_forwarded_if_the_anonymous_request_ends_in_a_redirect_loop() 
 }
 
 #[test]
+fn login_page_does_not_replace_the_directory_listing_of_a_job_with_a_login_header() {
+    let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
+    origin.set_handler(|request| {
+        let text = if request.headers.contains_key("badge") { "<html>1.0/" } else { "<html>login" };
+        Page::new(text.as_bytes().into()).with_header("Content-Type: text/html")
+    });
+    assert_eq!(request(&site[0], "GET", "/org/lib/", "Badge: 1").body, b"<html>1.0/");
+}
+
+#[test]
 fn cookie_from_an_anonymous_request_does_not_reach_the_build_tool() {
     let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
     for (method, path, status) in [("HEAD", JAR, 200), ("GET", POM, 404)] {
