@@ -31,8 +31,9 @@ fn find_repository<'r>(prefix: &str, headers: &HeaderMap, repos: &'r KnownReposi
     let has_upstream_path =
         |name: &str, path: &str| repos.mirrors(name).iter().any(|base| base.path().trim_end_matches('/') == path);
     let fits = |name: &&str| (prefix.is_empty() && *name == DEFAULT_REPOSITORY) || has_upstream_path(name, prefix);
-    if let Some(url) = original_url(headers) {
-        return repos.configured_name_for_url(&url).filter(fits);
+    // A mirror's metadata can keep the URLs of the original registry, which say nothing about the repository.
+    if let Some(name) = original_url(headers).and_then(|url| repos.configured_name_for_url(&url)) {
+        return fits(&name).then_some(name);
     }
     let is_named_in_prefix = |name: &&str| {
         let rest = prefix.strip_prefix('/').and_then(|prefix| prefix.strip_prefix(*name));
@@ -92,11 +93,14 @@ mod tests {
         });
         let repos = KnownRepositories::new(&repos.into()).unwrap();
         let stated = ("pacote-pkg-id", "registry:@lab/a@https://b.example.org/@lab/a/-/a-1.tgz");
+        let unknown = ("pacote-pkg-id", "registry:@lab/a@https://e.example.org/@lab/a/-/a-1.tgz");
         let token = ("authorization", "Bearer 1");
         for (prefix, headers, expected) in [
             ("", &[][..], Some("npm")),
             ("", &[token], None),
             ("", &[token, stated], Some("other")),
+            ("", &[unknown], Some("npm")),
+            ("", &[token, unknown], None),
             ("/other", &[token], Some("other")),
             ("/api/all", &[], Some("manager")),
             ("/manager/api/all", &[token], Some("manager")),
