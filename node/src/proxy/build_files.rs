@@ -72,7 +72,12 @@ impl Proxy {
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             return self.repeat_recorded_status(request).await.map_or(result.map(|served| served.response), Ok);
         }
-        let BuildResponse { response, is_anonymous } = result?;
+        let BuildResponse { mut response, is_anonymous } = result?;
+        // Gradle uses this header to verify a local copy, but a recorded status has no headers. Without the header,
+        // Gradle requests the checksum file, which is then cached for an outage.
+        if request.method == Method::HEAD && is_anonymous && response.outcome == Outcome::Pass {
+            response.headers.remove("x-checksum-sha1");
+        }
         self.update_recorded_status(request, status, response.outcome, is_anonymous).await;
         Ok(response)
     }

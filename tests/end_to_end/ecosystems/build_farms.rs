@@ -97,6 +97,15 @@ fn rate_limit_pauses_the_revalidations_of_the_whole_site() {
 }
 
 #[test]
+fn head_response_has_a_checksum_only_for_a_cached_file() {
+    let (_origin, site) = start_site(&[JAR], "keep_fresh = \"1d\"");
+    let head = || request(&site[0], "HEAD", JAR, "Accept: */*");
+    assert_eq!(head().header("x-checksum-sha1"), None);
+    assert_eq!(get_like_maven(&site[0], JAR).status, 200);
+    site[0].wait_for(|| head().header("x-checksum-sha1") == Some("1"));
+}
+
+#[test]
 fn every_response_of_a_build_is_repeated_by_another_node_while_upstream_fails() {
     let files = ["/tool-bin.zip", "/org/lib/2-SNAPSHOT/lib-2-SNAPSHOT.jar", "/org/lib/"];
     let (origin, site) =
