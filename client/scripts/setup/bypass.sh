@@ -85,7 +85,9 @@ send_repository_report() {
 # Sends a report to the first of the nodes that accepts it. The request runs in the background, so that a node that
 # hangs cannot block the script. The script waits up to a fifth of a second for the request, because the end of a job
 # can stop all its processes.
+# Reads $_imirror_no_report, which deploy/container-build/with-cache sets.
 send_counts() { # QUERY "NODE…"
+  [ -z "${_imirror_no_report:-}" ] || return 0
   (
     # The request must keep neither the output nor the lock open.
     exec </dev/null >/dev/null 2>&1 8>&- 9>&-

@@ -478,3 +478,17 @@ fn dnf5_without_its_plugin_counts_as_a_bypass_only_where_the_wrapper_does_not_he
         assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()).trim(), expected, "{user} {has_daemon}");
     }
 }
+
+#[test]
+fn build_with_cache_sends_no_report_for_its_host() {
+    let with_cache = fs::read_to_string(format!("{CLIENT_DIRECTORY}/../deploy/container-build/with-cache")).unwrap();
+    let (functions, _) = with_cache.split_once("\nnode=").unwrap();
+    let setup =
+        read_script_sources()["setup/bypass.sh"].clone() + "get() { echo sent >&3; }; send_counts cached=0 node";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, setup).unwrap();
+    for (command, expected) in [("run_setup", ""), ("sh $script", "sent\n")] {
+        let script = format!("{functions}script='{}'; {command} 3>&1", file.path().display());
+        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), expected, "{command}");
+    }
+}
