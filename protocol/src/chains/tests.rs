@@ -90,6 +90,27 @@ fn nodes_do_not_take_turns_to_request_a_missing_file() {
 }
 
 #[test]
+fn one_follower_with_another_mirror_gets_a_turn_while_no_byte_arrives() {
+    let mut tracker = Tracker::default();
+    let mut report = waiting_reporter().0.take_report(START, node(1), Duration::ZERO);
+    let mut turns = BTreeMap::new();
+    for second in 0..10 {
+        let now = START + Duration::from_secs(second);
+        tracker.run_due_timers(now);
+        let event = if second == 0 { ChainEvent::Joined(None) } else { ChainEvent::Running };
+        report.events = BoundedVec::truncated([(report.events[0].0, event)]);
+        for number in 0..20 {
+            report.mirror.0 = Some(Key([u8::from(number >= 5); 16]));
+            tracker.handle_report(now, node(number), place(number), &report, |_| None);
+        }
+        for (follower, _) in core::iter::from_fn(|| tracker.poll_plan(now)).filter(|(_, plan)| plan.may_compare) {
+            turns.entry(follower).or_insert(second);
+        }
+    }
+    assert_eq!(turns, BTreeMap::from([(node(5), 2)]));
+}
+
+#[test]
 fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
     for (size, leader) in [(260_000, 0), (50_000_000, 1)] {
         let mut relays = relays::Relays::default();

@@ -44,7 +44,7 @@ fn follower_takes_the_lead_only_after_the_leaders_slow_start() {
 }
 
 #[test]
-fn follower_doubts_its_relay_only_after_the_first_byte_of_each_transfer() {
+fn follower_doubts_its_relay_only_after_the_first_byte_of_each_transfer_if_it_has_no_turn() {
     let at = |second: u64| Instant::from_micros(second * 1_000_000);
     let comparison = &mut SourceComparison::new(0);
     let key = Key([0; 16]);
@@ -66,6 +66,24 @@ fn follower_doubts_its_relay_only_after_the_first_byte_of_each_transfer() {
         let has_tried = actions.iter().any(|action| matches!(action, Action::Open { purpose: Purpose::Trial, .. }));
         assert_eq!(has_tried, tries_upstream, "{seconds:?}");
     }
+}
+
+#[test]
+fn follower_tries_its_mirror_in_its_turn_if_the_relay_sends_no_byte() {
+    let at = |millis: u64| Instant::from_micros(millis * 1000);
+    let comparison = &mut SourceComparison::new(0);
+    let key = Key([0; 16]);
+    let relay = NodeId([1; 16]);
+    let search = SourceSearch::new(key, ChainPlace::Following(relay));
+    let mut scheduler = Scheduler::new(Bench::new(MB, []).properties, search, Some(Source::Peer(relay)), Some(0..MB));
+    scheduler.add_mirror(key, MirrorRole::Own);
+    scheduler.adopt(at(0), Body::Peer { is_holder: false, is_far: false }, false).unwrap();
+    let tried_at = (0..10_000).step_by(250).find(|millis| {
+        let circumstances = Circumstances { has_turn_to_compare: *millis >= 2000, ..Circumstances::default() };
+        let actions = scheduler.poll(at(*millis), &circumstances, comparison);
+        actions.iter().any(|action| matches!(action, Action::Open { purpose: Purpose::Trial, .. }))
+    });
+    assert_eq!(tried_at, Some(5000));
 }
 
 fn with_kind(kind: DownloadKind, bench: Bench) -> Bench {

@@ -42,6 +42,8 @@ pub(super) struct Steering {
     pub(super) own_delay: Duration,
     /// Whether this node limited the rate in the last interval, so that a measurement would wrong the source.
     is_self_limited: bool,
+    /// The value of [`Circumstances::has_turn_to_compare`] at the last decision.
+    has_turn_to_compare: bool,
     trial: Option<RunningTrial>,
     /// When the running trial or the request to a replacement is given up.
     gives_up_at: Instant,
@@ -74,6 +76,7 @@ impl Scheduler {
         if elapsed >= DECISION_INTERVAL {
             self.steering.begin_interval(now, circumstances.is_throttled || self.steering.own_delay > elapsed / 2);
         }
+        self.steering.has_turn_to_compare = circumstances.has_turn_to_compare;
         self.update_measurement(now, comparison);
         if let Some(pending) =
             self.transfers.iter().find(|it| matches!(it.purpose, Purpose::Trial | Purpose::Replacement))
@@ -298,8 +301,11 @@ impl Scheduler {
             Body::Upstream => self.id_of(source),
             // The tracker has chosen a predecessor, and the route through another zone was chosen for the whole zone.
             Body::Peer { is_holder: true, is_far: false } if self.search.predecessor().is_none() => self.id_of(source),
-            // The wait for the first byte grows with the length of the chain, and says nothing about its rate.
-            Body::Peer { .. } => transfer.has_delivered.then_some(SourceId::Relays),
+            // The wait for the first byte grows with the length of the chain, so a crowd must not count it as a rate.
+            // The follower that has the turn does, because the leader's mirror may have stalled.
+            Body::Peer { .. } => {
+                (transfer.has_delivered || self.steering.has_turn_to_compare).then_some(SourceId::Relays)
+            }
         }
     }
 
