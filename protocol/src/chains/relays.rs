@@ -142,6 +142,11 @@ impl Relays {
         });
     }
 
+    /// Returns the nodes that [`Self::record_slow_hop`] would change.
+    pub(super) fn changed_by_slow_hop(&self, source: NodeId, reader: NodeId) -> impl Iterator<Item = NodeId> {
+        [source, reader].into_iter().chain(self.get(reader).slow_reader)
+    }
+
     /// Records that `reader` has been behind `source` for a while, and reads from nobody else. A sender's demotion is
     /// undone if it now sends fast, or if the reader that accused it is just as slow behind another node.
     pub(super) fn record_sole_source(&mut self, now: Instant, source: NodeId, reader: NodeId) {

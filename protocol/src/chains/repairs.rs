@@ -42,24 +42,35 @@ impl Repairs {
         now >= self.paused_until
     }
 
-    /// Records a repair that is about to change `relays`, and should make `beneficiaries` faster than `slow_rate`.
+    /// Records a repair that is about to change `nodes`, and should make `beneficiaries` faster than `slow_rate`.
     pub(super) fn record(
         &mut self,
         now: Instant,
         slow_rate: u64,
         beneficiaries: impl IntoIterator<Item = NodeId>,
+        nodes: impl IntoIterator<Item = NodeId>,
         relays: &Relays,
     ) {
         let attempt = self.attempt.get_or_insert_with(|| Attempt {
             slow_rate,
             beneficiaries: BTreeSet::new(),
-            before: relays.active(now).map(|node| (node, relays.get(node))).collect(),
+            before: BTreeMap::new(),
             ends_at: now + ATTEMPT_TIME * (1 << self.doublings),
         });
         attempt.beneficiaries.extend(beneficiaries);
+        for node in nodes {
+            attempt.before.entry(node).or_insert_with(|| relays.get(node));
+        }
     }
 
-    /// Judges the running attempt. If it has failed, returns the state of the nodes before its first repair.
+    /// Keeps the present state of `nodes` even if the running attempt fails.
+    pub(super) fn exempt(&mut self, nodes: &[NodeId]) {
+        if let Some(attempt) = &mut self.attempt {
+            attempt.before.retain(|node, _| !nodes.contains(node));
+        }
+    }
+
+    /// Judges the running attempt. If it has failed, returns the earlier state of the nodes that it has changed.
     pub(super) fn review(&mut self, now: Instant, relays: &Relays) -> Option<BTreeMap<NodeId, Relay>> {
         let attempt = self.attempt.as_ref()?;
         let beneficiaries = attempt.beneficiaries.iter().map(|node| relays.get(*node));

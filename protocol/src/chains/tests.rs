@@ -195,7 +195,7 @@ fn demotion_is_undone_if_the_next_reader_stays_slow() {
         let mut relays = relays::Relays::default();
         let mut repairs = repairs::Repairs::default();
         (0..2).for_each(|number| relays.record_report(START, node(number), place(number), Some(1000)));
-        repairs.record(START, 1000, [node(2)], &relays);
+        repairs.record(START, 1000, [node(2)], relays.changed_by_slow_hop(node(0), node(1)), &relays);
         relays.record_slow_hop(START, node(0), node(1));
         let later = START + Duration::from_secs(3);
         relays.record_report(later, node(2), place(2), next_rate);
@@ -205,6 +205,28 @@ fn demotion_is_undone_if_the_next_reader_stays_slow() {
         assert_eq!(relays.get(node(1)).demotion.is_some(), stays, "{next_rate:?}");
         assert_eq!(repairs.are_allowed(later), stays, "{next_rate:?}");
     }
+}
+
+#[test]
+fn failed_attempt_undoes_all_its_demotions_but_no_proven_one() {
+    let mut relays = relays::Relays::default();
+    let mut repairs = repairs::Repairs::default();
+    (0..5).for_each(|number| relays.record_report(START, node(number), place(number), Some(1000)));
+    // Nodes 5 and 6 begin to download during the attempt.
+    for (source, reader) in [(0, 1), (1, 5), (0, 6)] {
+        relays.record_report(START, node(reader), place(reader), Some(1000));
+        repairs.record(START, 1000, [node(2)], relays.changed_by_slow_hop(node(source), node(reader)), &relays);
+        relays.record_slow_hop(START, node(source), node(reader));
+    }
+    // The repairs have changed node 0, but not node 3.
+    relays.record_slow_sender(START, node(0), node(2));
+    repairs.exempt(&[node(0), node(2)]);
+    relays.record_slow_sender(START, node(3), node(4));
+    let later = START + Duration::from_secs(3);
+    let before = repairs.review(later, &relays).unwrap();
+    relays.restore_demotions(later, &before);
+    let demoted: Vec<_> = (0..7).filter(|number| relays.get(node(*number)).demotion.is_some()).collect();
+    assert_eq!(demoted, [0, 3]);
 }
 
 #[test]
@@ -219,7 +241,7 @@ fn attempts_and_pauses_double_while_repairs_do_not_help() {
             failed_at.push(second);
         }
         if repairs.are_allowed(now) {
-            repairs.record(now, 1000, [node(0)], &relays);
+            repairs.record(now, 1000, [node(0)], [], &relays);
         }
     }
     assert_eq!(failed_at, [3, 17, 45, 101, 189]);

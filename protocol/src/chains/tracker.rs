@@ -125,10 +125,15 @@ impl Tracker {
         let has_compared = now < self.relays.get(node).compares_until;
         match (self.chains.get(&key).map(|chain| &chain.members[..]), lag) {
             (Some([first, second, ..]), _) if second.node == node && !has_compared => {
-                self.leader_swaps.record(now, self.relays.get(first.node).rate.unwrap_or(0), [node], &self.relays);
+                let rate = self.relays.get(first.node).rate.unwrap_or(0);
+                self.leader_swaps.record(now, rate, [node], [first.node, node], &self.relays);
                 self.relays.swap_positions(first.node, node);
             }
-            (_, Some(lag)) => self.relays.record_slow_sender(now, lag.source, node),
+            (_, Some(lag)) => {
+                self.relays.record_slow_sender(now, lag.source, node);
+                // The reader has proved its source slow, whether or not the repairs help.
+                self.demotions.exempt(&[lag.source, node]);
+            }
             (_, None) => {}
         }
     }
@@ -279,7 +284,7 @@ impl Tracker {
     fn adopt_order(&mut self, now: Instant, order: &[NodeId]) {
         let median = self.relays.median_rate(now);
         let slower_half = order.iter().copied().filter(|node| self.relays.get(*node).rate <= Some(median));
-        self.reorderings.record(now, median, slower_half, &self.relays);
+        self.reorderings.record(now, median, slower_half, order.iter().copied(), &self.relays);
         self.relays.adopt_order(order);
         self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
     }
@@ -316,7 +321,8 @@ impl Tracker {
         } else {
             let hops = self.chains.values().flat_map(Chain::backlogs);
             let next_readers = hops.filter(|(_, source, _)| *source == reader).map(|(next, ..)| next);
-            self.demotions.record(now, self.relays.get(reader).rate.unwrap_or(0), next_readers, &self.relays);
+            let changed = self.relays.changed_by_slow_hop(source, reader);
+            self.demotions.record(now, self.relays.get(reader).rate.unwrap_or(0), next_readers, changed, &self.relays);
             self.relays.record_slow_hop(now, source, reader);
             self.rearrange_chains(now, Duration::ZERO);
         }
