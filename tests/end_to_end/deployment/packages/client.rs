@@ -63,7 +63,8 @@ impl PackageFixture {
         );
         assert!(self.is_served_by_first_node());
         let log = std::fs::read_to_string(self.first.dir().join("state/access.log")).unwrap_or_default();
-        assert!(!log.contains("/-/program/") && !log.contains("/-/setup"), "{log}");
+        let is_script = |line: &str| line.contains("/-/setup") && !line.contains("/-/setup-report");
+        assert!(!log.contains("/-/program/") && !log.lines().any(is_script), "{log}");
         // Every package manager hook is a symbolic link to a file of the client package. The setup generates only short
         // launcher scripts and settings.
         assert_eq!(machine.shell("find /usr/local -type f -path '*imirror*' -size +4"), "");
