@@ -255,6 +255,8 @@ fn latest_report_of_a_bypass_is_shown_on_every_node_and_survives_a_restart() {
     assert_eq!(report(&site[0], "cached=many"), 400);
     site[0].stop();
     site[0].run();
+    // When a node rejoins, its peer briefly uses the status report from before the restart again.
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     for node in &site {
         node.wait_for(|| clients(node, &["--bypassing"]).len() == 1);
         for text in [output_of(node, &["clients"]), page_text(node, "/-/machines?bypassing=on"), page_text(node, "/-/")]
