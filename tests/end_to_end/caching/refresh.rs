@@ -331,17 +331,21 @@ fn redirector_cannot_supply_the_release_of_its_mirror() {
     assert!(serves_current(&node, &mirror, RELEASE_PATH));
 }
 
-/// Refreshes through one server, and waits until the others know of a package that it has cached afterwards. The next
-/// refresh could otherwise join this one, whose end is reported asynchronously.
 fn refresh_alone(site: &[Node], server: usize, origin: &Origin) -> Vec<u8> {
     let release = refresh_release(&site[server], origin, 1);
+    wait_until_all_know_of_refresh(site, server, origin);
+    release
+}
+
+/// Waits until all nodes know of a package that `server` has cached after its refresh. The next refresh could otherwise
+/// join that one, whose end is reported asynchronously.
+fn wait_until_all_know_of_refresh(site: &[Node], server: usize, origin: &Origin) {
     let marker = pool_path(&format!("marker{}", origin.requests(RELEASE_PATH).len()));
     origin.put(&marker, Page::new(marker.clone().into()));
     assert!(serves_current(&site[server], origin, &marker));
     for node in site {
         node.wait_for(|| node.get_with_headers(&origin.url(&marker), &["Cache-Control: only-if-cached"]).status == 200);
     }
-    release
 }
 
 /// Starts three servers with the first day's Release file, of which only the first has also received the second day's.
@@ -352,6 +356,7 @@ fn start_servers_with_one_ahead(origin: &Origin) -> Vec<Node> {
         assert!(serves_current(node, origin, RELEASE_PATH));
         wait_until_all_know_object_count(&site, index, 1);
     }
+    wait_until_all_know_of_refresh(&site, 2, origin);
     publish_large_release(origin, 2);
     assert!(refresh_alone(&site, 0, origin) == *origin.page(RELEASE_PATH).body);
     site
