@@ -41,7 +41,7 @@ struct KnownVersion {
 }
 
 impl KnownVersion {
-    /// Returns whether `source`, for which this version was looked up, has itself sent the version.
+    /// Returns whether this version came from the mirror `source`, which must be the URL that was used to look it up.
     fn is_from(&self, source: &Url) -> bool {
         match self.content {
             KnownContent::InMemory(_) => true,

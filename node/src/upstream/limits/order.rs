@@ -47,7 +47,7 @@ impl PlaceInOrder {
 
     /// Returns whether the client has pipelined further requests after this one, which has no source yet.
     pub(in crate::upstream) fn has_later_requests(&self) -> bool {
-        // The order has one receiver, and each later request has another.
+        // `RequestOrder` holds one receiver of this channel, so any further receiver belongs to a later request.
         self.has_source.receiver_count() > 1
     }
 
