@@ -123,7 +123,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         name: components.config.name.clone(),
         public_address: components.config.public_address.clone(),
         clock: components.clock.clone(),
-        recent_waits: Default::default(),
+        recent_failures: Default::default(),
         client_histories: Default::default(),
         hosts: HostIsNodeCache::default(),
         read_ahead: Default::default(),

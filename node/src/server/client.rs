@@ -106,7 +106,7 @@ pub struct ClientService {
     pub name: String,
     pub public_address: Option<config::HostPort>,
     pub clock: Clock,
-    pub recent_waits: super::freshness::RecentWaits,
+    pub recent_failures: super::freshness::RecentFailures,
     pub client_histories: super::stale_metadata::ClientHistories,
     pub hosts: HostIsNodeCache,
     pub read_ahead: ReadAheadLimiter,

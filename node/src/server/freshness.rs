@@ -21,8 +21,8 @@ use crate::rules::access::Route;
 use crate::telemetry::Outcome;
 use crate::upstream::UnadmittedRequester;
 
-/// Metadata that upstream has confirmed within this time is not revalidated again. A hook's query usually follows its
-/// download immediately, and should not cost a second round trip to upstream.
+/// Metadata that upstream has confirmed within this time is not revalidated again, unless the client has received a
+/// stale copy. A hook's query usually follows its download immediately, and should not cost a second round trip.
 const JUST_REVALIDATED_WINDOW: Duration = Duration::from_millis(500);
 
 /// A stale response that has taken this long shows that upstream is silent. Any other failure is cheap to repeat.
@@ -30,11 +30,16 @@ const SILENT_UPSTREAM_WAIT_MIN: Duration = Duration::from_secs(4);
 
 /// How long a client's wait is remembered. This covers the hook's own attempt to reach upstream.
 const WAIT_LIFETIME: Duration = Duration::from_secs(15);
-const REMEMBERED_WAITS_MAX: usize = 4096;
+const REMEMBERED_FAILURES_MAX: usize = 4096;
 
-/// Remembers which clients have just waited in vain for upstream, and for which URL. A hook both downloads a file
-/// and queries its freshness, and should wait no longer than a client without a hook.
-pub struct RecentWaits(Cache<(IpAddr, KeyHash), Wait>);
+/// Remembers for which clients and URLs upstream has just failed. A hook both downloads a file and queries its
+/// freshness. It must get the same result for both, and should wait no longer than a client without a hook.
+pub struct RecentFailures {
+    /// The stale responses that no query has followed yet.
+    stale_responses: Cache<(IpAddr, KeyHash), ()>,
+    /// The waits for a silent upstream.
+    waits: Cache<(IpAddr, KeyHash), Wait>,
+}
 
 #[derive(Clone, Copy)]
 struct Wait {
@@ -43,9 +48,9 @@ struct Wait {
     is_reported: bool,
 }
 
-impl Default for RecentWaits {
+impl Default for RecentFailures {
     fn default() -> Self {
-        Self(Cache::new(REMEMBERED_WAITS_MAX))
+        Self { stale_responses: Cache::new(REMEMBERED_FAILURES_MAX), waits: Cache::new(REMEMBERED_FAILURES_MAX) }
     }
 }
 
@@ -66,8 +71,11 @@ impl ClientService {
             response.outcome = Outcome::Stale;
         }
         let ended_at = self.clock.now();
-        if response.outcome == Outcome::Stale && ended_at.since(started_at) >= SILENT_UPSTREAM_WAIT_MIN {
-            self.recent_waits.0.insert(key, Wait { ended_at, is_reported: false });
+        if response.outcome == Outcome::Stale {
+            self.recent_failures.stale_responses.insert(key, ());
+            if ended_at.since(started_at) >= SILENT_UPSTREAM_WAIT_MIN {
+                self.recent_failures.waits.insert(key, Wait { ended_at, is_reported: false });
+            }
         }
         response
     }
@@ -75,7 +83,7 @@ impl ClientService {
     /// Returns the client's recent wait for `url`, which is cached as `key`, unless upstream has responded since. A wait
     /// for one mirror says nothing about the repository's other mirrors.
     async fn recent_wait(&self, client: IpAddr, url: &Url, key: &Url) -> Option<Wait> {
-        let wait = self.recent_waits.0.get(&(client, url.key_hash()));
+        let wait = self.recent_failures.waits.get(&(client, url.key_hash()));
         let wait = wait.filter(|wait| self.clock.now().since(wait.ended_at) < WAIT_LIFETIME)?;
         let cached = self.proxy.components().find_cached_entry(key, &classify_url(key).expected_content()).await?;
         (wait.ended_at.since(cached.revalidated_at()) >= SILENT_UPSTREAM_WAIT_MIN).then_some(wait)
@@ -110,8 +118,11 @@ impl ClientService {
         let ResolvedUrl { key, sources } = file.resolved;
         let classification = classify_url(&key);
         let cached = self.proxy.components().find_cached_entry(&key, &classification.expected_content()).await;
+        let was_served_stale = self.recent_failures.stale_responses.remove(&(client, url.key_hash())).is_some();
         let may_be_stale = classification.class == ContentClass::MutableMetadata
-            && cached.is_some_and(|entry| self.clock.now().since(entry.revalidated_at()) > JUST_REVALIDATED_WINDOW);
+            && cached.is_some_and(|entry| {
+                was_served_stale || self.clock.now().since(entry.revalidated_at()) > JUST_REVALIDATED_WINDOW
+            });
         let request = ClientRequest {
             method: Method::HEAD,
             url: url.clone(),
@@ -132,7 +143,7 @@ impl ClientService {
             self.handle_with_one_wait(request, client).await.outcome
         };
         if let Some(wait) = self.recent_wait(client, &url, &key).await {
-            self.recent_waits.0.insert((client, url.key_hash()), Wait { is_reported: true, ..wait });
+            self.recent_failures.waits.insert((client, url.key_hash()), Wait { is_reported: true, ..wait });
         }
         if outcome == Outcome::Stale {
             self.client_histories.of(client).lock().record_hook_report(&url, self.clock.now());

@@ -97,6 +97,18 @@ fn hook_gets_the_update_from_its_next_mirror_after_a_silent_one() {
 }
 
 #[test]
+fn hook_learns_that_its_download_was_stale_directly_after_a_revalidation() {
+    let mirrors = [Origin::start()];
+    let node = start_node_for_mirrors(&mirrors, b"build");
+    let path = format!("/{}{RELEASE_PATH}", mirrors[0].address());
+    for (is_down, status) in [(false, 200), (true, 502), (false, 200)] {
+        mirrors[0].set_down(is_down);
+        assert_eq!(node.get(&path).status, 200);
+        assert_eq!(node.get(&format!("/-/freshness{path}")).status, status);
+    }
+}
+
+#[test]
 fn mirror_that_lacks_one_package_stays_the_first_choice() {
     let mirrors = [(); 2].map(|()| Origin::start());
     let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];

@@ -85,7 +85,7 @@ impl TestNode {
             name: "lab1".into(),
             public_address: None,
             clock: clock.clone(),
-            recent_waits: Default::default(),
+            recent_failures: Default::default(),
             client_histories: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
