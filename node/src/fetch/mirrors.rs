@@ -117,6 +117,7 @@ impl Fetcher {
                     }
                     Attempt::OtherZone(None) => continue,
                 }
+                attempts.set_head_start(timeouts::MIRROR_RESPONSE);
                 has_reached_upstream.store(!results.is_upstream_unreachable(), Ordering::Relaxed);
             }
             self.outcome_after_all_mirrors(fetch, sources, results).await
@@ -312,7 +313,7 @@ impl FetchRequest {
     }
 }
 
-/// Returns how long each of `mirrors` is awaited before the next one is asked too. A faster mirror that lags must not
+/// Returns how long the first of `mirrors` is awaited before the next one is asked too. A faster mirror that lags must not
 /// confirm metadata in place of the client's own, and the limit on silence already ends the client's wait.
 fn head_start(fetch: &FetchRequest, mirrors: &[Url]) -> Duration {
     let begins_with_own_mirror = mirrors.first().is_some_and(|first| Some(first.key_hash()) == fetch.own_mirror);

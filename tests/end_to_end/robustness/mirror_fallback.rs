@@ -244,6 +244,17 @@ fn lagging_mirror_does_not_confirm_metadata_while_the_requested_one_is_slow() {
 }
 
 #[test]
+fn silent_mirror_does_not_hold_back_the_next_after_the_requested_one_has_failed() {
+    let mirrors = [(); 3].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    let [silent, failing, working] = &mirrors;
+    silent.put(RELEASE_PATH, silent.page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    failing.put(RELEASE_PATH, failing.page(RELEASE_PATH).with_misbehaviour(Misbehaviour::Status(500)));
+    assert_eq!(node.get_with_headers(&failing.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
+    assert!(!working.requests(RELEASE_PATH).is_empty());
+}
+
+#[test]
 fn metadata_from_a_peer_follows_the_rule_for_stale_copies_while_upstream_is_silent() {
     for (path, agent, status) in [(RELEASE_PATH, "User-Agent: Debian APT-HTTP/1.3", 200), (DATABASE_PATH, PACMAN, 502)]
     {
