@@ -194,6 +194,15 @@ impl Fetcher {
                 results.record_failure(unverifiable_status_error(source, status));
                 None
             }
+            // pacman requests this signature in every refresh, and tries no other mirror for it. Most repositories have
+            // none, so a search would make every refresh wait for the slowest mirror.
+            StatusCode::NOT_FOUND if fetch.cached.is_none() && is_database_signature(&fetch.url) => {
+                let outcome = match read_small_response(received.response).await {
+                    Ok(response) => FetchOutcome::SmallResponse(Arc::new(response)),
+                    Err(fault) => FetchOutcome::Failed(fault),
+                };
+                Some(outcome.into())
+            }
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
             status if status.is_success() => Some(FetchOutcome::for_single_client(received.response).into()),
             _ => {
@@ -453,6 +462,11 @@ impl Fetcher {
 pub(super) fn unverifiable_status_error(source: &Url, status: StatusCode) -> Fault {
     let detail = format!("status {status} instead of metadata whose signature can be verified");
     Fault::malformed_response(source.authority(), detail)
+}
+
+/// Returns whether `url` is the signature of a pacman database, such as `core.db.sig`.
+fn is_database_signature(url: &Url) -> bool {
+    MetadataSignature::metadata_url_for_signature(url).is_some_and(|signed| root::is_own_package_index(&signed))
 }
 
 fn is_cacheable_content(fetch: &FetchRequest, response: &UpstreamResponse, is_web_page: bool) -> bool {

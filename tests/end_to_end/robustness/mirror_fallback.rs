@@ -356,6 +356,14 @@ fn arriving_update_from_a_lagging_mirror_does_not_speak_for_the_requested_one() 
 }
 
 #[test]
+fn missing_signature_of_a_database_is_not_requested_from_other_mirrors() {
+    let (node, [other, own]) = start_node_before_two_updates();
+    let signature = format!("{DATABASE_PATH}.sig");
+    assert_eq!(node.get_with_headers(&own.url(&signature), &[PACMAN]).status, 404);
+    assert!(other.requests(&signature).is_empty());
+}
+
+#[test]
 fn late_update_from_a_lagging_mirror_does_not_replace_a_newer_one() {
     let (node, [lagging, current]) = start_node_before_two_updates();
     let mut late = send_database_request(&node, &lagging);
