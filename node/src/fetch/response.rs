@@ -196,7 +196,11 @@ impl Fetcher {
             }
             // pacman requests this signature in every refresh, and tries no other mirror for it. Most repositories have
             // none, so a search would make every refresh wait for the slowest mirror.
-            StatusCode::NOT_FOUND if fetch.cached.is_none() && is_database_signature(&fetch.url) => {
+            StatusCode::NOT_FOUND
+                if fetch.sources.first() == Some(source)
+                    && fetch.cached.is_none()
+                    && is_database_signature(&fetch.url) =>
+            {
                 let outcome = match read_small_response(received.response).await {
                     Ok(response) => FetchOutcome::SmallResponse(Arc::new(response)),
                     Err(fault) => FetchOutcome::Failed(fault),
