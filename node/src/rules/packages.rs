@@ -1,7 +1,9 @@
 //! Interprets the headers of requests and responses for repository content. `copies.rs` decides which copy is served.
 
+use std::io::Read;
 use std::time::Duration;
 
+use flate2::read::GzDecoder;
 use http::header::{
     AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, DATE, ETAG, IF_MODIFIED_SINCE, IF_NONE_MATCH,
     PRAGMA, RANGE, SERVER, VARY,
@@ -94,8 +96,20 @@ pub fn is_unexpected_web_page(expected: &ExpectedContent, url: &Url, headers: &H
     if family::is_html(first_bytes) {
         return true;
     }
+    let may_be_compressed = Form::of_cache_url(url).is_some_and(|form| form.allows_gzip);
+    if may_be_compressed && is_gzipped_html(first_bytes) {
+        return true;
+    }
     let is_package = expected.class == ContentClass::Package;
     is_package && has_html_content_type(headers) && !family::first_bytes_match_file_type(url, first_bytes)
+}
+
+fn is_gzipped_html(first_bytes: &[u8]) -> bool {
+    const UNPACKED_BYTES_MAX: u64 = 4096;
+    let mut unpacked = Vec::new();
+    // The beginning of a gzip stream ends with an error, after the bytes that could be unpacked.
+    let _ = GzDecoder::new(first_bytes).take(UNPACKED_BYTES_MAX).read_to_end(&mut unpacked);
+    family::is_html(&unpacked)
 }
 
 /// Returns whether `Content-Type` is HTML or XHTML.
@@ -224,6 +238,21 @@ mod tests {
             }
             assert!(!is_page("dists/stable/InRelease", b"Origin: Lab\n"), "{media_type}");
             assert_eq!(is_page("pool/a_1_amd64.deb", b"Access denied\n"), html.contains(&media_type), "{media_type}");
+        }
+    }
+
+    #[test]
+    fn compressed_web_page_is_not_taken_for_npm_metadata() {
+        let url = Url::parse("http://example.org/lib?imirror-entry=json-gzip").unwrap();
+        let expected = crate::rules::build_files::classify(&url, true).expected_content();
+        let headers = header_map(&[("content-type", "text/html"), ("content-encoding", "gzip")]);
+        for (text, is_page) in [("<!DOCTYPE html><p>Maintenance", true), ("{}", false)] {
+            let mut packed = Vec::new();
+            let mut encoder = flate2::read::GzEncoder::new(text.as_bytes(), flate2::Compression::default());
+            encoder.read_to_end(&mut packed).unwrap();
+            for length in [packed.len(), packed.len() - 8] {
+                assert_eq!(is_unexpected_web_page(&expected, &url, &headers, &packed[..length]), is_page, "{text}");
+            }
         }
     }
 
