@@ -431,8 +431,10 @@ impl Fetcher {
 
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
     /// serve the older version for long enough, or to the same client again, upstream is assumed to have rolled back.
+    /// A build tool gets the older version at once, because it would use a withdrawn release without an error.
     pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
         !fetch.is_retry
+            && !fetch.is_for_build_tool
             && fetch.needed.may_prefer_newer(facts_of_entry(entry))
             && self.components().delayed_updates.should_delay_update(
                 fetch.key,

@@ -219,6 +219,17 @@ fn node_with_older_metadata_serves_the_latest_version_in_the_site_while_upstream
 }
 
 #[test]
+fn rollback_of_a_rolling_build_is_served_at_once() {
+    let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
+    let path = "/lab/tool/releases/latest/download/tool";
+    origin.put(path, Page::new(b"withdrawn".into()).with_last_modified("Wed, 01 Jan 2025 00:00:00 GMT"));
+    assert_eq!(request(&site[0], "GET", path, "Accept: */*").body, b"withdrawn");
+    site[0].wait_for_objects(1);
+    origin.put(path, Page::new(b"previous".into()).with_last_modified("Mon, 01 Jan 2024 00:00:00 GMT"));
+    assert_eq!(request(&site[0], "GET", path, "Accept: */*").body, b"previous");
+}
+
+#[test]
 fn repository_without_keep_fresh_admits_only_artifacts() {
     let paths = ["/org/lib/Maple/lib-Maple.properties", "/page"];
     let (_origin, site) = start_site(&paths, "[clients]\nrepositories_only = true");
