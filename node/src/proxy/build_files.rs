@@ -111,7 +111,11 @@ impl Proxy {
     }
 
     async fn forward_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
-        let response = self.pass_through(request.clone(), None).await?;
+        let mut response = self.pass_through(request.clone(), None).await?;
+        // Every public 404 ends here if a reverse proxy adds a header. Its cookie would make Maven bypass the cache.
+        if response.status == StatusCode::NOT_FOUND {
+            response.headers.remove(SET_COOKIE);
+        }
         Ok(BuildResponse { response, is_anonymous: false })
     }
 

@@ -201,6 +201,7 @@ fn cookie_from_an_anonymous_request_does_not_reach_the_build_tool() {
         origin.put(path, Page::new(b"PK".into()).with_status(status).with_header("Set-Cookie: server=1"));
         let response = request(&site[0], method, path, "Accept: */*");
         assert_eq!((response.status, response.header("set-cookie")), (status, None));
+        assert_eq!(request(&site[0], method, path, "X-Real-IP: 192.0.2.1").header("set-cookie"), None);
         assert_eq!(request(&site[0], method, path, "Authorization: Basic YTpi").header("set-cookie"), Some("server=1"));
     }
 }
