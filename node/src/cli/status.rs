@@ -12,7 +12,7 @@ use crate::telemetry::status::{
     ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, FileListing, Health, PopularPackage, Problem,
     RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamRate, UpstreamServerTraffic,
 };
-use crate::telemetry::text::{replace_control_characters, shorten_for_display};
+use crate::telemetry::text::{format_minutes_ago, replace_control_characters, shorten_for_display};
 use crate::web::setup;
 
 /// The width of the label column.
@@ -254,8 +254,8 @@ fn format_upstream_server_row(server: &UpstreamServerTraffic) -> String {
 }
 
 fn format_upstream_rate(upstream: &UpstreamRate, now: Timestamp) -> String {
-    let age = format_duration(now.since(upstream.at));
-    format!("{:<34} {:>10}/s, {age} ago", truncate(&upstream.host, 34), format_bytes(upstream.rate))
+    let age = format_minutes_ago(upstream.at, now);
+    format!("{:<34} {:>10}/s, {age}", truncate(&upstream.host, 34), format_bytes(upstream.rate))
 }
 
 fn format_client(client: &ClientStatistics, now: Timestamp) -> String {

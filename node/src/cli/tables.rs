@@ -13,7 +13,9 @@ use crate::telemetry::status::{
     BYPASS_ADVICE, BYPASS_REASONS, CachedFile, ClientActivity, ClientError, ClientWithLastNode, ClientsCommandOutput,
     DownNode, FileListing, RequestsInMinute, SiteMemberStatus, SiteStatus, SlowClient, SlowDownload,
 };
-use crate::telemetry::text::{format_link_speed, format_rough_duration, replace_control_characters};
+use crate::telemetry::text::{
+    format_link_speed, format_minutes_ago, format_rough_duration, replace_control_characters,
+};
 
 /// Formats the site's nodes, including those that are down, followed by the zones and any other sites on the network.
 pub(super) fn format_nodes(site: &SiteStatus, width: usize) -> String {
@@ -180,7 +182,8 @@ fn format_slow_downloads<'a>(
     width: usize,
 ) -> String {
     let rows = rows.map(|(first, it)| {
-        [first, format_age(it.at, now), it.describe_time(), format!("{}/s", format_bytes(it.rate)), it.describe_cause()]
+        let age = format_minutes_ago(it.at, now);
+        [first, age, it.describe_time(), format!("{}/s", format_bytes(it.rate)), it.describe_cause()]
     });
     format_table([heading, "WHEN", "TOOK", "RATE", "WAITED FOR"], rows, width, &["WHEN"])
 }
@@ -190,7 +193,7 @@ fn format_client_activity(activity: &ClientActivity, now: Timestamp, width: usiz
         [it.at.format_local("%F %H:%M"), it.from_cache.to_string(), it.from_upstream.to_string(), it.failed.to_string()]
     };
     let error = |it: &ClientError| {
-        [format_age(it.at, now), it.times.to_string(), it.server_label().to_owned(), it.describe_cause()]
+        [format_minutes_ago(it.at, now), it.times.to_string(), it.server_label().to_owned(), it.describe_cause()]
     };
     let mut screen = if activity.requests.is_empty() {
         "\nThis client has made no request since the nodes were started.\n".to_owned()

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::waits::bytes_per_second;
+use crate::os::clock::Timestamp;
 pub use crate::os::terminal::{quote_for_shell, replace_control_character, replace_control_characters};
 
 /// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
@@ -60,6 +61,15 @@ pub fn format_rough_duration(duration: Duration) -> String {
     }
 }
 
+/// Formats how long ago a client did something, in whole minutes. With seconds, a viewer could match the client to an
+/// entry in the list of recent requests, and learn which file the client downloaded.
+pub fn format_minutes_ago(at: Timestamp, now: Timestamp) -> String {
+    match now.since(at).as_secs() / 60 {
+        0 => "just now".into(),
+        minutes => format!("{} ago", format_rough_duration(Duration::from_secs(minutes * 60))),
+    }
+}
+
 /// Formats a size with a binary unit, such as `12.3 GiB`.
 pub fn format_bytes(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -110,6 +120,12 @@ mod tests {
         assert_eq!(shorten_for_display(&format!("{digest}-primary.xml.zst")), "0123456789ab-primary.xml.zst");
         assert_eq!(shorten_for_display("a: No route to host (os error 113); b"), "a: No route to host; b");
         assert_eq!(shorten_for_display("é_20260101120000.abcdef123456.deb"), "é_20260101120000.abcdef123456.deb");
+    }
+
+    #[test]
+    fn age_in_minutes_has_no_seconds() {
+        let ages = [59_000, 119_000, 7_200_000].map(|now| format_minutes_ago(Timestamp(0), Timestamp(now)));
+        assert_eq!(ages, ["just now", "1 min ago", "2 h ago"]);
     }
 
     #[test]

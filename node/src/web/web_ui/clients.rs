@@ -1,8 +1,6 @@
 //! Renders the searchable list of the site's clients. The pages show how much each client has downloaded, but never
 //! which files.
 
-use std::time::Duration;
-
 use super::Heading::{Plain, Unseen};
 use super::markup::{
     Markup, QueryString, format_bytes, format_count_with_noun, format_number, html, message_to_html_sentence,
@@ -18,7 +16,7 @@ use crate::telemetry::status::{
     BYPASS_ADVICE, BYPASS_REASONS, ClientActivity, ClientError, ClientQuery, ClientSortOrder, ClientStatistics,
     ClientWithLastNode, ClientsCommandOutput, RefusedClient, RequestsInMinute, Status,
 };
-use crate::telemetry::text::format_rough_duration;
+use crate::telemetry::text::format_minutes_ago;
 use crate::web::queries::client_query_string;
 
 pub(super) const CLIENT_LIST_URL_PATH: &str = "/-/machines";
@@ -306,15 +304,6 @@ fn render_version(client: &ClientStatistics, found: &ClientsCommandOutput) -> Ma
 
 fn render_with_warning_if(is_warning: bool, text: &str) -> Markup {
     if is_warning { html!("<span class=\"tag warn\">{}</span>", text) } else { html!("{}", text) }
-}
-
-/// Formats how long ago a client did something, in whole minutes. With seconds, a viewer could match the client to an
-/// entry in the list of recent requests, and learn which file the client downloaded.
-fn format_minutes_ago(at: Timestamp, now: Timestamp) -> String {
-    match now.since(at).as_secs() / 60 {
-        0 => "just now".into(),
-        minutes => format!("{} ago", format_rough_duration(Duration::from_secs(minutes * 60))),
-    }
 }
 
 pub(super) fn minutes_ago_cell(at: Timestamp, now: Timestamp) -> Cell {
