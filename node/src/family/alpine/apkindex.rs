@@ -1,6 +1,8 @@
 //! Parses Alpine's `APKINDEX.tar.gz`, which is a signature archive followed by an archive with the package index. Each
 //! package is a block of `K:value` lines that ends with an empty line (apk-v2(5)).
 
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, Read};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -48,6 +50,8 @@ fn parse_apkindex_text(
     let mut line = Vec::new();
     let mut line_number = 0u64;
     let mut package = PartialPackage::default();
+    let hasher = RandomState::new();
+    let mut path_hashes = HashSet::new();
     loop {
         line.clear();
         let read = (&mut *content).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
@@ -61,10 +65,15 @@ fn parse_apkindex_text(
         let text = String::from_utf8_lossy(line.trim_ascii_end());
         match (&*text, text.split_once(':')) {
             ("", _) => {
-                if let Some(package) = std::mem::take(&mut package)
+                if let Some(mut package) = std::mem::take(&mut package)
                     .finish()
                     .map_err(|e| invalid_data_error(format!("line {line_number}: {e}")))?
                 {
+                    // apk's solver can choose any entry for a path, so none of their identities is certain. The
+                    // catalogue uses the last entry.
+                    if !path_hashes.insert(hasher.hash_one(&package.path)) {
+                        package.digest = None;
+                    }
                     on_package(package)?;
                 }
             }
@@ -145,6 +154,14 @@ mod tests {
         assert_eq!(packages[1].path, "a-1_rc1.apk");
         assert_eq!(parse_packages("P:a\nV:1\nS:1").unwrap().len(), 1, "the final newline is optional");
         assert_eq!(parse_packages("").unwrap(), []);
+    }
+
+    #[test]
+    fn repeated_path_has_no_digest() {
+        let entries = [1, 2, 1].map(|version| format!("C:Q1pGb0JUgqBf6pnUZYBVT0+3JCnho=\nP:a\nV:{version}\nS:1\n\n"));
+        let packages = parse_packages(&entries.concat()).unwrap();
+        let has_digest: Vec<bool> = packages.iter().map(|package| package.digest.is_some()).collect();
+        assert_eq!(has_digest, [true, true, false]);
     }
 
     #[test]
