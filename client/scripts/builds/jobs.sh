@@ -44,9 +44,9 @@ that bash does not run, as on Alpine, still needs the line for apk and dnf.
 }
 
 # Names the command for a build host after a default setup, if this machine could be one.
-# Reads $known_families, $binary and $alive.
+# Reads $binary and $alive.
 suggest_builds() {
-  [ -n "$binary" ] && ! is_listed builds "$known_families" && is_listed default "${requested:-default}" || return 0
+  [ -n "$binary" ] && ! are_builds_requested && is_listed default "${requested:-default}" || return 0
   has_program podman dockerd && ! has_loopback_address "$alive" || return 0
   suggest "Also found: a container engine. To cache the packages of image builds and CI jobs, run:
   imirror-setup --family builds"

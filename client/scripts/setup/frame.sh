@@ -220,7 +220,7 @@ describe_exclusions() {
 # to $left_out.
 prepare() { # FAMILY
   ! is_listed "$1" "$TOOLS" || return 0
-  [ "$1" != builds ] || is_listed builds "$requested $known_families" || return 0
+  [ "$1" != builds ] || are_builds_requested || return 0
   family=$1
   eval "place=\$${family}_place"
   if [ ! -e "$root$place" ]; then
@@ -242,6 +242,12 @@ prepare() { # FAMILY
   else
     left_out="$left_out $family"
   fi
+}
+
+# Succeeds if this run or an earlier one has requested the family `builds`, even if its test has failed.
+# Reads $known_families.
+are_builds_requested() {
+  is_listed builds "$requested $known_families" || grep -q '^!builds ' "$work/known_failed"
 }
 
 # Tests one package manager after its files have been installed, and removes those files again if the test fails.

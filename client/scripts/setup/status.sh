@@ -31,9 +31,9 @@ show_status() {
 }
 
 # Reports the package managers that run in another root directory, if this machine has a program that creates one.
-# Reads $known_families, $binary, $alive and $nodes.
+# Reads $binary, $alive and $nodes.
 describe_nested_systems() {
-  is_listed builds "$known_families" || { [ -z "$binary" ] && has_only_musl "$root"; } || ! has_program podman dockerd ||
+  are_builds_requested || { [ -z "$binary" ] && has_only_musl "$root"; } || ! has_program podman dockerd ||
     leave "packages in image builds and CI jobs: the default setup leaves them out. Run \`imirror-setup --family builds\`"
   ! has_program podman dockerd containerd incus lxc systemd-nspawn debootstrap mmdebstrap mock schroot ||
     leave "packages in other containers and chroots: they have their own package managers. Run this inside them: \

@@ -65,6 +65,19 @@ fn package_manager_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
 }
 
 #[test]
+fn builds_whose_test_has_failed_are_reported_until_they_are_undone() {
+    let node = start_fake_node();
+    let machine = apt_machine();
+    assert_eq!(machine.run_setup(&format!("--node {node}")).0, 0);
+    let list = "usr/local/lib/imirror/files";
+    machine.write(list, format!("{}!builds - builds: broken\n", machine.read(list)).as_bytes());
+    let (_, status) = machine.run_setup("--status");
+    assert!(status.contains("Not cached: builds: broken (at the last setup"), "{status}");
+    assert_eq!(machine.run_setup("--undo --family builds").0, 0);
+    assert!(!machine.run_setup("--status").1.contains("builds: broken"));
+}
+
+#[test]
 fn dead_node_does_not_replace_a_working_node_list() {
     let node = start_fake_node();
     let (_socket, dead) = dead_node();
