@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use http::{HeaderMap, Method};
+use http::header::CACHE_CONTROL;
+use http::{HeaderMap, HeaderValue, Method};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::content::Url;
@@ -79,7 +80,7 @@ impl UpstreamClient {
 
     async fn reaches_server(self, url: Url, admitted: Admitted) -> bool {
         let has_proxy = self.0.connector.parent_proxy_for(url.host()).is_some();
-        let request = Request::new(Method::HEAD, url, HeaderMap::new(), Requester::for_all_clients(&admitted));
+        let request = probe_request(url, HeaderMap::new(), Requester::for_all_clients(&admitted));
         match self.send(request).await {
             // A proxy reports its own failure to connect as a server error.
             Ok(response) => matches!(response.via, NextHop::Direct(_)) || !response.status.is_server_error(),
@@ -99,7 +100,7 @@ impl UpstreamClient {
         let mut probes = FuturesUnordered::new();
         for url in urls.iter().filter(|url| !self.is_server_down(url)).take(PROBED_SERVERS_MAX) {
             let headers = package_manager_user_agent(client_headers);
-            let request = Request::new(Method::HEAD, url.clone(), headers, requester.clone());
+            let request = probe_request(url.clone(), headers, requester.clone());
             probes.push(timeout(PROBE_TIMEOUT, self.fetch(request)));
         }
         let mut has_file = None;
@@ -118,4 +119,10 @@ impl UpstreamClient {
     fn is_server_down(&self, url: &Url) -> bool {
         self.known_outage_error(url).is_some_and(|fault| !matches!(fault.cause, Cause::Status { .. }))
     }
+}
+
+/// Creates a HEAD request that bypasses a parent cache. With `max-age=0`, Squid would still use its copy during an outage.
+fn probe_request(url: Url, mut headers: HeaderMap, requester: Requester) -> Request {
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    Request::new(Method::HEAD, url, headers, requester)
 }

@@ -1,6 +1,7 @@
 //! Tests of requests through a parent proxy.
 
 use super::*;
+use crate::repository::ResolvedUrl;
 
 #[tokio::test]
 async fn plain_http_goes_through_the_parent_in_absolute_form_on_one_connection() {
@@ -121,4 +122,21 @@ async fn forbidden_destination_is_not_requested_on_an_idle_connection_to_the_par
     read_body(get("http://example.org/").await.unwrap()).await.unwrap();
     assert_eq!(get("http://example.org:25/").await.err().unwrap().cause_label(), "destination-forbidden");
     assert_eq!(parent.received_requests().len(), 1);
+}
+
+async fn start_parent_without_uplink() -> ScriptedServer {
+    let failure = "HTTP/1.1 502 Bad Gateway\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+    ScriptedServer::start(vec![vec![Respond(failure)]; 8]).await
+}
+
+#[tokio::test]
+async fn probes_of_mirrors_bypass_the_cache_of_the_parent() {
+    let parent = start_parent_without_uplink().await;
+    let client = client_with_config(&upstream_config(parent.as_parent_proxy(None)));
+    let [failed, other] = ["http://a.example.org/", "http://b.example.org/"].map(|url| Url::parse(url).unwrap());
+    let known = [ResolvedUrl { key: other.clone(), sources: vec![other] }];
+    assert!(client.is_uplink_down(&failed, &known, &Requester::for_tests()).await);
+    assert_eq!(client.has_any_mirror_file(&[failed], &HeaderMap::new(), &Requester::for_tests()).await, None);
+    let requests = parent.received_requests();
+    assert!(requests.len() >= 3 && requests.iter().all(|request| request.contains("no-cache")), "{requests:?}");
 }
