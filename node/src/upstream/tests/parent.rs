@@ -140,3 +140,15 @@ async fn probes_of_mirrors_bypass_the_cache_of_the_parent() {
     let requests = parent.received_requests();
     assert!(requests.len() >= 3 && requests.iter().all(|request| request.contains("no-cache")), "{requests:?}");
 }
+
+#[tokio::test]
+async fn mirror_that_bypasses_the_parent_does_not_show_a_working_uplink() {
+    let parent = start_parent_without_uplink().await;
+    let internal = ScriptedServer::start(vec![vec![Respond("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")]]).await;
+    let mut config = upstream_config(parent.as_parent_proxy(None));
+    config.no_proxy = vec!["127.0.0.0/8".into()];
+    // All addresses are private, so only the route tells the mirrors apart.
+    let [failed, other] = ["http://10.0.0.1/", "http://10.0.0.2/"].map(|url| Url::parse(url).unwrap());
+    let known = [other, internal.url("/")].map(|url| ResolvedUrl { key: url.clone(), sources: vec![url] });
+    assert!(client_with_config(&config).is_uplink_down(&failed, &known, &Requester::for_tests()).await);
+}
