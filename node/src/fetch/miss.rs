@@ -79,9 +79,15 @@ impl Fetcher {
         let is_comparable = |mirror: &&Url| digest.is_some() && components.is_first_choice(mirror, fetch);
         let comparable = mirrors.iter().take_while(is_comparable).count();
         self.0.engine.rates.put_fastest_first(&mut mirrors[..comparable]);
+        let mut lease_details = fetch.download_lease_details();
+        // A workstation downloads its metadata itself. Its server may therefore not know a zchunk file's predecessor, and
+        // would download the whole file.
+        if !fetch.plan.trusts_peers && !self.zchunk_predecessors(fetch).is_empty() {
+            lease_details.can_delegate = false;
+        }
         Sources::new(mirrors, fetch.plan.may_use_peers)
             .comparing_first_mirrors(comparable)
-            .with_lease_details(fetch.download_lease_details())
+            .with_lease_details(lease_details)
     }
 
     /// Tries the peers, and also upstream once they have been silent for too long. The request to a silent peer stays

@@ -19,6 +19,7 @@ use super::{FetchRequest, Fetcher};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::tasks;
+use crate::repository::ListedFile;
 use crate::repository::zchunk::{ReusedRange, ZchunkHeader};
 use crate::rules::resume::ContentRange;
 use crate::store::Blob;
@@ -86,15 +87,21 @@ impl Fetcher {
         Ok(Some(response))
     }
 
-    async fn open_zchunk_predecessor(&self, fetch: &FetchRequest) -> Option<(Arc<Blob>, ZchunkHeader)> {
+    /// Returns the other versions of a zchunk file that this node's metadata lists, if `fetch` may reuse their chunks.
+    pub(super) fn zchunk_predecessors(&self, fetch: &FetchRequest) -> Vec<ListedFile> {
+        let components = self.components();
         // Only the digest shows whether the reused chunks were the right ones.
-        let digest = fetch
-            .needed
-            .expected
-            .digest()
-            .filter(|digest| !self.components().checksum_mismatches.has_digest_failed(digest))?;
-        let versions = self.components().options.generations.versions_of_file(&fetch.url);
-        for file in versions.into_iter().filter(|file| file.checksum.digest != *digest) {
+        let Some(digest) = fetch.needed.expected.digest() else { return Vec::new() };
+        if !fetch.is_zchunk() || components.checksum_mismatches.has_digest_failed(digest) {
+            return Vec::new();
+        }
+        let mut versions = components.options.generations.versions_of_file(&fetch.url);
+        versions.retain(|file| file.checksum.digest != *digest);
+        versions
+    }
+
+    async fn open_zchunk_predecessor(&self, fetch: &FetchRequest) -> Option<(Arc<Blob>, ZchunkHeader)> {
+        for file in self.zchunk_predecessors(fetch) {
             if let Some(blob) = self.open_file_within_site(&file).await {
                 let reader = blob.clone().reader();
                 let header = tasks::run_blocking("read a zchunk header", || ZchunkHeader::read(reader)).await;

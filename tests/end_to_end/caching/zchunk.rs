@@ -7,6 +7,7 @@ use imirror_tests::nginx::Nginx;
 use imirror_tests::node::Node;
 use imirror_tests::sha256_hex;
 
+use crate::clustering::workstations::start_site_with_roles;
 use crate::package_managers::clients::run_command;
 
 /// Publishes an index with one chunk for each package, of which every 50th changes each day. Returns its path and content.
@@ -85,4 +86,24 @@ fn mirror_that_sends_only_the_first_range_is_left_for_another() {
     }
     assert_eq!(node.status()["weak_mirrors"][0]["weaknesses"][0], "single-range");
     assert!(index_requests() <= 4, "the first index, two parts of the next header, and one of its ranges");
+}
+
+#[test]
+#[ignore = "needs nginx and zchunk"]
+fn workstation_downloads_only_the_changed_chunks_although_its_server_has_no_metadata() {
+    let root = tempfile::tempdir().unwrap();
+    let mirror = Nginx::start_mirror(&format!("root {};", root.path().display()));
+    let site = start_site_with_roles(&mirror.address().to_string(), &["server", "workstation"]);
+    let workstation = &site[1];
+    let url = |path: &str| format!("http://{}/{path}", mirror.address());
+    let downloaded_by = |node: &Node| node.status()["traffic"]["bytes_from_upstream"].as_u64().unwrap() as usize;
+    let downloaded = || site.iter().map(downloaded_by).sum::<usize>();
+    for day in 1..=3 {
+        let (path, index) = publish(root.path(), day);
+        let before = downloaded();
+        workstation.get(&url("repodata/repomd.xml"));
+        assert!(workstation.get(&url(&path)).body == index);
+        assert_eq!(downloaded() - before < index.len() / 10, day > 1, "day {day}");
+        workstation.wait_for(|| workstation.status()["repos"][0]["roots"][0]["packages"] == 2000 + day);
+    }
 }

@@ -11,5 +11,5 @@ mod multi_source;
 mod new_node;
 pub(crate) mod site;
 mod slow_links;
-mod workstations;
+pub(crate) mod workstations;
 mod zones;

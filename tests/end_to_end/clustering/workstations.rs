@@ -18,10 +18,10 @@ use super::site::configure_site_node;
 use crate::caching::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 
 /// Starts one node for each of `roles` on loopback, and waits until the nodes know each other.
-fn start_site_with_roles(origin: &Origin, roles: &[&str]) -> Vec<Node> {
+pub(crate) fn start_site_with_roles(upstream: &str, roles: &[&str]) -> Vec<Node> {
     let addresses: Vec<SocketAddr> = roles.iter().map(|_| reserve_loopback_port()).collect();
     let start = |(index, role): (usize, &&str)| {
-        let node = configure_site_node(index, &addresses, &[origin.address()], "");
+        let node = configure_site_node(index, &addresses, &[upstream], "");
         let mut node = node.with_env_var("IMIRROR_ROLE", *role);
         node.run();
         node
@@ -36,7 +36,7 @@ fn workstations_share_packages_with_and_without_a_server_but_get_top_level_metad
     let origin = Origin::start();
     let bodies = [1, 2].map(|seed| pseudo_random_bytes(seed, 300_000));
     publish_deb_repository(&origin, 3, &[("first", &bodies[0]), ("second", &bodies[1])]);
-    let mut site = start_site_with_roles(&origin, &["server", "workstation", "workstation"]);
+    let mut site = start_site_with_roles(origin.address(), &["server", "workstation", "workstation"]);
     fetch_metadata(&site[0], &origin);
     let release_bytes = origin.body_bytes_sent(RELEASE_PATH);
     site[1..].iter().for_each(|node| fetch_metadata(node, &origin));
@@ -96,7 +96,7 @@ fn workstation_serves_the_right_bytes_although_a_peer_has_wrong_ones() {
     for (name, genuine, claimed_digest) in
         [("digest", &by_digest, sha256(&by_digest)), ("url", &by_url, None), ("unlisted", &unlisted, None)]
     {
-        let site = start_site_with_roles(&origin, &["workstation"]);
+        let site = start_site_with_roles(origin.address(), &["workstation"]);
         let url = origin.url(&pool_path(name));
         fetch_metadata(&site[0], &origin);
         let _liar =
@@ -112,7 +112,7 @@ fn chain_behind_a_liar_gets_the_right_bytes_and_keeps_sharing() {
     let origin = Origin::start();
     let [genuine, next, forged] = [1, 2, 3].map(|seed| pseudo_random_bytes(seed, 600_000));
     publish_deb_repository(&origin, 3, &[("hello", &genuine), ("next", &next)]);
-    let site = start_site_with_roles(&origin, &["workstation"; 3]);
+    let site = start_site_with_roles(origin.address(), &["workstation"; 3]);
     let url = origin.url(&pool_path("hello"));
     site.iter().for_each(|node| fetch_metadata(node, &origin));
     let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), ..PeerBehaviour::default() };
@@ -130,7 +130,7 @@ fn byte_range_of_a_forged_copy_is_never_served() {
     // The forged copy takes longer to arrive than a whole file is held back.
     let [genuine, forged] = [1, 2].map(|seed| pseudo_random_bytes(seed, 200_000));
     publish_deb_repository(&origin, 3, &[("hello", &genuine)]);
-    let site = start_site_with_roles(&origin, &["workstation"]);
+    let site = start_site_with_roles(origin.address(), &["workstation"]);
     let url = origin.url(&pool_path("hello"));
     fetch_metadata(&site[0], &origin);
     let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), trickles: true, ..PeerBehaviour::default() };
@@ -146,7 +146,7 @@ fn byte_range_of_a_damaged_file_is_not_replaced_with_forged_bytes() {
     let origin = Origin::start();
     let [genuine, forged] = [1, 2].map(|seed| pseudo_random_bytes(seed, 3_000_000));
     publish_deb_repository(&origin, 3, &[("hello", &genuine)]);
-    let mut site = start_site_with_roles(&origin, &["workstation"]);
+    let mut site = start_site_with_roles(origin.address(), &["workstation"]);
     let url = origin.url(&pool_path("hello"));
     let node = &mut site[0];
     fetch_metadata(node, &origin);
@@ -169,7 +169,7 @@ fn size_that_only_a_peer_states_never_reaches_the_client() {
     let forged = pseudo_random_bytes(2, 140_000);
     let path = format!("/debian/dists/stable/main/binary-amd64/by-hash/SHA256/{:x}", Sha256::digest(&genuine));
     origin.put(&path, Page::new(genuine.clone()));
-    let site = start_site_with_roles(&origin, &["workstation"]);
+    let site = start_site_with_roles(origin.address(), &["workstation"]);
     let url = origin.url(&path);
     let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), trickles: true, ..PeerBehaviour::default() };
     let _liar = start_faulty_peer(&site[0], &url, &forged, behaviour);
@@ -200,7 +200,7 @@ fn workstation_leaves_a_peer_that_trickles() {
     let origin = Origin::start();
     let body = pseudo_random_bytes(1, 3_000_000);
     publish_deb_repository(&origin, 3, &[("large", &body)]);
-    let site = start_site_with_roles(&origin, &["workstation"]);
+    let site = start_site_with_roles(origin.address(), &["workstation"]);
     let url = origin.url(&pool_path("large"));
     fetch_metadata(&site[0], &origin);
     let behaviour = PeerBehaviour { claimed_digest: sha256(&body), trickles: true, ..PeerBehaviour::default() };
@@ -215,7 +215,7 @@ fn download_continues_from_upstream_if_the_sending_workstation_is_suspended() {
     let body = pseudo_random_bytes(1, 1_000_000);
     let path = pool_path("large");
     publish_deb_repository(&origin, 3, &[("large", &body)]);
-    let site = start_site_with_roles(&origin, &["workstation", "workstation"]);
+    let site = start_site_with_roles(origin.address(), &["workstation", "workstation"]);
     site.iter().for_each(|node| fetch_metadata(node, &origin));
     let page = origin.page(&path);
     let url = origin.url(&path);
@@ -240,7 +240,7 @@ fn workstation_loads_the_index_that_its_package_manager_has_not_requested() {
     let origin = Origin::start();
     let body = pseudo_random_bytes(1, 300_000);
     publish_deb_repository(&origin, 3, &[("hello", &body)]);
-    let site = start_site_with_roles(&origin, &["workstation", "workstation"]);
+    let site = start_site_with_roles(origin.address(), &["workstation", "workstation"]);
     site.iter().for_each(|node| assert_eq!(node.get(&origin.url(RELEASE_PATH)).status, 200));
     origin.put(PACKAGES_PATH, origin.page(PACKAGES_PATH).with_misbehaviour(Misbehaviour::NoResponse));
     std::thread::scope(|scope| {
@@ -264,7 +264,7 @@ fn stalled_downloads_of_a_workstation_do_not_delay_another_workstation() {
     let packages: Vec<_> = (0..8).map(|seed| (format!("slow{seed}"), pseudo_random_bytes(seed, 300_001))).collect();
     let listed = packages.iter().map(|(name, body)| (name.as_str(), &body[..])).chain([("hello", &body[..])]);
     publish_deb_repository(&origin, 3, &listed.collect::<Vec<_>>());
-    let site = start_site_with_roles(&origin, &["server", "workstation", "workstation"]);
+    let site = start_site_with_roles(origin.address(), &["server", "workstation", "workstation"]);
     let paths: Vec<_> = packages.iter().map(|(name, _)| pool_path(name)).collect();
     let stall = |path: &str| origin.put(path, origin.page(path).with_misbehaviour(Misbehaviour::NoResponse));
     paths.iter().for_each(|path| stall(path));
@@ -283,7 +283,7 @@ fn stalled_downloads_of_a_workstation_do_not_delay_another_workstation() {
 fn absent_workstation_is_not_reported_and_keeps_its_name_in_the_statistics() {
     let origin = Origin::start();
     origin.put("/a_1.deb", Page::new(vec![1; 1000]));
-    let mut site = start_site_with_roles(&origin, &["server", "workstation"]);
+    let mut site = start_site_with_roles(origin.address(), &["server", "workstation"]);
     site[1].get(&origin.url("/a_1.deb"));
     site[1].wait_for(|| site[1].status()["clients"][0]["name"] == "lab2");
     site[1].stop();
