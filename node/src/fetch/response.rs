@@ -431,7 +431,7 @@ impl Fetcher {
 
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
     /// serve the older version for long enough, or to the same client again, upstream is assumed to have rolled back.
-    /// A build tool gets the older version at once, because it would use a withdrawn release without an error.
+    /// A build tool gets upstream's version at once, because it cannot notice that the cached one has been withdrawn.
     pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
         !fetch.is_retry
             && !fetch.is_for_build_tool

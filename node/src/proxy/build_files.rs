@@ -112,7 +112,8 @@ impl Proxy {
 
     async fn forward_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
         let mut response = self.pass_through(request.clone(), None).await?;
-        // Every public 404 ends here if a reverse proxy adds a header. Its cookie would make Maven bypass the cache.
+        // A reverse proxy's header, such as `X-Real-IP`, can make an anonymous request look like a login. Maven would
+        // return a cookie from the 404 with its further requests, which would then bypass the cache.
         if response.status == StatusCode::NOT_FOUND {
             response.headers.remove(SET_COOKIE);
         }

@@ -107,7 +107,7 @@ pub fn is_unexpected_web_page(expected: &ExpectedContent, url: &Url, headers: &H
 fn is_gzipped_html(first_bytes: &[u8]) -> bool {
     const UNPACKED_BYTES_MAX: u64 = 4096;
     let mut unpacked = Vec::new();
-    // The beginning of a gzip stream ends with an error, after the bytes that could be unpacked.
+    // The input is usually truncated, so an error is expected. The bytes that were unpacked before it are kept.
     let _ = GzDecoder::new(first_bytes).take(UNPACKED_BYTES_MAX).read_to_end(&mut unpacked);
     family::is_html(&unpacked)
 }

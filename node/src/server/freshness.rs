@@ -37,7 +37,7 @@ const REMEMBERED_FAILURES_MAX: usize = 4096;
 pub struct RecentFailures {
     /// The stale responses that no query has followed yet.
     stale_responses: Cache<(IpAddr, KeyHash), ()>,
-    /// The waits for a silent upstream.
+    /// When each client last waited in vain for a response from upstream.
     waits: Cache<(IpAddr, KeyHash), Wait>,
 }
 

@@ -67,7 +67,7 @@ impl UpstreamClient {
         // The probe outlives the deadline, so that its failure is recorded and the next client need not wait.
         let probe = tasks::spawn("probe the uplink", self.clone().reaches_server(url.clone(), admitted));
         let Ok(Ok(true)) = timeout_at(deadline, probe).await else { return Some(false) };
-        // An exception to the parent proxy is internal even if it has a public address.
+        // A host in `no_proxy` is reached without the parent proxy, so it shows nothing about that proxy's uplink.
         let has_proxy = |url: &Url| self.0.connector.parent_proxy_for(url.host()).is_some();
         if has_proxy(failed) && !has_proxy(url) {
             return None;
