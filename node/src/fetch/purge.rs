@@ -82,7 +82,7 @@ impl Fetcher {
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
                 let store = &self.components().store;
-                let mut imported = 0;
+                let mut imported = Ok(0);
                 if cause == message::PurgeCause::Purged {
                     self.components().downloads.stop_caching_url_prefix(prefix);
                     // An imported package has no URL in the repository, so only its digest shows that it belongs there.
@@ -95,10 +95,12 @@ impl Fetcher {
                             entry.revalidated_at() <= cutoff
                                 && entry.digest.as_ref().is_some_and(|it| listed.contains(it))
                         };
-                        imported = store.remove_by_url_prefix(IMPORTED_PACKAGES_BASE.into(), is_listed).await?;
+                        imported = store.remove_by_url_prefix(IMPORTED_PACKAGES_BASE.into(), is_listed).await;
                     }
                 }
-                Ok(imported + store.remove_by_url_prefix(prefix.to_owned(), should_remove).await?)
+                // The repository's files must stop being served even if the removal of imported packages was not saved.
+                let removed = store.remove_by_url_prefix(prefix.to_owned(), should_remove).await?;
+                imported.map(|count| count + removed)
             }
         }
     }

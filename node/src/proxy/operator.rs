@@ -90,14 +90,19 @@ impl Proxy {
     /// with `url`.
     ///
     /// # Errors
-    /// Fails if the URL is too long, or if this node's cache cannot be updated.
+    /// Fails if the URL is too long, or if this node's cache cannot be updated. In the second case, the other nodes
+    /// still receive the purge.
     pub async fn purge(&self, url: &Url, is_prefix: bool) -> Result<PurgeSummary, Fault> {
         let site = &self.components().site;
         let mut summary = PurgeSummary::default();
         let mut peers_with_objects = 0;
         let mut silent = BTreeSet::new();
+        let mut local_fault = None;
         for target in self.purge_targets(url, is_prefix).await? {
-            summary.here += self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
+            match self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await {
+                Ok(removed) => summary.here += removed,
+                Err(fault) => local_fault = Some(fault),
+            }
             let result = site.purge_on_peers(target, message::PurgeCause::Purged).await;
             summary.forgotten = summary.forgotten.saturating_add(result.objects);
             peers_with_objects = result.nodes.max(peers_with_objects);
@@ -106,7 +111,7 @@ impl Proxy {
         summary.forgotten = summary.forgotten.saturating_add(summary.here);
         summary.nodes = u64::from(summary.here > 0) + u64::from(peers_with_objects);
         summary.unanswered = silent.into_iter().map(|node| site.node_display_name(node)).collect();
-        Ok(summary)
+        local_fault.map_or(Ok(summary), Err)
     }
 
     async fn purge_targets(&self, url: &Url, is_prefix: bool) -> Result<Vec<PurgeTarget>, Fault> {

@@ -38,7 +38,7 @@ impl Store {
         let store = self.clone();
         run_blocking("remove", move || {
             let removed = store.remove_keys(&keys, &is_selected)?;
-            store.wait_until_removals_written();
+            store.wait_until_removals_written()?;
             Ok(removed)
         })
         .await
@@ -72,7 +72,7 @@ impl Store {
             store.0.index.pending_entries().into_iter().for_each(&mut visit);
             store.for_each_written_entry(visit)?;
             remove(&mut keys);
-            store.wait_until_removals_written();
+            store.wait_until_removals_written()?;
             failed.map_or(Ok(removed), Err)
         })
         .await
@@ -120,16 +120,22 @@ impl Store {
         removed
     }
 
-    /// Blocks until all removals so far are written to the index, for at most ten seconds.
-    pub(super) fn wait_until_removals_written(&self) {
+    /// Blocks until all removals so far are written to the index.
+    ///
+    /// # Errors
+    /// Fails after ten seconds. The removals then stay in effect in memory, and the index writer keeps trying.
+    fn wait_until_removals_written(&self) -> Result<(), Fault> {
         let mut removed = self.0.index.pending_removals();
         for _ in 0..2000 {
             removed.retain(|key| self.0.index.is_being_removed(key));
             if removed.is_empty() {
-                return;
+                return Ok(());
             }
             self.yield_to_index_writer();
         }
         tracing::warn!("the index cannot be written; files that were just purged may reappear after a crash");
+        let detail = "this node has not saved the purge, so the files can return after a restart. Check whether the \
+                      disk is full, read-only or overloaded, and then repeat the purge";
+        Err(Fault::new(Cause::Disk { detail: detail.into() }))
     }
 }

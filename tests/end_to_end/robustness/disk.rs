@@ -1,7 +1,7 @@
 //! Tests a cache disk that is full, read-only or inaccessible. Downloads continue, and the log tells the operator what
 //! to do.
 
-use std::process::Command;
+use std::process::{Command, Output};
 
 use imirror_tests::http::{Connection, request};
 use imirror_tests::namespace::Namespace;
@@ -37,6 +37,10 @@ fn publish_and_download(origin: &Origin, node: &Node, path: &str, body: &[u8]) {
 fn assert_complete_download(origin: &Origin, node: &Node, path: &str, body: &[u8]) {
     let response = node.get(&origin.url(path));
     assert!(response.complete && response.body == body, "{path}: {} of {} bytes", response.body.len(), body.len());
+}
+
+fn reports_unsaved_purge(output: &Output) -> bool {
+    !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("has not saved the purge")
 }
 
 fn count_in_log(node: &Node, text: &str) -> usize {
@@ -149,7 +153,8 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
     );
     // Cached objects must still be served after a purge has tried to write to the cache index on the full disk.
     let purged = node.command(&["purge", &origin.url(&package_path(0))]).output().unwrap();
-    assert!(purged.status.success(), "{purged:?}");
+    // The write succeeds only if the index file has enough unused pages.
+    assert!(purged.status.success() || reports_unsaved_purge(&purged), "{purged:?}");
     for _ in 0..3 {
         (1..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     }
@@ -228,7 +233,7 @@ fn read_only_disk_is_bypassed() {
     node.namespace().shell("mount --bind \"$1\" \"$1\"; mount -o remount,bind,ro \"$1\"", &cache);
     // The cache index remains readable although the node cannot write to it.
     let purged = node.command(&["purge", &origin.url("/c_1.deb")]).output().unwrap();
-    assert!(purged.status.success(), "{purged:?}");
+    assert!(reports_unsaved_purge(&purged), "{purged:?}");
     for _ in 0..2 {
         publish_and_download(&origin, &node, "/a_1.deb", &bodies[0]);
         publish_and_download(&origin, &node, "/b_1.deb", &bodies[1]);
@@ -302,7 +307,8 @@ fn cache_index_recovers_after_a_write_failure() {
     node.wait_for_objects(2);
 
     limit("4096");
-    assert!(node.command(&["purge", &origin.url(&package_path(0))]).status().unwrap().success());
+    let purged = node.command(&["purge", &origin.url(&package_path(0))]).output().unwrap();
+    assert!(reports_unsaved_purge(&purged), "{purged:?}");
     node.wait_for_log("the index cannot be written");
     (0..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     (0..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
