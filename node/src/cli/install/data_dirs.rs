@@ -34,6 +34,8 @@ const STATE_NAMES: &[&str] = &[
     "traffic-of-site",
 ];
 const CACHE_NAMES: &[&str] = &["catalogue", "clean", "format", "index.redb", "lock", "objects", "partial", "scrub"];
+/// The names in both lists that a node uses for directories. A directory with any other name is not the node's.
+const DIRECTORY_NAMES: &[&str] = &["catalogue", "metalinks", "objects", "partial"];
 
 /// A directory in which a node has files.
 pub(super) struct DataDir {
@@ -71,13 +73,15 @@ impl DataDir {
         };
         for entry in entries {
             let entry = entry?;
-            if !self.names.contains(&original_name(&entry.file_name().to_string_lossy())) {
+            let file_name = entry.file_name().to_string_lossy().into_owned();
+            let name = original_name(&file_name);
+            if !self.names.contains(&name) {
                 continue;
             }
-            if entry.file_type()?.is_dir() {
-                fs::remove_dir_all(entry.path())?;
-            } else {
+            if !entry.file_type()?.is_dir() {
                 fs::remove_file(entry.path())?;
+            } else if DIRECTORY_NAMES.contains(&name) {
+                fs::remove_dir_all(entry.path())?;
             }
         }
         if fs::remove_dir(&self.path).is_err() && Some(fs::metadata(&self.path)?.uid()) == service_user {
@@ -101,4 +105,24 @@ pub(super) fn list_existing(dirs: &[DataDir]) -> Vec<String> {
         dirs.iter().filter(|dir| dir.path.exists()).map(|dir| dir.path.display().to_string()).collect();
     paths.dedup();
     paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_with_the_name_of_a_state_file_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["clients", "metalinks", "objects"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+            fs::write(dir.path().join(name).join("file"), "").unwrap();
+        }
+        fs::write(dir.path().join("token"), "").unwrap();
+        DataDir { path: dir.path().to_owned(), names: STATE_NAMES }.remove(None).unwrap();
+        for (path, is_kept) in [("clients/file", true), ("objects/file", true), ("metalinks", false), ("token", false)]
+        {
+            assert_eq!(dir.path().join(path).exists(), is_kept, "{path}");
+        }
+    }
 }
