@@ -10,7 +10,7 @@ use imirror_protocol::NodeId;
 use tokio::time::Instant;
 
 use super::{SiteStatistics, member_name};
-use crate::cluster::queries::{PEER_REPORT_BYTES_MAX, PeerQuery};
+use crate::cluster::queries::{PEER_REPORT_BYTES_MAX, PeerQuery, PeerQueryError};
 use crate::telemetry::status::{ClientActivity, ClientStatistics, RemovedClient, Status};
 use crate::telemetry::{KNOWN_CLIENTS_MAX, STATUS_CLIENTS_MAX};
 
@@ -42,8 +42,8 @@ impl SiteStatistics {
         lists.retain(|_, (at, _)| at.elapsed() < CLIENT_LISTS_TTL);
         let missing: Vec<NodeId> =
             truncated_reports.iter().map(|(peer, _)| *peer).filter(|peer| !lists.contains_key(peer)).collect();
-        let request = |peer| async move { (peer, (Instant::now(), self.request_all_clients(peer).await)) };
-        lists.extend(join_all(missing.into_iter().map(request)).await);
+        let request = |peer| async move { Some((peer, (Instant::now(), self.request_all_clients(peer).await?))) };
+        lists.extend(join_all(missing.into_iter().map(request)).await.into_iter().flatten());
         for (peer, reported) in truncated_reports {
             let known: HashSet<String> = reported.iter().map(|client| client.identity().to_owned()).collect();
             let all = lists.get(&peer).into_iter().flat_map(|(_, clients)| clients);
@@ -54,19 +54,23 @@ impl SiteStatistics {
         }
     }
 
-    async fn request_all_clients(&self, peer: NodeId) -> Vec<ClientStatistics> {
+    /// Returns `None` if `peer` does not respond, so that an incomplete list is not reused.
+    async fn request_all_clients(&self, peer: NodeId) -> Option<Vec<ClientStatistics>> {
         let mut all: Vec<ClientStatistics> = Vec::new();
         while all.len() < KNOWN_CLIENTS_MAX {
             let query = PeerQuery::Clients(all.last().and_then(|client| client.name.parse().ok()));
-            let part: Vec<ClientStatistics> =
-                self.site.query_peer(peer, &query, CLIENT_QUERY_TIMEOUT).await.unwrap_or_default();
+            let part: Vec<ClientStatistics> = match self.site.query_peer(peer, &query, CLIENT_QUERY_TIMEOUT).await {
+                Ok(part) => part,
+                Err(PeerQueryError::Declined) => break,
+                Err(PeerQueryError::NoResponse) => return None,
+            };
             let is_last = part.len() < CLIENTS_PER_RESPONSE;
             all.extend(part);
             if is_last {
                 break;
             }
         }
-        all
+        Some(all)
     }
 
     /// Returns the next part of this node's clients in the order of their addresses, for a peer.

@@ -138,6 +138,22 @@ fn all_10000_clients_of_a_peer_can_be_searched_and_a_page_stays_small() {
 }
 
 #[test]
+fn list_of_clients_is_complete_once_a_silent_peer_responds_again() {
+    let origin = Origin::start();
+    let site = start_site(2, &origin).into_iter().zip([0, 1500]);
+    let nodes: Vec<Node> = site.map(|(node, count)| restart_with_clients(node, count)).collect();
+    let viewer = &nodes[0];
+    viewer.wait_for(|| {
+        let status: Value = serde_json::from_str(&page_text(viewer, "/-/api/status")).unwrap();
+        status["site"]["nodes"][1]["report"]["clients"][0].is_object()
+    });
+    nodes[1].signal("-STOP");
+    page_text(viewer, "/-/machines");
+    nodes[1].signal("-CONT");
+    viewer.wait_for(|| page_text(viewer, "/-/machines").contains("1,500 clients"));
+}
+
+#[test]
 fn machine_keeps_its_row_at_a_new_address_and_node_until_it_is_removed() {
     let origin = Origin::start();
     origin.put("/a_1_all.deb", Page::new(pseudo_random_bytes(1, 1000)));
