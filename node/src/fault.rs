@@ -337,6 +337,11 @@ impl From<BadUrl> for Fault {
     }
 }
 
+/// Returns whether `status` is a temporary failure, which says nothing about the requested file.
+pub fn is_temporary_failure(status: StatusCode) -> bool {
+    status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

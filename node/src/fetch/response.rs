@@ -17,7 +17,7 @@ use super::{
 };
 use crate::content::Url;
 use crate::family::RegistryPath;
-use crate::fault::{ErrorSource, Fault};
+use crate::fault::{ErrorSource, Fault, is_temporary_failure};
 use crate::repository::root;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::supplier::{find_supplier, record_supplier};
@@ -174,7 +174,7 @@ impl Fetcher {
                     _ => Some(self.download_or_pass_through(fetch, sources, source, received).await),
                 }
             }
-            status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
+            status if is_temporary_failure(status) => {
                 results.record_failure(Fault::from_http_status(source.authority(), status, &response.headers));
                 None
             }

@@ -20,7 +20,7 @@ use imirror_common::index_page::{
 
 use crate::content::{Digest, Url, is_same_origin};
 use crate::family::{ContentClass, ExpectedContent, VersionSelector};
-use crate::fault::{Cause, Fault};
+use crate::fault::{Cause, Fault, is_temporary_failure};
 use crate::fetch::{BufferedResponse, Download, FetchOutcome, FetchRequest, copy_into_cache, read_small_response};
 use crate::os::tasks;
 use crate::proxy::privacy::has_credentials;
@@ -248,7 +248,7 @@ async fn revalidate_and_cache_page(
         proxy.components().store.mark_revalidated(entry, None);
         return FetchOutcome::Revalidated;
     }
-    if response.status.is_server_error() || response.status == StatusCode::TOO_MANY_REQUESTS {
+    if is_temporary_failure(response.status) {
         return failed(Fault::from_http_status(response.url.host(), response.status, &response.headers));
     }
     let page = match read_page_and_rewrite_links(proxy, response, page_url, false).await {

@@ -16,7 +16,7 @@ use super::response::CACHE_STATUS;
 use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
 use crate::content::Url;
 use crate::family::{ContentClass, ExpectedContent, VersionSelector, is_released};
-use crate::fault::Fault;
+use crate::fault::{Fault, is_temporary_failure};
 use crate::fetch::copy_into_cache;
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
@@ -69,7 +69,7 @@ impl Proxy {
             }
         };
         let status = result.as_ref().map_or_else(Fault::http_status, |served| served.response.status);
-        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+        if is_temporary_failure(status) {
             return self.repeat_recorded_status(request).await.map_or(result.map(|served| served.response), Ok);
         }
         let BuildResponse { mut response, is_anonymous } = result?;

@@ -12,7 +12,7 @@ use http::{HeaderMap, Method, StatusCode};
 use super::{CONTENT_DIGEST_HEADER, digest_header, manifest};
 use crate::content::{Digest, Url};
 use crate::family::{ContentClass, ExpectedContent, RegistryPath, VersionSelector};
-use crate::fault::{Cause, Fault};
+use crate::fault::{Cause, Fault, is_temporary_failure};
 use crate::fetch::default_request_headers;
 use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, ResponseContent};
 use crate::repository::ResolvedUrl;
@@ -110,11 +110,6 @@ fn tag_lookup_headers(client_headers: &HeaderMap) -> HeaderMap {
 
 fn content_digest_header(response: &UpstreamResponse) -> Option<Digest> {
     Digest::parse(response.headers.get(CONTENT_DIGEST_HEADER)?.to_str().ok()?)
-}
-
-/// Returns whether the status is a temporary failure that says nothing about the tag.
-fn is_temporary_failure(status: StatusCode) -> bool {
-    status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error()
 }
 
 /// Returns whether the client accepts the media type of this manifest.
