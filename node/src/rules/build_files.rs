@@ -4,11 +4,12 @@
 //! One URL can have several cache entries: one for each [`Form`], and a [`RecordedStatus`]. Their URLs end with a query
 //! parameter of the node's own, so they are stored and shared like any other file.
 
-use http::header::{ACCEPT, ACCEPT_ENCODING, VARY};
+use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderName};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use percent_encoding::percent_decode_str;
 
 use super::access::Secret;
+use super::variant::vary_members;
 use crate::content::Url;
 use crate::family::{ContentClass, Family, UrlClassification, classify_url};
 
@@ -176,9 +177,8 @@ pub fn has_custom_header(headers: &HeaderMap) -> bool {
 
 /// Returns whether upstream states that its response depends on one of the request's custom headers.
 pub fn varies_by_custom_header(request: &HeaderMap, response: &HeaderMap) -> bool {
-    let lists = response.get_all(VARY).iter().filter_map(|value| value.to_str().ok());
-    let mut names = lists.flat_map(|list| list.split(',')).map(|name| name.trim().to_ascii_lowercase());
-    names.any(|name| request.contains_key(name.as_str()) && !is_usual_header(&name))
+    let mut names = vary_members(response).filter_map(|name| HeaderName::from_bytes(name).ok());
+    names.any(|name| request.contains_key(&name) && !is_usual_header(name.as_str()))
 }
 
 fn is_usual_header(name: &str) -> bool {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flate2::read::GzDecoder;
 use http::header::{
     AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, DATE, ETAG, IF_MODIFIED_SINCE, IF_NONE_MATCH,
-    PRAGMA, RANGE, SERVER, VARY,
+    PRAGMA, RANGE, SERVER,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
 
@@ -17,6 +17,7 @@ use super::storing::{
     CachedResponseHead, NotCachedReason, ensure_date_header, filter_headers, is_end_to_end_header,
     merge_updated_headers, refuse_caching_if,
 };
+use super::variant::vary_members;
 use super::version::add_etags;
 use crate::content::Url;
 use crate::family::{self, ContentClass, ExpectedContent, RegistryPath};
@@ -61,8 +62,7 @@ pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Res
     refuse_caching_if(directives.has("private") && !is_public, NotCachedReason::Private)?;
     refuse_caching_if(directives.has("no-store"), NotCachedReason::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
-    let mut varies_by = headers.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
-    refuse_caching_if(varies_by.any(|name| name.trim_ascii() == b"*"), NotCachedReason::Varies)?;
+    refuse_caching_if(vary_members(headers).any(|name| name == b"*"), NotCachedReason::Varies)?;
     // If the node requested `identity`, an encoded response must not be shared. The exception is servers that label an
     // already compressed file, such as `Packages.gz`, with its own compression format.
     let matches_file_type = |coding: &HeaderValue| {

@@ -13,18 +13,22 @@ const VARY_HEADER_NAMES_MAX: usize = 16;
 /// Maximum number of variants cached for one URL.
 pub const VARIANTS_PER_URL_MAX: usize = 16;
 
+/// Returns the members of all `Vary` headers, without validating them.
+pub(super) fn vary_members(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let members = headers.get_all(VARY).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    members.map(<[u8]>::trim_ascii).filter(|member| !member.is_empty())
+}
+
 /// Returns the sorted names of the request headers by which a response varies. Returns `None` if `Vary` is `*`, which
 /// matches no request, or is invalid or too long. A response with a content coding always varies by `Accept-Encoding`.
 pub fn vary_header_names(headers: &HeaderMap) -> Option<Vec<HeaderName>> {
     let mut names = Vec::new();
-    for line in headers.get_all(VARY) {
-        for name in line.to_str().ok()?.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-            // `HeaderName` accepts `*` as a valid name, so it must be rejected explicitly.
-            if name.contains('*') {
-                return None;
-            }
-            names.push(HeaderName::try_from(name).ok()?);
+    for name in vary_members(headers) {
+        // `HeaderName` accepts `*` as a valid name, so it must be rejected explicitly.
+        if name.contains(&b'*') {
+            return None;
         }
+        names.push(HeaderName::from_bytes(name).ok()?);
     }
     let is_encoded = headers.get(CONTENT_ENCODING).is_some_and(|v| !v.as_bytes().eq_ignore_ascii_case(b"identity"));
     if is_encoded {
