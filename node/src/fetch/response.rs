@@ -165,6 +165,7 @@ impl Fetcher {
                             results.older_response = None;
                         }
                         if fetch.conditions.is_top_level {
+                            fetch.requester.record_older_version(source);
                             self.components().upstreams.record_weakness(source, MirrorWeakness::Lagging);
                         }
                         results.older_count += 1;

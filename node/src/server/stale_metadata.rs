@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
 use super::client::ClientService;
+use crate::content::is_same_origin;
 use crate::family::package_manager_for_user_agent;
 use crate::os::clock::Timestamp;
 use crate::proxy::{ClientRequest, ProxyResponse};
@@ -75,6 +76,14 @@ fn describe(request: &ClientRequest, route: Route) -> Option<MetadataRequest> {
     Some(MetadataRequest { url: request.url.clone(), failover, connection, is_addressed_to_node })
 }
 
+/// Returns whether the client's mirror has responded to `request` with an older version than the cached one. That mirror
+/// works, so a direct client would not try another. For an alias, the first upstream counts as the client's mirror.
+fn is_own_mirror_lagging(request: &ClientRequest) -> bool {
+    let names_upstream = request.sources.iter().any(|source| is_same_origin(source, &request.url));
+    let mirror = if names_upstream { Some(&request.url) } else { request.sources.first() };
+    mirror.is_some_and(|mirror| request.requester.has_found_older_version(mirror))
+}
+
 impl ClientService {
     /// Serves a request without a body, but withholds stale metadata from a client that may have a working mirror.
     pub(super) async fn handle_preserving_failover(
@@ -109,7 +118,7 @@ impl ClientService {
             response = handling => response,
             never = probe_if_late => match never {},
         };
-        if response.outcome != Outcome::Stale {
+        if response.outcome != Outcome::Stale || is_own_mirror_lagging(&original) {
             if let Some(history) = self.client_histories.0.get(&client) {
                 match response.status.as_u16() {
                     ..400 => history.lock().record_success(&request.url),

@@ -199,6 +199,9 @@ impl RepositorySnapshots {
             if generations.is_older_than_served_metadata(url, &listing) && !self.is_withdrawn(fetch, from, cached).await
             {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
+                if let MetadataSource::Mirror(mirror) = from {
+                    fetch.requester.record_older_version(mirror);
+                }
                 return Ok(FetchOutcome::UpstreamOlder);
             }
             if self.should_wait_for_mirror(fetch, from, cached, entry, &listing).await {

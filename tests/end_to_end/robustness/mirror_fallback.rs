@@ -255,6 +255,24 @@ fn silent_mirror_does_not_hold_back_the_next_after_the_requested_one_has_failed(
 }
 
 #[test]
+fn client_of_a_lagging_mirror_gets_the_cached_database_while_its_supplier_is_silent() {
+    let [supplier, lagging] = [(); 2].map(|()| Origin::start());
+    publish_arch_repository(&supplier, 2, b"second build");
+    publish_arch_repository(&lagging, 1, b"first build");
+    let urls = [supplier.url(""), lagging.url("")];
+    let node = Node::start(&["127.0.0.1"], &format!("[repos.lab]\nupstreams = {urls:?}\n"));
+    let refresh = |mirror: &Origin| node.get_with_headers(&mirror.url(DATABASE_PATH), &[PACMAN]);
+    assert_eq!(refresh(&supplier).status, 200);
+    node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
+    supplier.put(DATABASE_PATH, supplier.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    assert_eq!(refresh(&supplier).status, 502, "a client of the silent mirror keeps its failover");
+    // The second request joins the revalidation that the first one has started.
+    for _ in 0..2 {
+        assert_eq!(Some(refresh(&lagging).body), database_on(&supplier));
+    }
+}
+
+#[test]
 fn metadata_from_a_peer_follows_the_rule_for_stale_copies_while_upstream_is_silent() {
     for (path, agent, status) in [(RELEASE_PATH, "User-Agent: Debian APT-HTTP/1.3", 200), (DATABASE_PATH, PACMAN, 502)]
     {

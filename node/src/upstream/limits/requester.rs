@@ -2,7 +2,7 @@
 //!
 //! Locks are taken in this order: an [`Interest`], the links of an [`UpstreamWork`], a host's queue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::pin::pin;
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::limiter::{ClientId, Parallelism, RequestId, TICK, Waiter, count};
 use super::order::{PlaceInOrder, RequestOrder};
 use super::queue::HostQueue;
+use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::rules::access::Admitted;
 
@@ -48,6 +49,8 @@ pub(in crate::upstream) struct UpstreamWork {
     progress: watch::Sender<WorkProgress>,
     /// The time of the last sign that upstream is working on the requests.
     active_at: Mutex<Option<Instant>>,
+    /// The upstream URLs that have responded with an older version than the cached one.
+    older_sources: Mutex<BTreeSet<KeyHash>>,
     became_due: Notify,
 }
 
@@ -278,6 +281,16 @@ impl<A> Requester<A> {
     /// Ends the current silence, for example because a connection has been established or bytes have arrived.
     pub fn record_activity(&self) {
         *self.work.active_at.lock() = Some(Instant::now());
+    }
+
+    /// Records that `source` has responded with an older version than the cached one.
+    pub fn record_older_version(&self, source: &Url) {
+        self.work.older_sources.lock().insert(source.key_hash());
+    }
+
+    /// Returns whether the requester's own work, or work that it has joined, has found an older version at `source`.
+    pub fn has_found_older_version(&self, source: &Url) -> bool {
+        self.interest.lock().works.iter().any(|work| work.older_sources.lock().contains(&source.key_hash()))
     }
 
     /// Runs `task`, whose duration counts as upstream's silence only while one of this requester's requests is unanswered.
