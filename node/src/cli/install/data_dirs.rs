@@ -34,7 +34,7 @@ const STATE_NAMES: &[&str] = &[
     "traffic-of-site",
 ];
 const CACHE_NAMES: &[&str] = &["catalogue", "clean", "format", "index.redb", "lock", "objects", "partial", "scrub"];
-/// The names in both lists that a node uses for directories. A directory with any other name is not the node's.
+/// The subdirectories that a node creates in `state_dir` and `cache_dir`. Only these are removed recursively.
 const DIRECTORY_NAMES: &[&str] = &["catalogue", "metalinks", "objects", "partial"];
 
 /// A directory in which a node has files.
