@@ -34,7 +34,7 @@ const STATE_NAMES: &[&str] = &[
     "traffic-of-site",
 ];
 const CACHE_NAMES: &[&str] = &["catalogue", "clean", "format", "index.redb", "lock", "objects", "partial", "scrub"];
-/// The subdirectories that a node creates in `state_dir` and `cache_dir`. Only these are removed recursively.
+/// The subdirectories that a node creates in `state_dir` and `cache_dir`. `uninstall` keeps all others.
 const DIRECTORY_NAMES: &[&str] = &["catalogue", "metalinks", "objects", "partial"];
 
 /// A directory in which a node has files.

@@ -288,7 +288,7 @@ impl<A> Requester<A> {
         self.work.older_sources.lock().insert(source.key_hash());
     }
 
-    /// Returns whether `source` has sent an older version than the cached one, to this request or one that it has joined.
+    /// Returns whether `source` has sent older top-level metadata than the cache has, to this request or a joined one.
     pub fn has_found_older_version(&self, source: &Url) -> bool {
         self.interest.lock().works.iter().any(|work| work.older_sources.lock().contains(&source.key_hash()))
     }
