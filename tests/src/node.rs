@@ -262,16 +262,19 @@ impl Node {
     }
 
     /// Waits until the cache holds exactly this many objects.
+    #[track_caller]
     pub fn wait_for_objects(&self, objects: u64) {
         self.wait_for(|| self.status()["cache"]["objects"] == objects);
     }
 
     /// Waits until the node's log contains `text`.
+    #[track_caller]
     pub fn wait_for_log(&self, text: &str) {
         self.wait_for(|| self.log().contains(text));
     }
 
     /// Waits until `condition` returns true. Panics after 30 seconds.
+    #[track_caller]
     pub fn wait_for(&self, condition: impl Fn() -> bool) {
         assert!(poll_until(DEFAULT_TIMEOUT, condition), "timed out: {}", self.log());
     }
