@@ -263,6 +263,12 @@ impl Origin {
         self.0.requests.lock().unwrap().iter().filter(|request| request.path == path).cloned().collect()
     }
 
+    /// Returns the number of GET requests for `path` so far, including conditional and range requests. HEAD requests
+    /// are excluded, because probes of a silent mirror depend on timing.
+    pub fn download_count(&self, path: &str) -> usize {
+        self.requests(path).iter().filter(|request| request.method == "GET").count()
+    }
+
     /// Returns the number of body bytes sent for paths that end with `suffix`.
     pub fn body_bytes_sent(&self, suffix: &str) -> usize {
         self.0

@@ -382,7 +382,7 @@ fn response_is_not_stored_if_the_resource_changes_during_its_download() {
         for _ in 0..2 {
             assert!(node.get(&url).body == new);
         }
-        assert_eq!(origin.requests(PAGE_PATH).iter().filter(|request| request.method == "GET").count(), 2);
+        assert_eq!(origin.download_count(PAGE_PATH), 2);
     }
 }
 

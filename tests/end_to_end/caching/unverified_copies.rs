@@ -252,7 +252,7 @@ fn damaged_or_empty_artifact_is_replaced_once_despite_keep_fresh() {
         for node in [PEER, PEER, HOLDER, HOLDER, HOLDER] {
             assert_eq!(site[node].get(&origin.url(path)).body, *page.body, "{path} {is_emptied} {node}");
         }
-        let downloads = origin.requests(path).iter().filter(|request| request.method == "GET").count();
+        let downloads = origin.download_count(path);
         assert_eq!(downloads, 3, "{path} {is_emptied}");
     }
 }

@@ -152,7 +152,7 @@ fn signed_system_images_are_cached_and_still_verified() {
         for (image, layer) in IMAGES.iter().zip(&layers) {
             pull(&client, &format!("{image}:good"), layer).unwrap();
             let path = format!("/v2/{}/blobs/{}", image.split_once('/').unwrap().1, layer["digest"].as_str().unwrap());
-            let downloads = origin.requests(&path).iter().filter(|seen| seen.method == "GET").count();
+            let downloads = origin.download_count(&path);
             assert_eq!(downloads, expected, "{image}: {output}");
         }
     };

@@ -277,7 +277,7 @@ fn dnf_gets_stale_metadata_from_its_proxy_only_if_it_has_no_other_mirror() {
     };
     install(&mirrors[..1]);
     mirrors[0].set_down(true);
-    let downloads = || mirrors[1].requests("/repodata/repomd.xml").iter().filter(|it| it.method == "GET").count();
+    let downloads = || mirrors[1].download_count("/repodata/repomd.xml");
     for _ in 0..2 {
         let before = downloads();
         install(&mirrors);

@@ -171,8 +171,8 @@ fn served_repomd(node: &Node) -> Vec<u8> {
 fn alternate_version_is_served_after_one_search_and_blames_no_mirror() {
     let (mirrors, node) = start_after_push([1; 4]);
     (0..3).for_each(|_| assert_eq!(served_repomd(&node), repomd_of_day(1)));
-    // The search asks each mirror once, and each later refresh asks one mirror.
-    node.wait_for(|| mirrors.iter().map(|mirror| mirror.requests(REPOMD_PATH).len()).sum::<usize>() == 4 + 2);
+    // The search downloads the file once from each mirror, and each later refresh downloads it from one mirror.
+    node.wait_for(|| mirrors.iter().map(|mirror| mirror.download_count(REPOMD_PATH)).sum::<usize>() == 4 + 2);
     node.wait_for(|| node.status()["weak_mirrors"].is_null());
     assert!(!String::from_utf8(get(&node, "/-/api/health").body).unwrap().contains("checksum_mismatches"));
 }

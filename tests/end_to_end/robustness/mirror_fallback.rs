@@ -125,7 +125,6 @@ fn cached_packages_wait_only_once_for_a_silent_mirror_and_are_revalidated_after_
     let mirror = Origin::start();
     let paths = ["first", "second"].map(pool_path);
     let node = Node::start(&[mirror.address()], "");
-    let downloads = |path: &str| mirror.requests(path).iter().filter(|request| request.method == "GET").count();
     for misbehaviour in [Misbehaviour::None, Misbehaviour::NoResponse] {
         for path in &paths {
             mirror.put(path, Page::new(path.clone().into()).with_misbehaviour(misbehaviour.clone()));
@@ -133,7 +132,7 @@ fn cached_packages_wait_only_once_for_a_silent_mirror_and_are_revalidated_after_
         }
         node.wait_for_objects(2);
     }
-    assert_eq!((downloads(&paths[0]), downloads(&paths[1])), (2, 1));
+    assert_eq!((mirror.download_count(&paths[0]), mirror.download_count(&paths[1])), (2, 1));
     mirror.release_stalled_responses();
     node.wait_for(|| weaknesses_of_first_mirror(&node) == "null");
     mirror.put(&paths[1], Page::new(b"another build".to_vec()));
