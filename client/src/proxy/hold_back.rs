@@ -15,7 +15,8 @@ use super::failure::FailureKind;
 
 /// The local proxy buffers a download so that it can verify the digest before it responds. It stops waiting and begins
 /// the response when this time has passed since the first byte, or when more than `UNVERIFIED_BUFFER_BYTES_MAX` bytes
-/// have arrived.
+/// have arrived. The time is checked only between reads, so a stalled read or a retry at the origin delays the
+/// response.
 const UNVERIFIED_BUFFERING_TIME_MAX: Duration = Duration::from_secs(2);
 pub(super) const UNVERIFIED_BUFFER_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
