@@ -181,7 +181,7 @@ pub(super) async fn fetch_verified_into_memory(
     let fetch = async {
         let mut download = VerifyingDownload::start(proxy.clone(), content.request_headers(request), content).await?;
         while !download.buffer.is_verified() {
-            if download.buffer.received_bytes().max(download.body.length().unwrap_or(0)) > max_bytes {
+            if download.buffer.length_so_far() > max_bytes {
                 download.fall_back_to_origin(download.body.size_limit_failure(max_bytes)).await?;
             } else {
                 download.receive_chunk_or_fall_back().await?;
@@ -301,6 +301,8 @@ struct VerifyingDownload {
     /// client yet.
     memory: MemoryReservation,
     is_over_budget: bool,
+    /// Whether metadata has stated the file's length, or the origin has been asked for it.
+    is_length_checked: bool,
     /// If the response has begun before the digest was verified, whether its first bytes came from a node.
     is_unverified_start_from_node: Option<bool>,
 }
@@ -320,6 +322,7 @@ impl VerifyingDownload {
         let verifier = DigestVerifier::new(&content.digest, &proxy.parsed_memory);
         let memory = proxy.memory.empty_reservation();
         Ok(Self {
+            is_length_checked: content.length.is_some(),
             proxy,
             content,
             headers,
@@ -336,27 +339,26 @@ impl VerifyingDownload {
 
     /// Receives the file until it is verified or can no longer be held back. Returns its length, if that is known.
     async fn begin_response(&mut self) -> Result<Option<u64>, Failure> {
-        while !self.buffer.should_begin_response(Instant::now()) && !self.is_over_budget {
+        while self.needs_length_check() || !(self.buffer.should_begin_response(Instant::now()) || self.is_over_budget) {
             self.receive_chunk_or_fall_back().await?;
         }
         if !self.buffer.is_verified() {
-            if let Err(failure) = self.confirm_length_from_node().await {
-                self.fall_back_to_origin(failure).await?;
-            }
             self.proxy.unfinished_downloads.record_start(&self.content.url, self.source.is_node());
             self.is_unverified_start_from_node = Some(self.source.is_node());
         }
         Ok(self.buffer.begin_response())
     }
 
-    /// Compares the length of a large file from a node with the origin's, unless metadata has stated the length. A
-    /// node could otherwise fill the client's disk. If the origin states no length, the node's length is the limit.
+    /// Returns whether a node has announced or sent so much that it could fill the client's disk, and nothing confirms
+    /// that the file is that large.
+    fn needs_length_check(&self) -> bool {
+        self.source.is_node() && !self.is_length_checked && self.buffer.length_so_far() > UNVERIFIED_BUFFER_BYTES_MAX
+    }
+
+    /// Compares the length of a file from a node with the origin's. If the origin states no length, the node's length
+    /// is the limit.
     async fn confirm_length_from_node(&mut self) -> Result<(), Failure> {
         let announced = self.buffer.length();
-        let is_small = announced.is_some_and(|length| length <= UNVERIFIED_BUFFER_BYTES_MAX);
-        if !self.source.is_node() || self.content.length.is_some() || is_small {
-            return Ok(());
-        }
         let request = self.proxy.fetch_anonymously(Method::HEAD, &self.content.url, self.headers.clone());
         let response = tokio::time::timeout(LENGTH_CHECK_TIMEOUT, request).await.ok().and_then(Result::ok);
         let response = response.filter(|response| response.status == StatusCode::OK);
@@ -369,6 +371,7 @@ impl VerifyingDownload {
             return Err(wrong_length_failure(&self.body, length));
         }
         self.buffer.accept_announced_length(Some(length));
+        self.is_length_checked = true;
         Ok(())
     }
 
@@ -391,7 +394,12 @@ impl VerifyingDownload {
 
     /// Receives the next chunk of the file, or its end. If the current server fails, switches to the origin.
     async fn receive_chunk_or_fall_back(&mut self) -> Result<(), Failure> {
-        match self.receive_and_hash_chunk().await {
+        let result = if self.needs_length_check() {
+            self.confirm_length_from_node().await
+        } else {
+            self.receive_and_hash_chunk().await
+        };
+        match result {
             Ok(()) => Ok(()),
             Err(failure) => self.fall_back_to_origin(failure).await,
         }

@@ -55,7 +55,7 @@ impl UnverifiedBodyBuffer {
     /// Records the length that a node or the origin announces for the whole file. Returns false if the response has
     /// already begun with another length.
     pub(super) fn accept_announced_length(&mut self, length: Option<u64>) -> bool {
-        if !self.has_response_begun {
+        if !self.has_response_begun || self.length.is_none() {
             self.length = length;
         }
         self.length.zip(length).is_none_or(|(expected, announced)| expected == announced)
@@ -114,6 +114,11 @@ impl UnverifiedBodyBuffer {
         self.length
     }
 
+    /// Returns the announced length or, without one, the number of bytes received.
+    pub(super) fn length_so_far(&self) -> u64 {
+        self.length.unwrap_or(self.received)
+    }
+
     pub(super) fn received_bytes(&self) -> u64 {
         self.received
     }
@@ -121,7 +126,8 @@ impl UnverifiedBodyBuffer {
     /// Decides whether to restart, resume or abandon a download that has failed in mid-response. `is_node` tells
     /// whether the failed server is a node or the origin.
     pub(super) fn decide_recovery(&mut self, is_node: bool, failure: &FailureKind) -> DownloadRecovery {
-        let is_interrupted = matches!(failure, FailureKind::Interrupted | FailureKind::NodeBusy);
+        let is_interrupted =
+            matches!(failure, FailureKind::Interrupted | FailureKind::NodeBusy | FailureKind::Declined);
         self.origin_retries += u32::from(!is_node);
         if !is_node && (!is_interrupted || self.origin_retries > ORIGIN_RETRIES_MAX) {
             return DownloadRecovery::GiveUp;
@@ -200,11 +206,21 @@ mod tests {
     }
 
     #[test]
+    fn length_that_is_first_stated_during_the_response_limits_the_file() {
+        let now = Instant::now();
+        let mut buffer = buffer_after_receiving(None, &["a"], now);
+        buffer.begin_response();
+        assert!(buffer.accept_announced_length(Some(2)));
+        assert!(!buffer.push(Bytes::from("bc"), now));
+    }
+
+    #[test]
     fn origin_replaces_failed_node_unless_wrong_bytes_were_already_sent() {
         for (has_response_begun, failure, recovery) in [
             (false, FailureKind::WrongDigest, DownloadRecovery::Restart),
             (false, FailureKind::Interrupted, DownloadRecovery::Restart),
             (true, FailureKind::Interrupted, DownloadRecovery::Resume { offset: 2 }),
+            (true, FailureKind::Declined, DownloadRecovery::Resume { offset: 2 }),
             (true, FailureKind::WrongDigest, DownloadRecovery::GiveUp),
         ] {
             let mut buffer = buffer_after_receiving(Some(3), &["a", "b"], Instant::now());
