@@ -13,7 +13,7 @@
 //!    compare it with the origin server, or to leave it.
 //! 4. `hold_back.rs` decides without I/O which bytes can be sent to the tool before the digest is verified. After a
 //!    failed download from a node, the same module decides whether to restart or resume the download from the origin
-//!    server. `resume.rs` decides whether the tool itself may resume.
+//!    server. `resume.rs` decides whether the tool itself may resume. `deadline.rs` limits the delay of steps 3 and 4.
 //! 5. If the download fails before the response has begun, the adapter sends a response that makes the tool contact the
 //!    origin server directly.
 
@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, IF_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
     USER_AGENT,
@@ -32,6 +33,7 @@ use imirror_common::privacy::is_private_url;
 use imirror_common::url::Url;
 use tokio::time::Instant;
 
+use super::deadline::run_until;
 use super::failure::{Failure, FailureKind};
 use super::hold_back::{DownloadRecovery, UNVERIFIED_BUFFER_BYTES_MAX, UnverifiedBodyBuffer};
 use super::http_client::{ResponseBody, UpstreamResponse, with_timeout};
@@ -138,8 +140,11 @@ pub(super) async fn deliver_verified(
         let response = proxy.fetch_anonymously(Method::GET, &content.url, headers).await?;
         return Ok(stream_origin_response(response.require_whole_or_partial_content().await?));
     }
+
+    let deadline = Instant::now() + proxy.hold_back_time;
     let mut download = VerifyingDownload::start(proxy.clone(), headers, content).await?;
-    let length = download.begin_response().await?;
+    let length = download.begin_response(deadline).await?;
+
     let source = download.source.source_header_value();
     let mut response = Response::new(streaming_body(futures_util::stream::try_unfold(
         download,
@@ -182,9 +187,9 @@ pub(super) async fn fetch_verified_into_memory(
         let mut download = VerifyingDownload::start(proxy.clone(), content.request_headers(request), content).await?;
         while !download.buffer.is_verified() {
             if download.buffer.length_so_far() > max_bytes {
-                download.fall_back_to_origin(download.body.size_limit_failure(max_bytes)).await?;
+                download.fall_back_to_origin(download.body.size_limit_failure(max_bytes))?;
             } else {
-                download.receive_chunk_or_fall_back().await?;
+                download.advance(None).await?;
             }
             if download.is_over_budget {
                 return Err(Failure::overloaded(proxy.memory.limit_bytes));
@@ -292,6 +297,9 @@ struct VerifyingDownload {
     headers: HeaderMap,
     source: DownloadSource,
     body: ResponseBody,
+    /// After `body` has failed, the request to the origin that replaces it. The request is kept here so that it
+    /// continues when the deadline interrupts the wait for it.
+    remainder_request: Option<BoxFuture<'static, Result<UpstreamResponse, Failure>>>,
     /// The number of bytes to discard from the start of `body`. They were already received before the download was
     /// resumed from a server that ignored the requested range.
     bytes_to_skip: u64,
@@ -328,6 +336,7 @@ impl VerifyingDownload {
             headers,
             source,
             body,
+            remainder_request: None,
             bytes_to_skip: 0,
             verifier,
             buffer,
@@ -338,15 +347,30 @@ impl VerifyingDownload {
     }
 
     /// Receives the file until it is verified or can no longer be held back. Returns its length, if that is known.
-    async fn begin_response(&mut self) -> Result<Option<u64>, Failure> {
-        while self.needs_length_check() || !(self.buffer.should_begin_response(Instant::now()) || self.is_over_budget) {
-            self.receive_chunk_or_fall_back().await?;
+    async fn begin_response(&mut self, deadline: Instant) -> Result<Option<u64>, Failure> {
+        while !self.buffer.is_verified() {
+            let has_room = !self.buffer.is_full() && !self.is_over_budget;
+            if !self.can_send_unverified_headers() {
+                self.advance(None).await?;
+            } else if Instant::now() < deadline && (has_room || self.needs_length_check()) {
+                self.advance(Some(deadline)).await?;
+            } else {
+                break;
+            }
         }
+
         if !self.buffer.is_verified() {
             self.proxy.unfinished_downloads.record_start(&self.content.url, self.source.is_node());
             self.is_unverified_start_from_node = Some(self.source.is_node());
         }
         Ok(self.buffer.begin_response())
+    }
+
+    /// Returns false while a restarted download has no response from the origin, which may still refuse the file. Also
+    /// returns false for an empty file, which the headers alone would complete.
+    fn can_send_unverified_headers(&self) -> bool {
+        let is_restarting = self.remainder_request.is_some() && self.buffer.received_bytes() == 0;
+        !is_restarting && self.buffer.length() != Some(0)
     }
 
     /// Returns whether a node has announced or sent so much that it could fill the client's disk, and nothing confirms
@@ -385,32 +409,39 @@ impl VerifyingDownload {
                 return Ok(None);
             }
             self.memory.release();
-            if let Err(failure) = self.receive_chunk_or_fall_back().await {
+            if let Err(failure) = self.advance(None).await {
                 failure.log(&self.content.url, "Aborting the response for");
                 return Err(failure);
             }
         }
     }
 
-    /// Receives the next chunk of the file, or its end. If the current server fails, switches to the origin.
-    async fn receive_chunk_or_fall_back(&mut self) -> Result<(), Failure> {
-        let result = if self.needs_length_check() {
-            self.confirm_length_from_node().await
-        } else {
-            self.receive_and_hash_chunk().await
-        };
-        match result {
-            Ok(()) => Ok(()),
-            Err(failure) => self.fall_back_to_origin(failure).await,
+    /// Takes the download's next step, and switches to the origin if the current server fails. If `deadline` passes
+    /// first, the step is left to the next call.
+    async fn advance(&mut self, deadline: Option<Instant>) -> Result<(), Failure> {
+        if let Some(request) = &mut self.remainder_request {
+            let Some(response) = run_until(deadline, request).await else { return Ok(()) };
+            self.remainder_request = None;
+            return self.accept_remainder(response?).await;
         }
+
+        let result = if self.needs_length_check() {
+            run_until(deadline, self.confirm_length_from_node()).await.unwrap_or(Ok(()))
+        } else {
+            self.receive_and_hash_chunk(deadline).await
+        };
+        result.or_else(|failure| self.fall_back_to_origin(failure))
     }
 
-    async fn receive_and_hash_chunk(&mut self) -> Result<(), Failure> {
+    async fn receive_and_hash_chunk(&mut self, deadline: Option<Instant>) -> Result<(), Failure> {
+        // The deadline interrupts only the read, because a chunk would be lost if its hashing were cancelled.
         let chunk = match &mut self.source {
-            DownloadSource::Node(watch) => watch.next_chunk(&mut self.body).await?,
-            DownloadSource::Origin { .. } => self.body.next_chunk().await?,
+            DownloadSource::Node(watch) => run_until(deadline, watch.next_chunk(&mut self.body)).await,
+            DownloadSource::Origin { .. } => run_until(deadline, self.body.next_chunk()).await,
         };
-        let is_consistent = match chunk {
+        let Some(chunk) = chunk else { return Ok(()) };
+
+        let is_consistent = match chunk? {
             Some(chunk) if chunk.len() as u64 <= self.bytes_to_skip => {
                 self.bytes_to_skip -= chunk.len() as u64;
                 true
@@ -419,7 +450,7 @@ impl VerifyingDownload {
                 let chunk = chunk.slice(usize::try_from(std::mem::take(&mut self.bytes_to_skip)).unwrap_or(0)..);
                 self.is_over_budget = self.memory.grow(chunk.len() + BUFFERED_CHUNK_OVERHEAD_BYTES).is_err();
                 self.verifier.update(chunk.clone()).await?;
-                self.buffer.push(chunk, Instant::now())
+                self.buffer.push(chunk)
             }
             None => self.verifier.finish().await && self.buffer.mark_verified(),
         };
@@ -445,7 +476,7 @@ impl VerifyingDownload {
 
     /// Restarts or resumes the download from the origin after the current server, a node or the origin itself, has
     /// failed. Returns `failure` if the download cannot be recovered.
-    async fn fall_back_to_origin(&mut self, failure: Failure) -> Result<(), Failure> {
+    fn fall_back_to_origin(&mut self, failure: Failure) -> Result<(), Failure> {
         if let DownloadSource::Node(watch) = &self.source {
             watch.node.report_failure(&failure.kind);
         }
@@ -462,15 +493,24 @@ impl VerifyingDownload {
         if self.source.is_node() {
             self.source = DownloadSource::Origin { bypass_reason: failure };
         }
-        self.request_remainder_from_origin(offset).await
+        self.request_remainder_from_origin(offset);
+        Ok(())
     }
 
-    async fn request_remainder_from_origin(&mut self, offset: u64) -> Result<(), Failure> {
+    fn request_remainder_from_origin(&mut self, offset: u64) {
         let mut headers = self.headers.clone();
         if offset > 0 {
             headers.insert(RANGE, sanitised_header_value(&format!("bytes={offset}-")));
         }
-        let response = self.proxy.fetch_anonymously(Method::GET, &self.content.url, headers).await?;
+        let proxy = self.proxy.clone();
+        let url = self.content.url.clone();
+        let request = async move { proxy.fetch_anonymously(Method::GET, &url, headers).await };
+        self.remainder_request = Some(Box::pin(request));
+    }
+
+    /// Continues the download with the origin's response to `remainder_request`.
+    async fn accept_remainder(&mut self, response: UpstreamResponse) -> Result<(), Failure> {
+        let offset = self.buffer.received_bytes();
         let range = response.headers.get(CONTENT_RANGE).and_then(parse_content_range);
         let (body, start, length) = match range {
             Some((start, length)) if response.status == StatusCode::PARTIAL_CONTENT && start <= offset => {

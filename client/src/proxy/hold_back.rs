@@ -6,18 +6,13 @@
 //! receives a complete file with a wrong digest.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 
 use super::failure::FailureKind;
 
 /// The local proxy buffers a download so that it can verify the digest before it responds. It stops waiting and begins
-/// the response when this time has passed since the first byte, or when more than `UNVERIFIED_BUFFER_BYTES_MAX` bytes
-/// have arrived. The time is checked only between reads, so a stalled read or a retry at the origin delays the
-/// response.
-const UNVERIFIED_BUFFERING_TIME_MAX: Duration = Duration::from_secs(2);
+/// the response at the [deadline](super::deadline), or when more than this many bytes have arrived.
 pub(super) const UNVERIFIED_BUFFER_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Buffered chunks up to this size are copied. A chunk keeps its connection's whole read buffer in memory, which the
@@ -45,7 +40,6 @@ pub(super) struct UnverifiedBodyBuffer {
     received: u64,
     /// The length of the file, if the sending server has announced it.
     length: Option<u64>,
-    first_byte_at: Option<Instant>,
     has_response_begun: bool,
     is_verified: bool,
     origin_retries: u32,
@@ -62,8 +56,7 @@ impl UnverifiedBodyBuffer {
     }
 
     /// Adds a received chunk, which must not be empty. Returns false if the file is now longer than announced.
-    pub(super) fn push(&mut self, chunk: Bytes, now: Instant) -> bool {
-        self.first_byte_at.get_or_insert(now);
+    pub(super) fn push(&mut self, chunk: Bytes) -> bool {
         self.received += chunk.len() as u64;
         self.origin_retries = 0;
         // Reject bytes beyond the announced length. Only the last chunk is withheld until the digest is verified. If
@@ -82,15 +75,10 @@ impl UnverifiedBodyBuffer {
         self.is_verified
     }
 
-    /// Returns whether to stop buffering the download and begin the response: either the digest is verified, or the
-    /// download is too slow or too large to wait for.
-    pub(super) fn should_begin_response(&self, now: Instant) -> bool {
-        let has_waited =
-            self.first_byte_at.is_some_and(|time| now - time >= UNVERIFIED_BUFFERING_TIME_MAX) && self.received > 0;
+    /// Returns whether the download is too large to hold back any longer.
+    pub(super) fn is_full(&self) -> bool {
         // If all bytes have arrived, keep holding them back, because the digest is about to be verified.
-        let is_complete = self.length == Some(self.received);
-        let has_reached_limit = has_waited || self.received > UNVERIFIED_BUFFER_BYTES_MAX;
-        self.is_verified || (!is_complete && has_reached_limit)
+        self.received > UNVERIFIED_BUFFER_BYTES_MAX && self.length != Some(self.received)
     }
 
     /// Records that the response to the client has begun. Returns the file's length if it is known.
@@ -147,11 +135,11 @@ impl UnverifiedBodyBuffer {
 mod tests {
     use super::*;
 
-    /// Returns a buffer for a download whose server has announced `length` and has sent `chunks` at time `now`.
-    fn buffer_after_receiving(length: Option<u64>, chunks: &[&'static str], now: Instant) -> UnverifiedBodyBuffer {
+    /// Returns a buffer for a download whose server has announced `length` and has sent `chunks`.
+    fn buffer_after_receiving(length: Option<u64>, chunks: &[&'static str]) -> UnverifiedBodyBuffer {
         let mut buffer = UnverifiedBodyBuffer::default();
         assert!(buffer.accept_announced_length(length));
-        chunks.iter().for_each(|chunk| assert!(buffer.push(Bytes::from(*chunk), now)));
+        chunks.iter().for_each(|chunk| assert!(buffer.push(Bytes::from(*chunk))));
         buffer
     }
 
@@ -160,35 +148,26 @@ mod tests {
     }
 
     #[test]
-    fn unverified_response_begins_after_buffering_two_seconds_or_16_mib() {
-        let now = Instant::now();
-        let mut buffer = buffer_after_receiving(None, &["a"], now);
-        assert!(
-            !buffer.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX / 2)
-                && buffer.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX)
-        );
-        buffer.push(vec![0; usize::try_from(UNVERIFIED_BUFFER_BYTES_MAX).unwrap()].into(), now);
-        assert!(buffer.should_begin_response(now) && buffer.pop_sendable_chunk().is_none());
+    fn buffer_is_full_beyond_16_mib_unless_the_file_is_complete() {
+        for (length, is_full) in [(None, true), (Some(UNVERIFIED_BUFFER_BYTES_MAX + 1), false)] {
+            let mut buffer = buffer_after_receiving(length, &["a"]);
+            assert!(!buffer.is_full());
+            buffer.push(vec![0; usize::try_from(UNVERIFIED_BUFFER_BYTES_MAX).unwrap()].into());
+            assert_eq!(buffer.is_full(), is_full);
+            assert!(buffer.pop_sendable_chunk().is_none());
+        }
     }
 
     #[test]
     fn buffered_byte_does_not_keep_its_read_buffer_in_memory() {
         let mut buffer = UnverifiedBodyBuffer::default();
         let read_buffer = Bytes::from(vec![0; 8192]);
-        assert!(buffer.push(read_buffer.slice(..1), Instant::now()) && read_buffer.is_unique());
-    }
-
-    #[test]
-    fn fully_received_file_is_held_back_until_it_is_verified() {
-        let now = Instant::now();
-        let mut buffer = buffer_after_receiving(Some(2), &["a", "b"], now);
-        assert!(!buffer.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX));
-        assert!(buffer.mark_verified() && buffer.should_begin_response(now));
+        assert!(buffer.push(read_buffer.slice(..1)) && read_buffer.is_unique());
     }
 
     #[test]
     fn last_chunk_is_sent_only_after_digest_verification() {
-        let mut buffer = buffer_after_receiving(Some(3), &["a", "b", "c"], Instant::now());
+        let mut buffer = buffer_after_receiving(Some(3), &["a", "b", "c"]);
         assert_eq!((buffer.begin_response(), take_sendable_bytes(&mut buffer)), (Some(3), b"ab".to_vec()));
         assert!(buffer.mark_verified());
         assert_eq!(take_sendable_bytes(&mut buffer), b"c");
@@ -196,22 +175,20 @@ mod tests {
 
     #[test]
     fn server_cannot_change_content_length_after_the_response_has_begun() {
-        let now = Instant::now();
-        let mut buffer = buffer_after_receiving(Some(2), &["a"], now);
+        let mut buffer = buffer_after_receiving(Some(2), &["a"]);
         buffer.begin_response();
         assert!(!buffer.accept_announced_length(Some(3)) && buffer.accept_announced_length(None));
-        assert!(buffer.push(Bytes::from("b"), now) && !buffer.push(Bytes::from("c"), now));
+        assert!(buffer.push(Bytes::from("b")) && !buffer.push(Bytes::from("c")));
         assert!(!buffer.mark_verified());
         assert_eq!(take_sendable_bytes(&mut buffer), b"a");
     }
 
     #[test]
     fn length_that_is_first_stated_during_the_response_limits_the_file() {
-        let now = Instant::now();
-        let mut buffer = buffer_after_receiving(None, &["a"], now);
+        let mut buffer = buffer_after_receiving(None, &["a"]);
         buffer.begin_response();
         assert!(buffer.accept_announced_length(Some(2)));
-        assert!(!buffer.push(Bytes::from("bc"), now));
+        assert!(!buffer.push(Bytes::from("bc")));
     }
 
     #[test]
@@ -223,7 +200,7 @@ mod tests {
             (true, FailureKind::Declined, DownloadRecovery::Resume { offset: 2 }),
             (true, FailureKind::WrongDigest, DownloadRecovery::GiveUp),
         ] {
-            let mut buffer = buffer_after_receiving(Some(3), &["a", "b"], Instant::now());
+            let mut buffer = buffer_after_receiving(Some(3), &["a", "b"]);
             buffer.has_response_begun = has_response_begun;
             assert_eq!(buffer.decide_recovery(true, &failure), recovery);
             assert_eq!(buffer.received_bytes(), if has_response_begun { 2 } else { 0 });
@@ -234,7 +211,7 @@ mod tests {
     fn interrupted_origin_is_retried_for_as_long_as_it_makes_progress() {
         let mut buffer = UnverifiedBodyBuffer::default();
         for offset in 1..10 {
-            buffer.push(Bytes::from("a"), Instant::now());
+            buffer.push(Bytes::from("a"));
             for _ in 0..ORIGIN_RETRIES_MAX {
                 assert_eq!(
                     buffer.decide_recovery(false, &FailureKind::Interrupted),

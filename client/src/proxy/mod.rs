@@ -7,6 +7,7 @@
 mod adapters;
 mod command;
 mod connection_owner;
+mod deadline;
 mod deliver;
 mod failure;
 mod hold_back;
@@ -38,6 +39,7 @@ pub(crate) use connection_owner::is_listener_of_root;
 pub(crate) use http_client::{ProxyVariables, parse_supported_proxy};
 
 use self::adapters::{CondaIndexes, ServedImages};
+use self::deadline::DEADLINE;
 use self::host_names::HostsFileComparisons;
 use self::http_client::{Connector, HttpClient};
 use self::known_digests::KnownDigests;
@@ -86,6 +88,8 @@ struct Settings {
     /// The TLS configuration, or `None` to build it from the machine's trust store.
     tls: Option<Arc<ClientConfig>>,
     progress_check_interval: Duration,
+    /// How long a response can be held back. Only tests use another value than [`DEADLINE`].
+    hold_back_time: Duration,
     /// The `HOST[:PORT]` of the Hugging Face Hub.
     hub_host: String,
     /// Whether only root and the user who runs the proxy may connect.
@@ -105,6 +109,7 @@ impl Settings {
             upstream_proxies: ProxyVariables::of_machine(),
             tls: None,
             progress_check_interval: PROGRESS_CHECK_INTERVAL,
+            hold_back_time: DEADLINE,
             hub_host: HUGGINGFACE_HUB_HOST.to_owned(),
             is_private: false,
         }
@@ -118,6 +123,7 @@ struct Proxy {
     exclusions: Exclusions,
     hosts_file: HostsFileComparisons,
     progress_check_interval: Duration,
+    hold_back_time: Duration,
     hub_host: String,
     is_private: bool,
     tokens: RegistryTokens,
@@ -144,6 +150,7 @@ impl Proxy {
             exclusions: settings.exclusions,
             hosts_file: HostsFileComparisons::new(settings.hosts_file),
             progress_check_interval: settings.progress_check_interval,
+            hold_back_time: settings.hold_back_time,
             hub_host: settings.hub_host,
             is_private: settings.is_private,
             tokens: RegistryTokens::default(),

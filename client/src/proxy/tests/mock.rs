@@ -21,6 +21,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::Notify;
 use tokio_rustls::TlsAcceptor;
 
 use crate::nodes::NodeSettingsSource;
@@ -40,6 +41,7 @@ pub(super) struct Reply {
     headers: Vec<(&'static str, String)>,
     body: Bytes,
     fault: Option<ResponseFault>,
+    delay: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -60,7 +62,7 @@ pub(super) enum ResponseFault {
 
 impl Reply {
     pub(super) fn ok(body: impl Into<Bytes>) -> Self {
-        Self { status: 200, headers: Vec::new(), body: body.into(), fault: None }
+        Self { status: 200, headers: Vec::new(), body: body.into(), fault: None, delay: None }
     }
 
     pub(super) fn status(status: u16) -> Self {
@@ -76,6 +78,11 @@ impl Reply {
         Self { fault: Some(fault), ..self }
     }
 
+    /// Delays the headers, for a test in virtual time.
+    pub(super) fn after(self, delay: Duration) -> Self {
+        Self { delay: Some(delay), ..self }
+    }
+
     /// Applies the request's `Range` header.
     fn apply_range(self, request: &HeaderMap) -> Self {
         let range = request.get("range").and_then(|range| range.to_str().ok()?.strip_prefix("bytes=")?.split_once('-'));
@@ -89,6 +96,9 @@ impl Reply {
     }
 
     async fn into_response(self) -> Response {
+        if let Some(delay) = self.delay {
+            tokio::time::sleep(delay).await;
+        }
         let start = |length: usize| stream::iter([Ok(self.body.slice(..length))]);
         let mut response = http::Response::builder().status(self.status);
         let body = match self.fault {
@@ -117,6 +127,7 @@ impl Reply {
 struct MockState {
     replies: HashMap<String, VecDeque<Reply>>,
     requests: Vec<http::Request<Bytes>>,
+    request_arrived: Arc<Notify>,
     connections: usize,
     tunnel_target: Option<SocketAddr>,
 }
@@ -169,6 +180,14 @@ impl MockServer {
         self.requests_containing(text).into_iter().filter(|request| request.method() == Method::GET).collect()
     }
 
+    /// Waits until `count` requests whose target contains `text` have arrived.
+    pub(super) async fn wait_for_requests(&self, text: &str, count: usize) {
+        let request_arrived = self.state.lock().request_arrived.clone();
+        while self.requests_containing(text).len() < count {
+            request_arrived.notified().await;
+        }
+    }
+
     pub(super) fn connection_count(&self) -> usize {
         self.state.lock().connections
     }
@@ -192,6 +211,7 @@ async fn respond(mut request: Request, state: Arc<Mutex<MockState>>) -> Response
     let (reply, tunnel_target) = {
         let mut state = state.lock();
         state.requests.push(request.clone());
+        state.request_arrived.notify_one();
         let replies = state.replies.get_mut(request.uri().path());
         let reply =
             replies.and_then(|replies| if replies.len() > 1 { replies.pop_front() } else { replies.front().cloned() });
@@ -258,6 +278,7 @@ impl MockNodeAndOrigin {
             upstream_proxies: crate::proxy::ProxyVariables::default(),
             tls: Some(self.tls.clone()),
             progress_check_interval: Duration::from_secs(3600),
+            hold_back_time: Duration::from_secs(3600),
             hub_host: self.origin.address.to_string(),
             is_private: false,
         }
@@ -324,6 +345,22 @@ pub(super) async fn send_request(
     headers: &[(&'static str, &str)],
     body: Bytes,
 ) -> ReceivedResponse {
+    let (parts, body) = receive_headers(server, method, target, headers, body).await.into_parts();
+    ReceivedResponse {
+        status: parts.status.as_u16(),
+        headers: parts.headers,
+        body: body.collect().await.ok().map(|it| it.to_bytes()),
+    }
+}
+
+/// Sends a request, and returns as soon as its response has begun.
+pub(super) async fn receive_headers(
+    server: SocketAddr,
+    method: Method,
+    target: &str,
+    headers: &[(&'static str, &str)],
+    body: Bytes,
+) -> http::Response<hyper::body::Incoming> {
     let stream = TokioIo::new(TcpStream::connect(server).await.unwrap());
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
     spawn(async { drop(connection.await) });
@@ -332,10 +369,5 @@ pub(super) async fn send_request(
     for (name, value) in headers {
         request.headers_mut().insert(HeaderName::from_static(name), value.parse().unwrap());
     }
-    let (parts, body) = sender.send_request(request).await.unwrap().into_parts();
-    ReceivedResponse {
-        status: parts.status.as_u16(),
-        headers: parts.headers,
-        body: body.collect().await.ok().map(|it| it.to_bytes()),
-    }
+    sender.send_request(request).await.unwrap()
 }

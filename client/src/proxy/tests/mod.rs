@@ -1,6 +1,7 @@
 //! Tests of the whole proxy, against mock nodes and origins on the loopback interface.
 
 mod connections;
+mod deadline;
 mod delivery;
 mod images;
 mod languages;
