@@ -49,7 +49,7 @@ use super::{Proxy, Request};
 /// manifest.
 const BUFFERED_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Timeout for a node's response headers, for a request that is not a download.
+/// Timeout for a node's response headers, for a test or a background request. No download waits for these.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for the request with which the origin confirms a file's length.
@@ -229,7 +229,7 @@ pub(super) async fn request_from_node(
         Some(url) => proxy.node_for_download(url).await?,
         None => proxy.nodes.node_for_origin(None).await.map_err(Failure::declined)?,
     };
-    let response = request_from_selected_node(proxy, &node, path, headers).await?;
+    let response = request_from_selected_node(proxy, &node, path, headers, NODE_RESPONSE_TIMEOUT).await?;
     Ok((node, response.require_status(StatusCode::OK).await?.body))
 }
 
@@ -239,10 +239,11 @@ pub(super) async fn request_from_selected_node(
     node: &SelectedNode,
     path: &str,
     headers: HeaderMap,
+    timeout: Duration,
 ) -> Result<UpstreamResponse, Failure> {
     let url = node.url_for_path(path)?;
     let request = proxy.http.get_from_lan(&url, headers);
-    let response = with_timeout(NODE_RESPONSE_TIMEOUT, FailureKind::NoResponse, &url, request).await;
+    let response = with_timeout(timeout, FailureKind::NoResponse, &url, request).await;
     response.inspect_err(|failure| node.report_failure(&failure.kind))
 }
 

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Proxy;
+use super::deadline::DEADLINE;
 use super::deliver::request_from_selected_node;
 use super::failure::Failure;
 use super::node_choice::SelectedNode;
@@ -35,14 +36,20 @@ impl HostsFileComparisons {
 impl Proxy {
     /// Returns the node for a download from `url`, or the reason why the download bypasses the cache.
     pub(super) async fn node_for_download(&self, url: &Url) -> Result<SelectedNode, Failure> {
+        let deadline = Instant::now() + DEADLINE;
         let node = self.nodes.node_for_origin(Some(url)).await.map_err(Failure::declined)?;
-        self.check_node_resolves_alike(&node, url.host()).await?;
+        self.check_node_resolves_alike(&node, url.host(), deadline).await?;
         Ok(node)
     }
 
-    /// Fails if the hosts file has an address for `host` that `node` does not confirm. Without such an entry, no request
-    /// is sent.
-    pub(super) async fn check_node_resolves_alike(&self, node: &SelectedNode, host: &str) -> Result<(), Failure> {
+    /// Fails if the hosts file has an address for `host` that `node` does not confirm by `deadline`. Without such an
+    /// entry, no request is sent.
+    pub(super) async fn check_node_resolves_alike(
+        &self,
+        node: &SelectedNode,
+        host: &str,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         let HostsFileComparisons { path, results } = &self.hosts_file;
         let version = path.metadata().ok().map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec()));
         let key = KeyHash::of(format!("{} {host} {version:?}", node.address()).as_bytes());
@@ -50,7 +57,7 @@ impl Proxy {
         let is_alike = match recent {
             Some((_, is_alike)) => is_alike,
             None => {
-                let is_alike = self.compare_with_node(node, host).await?;
+                let is_alike = self.compare_with_node(node, host, deadline).await?;
                 results.lock().insert(key, (Instant::now(), is_alike));
                 is_alike
             }
@@ -62,7 +69,7 @@ impl Proxy {
         })
     }
 
-    async fn compare_with_node(&self, node: &SelectedNode, host: &str) -> Result<bool, Failure> {
+    async fn compare_with_node(&self, node: &SelectedNode, host: &str, deadline: Instant) -> Result<bool, Failure> {
         let path = self.hosts_file.path.clone();
         let name = host.to_owned();
         let addresses = tokio::task::spawn_blocking(move || addresses_in_hosts_file(&path, &name)).await;
@@ -71,7 +78,8 @@ impl Proxy {
             return Ok(true);
         }
         let path = format!("/-/resolves/{host}?{}", addresses.join(","));
-        let response = request_from_selected_node(self, node, &path, HeaderMap::new()).await?;
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let response = request_from_selected_node(self, node, &path, HeaderMap::new(), timeout).await?;
         response.body.discard().await;
         Ok(response.status == StatusCode::OK)
     }

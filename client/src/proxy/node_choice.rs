@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+use super::deadline::DEADLINE;
 use super::failure::{Failure, FailureKind};
 use super::spawn;
 use crate::nodes::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node};
@@ -22,10 +23,6 @@ use crate::nodes::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node};
 /// node again in the background. It keeps using the old choice until `NODE_CHOICE_EXPIRY_AGE`.
 const NODE_CHOICE_REFRESH_AGE: Duration = Duration::from_secs(30);
 const NODE_CHOICE_EXPIRY_AGE: Duration = Duration::from_secs(300);
-
-/// How long a request waits for the search for a node. A search takes less than two seconds unless this machine is
-/// overloaded.
-const NODE_SEARCH_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// The pause between searches for a node while no node responds. During such an outage, the request that starts a
 /// search waits for it for only `NODE_SEARCH_RETRY_WAIT_MAX`.
@@ -171,7 +168,7 @@ impl NodeSelectorState {
                 (RoutingDecision::Bypass(NO_NODE_MESSAGE), false)
             }
             (None, Some(_)) => (RoutingDecision::Wait(NODE_SEARCH_RETRY_WAIT_MAX), true),
-            (None, None) => (RoutingDecision::Wait(NODE_SEARCH_WAIT_MAX), true),
+            (None, None) => (RoutingDecision::Wait(DEADLINE), true),
         };
         if !needs_search || std::mem::replace(&mut self.is_searching, true) {
             return (decision, None);
@@ -251,11 +248,8 @@ mod tests {
     fn requests_share_one_node_search_and_do_not_wait_for_background_searches() {
         let mut state = NodeSelectorState::default();
         let now = Instant::now();
-        assert_eq!(
-            decision_and_excluded_count(&mut state, now),
-            (RoutingDecision::Wait(NODE_SEARCH_WAIT_MAX), Some(0))
-        );
-        assert_eq!(decision_and_excluded_count(&mut state, now), (RoutingDecision::Wait(NODE_SEARCH_WAIT_MAX), None));
+        assert_eq!(decision_and_excluded_count(&mut state, now), (RoutingDecision::Wait(DEADLINE), Some(0)));
+        assert_eq!(decision_and_excluded_count(&mut state, now), (RoutingDecision::Wait(DEADLINE), None));
         record_found_node(&mut state, now);
         assert_eq!(decision_and_excluded_count(&mut state, now), (RoutingDecision::Use(NODE_ADDRESS.into()), None));
         assert_eq!(
@@ -264,7 +258,7 @@ mod tests {
         );
         assert_eq!(
             decision_and_excluded_count(&mut state, now + NODE_CHOICE_EXPIRY_AGE).0,
-            RoutingDecision::Wait(NODE_SEARCH_WAIT_MAX)
+            RoutingDecision::Wait(DEADLINE)
         );
     }
 
@@ -317,7 +311,7 @@ mod tests {
         record_found_node(&mut state, now + SECOND);
         assert_eq!(
             decision_and_excluded_count(&mut state, now + 60 * SECOND),
-            (RoutingDecision::Wait(NODE_SEARCH_WAIT_MAX), Some(1))
+            (RoutingDecision::Wait(DEADLINE), Some(1))
         );
     }
 }

@@ -14,8 +14,10 @@ use imirror_common::by_digest::DigestRequest;
 use imirror_common::privacy::is_private_url;
 use imirror_common::registry::token_host_of_registry;
 use imirror_common::url::Url;
+use tokio::time::Instant;
 
 use super::{EcosystemAdapter, ListenerRole, is_get_or_head, origin_url_from_path, path_and_query};
+use crate::proxy::deadline::DEADLINE;
 use crate::proxy::deliver::{forwardable_request_headers, request_from_node};
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, ERROR_HEADER, Response, sanitised_header_value};
@@ -74,7 +76,8 @@ async fn is_cut_off(proxy: &Proxy, host: &str) -> bool {
 async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMap) -> Result<String, Failure> {
     if let Some(host) = path.strip_prefix("/hosts/") {
         let node = proxy.nodes.node_for_origin(None).await.map_err(Failure::declined)?;
-        return proxy.check_node_resolves_alike(&node, host).await.map(|()| format!("node {}", node.address()));
+        proxy.check_node_resolves_alike(&node, host, Instant::now() + DEADLINE).await?;
+        return Ok(format!("node {}", node.address()));
     }
     let is_by_digest = path.strip_prefix("/by-digest").is_some_and(|rest| DigestRequest::parse(rest).is_ok());
     if is_by_digest {
