@@ -11,7 +11,6 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::tasks;
@@ -45,10 +44,9 @@ impl WorkerPool {
         let work = async { drop(result_sender.send(future.await)) };
         if self.enqueue(work.boxed()) {
             let workers = self.clone();
-            let runtime = Handle::current();
-            tasks::run_blocking(name, move || {
+            tasks::run_on_own_thread(name, async move {
                 while let Some(work) = workers.next_job() {
-                    let _ = runtime.block_on(AssertUnwindSafe(work).catch_unwind());
+                    let _ = AssertUnwindSafe(work).catch_unwind().await;
                 }
             });
         }

@@ -1,9 +1,9 @@
 //! Hashes a download while it is written.
 
-use std::sync::mpsc;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use tokio::sync::mpsc;
 
 use super::Download;
 use crate::fault::Fault;
@@ -29,7 +29,7 @@ pub(super) struct DownloadHasher {
 }
 
 /// The channel that wakes the background thread, and the thread's join handle.
-type BackgroundHasher = (mpsc::SyncSender<()>, tokio::task::JoinHandle<Result<(), Fault>>);
+type BackgroundHasher = (mpsc::Sender<()>, tokio::task::JoinHandle<Result<(), Fault>>);
 
 impl DownloadHasher {
     pub(super) fn new(download: &Download) -> Self {
@@ -67,9 +67,9 @@ impl DownloadHasher {
 
 /// Starts the background thread that hashes the written bytes and records progress.
 fn spawn_hashing_thread(partial: Arc<PartialObject>) -> BackgroundHasher {
-    let (wakeup_sender, wakeup_receiver) = mpsc::sync_channel(1);
-    let thread = tasks::run_blocking("hash", move || {
-        while wakeup_receiver.recv().is_ok() {
+    let (wakeup_sender, mut wakeup_receiver) = mpsc::channel(1);
+    let thread = tasks::run_on_own_thread("hash", async move {
+        while wakeup_receiver.recv().await.is_some() {
             partial.hash_received_blocks()?;
             if partial.is_journal_update_due() {
                 partial.update_journal()?;
