@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::Context;
 use ipnet::IpNet;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::drain::DrainState;
 use super::role::RoleSettings;
@@ -29,6 +30,8 @@ use crate::proxy::Proxy;
 use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules::access::AccessRules;
 use crate::search::FileSearch;
+use crate::server::client::{CONNECT_TUNNELS_MAX, ClientService};
+use crate::server::redirected::HostIsNodeCache;
 use crate::squid::responder::IcpResponder;
 use crate::statistics::{ClientHostNames, SiteStatistics};
 use crate::store::{self, Store};
@@ -244,6 +247,28 @@ impl Components {
         // If the node has no LAN address to advertise, for example because the machine's only network is a VPN, use the
         // source address of the default route.
         advertised.or_else(net::default_route_source_address).unwrap_or(listen.ip())
+    }
+
+    /// Creates the HTTP server for clients.
+    pub(super) fn client_service(self: &Arc<Self>) -> Arc<ClientService> {
+        Arc::new(ClientService {
+            proxy: self.proxy.clone(),
+            repos: self.repos.clone(),
+            clients: self.config.clients.clone(),
+            telemetry: self.telemetry.clone(),
+            queries: self.clone(),
+            mirror_lists: self.mirror_lists.clone(),
+            countme: self.countme.clone(),
+            name: self.config.name.clone(),
+            public_address: self.config.public_address.clone(),
+            clock: self.clock.clone(),
+            recent_failures: Default::default(),
+            client_histories: Default::default(),
+            hosts: HostIsNodeCache::default(),
+            read_ahead: Default::default(),
+            client_quota: Default::default(),
+            tunnel_slots: Arc::new(Semaphore::new(CONNECT_TUNNELS_MAX)),
+        })
     }
 
     /// Creates the responder for ICP queries from Squid.

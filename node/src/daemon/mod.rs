@@ -22,13 +22,11 @@ use anyhow::Context;
 use futures_util::future::OptionFuture;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::config::{Config, LoadedConfig};
 use crate::os::{net, tasks};
-use crate::server::client::{CONNECT_TUNNELS_MAX, ClientService};
 use crate::server::front::CentralProxyFrontEnd;
-use crate::server::redirected::HostIsNodeCache;
 use crate::squid::responder;
 use components::Components;
 use control::SocketKind;
@@ -112,24 +110,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     // Join the site before accepting clients, or the first requests would go upstream for files that peers have.
     join_site(&components);
     let (stop, stopping) = watch::channel(false);
-    let client_service = Arc::new(ClientService {
-        proxy: components.proxy.clone(),
-        repos: components.repos.clone(),
-        clients: components.config.clients.clone(),
-        telemetry: components.telemetry.clone(),
-        queries: components.clone(),
-        mirror_lists: components.mirror_lists.clone(),
-        countme: components.countme.clone(),
-        name: components.config.name.clone(),
-        public_address: components.config.public_address.clone(),
-        clock: components.clock.clone(),
-        recent_failures: Default::default(),
-        client_histories: Default::default(),
-        hosts: HostIsNodeCache::default(),
-        read_ahead: Default::default(),
-        client_quota: Default::default(),
-        tunnel_slots: Arc::new(Semaphore::new(CONNECT_TUNNELS_MAX)),
-    });
+    let client_service = components.client_service();
     let front_end = CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy);
     let serve_front_end = match (front_end, front_listener) {
         (Some(front_end), Some(listener)) => Some(front_end.serve(listener, stopping.clone())),
