@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
-    ClientConfig, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime, TransportConfig,
-    VarInt,
+    AsyncUdpSocket, ClientConfig, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime,
+    TransportConfig, VarInt,
 };
 
 use super::identity::Identity;
@@ -70,6 +70,27 @@ pub(super) fn open_endpoint_with_keep_alive(
     packet_filter: &Arc<PacketFilter>,
     keep_alive: bool,
 ) -> anyhow::Result<Endpoint> {
+    let mut config = EndpointConfig::default();
+    config.max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX)?;
+    let ids = ConnectionIds::for_identity(identity);
+    // Always set QUIC's fixed bit instead of randomising it (RFC 9287), because the packet filter uses that bit to
+    // recognise packets that are not QUIC.
+    config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
+    let socket = open_socket(address, ids, packet_filter)?;
+    let mut endpoint = Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))?;
+    set_identity(&mut endpoint, identity, keep_alive)?;
+    Ok(endpoint)
+}
+
+fn open_socket(
+    address: SocketAddr,
+    ids: ConnectionIds,
+    packet_filter: &Arc<PacketFilter>,
+) -> anyhow::Result<Arc<dyn AsyncUdpSocket>> {
+    #[cfg(test)]
+    if let Some(network) = crate::os::simulation::network() {
+        return Ok(network.bind_udp(address));
+    }
     let (socket, buffer_size) = net::bind_udp(address, SOCKET_BUFFER_BYTES).with_context(|| {
         format!(
             "cannot use UDP at {address}. Check whether another program is using the port; nodes communicate \
@@ -84,17 +105,8 @@ pub(super) fn open_endpoint_with_keep_alive(
         );
     }
     let send_queue = SendQueue::limit(&socket).context("cannot limit the send buffer of the UDP socket")?;
-    let mut config = EndpointConfig::default();
-    config.max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX)?;
-    let ids = ConnectionIds::for_identity(identity);
-    // Always set QUIC's fixed bit instead of randomising it (RFC 9287), because the packet filter uses that bit to
-    // recognise packets that are not QUIC.
-    config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
-    let socket = Arc::new(FilteredSocket { socket, ids, packet_filter: packet_filter.clone(), send_queue });
-    let mut endpoint = Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))?;
-    set_identity(&mut endpoint, identity, keep_alive)?;
-    Ok(endpoint)
+    Ok(Arc::new(FilteredSocket { socket, ids, packet_filter: packet_filter.clone(), send_queue }))
 }
 
 /// Makes `endpoint` authenticate as `identity` in all later handshakes. Existing clones of `endpoint` keep dialling

@@ -10,6 +10,8 @@ mod peers;
 mod role;
 mod sampling;
 mod service;
+#[cfg(test)]
+mod tests;
 mod twins;
 mod workstation;
 

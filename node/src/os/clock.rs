@@ -79,6 +79,8 @@ pub struct Clock(ClockSource);
 enum ClockSource {
     System(Arc<MonotonicClockState>),
     Manual(Arc<AtomicU64>),
+    #[cfg(test)]
+    Virtual(Arc<super::simulation::VirtualClock>),
 }
 
 /// State of the monotonic clock, in milliseconds. `started_at` is the wall-clock time at which the machine booted, and
@@ -128,6 +130,10 @@ fn wall_clock() -> Timestamp {
 impl Clock {
     /// Creates a clock that follows the system time.
     pub fn system() -> Self {
+        #[cfg(test)]
+        if let Some(clock) = super::simulation::clock() {
+            return Self(ClockSource::Virtual(clock));
+        }
         Self(ClockSource::System(Arc::new(MonotonicClockState::new(uptime_millis(), wall_clock()))))
     }
 
@@ -141,6 +147,8 @@ impl Clock {
         match &self.0 {
             ClockSource::System(state) => state.now(uptime_millis(), wall_clock),
             ClockSource::Manual(at) => Timestamp(at.load(Ordering::Relaxed)),
+            #[cfg(test)]
+            ClockSource::Virtual(clock) => clock.now(),
         }
     }
 
@@ -149,6 +157,8 @@ impl Clock {
         match &self.0 {
             ClockSource::System(_) => wall_clock(),
             ClockSource::Manual(_) => self.now(),
+            #[cfg(test)]
+            ClockSource::Virtual(clock) => clock.now(),
         }
     }
 

@@ -19,6 +19,10 @@ struct LoadSample {
 impl CpuLoad {
     /// Takes a sample and returns the load over the last few seconds, from 0 to 1. Call it about once per second.
     pub fn current(&self) -> f64 {
+        #[cfg(test)]
+        if super::simulation::is_active() {
+            return 0.0;
+        }
         let cpu_time = read_clock(ClockId::ProcessCPUTime);
         let at = read_clock(ClockId::Monotonic);
         let mut last = self.0.lock();

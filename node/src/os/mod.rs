@@ -14,6 +14,8 @@ pub mod netlink;
 pub mod process;
 pub mod rate;
 pub mod sendfile;
+#[cfg(test)]
+pub(crate) mod simulation;
 pub mod tasks;
 pub mod terminal;
 pub mod workers;

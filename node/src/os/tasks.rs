@@ -80,6 +80,10 @@ where
     let span = tracing::debug_span!("task", name);
     // With a boxed closure, the compiler generates tokio's task code once for each result type, not for each caller.
     let work: Box<dyn FnOnce() -> T + Send> = Box::new(move || span.in_scope(work));
+    #[cfg(test)]
+    if super::simulation::is_active() {
+        return spawn(name, async move { work() });
+    }
     tokio::task::spawn_blocking(work)
 }
 
@@ -96,6 +100,10 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
+    #[cfg(test)]
+    if super::simulation::is_active() {
+        return spawn(name, future);
+    }
     let runtime = Handle::current();
     run_blocking(name, move || runtime.block_on(future))
 }

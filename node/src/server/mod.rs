@@ -13,6 +13,8 @@ pub mod front;
 #[doc(hidden)]
 pub mod fuzzing;
 mod head_timer;
+#[cfg(test)]
+mod in_memory;
 pub mod lists;
 mod locations;
 mod meter;

@@ -59,6 +59,10 @@ impl Site {
 
     /// Logs a firewall warning if `address`, which did not respond over UDP, accepts TCP connections.
     async fn warn_if_udp_blocked(&self, address: SocketAddr) {
+        #[cfg(test)]
+        if crate::os::simulation::is_active() {
+            return;
+        }
         let connecting = tokio::time::timeout(FIREWALL_CHECK_TIMEOUT, tokio::net::TcpStream::connect(address));
         if matches!(connecting.await, Ok(Ok(_))) {
             self.0.warn_rate_limited(PeerWarning::UdpBlocked(address), || {

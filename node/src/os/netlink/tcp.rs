@@ -34,6 +34,10 @@ pub struct TcpSendStats {
 /// Returns the established connections on the local `port`. Returns an empty list if the kernel does not support the
 /// query. Blocks while the kernel walks its whole table of sockets, whose size grows with the machine's memory.
 pub fn tcp_send_stats_on_port(port: u16) -> Vec<TcpSendStats> {
+    #[cfg(test)]
+    if crate::os::simulation::is_active() {
+        return Vec::new();
+    }
     [libc::AF_INET, libc::AF_INET6]
         .into_iter()
         .flat_map(|family| dump_sockets(family as u8, port).unwrap_or_default())

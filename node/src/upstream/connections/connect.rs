@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::destination::{self, HostSyntax, ListenAddress};
 use super::detour::{Detours, DialProgress, DialState};
-use super::dial::dial;
+use super::dial::{dial, dial_stream};
 use super::parent;
 use super::pool::Connection;
 use super::resolve::HostResolver;
@@ -185,9 +185,7 @@ impl Connector {
         permitted.sort_by_cached_key(|address| self.records.get(&address_health_key(host, *address)).is_some());
         match refusal {
             Some(reason) if permitted.is_empty() => Err(Fault::forbidden(reason)),
-            _ => dial_before_deadline(host, &permitted, deadline)
-                .await
-                .map(|(stream, address)| (UpstreamStream::plain(stream), address)),
+            _ => dial_before_deadline(host, dial_stream(&permitted), deadline).await,
         }
     }
 
@@ -231,7 +229,7 @@ impl Connector {
         if addresses.iter().any(|address| self.is_own_listen_address(*address)) {
             return Err(parent::proxy_is_this_node_fault(host, port));
         }
-        dial_before_deadline(host, &addresses, deadline).await.map(|(stream, _)| stream)
+        dial_before_deadline(host, dial(&addresses), deadline).await.map(|(stream, _)| stream)
     }
 
     async fn resolve(&self, host: &str, deadline: ConnectDeadline) -> Result<Vec<IpAddr>, Fault> {
@@ -280,12 +278,12 @@ pub(in crate::upstream) fn address_health_key(host: &str, address: SocketAddr) -
     (HealthRecordScope::Address, format!("{host} at {address}"))
 }
 
-async fn dial_before_deadline(
+async fn dial_before_deadline<T>(
     host: &str,
-    addresses: &[SocketAddr],
+    dialling: impl Future<Output = Result<T, Fault>>,
     deadline: ConnectDeadline,
-) -> Result<(TcpStream, SocketAddr), Fault> {
-    deadline.run_or_time_out(dial(addresses), |late| no_connection_fault(host, format!("no response {late}"))).await
+) -> Result<T, Fault> {
+    deadline.run_or_time_out(dialling, |late| no_connection_fault(host, format!("no response {late}"))).await
 }
 
 /// Explains why an address is blocked and, if possible, how to allow it.

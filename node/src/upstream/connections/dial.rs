@@ -12,6 +12,7 @@ use futures_util::FutureExt;
 use rustix::io::Errno;
 use tokio::net::{TcpSocket, TcpStream};
 
+use super::stream::UpstreamStream;
 use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 
@@ -30,6 +31,19 @@ const LOOPBACK_RECEIVE_BUFFER_BYTES: u32 = 512 * 1024;
 /// resources, and otherwise with `NoConnection`.
 pub(in crate::upstream) async fn dial(addresses: &[SocketAddr]) -> Result<(TcpStream, SocketAddr), Fault> {
     race_connections(interleave_ip_families(addresses), connect).await
+}
+
+/// Like [`dial`], for a caller that does not need the socket itself.
+pub(super) async fn dial_stream(addresses: &[SocketAddr]) -> Result<(UpstreamStream, SocketAddr), Fault> {
+    race_connections(interleave_ip_families(addresses), connect_stream).await
+}
+
+async fn connect_stream(address: SocketAddr) -> io::Result<UpstreamStream> {
+    #[cfg(test)]
+    if let Some(network) = crate::os::simulation::network() {
+        return network.connect(address).await.map(UpstreamStream::plain);
+    }
+    connect(address).await.map(UpstreamStream::plain)
 }
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {

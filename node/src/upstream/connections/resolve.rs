@@ -50,6 +50,10 @@ struct ResolvedHost {
 impl HostResolver {
     /// Creates a resolver that uses the system's name resolution.
     pub(in crate::upstream) fn new(clock: Clock) -> Self {
+        #[cfg(test)]
+        if let Some(network) = crate::os::simulation::network() {
+            return Self::with_lookup_function(Arc::new(move |name| Ok(network.resolve(name))), clock);
+        }
         Self::with_lookup_function(Arc::new(|name| Ok((name, 0).to_socket_addrs()?.map(|a| a.ip()).collect())), clock)
     }
 

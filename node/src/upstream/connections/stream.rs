@@ -39,7 +39,9 @@ pub struct UpstreamStream {
     _detour_slot: Option<DetourSlot>,
 }
 
-trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {
+pub(in crate::upstream) trait Transport:
+    AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin
+{
     fn socket(&self) -> Option<&TcpStream>;
 }
 
@@ -61,8 +63,15 @@ impl Transport for PeerStream {
     }
 }
 
+#[cfg(test)]
+impl Transport for tokio::io::DuplexStream {
+    fn socket(&self) -> Option<&TcpStream> {
+        None
+    }
+}
+
 impl UpstreamStream {
-    pub(in crate::upstream) fn plain(stream: TcpStream) -> Self {
+    pub(in crate::upstream) fn plain(stream: impl Transport + 'static) -> Self {
         let received = ReceivedBytesCounter::default();
         Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: None }
     }
