@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::net::{AddressFamily, SocketType, sockopt};
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::http::{Connection, Response, request_on_connection};
@@ -250,8 +251,8 @@ impl Node {
     /// Stops the node with SIGTERM and asserts that it exits successfully.
     pub fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
-            let ok = Command::new("kill").arg(process.id().to_string()).status().unwrap().success();
-            assert!(ok && process.wait().unwrap().success(), "{}", self.log());
+            send_signal(&process, "-TERM");
+            assert!(process.wait().unwrap().success(), "{}", self.log());
         }
     }
 
@@ -281,7 +282,7 @@ impl Node {
 
     /// Sends a signal, such as `-TERM`, to the node without waiting for its effect.
     pub fn signal(&self, signal: &str) {
-        assert!(Command::new("kill").arg(signal).arg(self.pid().to_string()).status().unwrap().success());
+        send_signal(self.process.as_ref().unwrap(), signal);
     }
 
     /// Waits for the process to exit and returns its exit code.
@@ -313,6 +314,20 @@ impl Drop for Node {
             eprintln!("--- the node's log ---\n{}", self.log());
         }
     }
+}
+
+/// Sends a signal that is named as for kill(1). That program is not installed on every machine.
+pub(crate) fn send_signal(process: &Child, name: &str) {
+    let signal = match name {
+        "-CONT" => Signal::CONT,
+        "-HUP" => Signal::HUP,
+        "-INT" => Signal::INT,
+        "-KILL" => Signal::KILL,
+        "-STOP" => Signal::STOP,
+        "-TERM" => Signal::TERM,
+        _ => panic!("unknown signal: {name}"),
+    };
+    kill_process(Pid::from_child(process), signal).unwrap();
 }
 
 /// Returns a time zone in which it was between 12:00 and 13:00 when this process first called the function. Every node

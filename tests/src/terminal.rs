@@ -10,6 +10,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
 
+use crate::node::send_signal;
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// A pseudo-terminal with a program running as its session leader.
@@ -115,8 +116,7 @@ impl Terminal {
     }
 
     pub fn signal(&self, signal: &str) {
-        let pid = self.program.id().to_string();
-        assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
+        send_signal(&self.program, signal);
     }
 
     /// Waits until the program is suspended. A SIGCONT that is sent earlier has no effect.
