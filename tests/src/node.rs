@@ -10,6 +10,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use imirror::config::PROXY_VARIABLES;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -170,7 +171,7 @@ impl Node {
         };
         command.args(command_line);
         command.args(arguments).arg("--config").arg(self.dir.path().join("imirror.toml"));
-        for name in ["http_proxy", "https_proxy", "no_proxy", "SSL_CERT_DIR"] {
+        for name in PROXY_VARIABLES.into_iter().chain(["no_proxy", "NO_PROXY", "SSL_CERT_DIR"]) {
             command.env_remove(name);
         }
         command.env("SSL_CERT_FILE", self.dir.path().join(TRUST_STORE_NAME));
