@@ -279,6 +279,7 @@ fn exception_bypasses_the_proxy_and_lifts_no_restriction() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn refusal_by_the_proxy_is_reported_with_its_own_remedy() {
     for (status, error, headline, remedy) in [
         (403, "ERR_ACCESS_DENIED", "intranet.example.org", "`[upstream] no_proxy`"),
@@ -305,6 +306,7 @@ fn refusal_by_the_proxy_is_reported_with_its_own_remedy() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn internal_mirror_does_not_hide_a_refusing_proxy_from_doctor() {
     let proxy = Origin::start();
     proxy.set_handler(|_| Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"));
