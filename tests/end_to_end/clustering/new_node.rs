@@ -305,11 +305,15 @@ fn repeated_join_completes_a_failed_copy_and_then_copies_no_more() {
     let settings = dir.path().join("imirror/conf.d/00-from-site.toml");
     std::fs::create_dir_all(settings.parent().unwrap()).unwrap();
     std::fs::write(dir.path().join("imirror/imirror.toml"), format!("state_dir = {state:?}")).unwrap();
-    // Root would use /etc/imirror. In a user namespace without a mapping, the command runs as an ordinary user.
+    // Root would use /etc/imirror, so the command runs as an ordinary user.
+    let mut as_ordinary_user = Vec::new();
+    if rustix::process::geteuid().is_root() {
+        run_command(Command::new("chown").args(["-R", "65534:65534"]).arg(dir.path()));
+        as_ordinary_user = vec!["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
+    }
     let join = |node: &str| {
-        let is_root = rustix::process::geteuid().is_root();
-        let mut command = Command::new(if is_root { "unshare" } else { "env" });
-        command.args(is_root.then_some("--user")).arg(imirror_binary()).args(["join", token.trim(), "--node", node]);
+        let mut command = Command::new("env");
+        command.args(&as_ordinary_user).arg(imirror_binary()).args(["join", token.trim(), "--node", node]);
         run_command(command.env("XDG_CONFIG_HOME", dir.path()));
         std::fs::read_to_string(&settings).unwrap()
     };
