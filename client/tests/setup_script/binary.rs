@@ -251,7 +251,7 @@ fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     let node = FakeNodeServingBinary::start(newer.as_bytes(), newer.as_bytes());
     let interrupting_code = "\ntest_family() { family=$1; give_up - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
     // A script's background jobs ignore SIGINT, and a shell cannot trap a signal that was ignored when it started.
-    let shell = ["env", "--default-signal", "sh"];
+    let shell = ["perl", "-e", "$SIG{INT} = 'DEFAULT'; exec @ARGV", "sh"];
     let (code, output) =
         machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupting_code), &shell, "");
     assert!(code == 1 && output.contains("nothing was changed: the setup was interrupted"), "{output}");

@@ -294,7 +294,7 @@ fn cache_index_recovers_after_a_write_failure() {
     let origin = Origin::start();
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "").with_env_var("IMIRROR_MEMORY_SIZE", "1KiB");
     // Ignoring `SIGXFSZ` makes writes beyond the file size limit fail instead of killing the process.
-    let mut node = node.wrapped_in(&["env", "--ignore-signal=XFSZ"]);
+    let mut node = node.wrapped_in(&["sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh"]);
     node.run();
     let limit = |bytes: &str| {
         let pid = node.pid().to_string();
