@@ -155,16 +155,25 @@ fn node_sends_status_notifications_to_systemd() {
 
 #[test]
 fn control_socket_is_restricted_to_its_owner() {
-    // Only root can use a directory that was created without write permission.
-    let strict_umask = if rustix::process::getuid().is_root() { "277" } else { "077" };
-    for umask in ["000", "022", strict_umask] {
-        let mut node =
-            Node::new(reserve_loopback_port(), &[], "").wrapped_in(&["sh", "-c", "umask $0; exec \"$@\"", umask]);
-        node.run();
-        let mode = std::fs::metadata(node.dir().join("state/control.sock")).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600, "umask {umask}");
-        assert_eq!(node.status()["node"]["name"], "lab1");
+    for umask in ["000", "022", "077"] {
+        assert_private_control_socket(umask);
     }
+}
+
+/// Only root can use a directory that was created without write permission.
+#[test]
+#[ignore = "needs root"]
+fn control_socket_is_writable_for_its_owner_despite_the_umask() {
+    assert_private_control_socket("277");
+}
+
+fn assert_private_control_socket(umask: &str) {
+    let mut node =
+        Node::new(reserve_loopback_port(), &[], "").wrapped_in(&["sh", "-c", "umask $0; exec \"$@\"", umask]);
+    node.run();
+    let mode = std::fs::metadata(node.dir().join("state/control.sock")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "umask {umask}");
+    assert_eq!(node.status()["node"]["name"], "lab1");
 }
 
 /// Returns the error message and exit code of a node that cannot start.
