@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods)] // Waiting for other processes needs the real clock.
 
 pub mod browser;
+mod cleanup;
 pub mod http;
 pub mod local_proxy;
 pub mod machine;

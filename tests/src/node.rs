@@ -15,6 +15,7 @@ use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::cleanup::keep_until_test_ends;
 use crate::http::{Connection, Response, request_on_connection};
 use crate::namespace::Namespace;
 use crate::netns::Host;
@@ -373,7 +374,7 @@ pub fn built_version() -> String {
 /// takes the UDP port of the same number, which a node also needs.
 const RESERVABLE_PORTS: Range<u16> = 20_000..32_000;
 
-/// Reserves a loopback port for the lifetime of this process.
+/// Reserves a loopback port until the current test ends.
 ///
 /// A bound socket that does not listen holds the port, so connections are refused. The socket is bound without
 /// `SO_REUSEADDR`, which fails if another test has reserved the port. The option is set afterwards, so that a server can
@@ -387,7 +388,7 @@ pub fn reserve_loopback_port() -> SocketAddr {
     let mut addresses = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let address = addresses.find(|address| rustix::net::bind(&socket, address).is_ok()).expect("a free port");
     sockopt::set_socket_reuseaddr(&socket, true).unwrap();
-    std::mem::forget(socket);
+    keep_until_test_ends(socket);
     address
 }
 

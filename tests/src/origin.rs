@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Duration;
 
+use crate::cleanup::accept_until_test_ends;
 use crate::sha256_hex;
 
 fn loopback_listener() -> TcpListener {
@@ -173,8 +174,9 @@ impl Origin {
             refused: AtomicUsize::new(0),
         }));
         let server = origin.clone();
+        let connections = accept_until_test_ends(listener);
         std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
+            for stream in connections {
                 let origin = server.clone();
                 let tls_config = tls_config.clone();
                 std::thread::spawn(move || match tls_config {

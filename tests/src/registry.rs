@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use crate::cleanup::accept_until_test_ends;
 use crate::origin::{RecordedRequest, read_request};
 use crate::sha256_hex;
 use crate::tls::CertificateAuthority;
@@ -76,8 +77,9 @@ impl Registry {
         for listener in [registry_listener, blob_listener] {
             let server = shared.clone();
             let tls_config = authority.server_config(host, CERTIFICATE_VALIDITY_YEARS);
+            let connections = accept_until_test_ends(listener);
             std::thread::spawn(move || {
-                for stream in listener.incoming().flatten() {
+                for stream in connections {
                     let session = rustls::ServerConnection::new(tls_config.clone()).unwrap();
                     let server = server.clone();
                     std::thread::spawn(move || server.serve(rustls::StreamOwned::new(session, stream)));
