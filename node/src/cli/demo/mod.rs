@@ -118,6 +118,9 @@ async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
         "the nodes did not share their downloads. If the temporary directory is nearly full, set TMPDIR"
     );
     write_stdout("\nEvery download was verified against the mirror's file.\n")?;
+    if cfg!(debug_assertions) {
+        write_stdout("This binary is not optimised. Nodes are faster with `cargo run --release`.\n")?;
+    }
     nodes::start_missing_nodes(dir, mirror.address, &token, &mut nodes).await?;
     let addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
     tasks::run_blocking("name the demo's clients", move || addresses.into_iter().try_for_each(identify_clients))
