@@ -174,10 +174,18 @@ pub(super) fn install(command: &Command, options: &InstallArgs, flags: CommandLi
         return convert_apt_cacher_ng();
     }
     let flags = CommandLineOverrides { file: None, socket: None, ..flags };
-    match &options.root {
-        Some(root) => install_under_root(root, command, options, &flags),
-        None => install_service(command, options, &flags),
+    let summary = match &options.root {
+        Some(root) => install_under_root(root, command, options, &flags)?,
+        None => install_service(command, options, &flags)?,
+    };
+    if cfg!(debug_assertions) {
+        let _ = writeln!(
+            io::stderr(),
+            "imirror: warning: this binary is not optimised, so it is slow and large. Run `cargo build --release`, and \
+             repeat the installation with target/release/imirror"
+        );
     }
+    Ok(summary)
 }
 
 fn install_under_root(

@@ -194,11 +194,13 @@ fn release_replaces_neither_foreign_directories_nor_the_key_of_an_earlier_releas
     check_refused("has another key");
 }
 
-/// Builds packages that contain `program` in place of the imirror binary.
+/// Builds packages that contain `program` in place of the imirror binary, and returns their paths.
 fn package_stand_in(program: &Path, out: &Path, options: &[&str]) -> String {
     let mut command = Command::new(source_tree_path("deploy/packages"));
     command.arg("--binary").arg(imirror_binary()).arg("--program").arg(program).arg("--out").arg(out);
-    run_command(command.args(options))
+    let output = command.args(options).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// The packages contain small stand-ins for the binaries, which keeps this test quick. `deploy/release` runs the same
