@@ -194,6 +194,7 @@ fn released_metrics_and_json_fields_are_reported() {
         node.run();
         release.files.iter().for_each(|file| drop(get(&node, &file.target)));
         node.get("http://mirror.example.org/missing_1_all.deb");
+        get(&node, "/-/setup-report?cached=2&proxy=1");
         wait_for_names("/-/metrics", &release.metrics, || metric_names(&node));
         for JsonQuery { query, fields } in &release.queries {
             wait_for_names(query, fields, || json_fields(&query_json(&node, query), ""));

@@ -32,8 +32,12 @@ other = "rfc9111"
 prepopulate = ["tool"]
 [repos.fedora]
 upstreams = ["https://{HOST}/fedora"]
+[repos.builds]
+upstreams = ["https://{HOST}/builds"]
+keep_fresh = "1d"
 """
 PACKAGE_URL = next(file.target for file in FILES if "/small_" in file.path)
+SETUP_REPORT = "/-/setup-report?cached=2&proxy=1"
 
 # The subcommands and paths that return JSON. Those that change the node come last.
 QUERIES = [
@@ -133,6 +137,7 @@ def fill_cache(node: Node) -> None:
             for file in FILES * 2:
                 node.get(file.target)
                 wait_until("the download has ended", lambda: not node.query("status")["flights"])
+            node.get(SETUP_REPORT)
 
 
 def pack_directories(node: Node) -> bytes:
@@ -172,6 +177,7 @@ def observe_release(node: Node, commit: str) -> dict[str, object]:
             status = node.query("status")
             files = keep_supported({file.target: node.get(file.target) for file in FILES})
             node.get(f"http://{HOST}/missing_1_all.deb")
+            node.get(SETUP_REPORT)
             metrics = sorted(set(names.metrics(node.read("/-/metrics"))))
             responses = keep_supported({query: node.query(query) for query in QUERIES})
         proxy.listen()

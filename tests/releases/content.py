@@ -1,5 +1,6 @@
 """The files that a release caches for its fixture. Add each kind of content that imirror learns to cache."""
 
+import base64
 import gzip
 import hashlib
 import io
@@ -105,6 +106,15 @@ def apk_repository() -> Iterator[File]:
     yield File("/alpine/v3.20/main/x86_64/shell-1.0-r0.apk", body, f"/{HOST}")
 
 
+def apk_repository_with_checksums() -> Iterator[File]:
+    data = tar_gz("bin/pager", "binary")
+    control = tar_gz(".PKGINFO", f"pkgname = pager\ndatahash = {sha256(data)}\n")
+    identity = base64.b64encode(hashlib.sha1(control).digest()).decode()
+    index = tar_gz("APKINDEX", f"C:Q1{identity}\nP:pager\nV:1.0-r0\nA:x86_64\nS:{len(control + data)}\n\n")
+    yield File("/alpine/v3.20/community/x86_64/APKINDEX.tar.gz", index, f"/{HOST}")
+    yield File("/alpine/v3.20/community/x86_64/pager-1.0-r0.apk", control + data, f"/{HOST}")
+
+
 def container_image() -> Iterator[File]:
     blobs = [b"{}", package(b"", "layer", 200_000)]
     config, layer = ({"digest": f"sha256:{sha256(blob)}", "size": len(blob)} for blob in blobs)
@@ -135,6 +145,13 @@ def build_artifacts() -> Iterator[File]:
     yield File("/team/app/releases/download/v1.0.0/app-linux.tar.gz", tar_gz("app", "binary"))
 
 
+def repository_with_keep_fresh() -> Iterator[File]:
+    snapshot = "org/example/demo/1.1-SNAPSHOT/demo-1.1-SNAPSHOT.jar"
+    yield File(f"/builds/{snapshot}", package(ZIP_MAGIC, "snapshot"), prefix="", headers=LONG_LIVED)
+    yield File("/builds/gradle-8.5-bin.zip", package(ZIP_MAGIC, "wrapper"), prefix="", headers=LONG_LIVED)
+    yield File("/builds/demo", b'{"name":"demo"}', prefix="", headers={"Content-Type": "application/json", **LONG_LIVED})
+
+
 def single_files() -> Iterator[File]:
     tree, model, deb = package(b"", "tree"), package(b"", "model"), package(DEB_MAGIC, "unsigned")
     snap = package(b"hsqs", "snap")
@@ -155,8 +172,10 @@ FILES = [
     *named_rpm_repository(),
     *pacman_repository(),
     *apk_repository(),
+    *apk_repository_with_checksums(),
     *container_image(),
     *python_index(),
     *build_artifacts(),
+    *repository_with_keep_fresh(),
     *single_files(),
 ]
