@@ -82,6 +82,7 @@ impl ConnectionLivenessProbe {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::event::{PollFd, PollFlags, poll};
     use std::io::{Read, Write};
     use std::net::TcpListener;
 
@@ -124,6 +125,8 @@ mod tests {
         assert!(probe.is_open());
         connection.stream.read_exact(&mut [0]).unwrap();
         drop(accepted);
+        // While another test starts a program, the child process still has a copy of the socket.
+        rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&probe.0, PollFlags::IN)], None)).unwrap();
         assert!(!probe.is_open());
         assert!(!connection.stays_connected_for(Duration::from_secs(600)), "at once");
     }
