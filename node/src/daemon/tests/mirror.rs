@@ -131,7 +131,8 @@ impl Mirror {
         let fault = self.take_fault(file);
         let response = self.prepare_response(request, file, fault);
         let Response { status, headers, range, .. } = &response;
-        tracing::debug!(status, ?range, ?fault, "{method} {}{path}", self.id.host());
+        let condition = ["if-range", "if-none-match", "if-modified-since"].iter().find_map(|name| request.header(name));
+        tracing::debug!(condition, status, ?range, ?fault, "{method} {}{path}", self.id.host());
         self.traffic.lock().entry(file).or_default().requests += 1;
 
         match fault {
@@ -191,7 +192,11 @@ impl Mirror {
         if self.features.has_ranges {
             headers += "Accept-Ranges: bytes\r\n";
         }
-        if request.header("if-none-match").or(request.header("if-modified-since")).is_some_and(is_current) {
+        let is_unchanged = match request.header("if-none-match") {
+            Some(tags) => tags.split(',').map(str::trim).any(is_current),
+            None => request.header("if-modified-since").is_some_and(is_current),
+        };
+        if is_unchanged {
             return Response { status: 304, headers, ..Response::default() };
         }
 
