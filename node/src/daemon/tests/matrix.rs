@@ -120,6 +120,10 @@ fn faulty_connection(cell: &mut Scenario, client: Client, fault: &str) {
 fn faulty_other_mirror(cell: &mut Scenario, client: Client, fault: &str) {
     cell.break_mirror(Other, parse_mirror_fault(fault), Scope::Everything);
     cell.clients = vec![client.predecessor(cell.nodes.len() - 1, Other), client];
+    if matches!(fault, "no_connection" | "no_headers") && client.file.has_digest() {
+        // The earlier request first waits for a revalidation of the metadata, and must not be overtaken meanwhile.
+        cell.clients[1].starts_at = Duration::from_millis(3500);
+    }
     if fault == "wrong_bytes" {
         stretch_download(cell, client.file, 2);
     }
