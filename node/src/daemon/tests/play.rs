@@ -74,10 +74,11 @@ pub(super) fn through_nodes(scenario: &Scenario) -> Results {
         let receptions = run_clients(scenario, &nodes).await;
 
         if scenario.copies_max.is_some() {
-            // One more request costs another copy unless the file has been cached.
-            let number = scenario.clients.len() - 1;
-            request_from_node(scenario, &nodes, number, scenario.clients[number], pending::<()>()).await;
             sleep(BYTE_COUNTING_TIME).await;
+            // One more request costs another copy unless the file has been cached. It comes from a new client,
+            // because a repeated request can make a node suspect that its copy is damaged.
+            let number = scenario.clients.len();
+            request_from_node(scenario, &nodes, number, scenario.clients[number - 1], pending::<()>()).await;
         }
         if scenario.requests_max.is_some() {
             sleep(REQUEST_COUNTING_TIME).await;
