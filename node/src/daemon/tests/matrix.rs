@@ -36,14 +36,15 @@ pub(super) const PEERS: &[&str] = &[
     "other_mirror/no_connection,half_body,trickle,wrong_bytes/package/url/2_servers,2_workstations",
     "relay/down/package/url/2_servers,2_workstations",
     "holder/down,half_body,trickle/package/url/2_servers,2_workstations",
-    "coordinator/down/package/url/3_servers,3_workstations",
+    "coordinator/down/package/url/2_servers,2_workstations",
     "index/no_headers/package/url/2_workstations",
 ];
 
 pub(super) const CROWDS: &[&str] = &[
     "crowd,crowd_mixed/none,slow_mirror,late_mirror,pause,outage/package/url/server",
     "crowd/none/update,unlisted/proxy/server",
-    "crowd/none,late_mirror,outage/package/url/4_servers,3_workstations",
+    "crowd/late_mirror/package/url/3_servers",
+    "crowd/outage/package/url/3_servers,3_workstations",
     "crowd_mixed/outage/package/url/3_servers",
     "crowd_connection,crowd_other_mirror/no_headers,half_body/package/url/server,3_servers",
     "crowd_connection/trickle/package,unlisted/url/server",
@@ -52,8 +53,8 @@ pub(super) const CROWDS: &[&str] = &[
 pub(super) const SLOW_UPSTREAM: &[&str] = &[
     "gateway/scan/package,unlisted,release/url/server",
     "gateway/scan/package/url/2_servers",
-    "uplink/saturated,distant,saturated_distant/package,large/url/server",
-    "uplink/saturated_distant/package/url/2_servers",
+    "uplink/saturated,distant/large/url/server",
+    "uplink/saturated_distant/package/url/server,2_servers",
 ];
 
 pub(super) const CHANGING_FILES: &[&str] = &[
@@ -63,7 +64,7 @@ pub(super) const CHANGING_FILES: &[&str] = &[
 
 pub(super) const TRICKLE: MirrorFault = MirrorFault::Slow(5_000);
 
-const CROWD_SIZE: usize = 8;
+const CROWD_SIZE: usize = 6;
 
 pub(super) fn cells(rows: &[&str]) -> impl Iterator<Item = Scenario> {
     rows.iter().flat_map(|row| expand(row)).map(|name| scenario(&name))

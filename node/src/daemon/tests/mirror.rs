@@ -24,7 +24,7 @@ pub(super) const SOCKET_BUFFER_BYTES: usize = 256 * 1024;
 const INITIAL_WINDOW_BYTES: usize = 14_600;
 
 /// A body is sent in pieces. Smaller pieces would be more realistic, but cost more CPU time.
-const PIECES_PER_SECOND: usize = 5;
+const PIECES_PER_SECOND: usize = 3;
 const PIECE_BYTES_MAX: usize = 32 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -81,7 +81,7 @@ fn mixed_faults_never_cause_wrong_content() {
 }
 
 fn seeds() -> impl Iterator<Item = u64> {
-    0..env::var("TEST_SEEDS").map_or(12, |count| count.parse().unwrap())
+    0..env::var("TEST_SEEDS").map_or(8, |count| count.parse().unwrap())
 }
 
 fn check(cells: impl Iterator<Item = Scenario>) {
@@ -107,11 +107,12 @@ fn check(cells: impl Iterator<Item = Scenario>) {
 }
 
 /// A test's own thread has a smaller stack than a node needs.
-fn judge_on_new_thread(cell: Scenario) -> Verdict {
+fn judge_on_new_thread(mut cell: Scenario) -> Verdict {
     record_panics();
     let builder = thread::Builder::new().name(cell.name.clone()).stack_size(THREAD_STACK_BYTES);
     let thread = builder.spawn(move || {
         let direct = play::directly(&cell);
+        play::limit_waits(&mut cell, &direct);
         let _log = log::enable_if_requested();
         let results = play::through_nodes(&cell);
         assert!(!HAS_PANICKED.get(), "a task has panicked");

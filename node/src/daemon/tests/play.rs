@@ -25,6 +25,9 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 const BYTE_COUNTING_TIME: Duration = Duration::from_secs(10);
 const REQUEST_COUNTING_TIME: Duration = Duration::from_secs(180);
 
+/// How much longer than a direct client a client stays. This is enough to show the effect of a 30-second timeout.
+const OBSERVED_DELAY_MAX: Duration = Duration::from_secs(33);
+
 pub(super) struct Results {
     /// What each of the scenario's clients has received.
     pub(super) receptions: Vec<Reception>,
@@ -58,6 +61,15 @@ pub(super) fn directly(scenario: &Scenario) -> Vec<Option<Reception>> {
         receptions.extend(clients.into_iter().zip(received));
     }
     scenario.clients.iter().map(|client| receptions.get(&without_node(client)).cloned()).collect()
+}
+
+/// Makes each client leave once it has clearly failed, because the rest of a trickle would only cost CPU time.
+pub(super) fn limit_waits(scenario: &mut Scenario, direct: &[Option<Reception>]) {
+    for (client, direct) in scenario.clients.iter_mut().zip(direct) {
+        if let Some(direct) = direct {
+            client.leaves_after = direct.duration + OBSERVED_DELAY_MAX;
+        }
+    }
 }
 
 pub(super) fn through_nodes(scenario: &Scenario) -> Results {
