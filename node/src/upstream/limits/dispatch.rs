@@ -51,6 +51,80 @@ enum TurnResult {
 
 use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached};
 
+/// A request in the queue of its host, and what its earlier turns have shown.
+struct QueuedRequest<'a> {
+    request: &'a OutgoingRequest<'a>,
+    ticket: Ticket,
+    profile: RequestProfile,
+    routine_http2_failures: u32,
+    /// The error status that the host has sent over HTTP/2, if the request has been repeated because of it.
+    http2_status: Option<StatusCode>,
+    /// The checks in which the host has served another file since it last refused this one.
+    passed_checks: Option<PassedChecks>,
+}
+
+/// The circumstances in which a turn began.
+#[derive(Clone, Copy)]
+struct TurnStart {
+    at: Instant,
+    other_lanes: usize,
+}
+
+impl QueuedRequest<'_> {
+    fn requeue_after_routine_http2_failure(&mut self) {
+        self.routine_http2_failures += 1;
+        if self.routine_http2_failures < ROUTINE_HTTP2_FAILURES_MAX {
+            self.ticket.requeue(true);
+        } else {
+            self.ticket.queue().avoid_http2(&"the host keeps closing streams");
+            self.requeue_for_own_connection(None);
+        }
+    }
+
+    fn requeue_for_own_connection(&mut self, refusal: Option<Refusal>) {
+        self.profile.can_multiplex = false;
+        if !refusal.is_some_and(|refusal| self.ticket.refuse(Refusal { needs_retry: true, ..refusal })) {
+            self.ticket.requeue(false);
+        }
+    }
+
+    /// Records what a response that is not a refusal shows about the host.
+    fn record_acceptance<B>(&self, response: &Response<B>) {
+        let queue = self.ticket.queue();
+        let status = response.status();
+        if self.passed_checks.is_some() {
+            queue.limit_checks.record_sign_of_limit();
+        }
+        if let Some(old) = self.http2_status
+            && old != status
+        {
+            queue.avoid_http2(&old);
+        }
+
+        let is_redirect = is_redirect_to_same_name(self.request.url, response);
+        if status == StatusCode::OK || is_redirect {
+            self.ticket.accept(Some(keeps_connection_open(response)));
+            queue.record_whether_redirecting(is_redirect);
+        } else {
+            self.ticket.accept(None);
+        }
+
+        // A host may limit only its packages, so they are preferred for a check.
+        let is_preferred = self.profile.priority != Priority::Metadata || queue.last_served_file().is_none();
+        if status.is_success() && is_preferred && is_public(self.request) {
+            queue.record_served_file(self.request.url);
+        }
+    }
+
+    /// Returns `exchange` with the request's lane, which its body occupies until its end.
+    fn hand_lane_to(self, mut exchange: Exchange) -> Exchange {
+        if exchange.response.body().needs_connection() {
+            exchange.tickets.push(self.ticket);
+        }
+        exchange
+    }
+}
+
 impl UpstreamClient {
     /// Sends a request without a body under the limits of its host.
     pub(in crate::upstream) async fn send_within_limits(
@@ -58,104 +132,91 @@ impl UpstreamClient {
         request: &OutgoingRequest<'_>,
     ) -> Result<Exchange, Fault> {
         request.requester.work.place.wait_for_earlier_requests().await;
-        let mut profile = profile_of(request);
         let _unanswered = request.requester.count_unanswered();
+        let mut queued = self.enqueue(request);
+
+        loop {
+            let turn = queued.ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
+            let start = TurnStart { at: Instant::now(), other_lanes: queued.ticket.other_lane_count() };
+            let result = self.send_in_turn(request, &queued.ticket, turn, queued.profile.can_multiplex).boxed().await;
+
+            match result {
+                NotReached => queued.ticket.requeue(true),
+                Http2Closed => queued.requeue_after_routine_http2_failure(),
+                NeedsOwnConnection(refusal) => queued.requeue_for_own_connection(refusal),
+                Finished(Ok(exchange)) if may_refuse_http2(&exchange.response) => {
+                    queued.http2_status = Some(exchange.response.status()).filter(|it| !is_overload_status(*it));
+                    let refusal = self.refusal_in_response(&exchange.response, &queued.profile);
+                    drop(exchange);
+                    queued.requeue_for_own_connection(refusal);
+                }
+                Finished(Ok(exchange)) => {
+                    if let Some(exchange) = self.accept_or_requeue(&mut queued, start, exchange).await {
+                        return Ok(queued.hand_lane_to(*exchange));
+                    }
+                }
+                Finished(Err(fault)) => {
+                    queued.passed_checks = None;
+                    if !refusal_in_fault(request, &fault).is_some_and(|refusal| queued.ticket.refuse(refusal)) {
+                        return Err(fault);
+                    }
+                }
+            }
+        }
+    }
+
+    fn enqueue<'a>(&self, request: &'a OutgoingRequest<'a>) -> QueuedRequest<'a> {
+        let mut profile = profile_of(request);
         profile.can_multiplex &= self.0.allows_http2;
         profile.can_pipeline &= self.has_own_route(request.url.host(), request.url.port());
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
         request.requester.record_source();
-        let mut http2_failures = 0;
-        let mut http2_status = None;
-        let host_checks = &ticket.queue().limit_checks;
-        let mut passed_checks = None::<PassedChecks>;
-        loop {
-            let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
-            let sent_at = Instant::now();
-            let other_lanes = ticket.other_lane_count();
-            let result = self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed().await;
-            http2_failures += u32::from(matches!(result, Http2Closed));
-            let refusal = match result {
-                Http2Closed if http2_failures >= ROUTINE_HTTP2_FAILURES_MAX => {
-                    ticket.queue().avoid_http2(&"the host keeps closing streams");
-                    None
-                }
-                NotReached | Http2Closed => {
-                    ticket.requeue(true);
-                    continue;
-                }
-                NeedsOwnConnection(refusal) => refusal,
-                Finished(Ok(exchange)) if may_refuse_http2(&exchange.response) => {
-                    http2_status = Some(exchange.response.status()).filter(|status| !is_overload_status(*status));
-                    self.refusal_in_response(&exchange.response, &profile)
-                }
-                Finished(result) => {
-                    let checks = passed_checks.take();
-                    let refusal = match &result {
-                        Ok(exchange) if self.is_long_repository_pause(request.url, &exchange.response) => None,
-                        Ok(exchange) => {
-                            let is_slow = sent_at.elapsed() >= SLOW_REFUSAL_TIME;
-                            let other_lanes = other_lanes.max(ticket.other_lane_count());
-                            let concerns_file = checks.is_some_and(|it| it.rule_out_limit(other_lanes, host_checks));
-                            self.refusal_in_response(&exchange.response, &profile).map(|refusal| Refusal {
-                                concerns_file,
-                                is_slow,
-                                ..refusal
-                            })
-                        }
-                        Err(fault) => refusal_in_fault(request, fault),
-                    };
-                    let status = result.as_ref().ok().map(|exchange| exchange.response.status());
-                    if let Some(status) = status
-                        && let Some(refusal) = refusal
-                        && refusal.deserves_check()
-                        && let Some(checks) = self.check_for_room(request, &ticket, checks).await
-                    {
-                        // The check itself counts towards a limit on the rate of requests.
-                        let is_rate = status == StatusCode::TOO_MANY_REQUESTS;
-                        drop(result);
-                        sleep(if is_rate { RETRY_AFTER_PAUSE_MAX } else { refusal.retry_after.max(RETRY_PAUSE) }).await;
-                        passed_checks = Some(checks);
-                        profile.can_multiplex = false;
-                        ticket.requeue(false);
-                        continue;
-                    }
-                    if refusal.is_some_and(|refusal| ticket.refuse(refusal)) {
-                        continue;
-                    }
-                    let mut exchange = *result?;
-                    let response = &exchange.response;
-                    let status = exchange.response.status();
-                    if refusal.is_none() {
-                        if checks.is_some() {
-                            host_checks.record_sign_of_limit();
-                        }
-                        if let Some(old) = http2_status
-                            && old != status
-                        {
-                            ticket.queue().avoid_http2(&old);
-                        }
-                        let is_redirect = is_redirect_to_same_name(request.url, response);
-                        let is_file = status == StatusCode::OK;
-                        ticket.accept((is_file || is_redirect).then(|| keeps_connection_open(response)));
-                        if is_file || is_redirect {
-                            ticket.queue().record_whether_redirecting(is_redirect);
-                        }
-                    }
-                    // A host may limit only its packages, so they are preferred for a check.
-                    let is_preferred =
-                        profile.priority != Priority::Metadata || ticket.queue().last_served_file().is_none();
-                    if status.is_success() && is_preferred && is_public(request) {
-                        ticket.queue().record_served_file(request.url);
-                    }
-                    exchange.tickets.extend(response.body().needs_connection().then_some(ticket));
-                    return Ok(exchange);
-                }
-            };
-            profile.can_multiplex = false;
-            if !refusal.is_some_and(|refusal| ticket.refuse(Refusal { needs_retry: true, ..refusal })) {
-                ticket.requeue(false);
-            }
+        QueuedRequest { request, ticket, profile, routine_http2_failures: 0, http2_status: None, passed_checks: None }
+    }
+
+    /// Returns `exchange`, unless it is a refusal after which the request waits for another turn.
+    async fn accept_or_requeue(
+        &self,
+        queued: &mut QueuedRequest<'_>,
+        start: TurnStart,
+        exchange: Box<Exchange>,
+    ) -> Option<Box<Exchange>> {
+        let Some(refusal) = self.judge_refusal(queued, start, &exchange.response) else {
+            queued.record_acceptance(&exchange.response);
+            return Some(exchange);
+        };
+
+        let earlier_checks = queued.passed_checks.take();
+        if refusal.deserves_check()
+            && let Some(checks) = self.check_for_room(queued.request, &queued.ticket, earlier_checks).await
+        {
+            // The check itself counts towards a limit on the rate of requests.
+            let is_rate = exchange.response.status() == StatusCode::TOO_MANY_REQUESTS;
+            drop(exchange);
+            sleep(if is_rate { RETRY_AFTER_PAUSE_MAX } else { refusal.retry_after.max(RETRY_PAUSE) }).await;
+            queued.passed_checks = Some(checks);
+            queued.requeue_for_own_connection(None);
+            return None;
         }
+
+        if queued.ticket.refuse(refusal) { None } else { Some(exchange) }
+    }
+
+    /// Returns the refusal that the response of a turn may be, with the evidence on whether a limit has caused it.
+    fn judge_refusal<B>(
+        &self,
+        queued: &QueuedRequest<'_>,
+        start: TurnStart,
+        response: &Response<B>,
+    ) -> Option<Refusal> {
+        if self.is_long_repository_pause(queued.request.url, response) {
+            return None;
+        }
+        let other_lanes = start.other_lanes.max(queued.ticket.other_lane_count());
+        let host_checks = &queued.ticket.queue().limit_checks;
+        let concerns_file = queued.passed_checks.is_some_and(|it| it.rule_out_limit(other_lanes, host_checks));
+        let is_slow = start.at.elapsed() >= SLOW_REFUSAL_TIME;
+        Some(Refusal { concerns_file, is_slow, ..self.refusal_in_response(response, &queued.profile)? })
     }
 
     async fn send_in_turn(
