@@ -117,7 +117,7 @@ impl Fetcher {
                     }
                     Attempt::OtherZone(None) => continue,
                 }
-                attempts.set_head_start(timeouts::MIRROR_RESPONSE);
+                attempts.set_head_start(timeouts::DEADLINE);
                 has_reached_upstream.store(!results.is_upstream_unreachable(), Ordering::Relaxed);
             }
             self.outcome_after_all_mirrors(fetch, sources, results).await
@@ -263,7 +263,7 @@ impl Fetcher {
         };
         let mirrors = self.components().order_by_health(fetch.sources.clone(), fetch);
         let mut race = MirrorRace::new(self.components(), &mirrors);
-        let mut responses = HedgedAttempts::new(timeouts::MIRROR_RESPONSE, mirrors.into_iter().map(request_from));
+        let mut responses = HedgedAttempts::new(timeouts::DEADLINE, mirrors.into_iter().map(request_from));
         while let Some((response, url)) = responses.next().await {
             race.record_result(&url, response.as_ref().ok().map(|response| response.status));
             match response {
@@ -320,7 +320,7 @@ fn head_start(fetch: &FetchRequest, mirrors: &[Url]) -> Duration {
     if begins_with_own_mirror && fetch.conditions.is_top_level && fetch.cached.is_some() {
         Timeouts::PACKAGE_MANAGER_DEFAULTS.head
     } else {
-        timeouts::MIRROR_RESPONSE
+        timeouts::DEADLINE
     }
 }
 

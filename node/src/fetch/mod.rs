@@ -157,6 +157,7 @@ impl SharedComponents {
         clock: Clock,
     ) -> Result<Self, Fault> {
         let hops = NodeHeaderIdentity::new(&options.name, &site.site_id().to_string())?;
+        upstreams.record_second_attempts_in(telemetry.clone());
         let downloads = ActiveDownloads::default();
         let delayed_updates = DelayedUpdates::new();
         let checksum_mismatches = Arc::new(ChecksumMismatches::new());

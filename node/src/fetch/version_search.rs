@@ -87,8 +87,7 @@ impl VersionSearch {
         };
         Self {
             fetcher: fetcher.clone(),
-            attempts: HedgedAttempts::new(timeouts::MIRROR_RESPONSE, mirrors.iter().map(ask))
-                .starting_with(first_mirrors),
+            attempts: HedgedAttempts::new(timeouts::DEADLINE, mirrors.iter().map(ask)).starting_with(first_mirrors),
             race: MirrorRace::new(fetcher.components(), &mirrors),
             awaited: mirrors.iter().take(first_mirrors).cloned().collect(),
             ranks: Vec::new(),

@@ -190,7 +190,7 @@ impl Assembly {
             return Ok(false);
         }
         let previous = std::mem::replace(&mut self.source, other);
-        match timeout(timeouts::MIRROR_RESPONSE, self.request(&missing)).await {
+        match timeout(timeouts::DEADLINE, self.request(&missing)).await {
             Ok(Ok(response))
                 if response.status == StatusCode::PARTIAL_CONTENT && !response.headers.contains_key(CONTENT_RANGE) =>
             {

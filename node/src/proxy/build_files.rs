@@ -143,7 +143,7 @@ impl Proxy {
         let requested = sources.iter().find(|root| request.url.as_str().starts_with(root.as_str()));
         let Some(root) = requested.or(sources.first()).cloned() else { return false };
         let probe = Request::new(Method::HEAD, root, HeaderMap::new(), request.requester.clone());
-        let response = timeout(timeouts::MIRROR_RESPONSE, self.components().upstreams.send(probe)).await;
+        let response = timeout(timeouts::DEADLINE, self.components().upstreams.send(probe)).await;
         matches!(response, Ok(Ok(response)) if !response.status.is_server_error())
     }
 

@@ -95,7 +95,7 @@ impl Proxy {
         needed: &Requirement,
     ) -> Result<ProxyResponse, Fault> {
         let if_mirror_is_silent = async {
-            request.requester.wait_until_late(timeouts::MIRROR_RESPONSE).await;
+            request.requester.wait_until_late(timeouts::DEADLINE).await;
             self.serve_substitute_signature(request).await
         };
         let result = tokio::select! {

@@ -128,6 +128,8 @@ pub struct Telemetry {
     bytes_to_peers: Counter,
     bytes_tunnelled: Counter,
     revalidations: Counter,
+    second_attempts: Counter,
+    second_attempt_wins: Counter,
     client_aborts: Counter,
     faults: SingleLabelCounter,
     icp_responses: SingleLabelCounter,
@@ -175,6 +177,14 @@ impl Telemetry {
                 "Bytes relayed through CONNECT tunnels, in both directions.",
             ),
             revalidations: Counter::new("imirror_revalidations_total", "Revalidation requests sent to upstream."),
+            second_attempts: Counter::new(
+                "imirror_second_attempts_total",
+                "Further requests sent to a mirror because a fetch was silent or slow.",
+            ),
+            second_attempt_wins: Counter::new(
+                "imirror_second_attempt_wins_total",
+                "Second attempts that took over from the silent or slow fetch.",
+            ),
             client_aborts: Counter::new(
                 "imirror_client_aborts_total",
                 "Requests whose client disconnected before the response was complete.",
@@ -202,7 +212,7 @@ impl Telemetry {
     }
 
     /// Returns all counters, for export to Prometheus.
-    fn all_counters(&self) -> [&dyn Metric; 11] {
+    fn all_counters(&self) -> [&dyn Metric; 13] {
         // List every field without `..`, so that a new counter causes a compile error until it is exported here.
         let Self {
             requests,
@@ -212,6 +222,8 @@ impl Telemetry {
             bytes_to_peers,
             bytes_tunnelled,
             revalidations,
+            second_attempts,
+            second_attempt_wins,
             client_aborts,
             faults,
             icp_responses,
@@ -231,6 +243,8 @@ impl Telemetry {
             bytes_to_peers,
             bytes_tunnelled,
             revalidations,
+            second_attempts,
+            second_attempt_wins,
             client_aborts,
             faults,
             icp_responses,
@@ -457,6 +471,18 @@ impl Telemetry {
     /// Counts a revalidation of a cached object with upstream.
     pub fn count_revalidation(&self) {
         self.revalidations.add(1);
+    }
+
+    /// Counts and logs a further request for `url`, which is sent because of `reason`.
+    pub fn record_second_attempt(&self, url: &str, reason: &str) {
+        tracing::debug!(%url, "sending a second attempt, because {reason}");
+        self.second_attempts.add(1);
+    }
+
+    /// Counts and logs that the second attempt for `url` has taken over.
+    pub fn record_second_attempt_win(&self, url: &str) {
+        tracing::debug!(%url, "the second attempt has taken over");
+        self.second_attempt_wins.add(1);
     }
 
     /// Counts an error in the metrics and adds it to the list of recent failures. This covers errors such as a refused

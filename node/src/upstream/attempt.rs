@@ -54,9 +54,23 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) checksum: Option<&'a ExpectedChecksum>,
     access: &'a Admitted,
     sender: Sender,
+    /// The server's address on the request's latest connection, if that is a direct one.
+    dialled: Mutex<Option<SocketAddr>>,
 }
 
-impl OutgoingRequest<'_> {
+impl<'a> OutgoingRequest<'a> {
+    /// Copies the request for a second attempt by `requester`.
+    pub(super) fn repeated_by(&self, requester: &'a Requester) -> Self {
+        Self {
+            origin: self.origin.clone(),
+            route: self.route.clone(),
+            head: self.head.clone(),
+            requester,
+            dialled: Mutex::default(),
+            ..*self
+        }
+    }
+
     /// Returns whether the parent proxy receives the request itself, rather than a CONNECT for a tunnel.
     pub(super) fn is_forwarded_by_parent(&self) -> bool {
         self.parent.is_some() && !self.url.is_https()
@@ -121,6 +135,7 @@ impl UpstreamClient {
             checksum: checksum.as_ref(),
             access: &access,
             sender,
+            dialled: Mutex::default(),
         };
         // Only idempotent requests without a body reuse an idle connection. The server may just have closed the
         // connection, and the request must then be sent again.
@@ -174,50 +189,56 @@ impl UpstreamClient {
         Ok(AttemptResult::Response(Box::new(exchange)))
     }
 
-    /// Sends a request, and repeats it on another address of the host if the first address fails or has not responded
-    /// within `SLOW_HOST_RESPONSE_TIME`.
+    /// Sends a request, and repeats it on another address of the host if the first address fails. A forwarded request,
+    /// which has no `ticket` and gets no second attempt, is also repeated after `SLOW_HOST_RESPONSE_TIME`.
     async fn send_with_fallback_address(
         &self,
         request: &OutgoingRequest<'_>,
         ticket: Option<&Ticket>,
         offers_http2: bool,
     ) -> Result<AttemptResult, Fault> {
-        let idle = request.route.take();
-        let dialled = Mutex::default();
-        let mut first = self.send_once(request, idle, ticket, offers_http2, &dialled).boxed();
+        let idle = if request.requester.is_second_attempt() { None } else { request.route.take() };
+        let mut first = self.send_once(request, idle, ticket, offers_http2).boxed();
         let early_fault = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
             Ok(result) => return result,
+            Err(_) if ticket.is_some() => return first.await,
             Err(_) => None,
         };
-        // Retry on another address only if the first attempt has connected and the host has several addresses. While
-        // the first attempt is still connecting, it already tries every address.
-        let has_several_addresses = self.0.connector.resolver.cached_addresses(request.url.host()).len() > 1;
-        let suspect_address = if has_several_addresses { *dialled.lock() } else { None };
-        let Some(address) = suspect_address else {
+
+        if !self.prefer_other_address(request) {
             return match early_fault {
                 Some(fault) => Err(fault),
                 None => first.await,
             };
-        };
-        let health = ServerHealth::Unresponsive(request.url.clone());
-        self.0.records.insert(address_health_key(request.host, address), health, HEALTH_RECORD_TTL);
-        let second_dialled = Mutex::default();
-        let second = self.send_once(request, None, None, false, &second_dialled).boxed();
+        }
+
+        let second = self.send_once(request, None, None, false).boxed();
         match early_fault {
             Some(fault) => second.await.map_err(|_| fault),
             None => select_ok([first, second]).await.map(|(result, _)| result),
         }
     }
 
-    /// Sends a request on the idle connection, if given, or on a new one. Stores the server's address in `dialled`.
+    /// Makes new connections avoid the address to which `request` has been sent. Returns false if the host has no other
+    /// address, or if the request is still connecting and therefore already tries every address.
+    pub(super) fn prefer_other_address(&self, request: &OutgoingRequest<'_>) -> bool {
+        let Some(address) = request.dialled.lock().take() else { return false };
+        if self.0.connector.resolver.cached_addresses(request.url.host()).len() < 2 {
+            return false;
+        }
+        let health = ServerHealth::Unresponsive(request.url.clone());
+        self.0.records.insert(address_health_key(request.host, address), health, HEALTH_RECORD_TTL);
+        true
+    }
+
+    /// Sends a request on the idle connection, if given, or on a new one.
     async fn send_once(
         &self,
         request: &OutgoingRequest<'_>,
         idle: Option<Connection>,
         ticket: Option<&Ticket>,
         offers_http2: bool,
-        dialled: &Mutex<Option<SocketAddr>>,
     ) -> Result<AttemptResult, Fault> {
         let send = async |connection| {
             let exchange = exchange::send_request_on_connection(connection, request, None, self.0.read_max).await?;
@@ -225,7 +246,7 @@ impl UpstreamClient {
         };
         if let Some(idle) = idle {
             if let NextHop::Direct(address) = idle.hop {
-                dialled.lock().replace(address);
+                request.dialled.lock().replace(address);
             }
             let received = idle.stream.received_bytes_counter();
             let before = received.total();
@@ -238,7 +259,7 @@ impl UpstreamClient {
         }
         let detour = self.detour_for(request, ticket);
         let dial = &DialProgress::default();
-        let own = self.connect(request, ticket, offers_http2, dialled, dial).boxed();
+        let own = self.connect(request, ticket, offers_http2, dial).boxed();
         let use_detour = |connection| self.send_on_detour(request, connection).boxed();
         let result = self.0.connector.own_route_or_detour(detour, dial, own, use_detour, |it| usability(it)).await;
         if !request.access.facts().is_private() {
@@ -301,8 +322,7 @@ impl UpstreamClient {
     ) -> Result<Connection, Fault> {
         let detour = self.detour_for(request, ticket);
         let dial = &DialProgress::default();
-        let dialled = Mutex::default();
-        let own = self.connect(request, ticket, false, &dialled, dial).boxed();
+        let own = self.connect(request, ticket, false, dial).boxed();
         let opened = self.0.connector.own_route_or_detour(
             detour,
             dial,
@@ -330,14 +350,12 @@ impl UpstreamClient {
         })
     }
 
-    /// Opens this node's own connection for a request. For a direct connection, `dialled` is set to the server's address
-    /// before the TLS handshake starts.
+    /// Opens this node's own connection for a request.
     async fn connect(
         &self,
         request: &OutgoingRequest<'_>,
         ticket: Option<&Ticket>,
         offers_http2: bool,
-        dialled: &Mutex<Option<SocketAddr>>,
         dial: &DialProgress,
     ) -> Result<Connection, Fault> {
         let OutgoingRequest { url, head, timeouts, requester, .. } = request;
@@ -360,7 +378,7 @@ impl UpstreamClient {
                 connector.open_stream(url.host(), url.port(), None, dial, deadline()).await?
             };
             if let NextHop::Direct(address) = hop {
-                dialled.lock().replace(address);
+                request.dialled.lock().replace(address);
             }
             record_step();
             if url.is_https() {

@@ -4,7 +4,8 @@
 //! `http_versions` sends the request and waits for the response headers, `expectation` validates them, and `body`
 //! streams the content. `host_health` tracks which servers to avoid.
 //!
-//! [`UpstreamClient::fetch`] also follows redirects, and uses `limits` to keep within the limits of each host.
+//! [`UpstreamClient::fetch`] also follows redirects, uses `limits` to keep within the limits of each host, and gives a
+//! silent request a `second_attempt`.
 
 mod access;
 mod attempt;
@@ -19,6 +20,7 @@ mod http_versions;
 mod limits;
 mod redirect;
 mod registries;
+mod second_attempt;
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicUsize;
@@ -53,6 +55,7 @@ use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
 use crate::rules::access::{AccessRules, Admitted};
+use crate::telemetry::Telemetry;
 use crate::telemetry::status::UpstreamLimit;
 use attempt::Sender;
 use connections::connect::{ConnectDeadline, Connector};
@@ -70,7 +73,7 @@ use registries::RegistryTokensAndBackoffs;
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;
 
-/// If an upstream request gets no response within this time, it is repeated at another IP address of the host. If not
+/// If a forwarded request gets no response within this time, it is repeated at another IP address of the host. If not
 /// even a connection is established within this time, the host is marked as down.
 const SLOW_HOST_RESPONSE_TIME: Duration = Duration::from_secs(5);
 
@@ -159,6 +162,7 @@ struct UpstreamClientInner {
     reachability_probes: ReachabilityProbes,
     tokens: RegistryTokensAndBackoffs,
     repository_pauses: OnceLock<RepositoryPauses>,
+    telemetry: OnceLock<Arc<Telemetry>>,
     release_redirects: redirect::ReleaseRedirects,
     rate_limiter: Arc<RateLimiter>,
     /// Limits what arrives through other servers. Their shares of the site's rate pay for it, so it takes none itself.
@@ -198,6 +202,7 @@ impl UpstreamClient {
             reachability_probes: ReachabilityProbes::default(),
             tokens: RegistryTokensAndBackoffs::default(),
             repository_pauses: OnceLock::new(),
+            telemetry: OnceLock::new(),
             release_redirects: redirect::ReleaseRedirects::default(),
             rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
             detour_rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),

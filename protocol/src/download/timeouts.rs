@@ -10,6 +10,17 @@
 
 use core::time::Duration;
 
+/// How long a request waits for anything that a direct client would not wait for: another client's mirror or connection,
+/// a peer, a lease, an index or an optional check. The time counts from the request's arrival, and again from each
+/// response or byte. A silent fetch then gets a second attempt, and an optional step is left to the background.
+pub const DEADLINE: Duration = Duration::from_secs(3);
+
+/// The time in which a working mirror responds on a new connection.
+pub const NEW_CONNECTION: Duration = Duration::from_secs(2);
+
+/// After this much silence, a second attempt has not helped either, so the fault is the mirror's.
+pub const SILENT_MIRROR: Duration = DEADLINE.saturating_add(NEW_CONNECTION);
+
 /// The interval at which a peer that has nothing to send yet signals that it is waiting.
 pub const PEER_KEEP_ALIVE: Duration = Duration::from_millis(150);
 
@@ -46,9 +57,6 @@ pub const STALLED_RELAY: Duration = Duration::from_secs(30);
 /// A client gets an untrusted peer's bytes unverified if the file has not been verified within this time.
 pub const UNTRUSTED_COPY: Duration = Duration::from_secs(5);
 
-/// The next mirror, or else another zone, gets the same request if a mirror sends no response headers within this time.
-pub const MIRROR_RESPONSE: Duration = Duration::from_secs(3);
-
 /// A client turns to its own mirror if a download from another client's mirror is silent for this long.
 pub const OTHER_CLIENTS_MIRROR: Duration = Duration::from_secs(4);
 
@@ -68,6 +76,8 @@ const PACMAN: Duration = Duration::from_secs(10);
 const APT_AND_DNF: Duration = Duration::from_secs(30);
 
 const _: () = {
+    // A request can use up its deadline, and still get the response to a second attempt before any client gives up.
+    assert!(is_ascending(&[DEADLINE.saturating_add(SILENT_MIRROR), PACMAN]));
     // Two late keep-alive messages cause no timeout, and a silent peer can respond to a ping before it times out.
     assert!(is_ascending(&[PEER_KEEP_ALIVE.saturating_mul(3), PEER_RESPONSE, PEER_SILENCE, CONGESTED_PEER, BUSY_PEER]));
     assert!(is_ascending(&[HOLDER_PAUSE.0, HOLDER_PAUSE.1, PEER_SILENCE]));
@@ -76,9 +86,9 @@ const _: () = {
     // Another client's server cannot hold a client by sending a few bytes on each new connection.
     assert!(is_ascending(&[OTHER_CLIENTS_MIRROR, MIRROR_SILENCE]));
     // The next source has time to respond before the client gives up.
-    assert!(is_ascending(&[MIRROR_SILENCE, BUSY_PEER, PACMAN.saturating_sub(MIRROR_RESPONSE)]));
+    assert!(is_ascending(&[MIRROR_SILENCE, BUSY_PEER, PACMAN.saturating_sub(DEADLINE)]));
     assert!(is_ascending(&[UNTRUSTED_COPY, PACMAN]));
-    assert!(is_ascending(&[WAITING_RELAY, APT_AND_DNF.saturating_sub(MIRROR_RESPONSE)]));
+    assert!(is_ascending(&[WAITING_RELAY, APT_AND_DNF.saturating_sub(DEADLINE)]));
 };
 
 const fn is_ascending(times: &[Duration]) -> bool {

@@ -132,7 +132,9 @@ fn cached_packages_wait_only_once_for_a_silent_mirror_and_are_revalidated_after_
         }
         node.wait_for_objects(2);
     }
-    assert_eq!((mirror.download_count(&paths[0]), mirror.download_count(&paths[1])), (2, 1));
+    // The first revalidation may have had its second attempt by now.
+    assert!(matches!(mirror.download_count(&paths[0]), 2 | 3));
+    assert_eq!(mirror.download_count(&paths[1]), 1);
     mirror.release_stalled_responses();
     node.wait_for(|| weaknesses_of_first_mirror(&node) == "null");
     mirror.put(&paths[1], Page::new(b"another build".to_vec()));

@@ -4,8 +4,10 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Either};
 use http::header::{RANGE, RETRY_AFTER};
 use http::{Method, Response, StatusCode, Version};
+use imirror_protocol::download::timeouts::DEADLINE;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::file_refusal::PassedChecks;
@@ -20,7 +22,7 @@ use crate::upstream::http_versions::exchange::{Exchange, keeps_connection_open, 
 use crate::upstream::http_versions::http2::{Http2Connection, is_routine_failure};
 use crate::upstream::http_versions::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
 use crate::upstream::redirect::is_redirect_to_same_name;
-use crate::upstream::{SLOW_HOST_RESPONSE_TIME, UpstreamClient, blocked};
+use crate::upstream::{Requester, UpstreamClient, blocked};
 
 /// A file of at least this many bytes uses HTTP/1.1, which takes less CPU time for each byte.
 const HTTP1_BYTES_MIN: u64 = 8 * 1024 * 1024;
@@ -41,6 +43,8 @@ const SLOW_REFUSAL_TIME: Duration = Duration::from_secs(3);
 /// The result of one turn.
 enum TurnResult {
     Finished(Result<Box<Exchange>, Fault>),
+    /// A second attempt has got this response, in a lane of its own.
+    Overtaken(Box<Exchange>),
     /// The request must be sent again, because of a routine failure of HTTP/2.
     Http2Closed,
     /// The request must be sent again, because its pipeline has ended before its turn.
@@ -49,7 +53,7 @@ enum TurnResult {
     NeedsOwnConnection(Option<Refusal>),
 }
 
-use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached};
+use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached, Overtaken};
 
 /// A request in the queue of its host, and what its earlier turns have shown.
 struct QueuedRequest<'a> {
@@ -141,6 +145,7 @@ impl UpstreamClient {
             let result = self.send_in_turn(request, &queued.ticket, turn, queued.profile.can_multiplex).boxed().await;
 
             match result {
+                Overtaken(exchange) => return Ok(*exchange),
                 NotReached => queued.ticket.requeue(true),
                 Http2Closed => queued.requeue_after_routine_http2_failure(),
                 NeedsOwnConnection(refusal) => queued.requeue_for_own_connection(refusal),
@@ -169,6 +174,10 @@ impl UpstreamClient {
         let mut profile = profile_of(request);
         profile.can_multiplex &= self.0.allows_http2;
         profile.can_pipeline &= self.has_own_route(request.url.host(), request.url.port());
+        if request.requester.is_second_attempt() {
+            profile.can_multiplex = false;
+            profile.can_pipeline = false;
+        }
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
         request.requester.record_source();
         QueuedRequest { request, ticket, profile, routine_http2_failures: 0, http2_status: None, passed_checks: None }
@@ -229,14 +238,7 @@ impl UpstreamClient {
         match turn {
             Turn::Connection => self.send_on_connection(request, ticket, can_multiplex).await,
             Turn::Pipeline(pipeline) => self.send_in_pipeline(request, ticket, &pipeline).await,
-            Turn::Stream(connection) => tokio::select! {
-                biased;
-                result = send_on_stream(request, ticket, &connection) => result,
-                _ = connection.wait_until_stalled(SLOW_HOST_RESPONSE_TIME) => {
-                    ticket.queue().avoid_http2(&"a stream got no response");
-                    NeedsOwnConnection(None)
-                }
-            },
+            Turn::Stream(connection) => self.send_over_http2(request, ticket, &connection).await,
         }
     }
 
@@ -248,36 +250,58 @@ impl UpstreamClient {
     ) -> TurnResult {
         // Only an HTTP/1.1 connection gives up its tunnel when other requests wait for the parent proxy.
         let offers_http2 = can_multiplex && ticket.queue().allows_http2() && !self.0.parent_queue.is_restricted();
-        let started = match offers_http2.then(|| ticket.queue().take_idle_http2()).flatten() {
-            Some(idle) => Ok(idle),
-            None => match self.send_idempotent(request, Some(ticket), offers_http2).await {
-                Ok(AttemptResult::Http2Selected(new)) => Http2Connection::start(new, self.0.unread_bytes.clone()).await,
-                Ok(AttemptResult::Response(exchange)) => return Finished(Ok(exchange)),
-                Err(fault) => return Finished(Err(fault)),
-            },
+        if offers_http2 && let Some(idle) = ticket.queue().take_idle_http2() {
+            ticket.share_http2_connection(&idle);
+            return self.send_over_http2(request, ticket, &idle).await;
+        }
+
+        let first = self.send_idempotent(request, Some(ticket), offers_http2).boxed();
+        let silence = request.requester.wait_until_stuck(DEADLINE);
+        let second = |requester| self.send_again(request, requester);
+        let new = match self.with_second_attempt(request.url, request.requester, first, silence, second).await {
+            Either::Left(Ok(AttemptResult::Http2Selected(new))) => new,
+            Either::Left(Ok(AttemptResult::Response(exchange))) => return Finished(Ok(exchange)),
+            Either::Left(Err(fault)) => return Finished(Err(fault)),
+            Either::Right(exchange) => return Overtaken(exchange),
         };
+
+        let started = Http2Connection::start(new, self.0.unread_bytes.clone()).await;
         let Ok(connection) = started.inspect_err(|error| ticket.queue().avoid_http2(error)) else {
             return NeedsOwnConnection(None);
         };
         ticket.share_http2_connection(&connection);
-        // The stream stays open meanwhile, because the server may be just as slow over HTTP/1.1.
-        let hedge = async {
-            connection.wait_until_stalled(SLOW_HOST_RESPONSE_TIME).await;
-            match self.send_idempotent(request, None, false).await {
-                Ok(AttemptResult::Response(exchange)) if !is_refusal_status(exchange.response.status()) => {
-                    Some(exchange)
-                }
-                _ => None,
-            }
-        };
-        tokio::select! {
-            biased;
-            result = send_on_stream(request, ticket, &connection) => result,
-            Some(exchange) = hedge => {
+        self.send_over_http2(request, ticket, &connection).await
+    }
+
+    async fn send_over_http2(
+        &self,
+        request: &OutgoingRequest<'_>,
+        ticket: &Ticket,
+        connection: &Http2Connection,
+    ) -> TurnResult {
+        let first = send_on_stream(request, ticket, connection).boxed();
+        let silence = connection.wait_until_stalled(DEADLINE);
+        let second = |requester| self.send_again(request, requester);
+        match self.with_second_attempt(request.url, request.requester, first, silence, second).await {
+            Either::Left(result) => result,
+            Either::Right(exchange) => {
                 ticket.queue().avoid_http2(&"a stream got no response");
-                Finished(Ok(exchange))
+                Overtaken(exchange)
             }
         }
+    }
+
+    /// Sends the second attempt for `request`. Returns `None` after an error, which the further connection may have caused.
+    fn send_again<'a>(
+        &'a self,
+        request: &'a OutgoingRequest<'a>,
+        requester: Requester,
+    ) -> BoxFuture<'a, Option<Box<Exchange>>> {
+        Box::pin(async move {
+            self.prefer_other_address(request);
+            let exchange = self.send_within_limits(&request.repeated_by(&requester)).await.ok()?;
+            if is_about_the_file(exchange.response.status()) { Some(Box::new(exchange)) } else { None }
+        })
     }
 
     async fn send_in_pipeline(
@@ -334,12 +358,17 @@ fn is_refusal_status(status: StatusCode) -> bool {
     is_overload_status(status) || status == StatusCode::FORBIDDEN
 }
 
+/// Returns whether `status` describes the file, so that another connection would get the same one.
+fn is_about_the_file(status: StatusCode) -> bool {
+    status.as_u16() < 400 || matches!(status.as_u16(), 401 | 404 | 410 | 412 | 416)
+}
+
 /// Returns whether a response is an error that the server might not send over HTTP/1.1. Bot filters, for example, refuse
 /// HTTP/2 from a `User-Agent` whose program does not support it.
 fn may_refuse_http2<B>(response: &Response<B>) -> bool {
-    let status = response.status().as_u16();
-    let is_about_the_file = status < 400 || matches!(status, 401 | 404 | 410 | 412 | 416);
-    response.version() == Version::HTTP_2 && !is_about_the_file && !response.headers().contains_key(RETRY_AFTER)
+    response.version() == Version::HTTP_2
+        && !is_about_the_file(response.status())
+        && !response.headers().contains_key(RETRY_AFTER)
 }
 
 /// After this long without a response, further requests avoid the HTTP/2 connection, which may be dead. The request itself

@@ -52,6 +52,7 @@ pub(in crate::upstream) struct UpstreamWork {
     /// The upstream URLs that have responded with an older version than the cached one.
     older_sources: Mutex<BTreeSet<KeyHash>>,
     became_due: Notify,
+    waiter_added: Notify,
 }
 
 #[derive(Default)]
@@ -134,6 +135,7 @@ impl UpstreamWork {
         let WorkLinks { waiters, requests } = &mut *self.links.lock();
         if let Some(waiter) = new {
             count(waiters, waiter, 1);
+            self.waiter_added.notify_waiters();
         }
         if let Some(waiter) = old {
             count(waiters, waiter, -1);
@@ -178,6 +180,17 @@ impl Requester {
     #[must_use]
     pub fn to_extra_work(&self) -> Self {
         UnadmittedRequester::new(None, PlaceInOrder::default()).with_admission(self.admission.clone())
+    }
+
+    /// Creates a requester with the same admission, each of whose requests opens a new HTTP/1.1 connection.
+    #[must_use]
+    pub fn to_second_attempt(&self) -> Self {
+        let requester = UnadmittedRequester::for_client(ClientId::SecondAttempts, Parallelism::Unchanged);
+        requester.with_admission(self.admission.clone())
+    }
+
+    pub(in crate::upstream) fn is_second_attempt(&self) -> bool {
+        self.interest.lock().waiter.is_some_and(|waiter| waiter.client == ClientId::SecondAttempts)
     }
 
     /// # Errors
@@ -323,6 +336,22 @@ impl<A> Requester<A> {
                 self.interest.lock().works.iter().filter_map(|work| work.progress.borrow().last_queued()).max();
             deadline = queued_at.min(self.work.last_activity()).map_or(deadline, |at| at + delay);
         }
+    }
+
+    /// Waits until this requester's own requests have made no progress for `delay`, outside the node's queues. The host's
+    /// responses to other requests do not count, because they cannot show that no request was lost.
+    pub(in crate::upstream) async fn wait_until_stuck(&self, delay: Duration) {
+        let mut deadline = Instant::now() + delay;
+        while Instant::now() < deadline {
+            sleep_until(deadline).await;
+            let queued_at = self.work.progress.borrow().last_queued();
+            deadline = queued_at.max(*self.work.active_at.lock()).map_or(deadline, |at| at + delay);
+        }
+    }
+
+    /// Returns a future that resolves once a further request has begun to wait for this requester's work.
+    pub(in crate::upstream) fn next_waiter(&self) -> impl Future<Output = ()> {
+        self.work.waiter_added.notified()
     }
 
     /// Waits until a response occupies a connection to a host whose limit keeps a client waiting. The caller should then

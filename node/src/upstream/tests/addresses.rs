@@ -42,7 +42,7 @@ async fn unresponsive_address_delays_only_first_request() {
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
     let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
-    for seconds in [5, 0] {
+    for seconds in [3, 0] {
         let start = tokio::time::Instant::now();
         let response = client.fetch(get_request(url.clone())).await.unwrap();
         assert_eq!((response.via, start.elapsed().as_secs()), (NextHop::Direct(origin.address), seconds));

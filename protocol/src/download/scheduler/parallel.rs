@@ -218,7 +218,7 @@ impl Scheduler {
 /// Returns when `transfer` counts as silent unless it delivers first, or `None` if no timer of the scheduler applies.
 fn silent_from(transfer: &Transfer, circumstances: &Circumstances) -> Option<Instant> {
     let timeout = match (transfer.source, transfer.body) {
-        (Source::Mirror(_), None) => timeouts::MIRROR_RESPONSE,
+        (Source::Mirror(_), None) => timeouts::DEADLINE,
         (Source::Mirror(_), Some(_)) => return transfer.is_reported_silent.then_some(Instant::default()),
         (Source::Peer(peer), _) if transfer.is_from_holder() => {
             let holder = circumstances.holders.sources.iter().find(|holder| holder.peer == peer);

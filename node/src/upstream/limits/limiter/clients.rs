@@ -24,6 +24,8 @@ pub enum ClientId {
     WorkstationRun(NodeId, u64),
     /// This node, when it needs a file in order to serve its clients.
     Node,
+    /// The node's second attempts. As their client's requests, they would queue behind the ones that they back up.
+    SecondAttempts,
 }
 
 /// The number of downloads that a client's tool would run at once without a node.
