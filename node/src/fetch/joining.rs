@@ -80,14 +80,6 @@ impl Fetcher {
                 outcome if is_valid_for_all_servers(&outcome) => (outcome, true),
                 _ => self.fetch_upstream_without_lease(fetch).await,
             },
-            Some(joined) if joined.waits_as_long_as_clients() => {
-                // One lost request must not hold all later jobs for half an hour.
-                let late = fetch.requester.wait_until_late(timeouts::WAITING_RELAY);
-                tokio::select! {
-                    outcome = outcome => (outcome, true),
-                    own = late.then(|()| self.fetch_upstream_without_lease(fetch)).boxed() => own,
-                }
-            }
             _ => {
                 let outcome = outcome.await;
                 let has_joined = has_joined(&outcome);

@@ -283,9 +283,12 @@ impl FetchRequest {
     pub(crate) fn upstream_request(&self, method: Method, url: &Url, hops: &NodeHeaderIdentity) -> Request {
         let requester = self.requester.clone();
         let checksum = self.needed.expected.checksum().cloned();
-        let timeouts =
-            if self.waits_as_long_as_clients() { Timeouts::BUILD_TOOLS } else { Timeouts::PACKAGE_MANAGER_DEFAULTS };
-        Request { checksum, timeouts, ..Request::new(method, url.clone(), self.request_headers(hops), requester) }
+        let waits_for_clients = self.waits_as_long_as_clients(url);
+        Request {
+            checksum,
+            waits_for_clients,
+            ..Request::new(method, url.clone(), self.request_headers(hops), requester)
+        }
     }
 
     /// Returns the headers for the upstream request. For repository content, only two client headers are forwarded: a

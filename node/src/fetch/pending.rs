@@ -16,7 +16,7 @@ use super::FetchRequest;
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::tasks;
-use crate::upstream::{Timeouts, UnadmittedRequester};
+use crate::upstream::UnadmittedRequester;
 
 /// Identifies the requests that share a fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -135,7 +135,6 @@ impl<T: Send + Sync> Registration<T> {
 
     /// Waits until all clients have left while the upstream request is still queued, and then leaves the table. Such
     /// clients usually download the file themselves, so the node's download would put a second copy on the uplink.
-    /// A fetch that waits as long as its clients also ends without them once the usual timeout has passed.
     async fn wait_until_abandoned(&self) {
         let ends_with_its_clients = self.request.plan.ends_with_its_clients || self.request.is_for_build_tool;
         if !ends_with_its_clients || self.request.cached.is_some() {
@@ -146,13 +145,9 @@ impl<T: Send + Sync> Registration<T> {
             }
             return std::future::pending().await;
         }
-        let usual_deadline = tokio::time::Instant::now() + Timeouts::PACKAGE_MANAGER_DEFAULTS.head;
         loop {
             self.sender.closed().await;
-            tokio::select! {
-                () = self.request.requester.wait_until_queued() => {}
-                () = tokio::time::sleep_until(usual_deadline), if self.request.waits_as_long_as_clients() => {}
-            }
+            self.request.requester.wait_until_queued().await;
             let mut table = self.table.lock();
             if self.sender.is_closed() {
                 table.remove(&self.key);

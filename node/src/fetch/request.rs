@@ -231,10 +231,11 @@ impl FetchRequest {
         self.has_credentials() || other.has_credentials() || needs_fresher_response
     }
 
-    /// Returns whether the fetch waits for upstream's response for as long as a client does, instead of timing out. With
-    /// several upstreams, a silent one would hold back the 404 of another.
-    pub(super) fn waits_as_long_as_clients(&self) -> bool {
-        self.is_for_build_tool && self.cached.is_none() && self.sources.len() == 1
+    /// Returns whether the fetch waits for `mirror` as long as a client does. It times out instead if the node may then be
+    /// able to serve a cached copy, or to send the client to one with a 404 for an optional file.
+    pub(super) fn waits_as_long_as_clients(&self, mirror: &Url) -> bool {
+        let may_have_fallback = self.cached.is_some() || root::fallback_metadata_url(&self.url).is_some();
+        matches!(self.caching, CachingPolicy::Repository { .. }) && self.sources.contains(mirror) && !may_have_fallback
     }
 
     pub(super) fn is_zchunk(&self) -> bool {

@@ -62,8 +62,7 @@ impl Fetcher {
             }
             self.components().telemetry.count_revalidation();
             let can_be_confirmed = is_arriving || fetch.has_reliable_validators(copy);
-            // The request can outlast its client, and so needs the usual timeout.
-            let mut conditional = FetchRequest { is_for_build_tool: false, ..fetch.clone() };
+            let mut conditional = fetch.clone();
             conditional.headers.insert(CACHE_CONTROL, REVALIDATE_WITH_ORIGIN);
             if can_be_confirmed {
                 conditional.headers.extend(conditional_headers(copy.headers));

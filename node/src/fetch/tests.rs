@@ -6,7 +6,7 @@ use super::*;
 use crate::config::{AllowedDestination, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
 use crate::rules::access::AccessRules;
 use crate::store;
-use crate::upstream::ListenAddress;
+use crate::upstream::{ClientId, ListenAddress, Parallelism, UnadmittedRequester};
 
 /// Creates the shared components of a standalone node that caches in `dir` and may connect to loopback servers.
 pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedComponents {
@@ -50,7 +50,7 @@ pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedCompo
 }
 
 #[tokio::test(start_paused = true)]
-async fn fetch_for_a_build_tool_waits_until_its_client_leaves() {
+async fn fetch_of_an_uncached_file_waits_until_its_client_leaves() {
     let dir = tempfile::tempdir().unwrap();
     let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::system()));
     let components = fetcher.components();
@@ -60,10 +60,15 @@ async fn fetch_for_a_build_tool_waits_until_its_client_leaves() {
         let expected = classify_url(&url).expected_content();
         let fetch =
             components.new_fetch(components.options.repos.resolve(&url), expected, crate::rules::FetchPurpose::Client);
-        assert!(fetch.upstream_request(http::Method::GET, &url, &components.hops).timeouts.head > ten_minutes);
-        let waiting = fetcher.share_fetch(&fetch, Box::pin(std::future::pending()));
-        assert!(tokio::time::timeout(ten_minutes, waiting).await.is_err());
-        tokio::time::sleep(ten_minutes).await;
-        assert!(fetcher.0.pending.requests_where(|_| true).is_empty(), "{file}");
+        let request = fetch.upstream_request(http::Method::GET, &url, &components.hops);
+        assert!(request.waits_for_clients, "{file}");
+
+        let client = UnadmittedRequester::for_client(ClientId::Address([192, 0, 2, 1].into()), Parallelism::Unchanged);
+        let presence = client.presence();
+        client.join(&fetch.requester);
+        let wait = || tokio::time::timeout(ten_minutes, request.requester.wait_until_clients_have_left());
+        assert!(wait().await.is_err());
+        drop(presence);
+        assert!(wait().await.is_ok());
     }
 }

@@ -148,7 +148,7 @@ impl Proxy {
     }
 
     /// Requests the file's headers in the background, with the usual timeout. Only timeouts mark a silent server as down,
-    /// and a build tool's own request ends without one.
+    /// and a build tool's own HEAD request ends with its client.
     fn request_until_timeout(&self, request: &ClientRequest) {
         let expected = ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Current };
         let resolved = ResolvedUrl { key: request.key.clone(), sources: request.sources.clone() };

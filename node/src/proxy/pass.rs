@@ -62,7 +62,8 @@ impl Proxy {
         }
         self.components().hops.add_via_and_cdn_loop(&mut headers);
         let is_build_file = self.components().options.repos.is_build_file(&client_request.key);
-        let head = if is_build_file { Timeouts::BUILD_TOOLS.head } else { PASS_THROUGH_TIMEOUT };
+        let is_download = is_build_file || classify_url(&client_request.key).class.is_repository_content();
+        let head = if is_download { Timeouts::LONGEST.head } else { PASS_THROUGH_TIMEOUT };
         let timeouts = Timeouts { head, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
         let request =
             Request { body, timeouts, ..Request::new(client_request.method, client_request.url, headers, requester) };

@@ -107,7 +107,7 @@ impl ForwardedDetour<'_> {
         let requester = UnadmittedRequester::for_node().admitted_as(self.upstreams.admit_for_peer(access)?);
         head.headers.remove(HOST);
         // The other server applies its client's timeout, and then closes the detour.
-        let timeouts = Timeouts::BUILD_TOOLS;
+        let timeouts = Timeouts::LONGEST;
         let request = Request { body, timeouts, ..Request::new(head.method, url, head.headers, requester) };
         self.upstreams.send_for_peer(request).await
     }

@@ -50,6 +50,7 @@ pub(super) struct OutgoingRequest<'a> {
     /// The request line and headers for HTTP/1.1.
     pub(super) head: http::Request<()>,
     pub(super) timeouts: Timeouts,
+    waits_for_clients: bool,
     pub(super) requester: &'a Requester,
     pub(super) checksum: Option<&'a ExpectedChecksum>,
     access: &'a Admitted,
@@ -68,6 +69,23 @@ impl<'a> OutgoingRequest<'a> {
             requester,
             dialled: Mutex::default(),
             ..*self
+        }
+    }
+
+    /// Awaits the `response` headers, or fails once the request has timed out.
+    pub(super) async fn within_head_timeout<T>(&self, response: impl Future<Output = T>) -> Result<T, Fault> {
+        let timed_out = async {
+            tokio::time::sleep(self.timeouts.head).await;
+            let extended_at = tokio::time::Instant::now();
+            if self.waits_for_clients {
+                self.requester.wait_until_clients_have_left().await;
+            }
+            self.timeouts.head + extended_at.elapsed()
+        };
+        tokio::select! {
+            biased;
+            response = response => Ok(response),
+            waited = timed_out => Err(exchange::no_response_fault(self.host, waited)),
         }
     }
 
@@ -109,7 +127,7 @@ impl UpstreamClient {
         sender: Sender,
     ) -> Result<UpstreamResponse, Fault> {
         let access = request.settle_access()?;
-        let Request { method, url, mut headers, body, timeouts, requester, checksum } = request;
+        let Request { method, url, mut headers, body, timeouts, waits_for_clients, requester, checksum } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
@@ -131,6 +149,7 @@ impl UpstreamClient {
             parent,
             head: build_outgoing_request(&method, &url, headers, forwarding_parent, body.is_some())?,
             timeouts,
+            waits_for_clients,
             requester: &requester,
             checksum: checksum.as_ref(),
             access: &access,

@@ -97,9 +97,9 @@ impl Timeouts {
     pub const PACKAGE_MANAGER_DEFAULTS: Self =
         Self { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
 
-    /// Maven waits 30 minutes for a response, and some repositories build or scan an artifact at its first request. A
-    /// request with these timeouts must end when its clients have left.
-    pub const BUILD_TOOLS: Self = Self { head: Duration::from_secs(1800), ..Self::PACKAGE_MANAGER_DEFAULTS };
+    /// Maven's timeouts, the longest of any client. Some repositories build an artifact at its first request, and some
+    /// gateways scan a whole file before they respond. A request with these timeouts must end when its client has left.
+    pub const LONGEST: Self = Self { head: Duration::from_secs(1800), ..Self::PACKAGE_MANAGER_DEFAULTS };
 }
 
 /// A request to upstream.
@@ -110,6 +110,8 @@ pub struct Request {
     pub headers: HeaderMap,
     pub body: Option<RequestBody>,
     pub timeouts: Timeouts,
+    /// Whether the timeout for the response headers is extended for as long as a client waits for the request.
+    pub waits_for_clients: bool,
     pub requester: Requester,
     /// The digest and size of the requested file, if they are known. They allow the file to be pipelined.
     pub checksum: Option<ExpectedChecksum>,
@@ -119,7 +121,7 @@ impl Request {
     /// Creates a request with no body and the same timeouts as a package manager.
     pub fn new(method: Method, url: Url, headers: HeaderMap, requester: Requester) -> Self {
         let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
-        Self { method, url, headers, body: None, timeouts, requester, checksum: None }
+        Self { method, url, headers, body: None, timeouts, waits_for_clients: false, requester, checksum: None }
     }
 
     /// Copies the request for another attempt. The body cannot be replayed and is omitted.
@@ -129,7 +131,7 @@ impl Request {
         let headers = self.headers.clone();
         let requester = self.requester.clone();
         let checksum = self.checksum.clone();
-        Self { method, url, headers, body: None, timeouts: self.timeouts, requester, checksum }
+        Self { method, url, headers, body: None, requester, checksum, ..*self }
     }
 }
 

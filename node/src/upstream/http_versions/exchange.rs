@@ -123,7 +123,6 @@ pub(in crate::upstream) async fn send_request_on_connection(
     read_max: usize,
 ) -> Result<Exchange, Fault> {
     let host = request.host;
-    let timeout = request.timeouts.head;
     let received = stream.received_bytes_counter();
     let received_before = received.total();
     let mut connection = http_handshake(stream, host, read_max).await?;
@@ -150,7 +149,7 @@ pub(in crate::upstream) async fn send_request_on_connection(
             connection.drive(cx);
             pending_response.as_mut().poll(cx)
         });
-        let fault = match tokio::time::timeout(timeout, response).await {
+        let fault = match request.within_head_timeout(response).await {
             Ok(Ok(response)) => {
                 let response = response.map(|incoming| {
                     let hop = hop.clone();
@@ -161,7 +160,7 @@ pub(in crate::upstream) async fn send_request_on_connection(
             }
             Ok(Err(error)) => fault_from_hyper_error(host, &error),
             Err(_) if frames_sent.load(Ordering::Relaxed) > frames_before => continue,
-            Err(_) => no_response_fault(host, timeout),
+            Err(fault) => fault,
         };
         return Err(match fault.cause {
             Cause::Truncated { host, .. } if received.total() == received_before => Fault::new(Cause::Truncated {

@@ -18,7 +18,7 @@ use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::rules::carries_credentials;
 use crate::upstream::attempt::{AttemptResult, OutgoingRequest};
 use crate::upstream::host_health::outages::{is_overload_status, parse_retry_after};
-use crate::upstream::http_versions::exchange::{Exchange, keeps_connection_open, no_response_fault};
+use crate::upstream::http_versions::exchange::{Exchange, keeps_connection_open};
 use crate::upstream::http_versions::http2::{Http2Connection, is_routine_failure};
 use crate::upstream::http_versions::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
 use crate::upstream::redirect::is_redirect_to_same_name;
@@ -377,7 +377,7 @@ const SILENT_STREAM_TIME: Duration = Duration::from_secs(25);
 
 async fn send_on_stream(request: &OutgoingRequest<'_>, ticket: &Ticket, connection: &Http2Connection) -> TurnResult {
     let Ok(uri) = request.url.as_str().parse() else { return NeedsOwnConnection(None) };
-    let mut sending = std::pin::pin!(timeout(request.timeouts.head, connection.send(request.head.clone(), uri)));
+    let mut sending = std::pin::pin!(request.within_head_timeout(connection.send(request.head.clone(), uri)));
     let result = match timeout(SILENT_STREAM_TIME, &mut sending).await {
         Ok(result) => result,
         Err(_) => {
@@ -392,9 +392,9 @@ async fn send_on_stream(request: &OutgoingRequest<'_>, ticket: &Ticket, connecti
             ticket.queue().avoid_http2(&error);
             NeedsOwnConnection(None)
         }
-        Err(_) => {
+        Err(fault) => {
             ticket.queue().avoid_http2(&"a stream got no response");
-            Finished(Err(no_response_fault(request.host, request.timeouts.head)))
+            Finished(Err(fault))
         }
     }
 }

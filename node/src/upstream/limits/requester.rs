@@ -19,6 +19,7 @@ use super::queue::HostQueue;
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::rules::access::Admitted;
+use crate::upstream::Timeouts;
 
 /// The longest wait for upstream if there is a fallback. apt and dnf give up after 30 seconds without a response.
 const WAIT_WITH_FALLBACK_MAX: Duration = Duration::from_secs(25);
@@ -53,6 +54,7 @@ pub(in crate::upstream) struct UpstreamWork {
     older_sources: Mutex<BTreeSet<KeyHash>>,
     became_due: Notify,
     waiter_added: Notify,
+    waiter_removed: Notify,
 }
 
 #[derive(Default)]
@@ -139,6 +141,7 @@ impl UpstreamWork {
         }
         if let Some(waiter) = old {
             count(waiters, waiter, -1);
+            self.waiter_removed.notify_waiters();
         }
         for (queue, id) in requests {
             queue.replace_waiter(*id, old.filter(|waiter| !waiters.contains_key(waiter)), new);
@@ -352,6 +355,18 @@ impl<A> Requester<A> {
     /// Returns a future that resolves once a further request has begun to wait for this requester's work.
     pub(in crate::upstream) fn next_waiter(&self) -> impl Future<Output = ()> {
         self.work.waiter_added.notified()
+    }
+
+    /// Waits until no client or peer waits for this requester's work, or until the longest client timeout has passed.
+    pub async fn wait_until_clients_have_left(&self) {
+        let latest = Instant::now() + Timeouts::LONGEST.head;
+        loop {
+            let removed = self.work.waiter_removed.notified();
+            let has_client = self.work.links.lock().waiters.keys().any(|waiter| waiter.client != ClientId::Node);
+            if !has_client || timeout_at(latest, removed).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Waits until a response occupies a connection to a host whose limit keeps a client waiting. The caller should then
