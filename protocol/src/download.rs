@@ -6,8 +6,8 @@
 //!
 //! 1. If no transfer is at the front, one is requested from the current source. If that source has failed, a
 //!    [`SourceSearch`] yields the next.
-//! 2. If all transfers at the front are silent, another source gets the same request. The silent ones stay open.
-//!    This needs a known length, and does not apply to a relay or a predecessor, which pauses whenever its source does.
+//! 2. If all transfers at the front are silent, a *second attempt* requests the same bytes on a new connection.
+//!    The silent ones stay open. This does not apply to a relay, which pauses whenever its source does.
 //! 3. A transfer ends as soon as another one has delivered its next byte. This decides every race.
 //! 4. The source at the front is measured, and is replaced by one that proves clearly faster ([`crate::comparison`]).
 //!    Silence is not a rate, so a source that was left for its silence is tried again.
@@ -20,6 +20,7 @@
 //! | `scheduler.rs` | the set of transfers, and rules 1 and 3 |
 //! | `scheduler/parallel.rs` | rule 2, and the other transfers that run beside the one at the front |
 //! | `scheduler/steering.rs` | rule 4 |
+//! | `scheduler/reconnection.rs` | rule 4 for a new connection to the same mirror |
 //! | `search.rs` | the order of the sources: the chain, holders, the download lease, upstream |
 //! | `retries.rs` | the next mirror after a failure, and when to give up |
 //! | `timeouts.rs` | how long each kind of source may be silent |

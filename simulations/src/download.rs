@@ -185,6 +185,7 @@ impl Download {
                 invitation: self.invitation.take(),
                 has_turn_to_compare,
                 has_readers: replica_of.is_none(),
+                is_awaited: replica_of.is_none(),
                 has_peer_readers: self.has_peer_readers,
                 is_queued: false,
                 is_throttled: replica_of.is_some(),
@@ -263,7 +264,7 @@ impl Download {
             let source = connection.peer.map(|peer| world.nodes[peer].id);
             let outcome = connection.failure.unwrap_or(PeerRequestOutcome::Served(Duration::from_millis(1)));
             self.inputs.extend(source.map(|peer| Input::RequestFinished { peer, outcome }));
-            if connection.received > 0 && connection.purpose != Purpose::Trial {
+            if connection.received > 0 && !connection.purpose.is_trial() {
                 let took = Duration::from_micros(world.now - connection.responds_at);
                 self.inputs.push(Input::Downloaded { source, bytes: connection.received, took });
             }

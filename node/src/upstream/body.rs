@@ -226,6 +226,9 @@ impl UpstreamBody {
     /// `silence`, or longer while the body shares a busy HTTP/2 connection. The result says whether the server is
     /// sending only the connection's other streams, in which case the node stops using HTTP/2 for that server.
     pub fn wait_until_stalled(&self, silence: Duration) -> impl Future<Output = bool> + use<> {
+        // The node's own rate limit is not the server's silence.
+        let pause = self.pause.as_ref().map_or(Duration::ZERO, |pause| pause.deadline() - Instant::now());
+        let silence = silence + pause;
         let shared = match (&self.source, self.tickets.last()) {
             (BodySource::Http2(body), Some(ticket)) => {
                 Some((body.connection.wait_until_stalled(silence), ticket.queue().clone()))

@@ -94,6 +94,8 @@ pub struct Circumstances {
     pub has_turn_to_compare: bool,
     /// Whether a client or a peer reads the download.
     pub has_readers: bool,
+    /// Whether anybody reads the download or waits for its end.
+    pub is_awaited: bool,
     /// Whether a peer reads the download.
     pub has_peer_readers: bool,
     /// Whether the unanswered requests to mirrors are waiting in one of this node's queues.
@@ -115,9 +117,18 @@ pub enum Purpose {
     Replacement,
     /// The bytes are only timed, and then discarded.
     Trial,
+    /// Like a trial, on a new connection to the mirror that supplies the front.
+    ConnectionTrial,
     /// The rest of the file goes to a temporary file, and is used only if the whole file then matches its digest. The
     /// caller reports no bytes, but only [`Event::Ended`] with the end of the file, or a failure.
     VerifiedRest,
+}
+
+impl Purpose {
+    /// Returns whether the transfer's bytes are discarded.
+    pub const fn is_trial(self) -> bool {
+        matches!(self, Self::Trial | Self::ConnectionTrial)
+    }
 }
 
 /// Where the bytes of a response come from.
@@ -160,7 +171,7 @@ pub enum Event {
     /// The response has begun at this offset. That is before the requested range if bytes are repeated for a
     /// comparison, or if the server ignores ranges.
     Opened(TransferId, u64, Body),
-    /// A mirror's body has paused for [`super::timeouts::MIRROR_SILENCE`]. The connection measures this, because only
+    /// A mirror's body has paused for [`super::timeouts::DEADLINE`]. The connection measures this, because only
     /// it knows whether other responses have been arriving on it.
     Silent(TransferId),
     /// The response has ended without an error.

@@ -16,9 +16,11 @@ use crate::identity::{Key, NodeId};
 use crate::time::Instant;
 
 mod parallel;
+mod reconnection;
 mod steering;
 
 use parallel::RateWindow;
+use reconnection::Reconnection;
 use steering::Steering;
 
 /// After this many attempts have ended with wrong content, a download uses no more peers. One liar can cost an attempt
@@ -62,6 +64,7 @@ pub struct Scheduler {
     restarts: usize,
     has_progressed: bool,
     steering: Steering,
+    reconnection: Reconnection,
     actions: Vec<Action>,
     deadline: Instant,
 }
@@ -81,6 +84,7 @@ struct Transfer {
     heard_at: Instant,
     is_reported_silent: bool,
     has_delivered: bool,
+    is_second_attempt: bool,
     rate: RateWindow,
 }
 
@@ -126,6 +130,7 @@ impl Scheduler {
             restarts: 0,
             has_progressed: false,
             steering: Steering::default(),
+            reconnection: Reconnection::default(),
             actions: Vec::new(),
             deadline: Instant::default(),
         }
@@ -170,6 +175,11 @@ impl Scheduler {
         self.index_of(id).is_some()
     }
 
+    /// Returns whether a running transfer backs up a silent or slow one, and therefore needs a new connection.
+    pub fn is_second_attempt(&self, id: TransferId) -> bool {
+        self.index_of(id).is_some_and(|index| self.transfers[index].is_second_attempt)
+    }
+
     /// Returns the source of a running transfer.
     pub fn source_of(&self, id: TransferId) -> Option<Source> {
         self.index_of(id).map(|index| self.transfers[index].source)
@@ -196,9 +206,17 @@ impl Scheduler {
         transfer.heard_at = now;
         transfer.is_reported_silent = false;
         if !transfer.supplies() {
-            self.record_trial_bytes(now, count, comparison);
+            match transfer.purpose {
+                Purpose::Trial => self.record_trial_bytes(now, count, comparison),
+                Purpose::ConnectionTrial => self.record_connection_trial_bytes(now, count, comparison),
+                _ => {}
+            }
             return None;
         }
+        if transfer.body == Some(Body::Upstream) {
+            comparison.connection_trials.earn(count);
+        }
+
         let start = transfer.range.start;
         let gap_end = self.missing.iter().find(|gap| gap.contains(&start))?.end;
         let new = start.min(transfer.at)..transfer.at.min(gap_end);
@@ -302,6 +320,7 @@ impl Scheduler {
         transfer.heard_at = now;
         match transfer.purpose {
             Purpose::Trial => self.record_trial_response(now, comparison),
+            Purpose::ConnectionTrial => self.record_connection_trial_response(now),
             Purpose::Replacement => self.change_to_replacement(now, index),
             _ => {}
         }
@@ -325,6 +344,7 @@ impl Scheduler {
         let Transfer { source, purpose, range, body, .. } = self.transfers.remove(index);
         match (purpose, source) {
             (Purpose::Trial, _) => return self.end_trial(now, comparison),
+            (Purpose::ConnectionTrial, _) => return self.end_connection_trial(now, comparison),
             (Purpose::Reader, _) => return self.wanted = None,
             (Purpose::VerifiedRest, _) => return self.not_for_parallel_use.extend([source]),
             (_, Source::Peer(peer)) => self.search.record_failure(peer, self.search.key()),
@@ -386,6 +406,7 @@ impl Scheduler {
             self.open_parallel_transfers(now, circumstances);
         }
         self.steer(now, circumstances, comparison);
+        self.review_connection(now, circumstances, comparison);
         core::mem::take(&mut self.actions)
     }
 
@@ -494,8 +515,17 @@ impl Scheduler {
             heard_at: now,
             is_reported_silent: false,
             has_delivered: false,
+            is_second_attempt: false,
             rate: RateWindow::starting_at(now),
         });
+        id
+    }
+
+    fn open_second_attempt(&mut self, now: Instant, source: Source, range: Range<u64>, purpose: Purpose) -> TransferId {
+        let id = self.open(now, source, range, purpose);
+        if let Some(transfer) = self.transfers.last_mut() {
+            transfer.is_second_attempt = true;
+        }
         id
     }
 

@@ -123,7 +123,24 @@ fn prefetch_without_a_digest_keeps_its_mirror_and_its_lease_after_a_pause() {
 #[test]
 fn mirror_that_pauses_soon_after_a_failure_gets_a_second_connection() {
     let bench = Bench::new(4 * MB, [Server { outage: 100..110, pause: 2000..9000, ..mirror(MB) }]);
-    assert_eq!(bench.run().requests.last(), Some(&(6990, 0, Purpose::Front)));
+    assert_eq!(bench.run().requests.last(), Some(&(4990, 0, Purpose::Front)));
+}
+
+#[test]
+fn stalled_or_trickling_connection_is_replaced_by_a_new_one_to_the_same_mirror() {
+    let healthy = || Server { spares_new_connections: true, ..mirror(MB) };
+    let stalling = || Server { pause: 500..NEVER, ..healthy() };
+    for server in [stalling(), Server { ignores_ranges: true, ..stalling() }, Server { fade: 0..NEVER, ..healthy() }] {
+        let bench = Bench::new(2 * MB, [server]);
+        assert_completes_within(&bench, 5600);
+        assert_completes_within(&without_digest(bench), 5600);
+    }
+}
+
+#[test]
+fn mirror_that_is_slow_on_every_connection_gets_one_short_trial() {
+    let outcome = assert_completes_within(&Bench::new(2 * MB, [mirror(10_000)]), 200_100);
+    assert!(outcome.requests.len() == 2 && outcome.sent[0] < 2 * MB + MB / 50, "{outcome:?}");
 }
 
 #[test]

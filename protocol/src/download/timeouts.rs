@@ -60,9 +60,6 @@ pub const UNTRUSTED_COPY: Duration = Duration::from_secs(5);
 /// A client turns to its own mirror if a download from another client's mirror is silent for this long.
 pub const OTHER_CLIENTS_MIRROR: Duration = Duration::from_secs(4);
 
-/// The rest of a file is also requested on another connection if a mirror pauses for this long within a body.
-pub const MIRROR_SILENCE: Duration = Duration::from_secs(5);
-
 /// The sources that have failed are candidates again once bytes arrive this long after the last failure.
 pub const FAILED_SOURCE: Duration = Duration::from_secs(5);
 
@@ -83,10 +80,8 @@ const _: () = {
     assert!(is_ascending(&[HOLDER_PAUSE.0, HOLDER_PAUSE.1, PEER_SILENCE]));
     // A repair does not look like silence.
     assert!(is_ascending(&[CHAIN_REPAIR, OTHER_CLIENTS_MIRROR, WAITING_RELAY, STALLED_RELAY]));
-    // Another client's server cannot hold a client by sending a few bytes on each new connection.
-    assert!(is_ascending(&[OTHER_CLIENTS_MIRROR, MIRROR_SILENCE]));
     // The next source has time to respond before the client gives up.
-    assert!(is_ascending(&[MIRROR_SILENCE, BUSY_PEER, PACMAN.saturating_sub(DEADLINE)]));
+    assert!(is_ascending(&[BUSY_PEER, PACMAN.saturating_sub(DEADLINE)]));
     assert!(is_ascending(&[UNTRUSTED_COPY, PACMAN]));
     assert!(is_ascending(&[WAITING_RELAY, APT_AND_DNF.saturating_sub(DEADLINE)]));
 };

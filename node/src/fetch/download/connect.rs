@@ -22,7 +22,7 @@ use crate::rules::resume::{self, BodyPositionInFile};
 use crate::rules::{FileVersion, Provenance};
 use crate::store::{BlockHashes, ObjectId};
 use crate::telemetry::SquidHierarchy;
-use crate::upstream::{Request, UpstreamResponse};
+use crate::upstream::{Request, Requester, UpstreamResponse};
 
 /// Maximum number of bytes that a rate-limited replication requests from a peer at once.
 const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -31,7 +31,8 @@ const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub(super) enum RangeSource {
     /// A peer, and the cache key under which it has the content.
     Peer(NodeId, KeyHash),
-    Mirror(Mirror),
+    /// A mirror, and the party against whose connections the request counts.
+    Mirror(Mirror, Requester),
 }
 
 /// What must show that a mirror's response has the right version of the file.
@@ -127,7 +128,9 @@ impl Download {
     ) -> Result<OpenResponse, Fault> {
         match source {
             RangeSource::Peer(peer, key) => self.open_range_at_peer(*peer, key, range, purpose).await,
-            RangeSource::Mirror(mirror) => self.open_range_at_mirror(mirror, range, purpose, check).await,
+            RangeSource::Mirror(mirror, requester) => {
+                self.open_range_at_mirror(mirror, requester.clone(), range, purpose, check).await
+            }
         }
     }
 
@@ -224,6 +227,7 @@ impl Download {
     async fn open_range_at_mirror(
         &self,
         mirror: &Mirror,
+        requester: Requester,
         range: Range<u64>,
         purpose: Purpose,
         check: VersionCheck,
@@ -239,11 +243,7 @@ impl Download {
         let range_request = resume::build_resume_request(version, range.start, end, is_same_server);
         let digest = if check.relies_on_digest { version.digest } else { None };
         let version = FileVersion { total: check.total, digest, ..version };
-        let requester = if purpose == Purpose::Trial {
-            self.options.requester.to_extra_work()
-        } else {
-            self.options.requester.clone()
-        };
+
         let mut headers = self.options.headers.clone();
         headers.extend(range_request.headers.clone());
         let request = Request::new(Method::GET, url.clone(), headers, requester);
@@ -252,7 +252,9 @@ impl Download {
         let headers = &response.headers;
         let position =
             resume::locate_response_body_in_file(version, &range_request, url.host(), status, headers, is_same_server)?;
-        self.record_validators(headers, is_same_server);
+        if !purpose.is_trial() {
+            self.record_validators(headers, is_same_server);
+        }
         Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Provenance::OwnServer, Some(url), position))
     }
 

@@ -26,6 +26,7 @@ use super::transfer::{BodyEvent, Chunk, Transfer, TransferOptions};
 use super::{Download, DownloadSource, Sources, waiting_relay_timeout};
 use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
 use crate::rules::resume;
+use crate::upstream::Requester;
 
 /// Maximum number of mirrors of one download, including those that its later clients have named.
 const MIRRORS_MAX: usize = 64;
@@ -53,6 +54,8 @@ pub(super) struct Receiver {
     mirrors: Vec<Mirror>,
     jobs: VecDeque<(Job, BoxStream<'static, Report>)>,
     options: TransferOptions,
+    /// The running second attempts that have not delivered a new byte yet.
+    undecided_attempts: Vec<TransferId>,
     /// See [`VersionCheck::relies_on_digest`].
     relies_on_digest: bool,
     /// The file's length, once it is known.
@@ -145,6 +148,7 @@ impl Receiver {
             scheduler,
             mirrors: Vec::new(),
             jobs: VecDeque::new(),
+            undecided_attempts: Vec::new(),
             options: TransferOptions { total, counts_bytes: true, measures_uplink },
             relies_on_digest: true,
             length: total,
@@ -271,6 +275,7 @@ impl Receiver {
             invitation: chain.as_ref().and_then(|chain| chain.take_invitation()),
             has_turn_to_compare: chain.as_ref().is_some_and(|chain| chain.has_turn_to_compare()),
             has_readers: download.has_readers(),
+            is_awaited: download.is_awaited(),
             has_peer_readers: download.has_peer_readers(),
             is_queued: download.options.requester.is_queued(),
             is_throttled: download.is_throttled(),
@@ -318,13 +323,17 @@ impl Receiver {
                     }
                     _ => tracing::debug!(%url, from, ?purpose, source = %mirror.url, "requesting a range"),
                 }
-                RangeSource::Mirror(mirror.clone())
+                let mirror = mirror.clone();
+                if self.scheduler.is_second_attempt(id) {
+                    self.record_second_attempt(id, source, &mirror, purpose);
+                }
+                RangeSource::Mirror(mirror, self.requester_for(id, purpose))
             }
         };
         let check = VersionCheck { total: self.options.total, relies_on_digest: self.relies_on_digest };
         let request = async move {
             let report = match (&source, purpose) {
-                (RangeSource::Mirror(mirror), Purpose::VerifiedRest) => download
+                (RangeSource::Mirror(mirror, _), Purpose::VerifiedRest) => download
                     .complete_from_mirror(&mirror.url)
                     .await
                     .map(|total| Report::Body(BodyEvent::Ended(Some(total)))),
@@ -333,6 +342,37 @@ impl Receiver {
             report.unwrap_or_else(|fault| Report::Body(BodyEvent::Failed(fault)))
         };
         self.add_job(Job::Transfer(id, purpose), request.into_stream());
+    }
+
+    fn requester_for(&self, id: TransferId, purpose: Purpose) -> Requester {
+        let requester = &self.download.options.requester;
+        if purpose == Purpose::Trial {
+            requester.to_extra_work()
+        } else if self.scheduler.is_second_attempt(id) && self.download.is_awaited() {
+            requester.to_second_attempt()
+        } else {
+            requester.clone()
+        }
+    }
+
+    fn record_second_attempt(&mut self, id: TransferId, source: Source, mirror: &Mirror, purpose: Purpose) {
+        self.undecided_attempts.retain(|id| self.scheduler.is_running(*id));
+        self.undecided_attempts.push(id);
+        let reason = match purpose {
+            // This request continues a connection trial, which has been counted.
+            Purpose::Replacement if self.scheduler.source() == Some(source) => return,
+            Purpose::ConnectionTrial => "the download's connection may be slower than a new one",
+            Purpose::VerifiedRest => "the download from another client's mirror is silent or slow",
+            _ => "the download is silent",
+        };
+        self.download.engine.telemetry.record_second_attempt(mirror.url.as_str(), reason);
+    }
+
+    fn record_win_if_second_attempt(&mut self, id: TransferId) {
+        if let Some(index) = self.undecided_attempts.iter().position(|attempt| *attempt == id) {
+            self.undecided_attempts.swap_remove(index);
+            self.download.engine.telemetry.record_second_attempt_win(self.download.object_metadata().url.as_str());
+        }
     }
 
     fn ask_site(&mut self, request: SiteRequest) {
@@ -443,6 +483,7 @@ impl Receiver {
         let new = rates.update(|comparison, now| self.scheduler.record_bytes(now, id, count, comparison));
         let Some(new) = new.filter(|new| !new.is_empty()) else { return Ok(None) };
         self.last_fault = None;
+        self.record_win_if_second_attempt(id);
         if supplier.peer.is_none() {
             self.download.upstream_supplier.get_or_init(|| supplier.log_name.clone());
         }

@@ -28,7 +28,7 @@ pub(super) struct Chunk {
 /// What a response body does next.
 pub(super) enum BodyEvent {
     Chunk(Chunk),
-    /// A mirror has paused for [`timeouts::MIRROR_SILENCE`]. The body stays open.
+    /// A mirror has paused for [`timeouts::DEADLINE`]. The body stays open.
     Silent,
     /// The body has ended, or other responses take all of its connection. The value is the file's length, if the end of
     /// the body shows it.
@@ -64,10 +64,9 @@ impl Transfer {
         options: TransferOptions,
     ) -> Self {
         let is_assembled = matches!(&response.body, DownloadSource::Upstream(it) if it.body.is_assembled());
-        let is_whole_uplink =
-            purpose != Purpose::Trial && purpose != Purpose::Reader && response.supplier.peer.is_none();
+        let is_whole_uplink = !purpose.is_trial() && purpose != Purpose::Reader && response.supplier.peer.is_none();
         let options = TransferOptions {
-            counts_bytes: (options.counts_bytes || purpose == Purpose::Trial) && !is_assembled,
+            counts_bytes: (options.counts_bytes || purpose.is_trial()) && !is_assembled,
             measures_uplink: options.measures_uplink && is_whole_uplink && !is_assembled,
             ..options
         };
@@ -85,7 +84,7 @@ impl Transfer {
         let bytes = match &mut self.response.body {
             DownloadSource::Peer(peer) => peer.next_chunk().await?,
             DownloadSource::Upstream(response) => {
-                let stalled = response.body.wait_until_stalled(timeouts::MIRROR_SILENCE);
+                let stalled = response.body.wait_until_stalled(timeouts::DEADLINE);
                 tokio::select! {
                     biased;
                     bytes = response.body.next_chunk() => bytes?,

@@ -22,7 +22,7 @@ const UNREAD_UNKNOWN_LENGTH_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Download {
-    fn is_awaited(&self) -> bool {
+    pub(super) fn is_awaited(&self) -> bool {
         self.has_readers() || self.options.requester.is_awaited()
     }
 

@@ -6,7 +6,7 @@ use core::time::Duration;
 
 use super::{Scheduler, Transfer};
 use crate::comparison::{DECISION_INTERVAL, rate_of, time_for};
-use crate::download::{Body, Circumstances, DownloadKind, Identity, Purpose, Source, timeouts};
+use crate::download::{Body, Circumstances, DownloadKind, Identity, MirrorRole, Purpose, Source, timeouts};
 use crate::identity::NodeId;
 use crate::time::Instant;
 use crate::transfer::VERIFICATION_BLOCK_BYTES;
@@ -61,18 +61,28 @@ impl Scheduler {
                 transfer.heard_at = now;
             }
         }
-        if self.missing_bytes().is_none() || self.at_front().any(|transfer| transfer.body == Some(Body::Assembled)) {
+
+        // A body with neither a length nor a validator may be a live stream, whose pauses are normal.
+        let has_length = self.missing_bytes().is_some();
+        let is_file = has_length || self.properties.identity != Identity::Unknown;
+        if !is_file || self.at_front().any(|transfer| transfer.body == Some(Body::Assembled)) {
             return;
         }
-        self.request_wanted_ranges(now);
+        if has_length {
+            self.request_wanted_ranges(now);
+        }
+
         // The tracker chooses among the peers for a follower.
         if self.search.predecessor().is_some() {
             return;
         }
         let others = self.transfers.iter().filter(|it| matches!(it.purpose, Purpose::Front | Purpose::Share)).count();
         if let Some((source, range)) = self.second_request_if_silent(now, circumstances) {
-            self.open(now, source, range, if source.peer().is_some() { Purpose::Share } else { Purpose::Front });
-        } else if others < PARALLEL_TRANSFERS_MAX {
+            match source {
+                Source::Peer(_) => self.open(now, source, range, Purpose::Share),
+                Source::Mirror(_) => self.open_second_attempt(now, source, range, Purpose::Front),
+            };
+        } else if has_length && others < PARALLEL_TRANSFERS_MAX {
             self.split_slow_holders_range(now, circumstances);
         }
     }
@@ -96,21 +106,27 @@ impl Scheduler {
         let oldest = self.at_front().next()?;
         let source = match oldest.source {
             Source::Peer(_) => Source::Peer(self.further_holder(circumstances)?),
-            Source::Mirror(index) => {
-                // Without a digest, another mirror must repeat bytes to prove its version. That is worthwhile only if
-                // no response is open.
-                let may_change = self.properties.identity == Identity::Digest || oldest.body.is_none();
-                let count = self.usable_mirror_count();
-                let others = (1..count).map(|step| Source::Mirror((index + step) % count));
-                let requests_to = |source| self.at_front().filter(|transfer| transfer.source == source).count();
-                let may_reconnect = self.properties.identity != Identity::Unknown
-                    && oldest.body.is_some()
-                    && requests_to(oldest.source) == 1;
-                let others = others.filter(|other| may_change && requests_to(*other) == 0);
-                others.chain(may_reconnect.then_some(oldest.source)).find(|source| self.is_candidate(*source))?
-            }
+            Source::Mirror(index) => self.mirror_for_second_attempt(index, oldest.body.is_some())?,
         };
         Some((source, oldest.range.clone()))
+    }
+
+    /// Returns the next mirror to ask while the one with the index `silent` sends nothing. That mirror itself gets a new
+    /// connection if it `has_responded`. Before that, the caller's HTTP client repeats the request.
+    fn mirror_for_second_attempt(&self, silent: usize, has_responded: bool) -> Option<Source> {
+        let identity = self.properties.identity;
+        let count = self.usable_mirror_count();
+        let others = (1..count).map(|step| (silent + step) % count);
+
+        // Another of the client's own mirrors helps whether the connection or the mirror is at fault.
+        let own = others.clone().find(|it| identity == Identity::Digest && self.mirrors[*it].1 == MirrorRole::Own);
+        let same = if has_responded { Some(silent) } else { None };
+        // Without a digest, another mirror can have another build, so it is not asked while a response is open.
+        let may_change = identity == Identity::Digest || !has_responded;
+        let order = own.into_iter().chain(same).chain(others.take(if may_change { count } else { 0 }));
+
+        let is_unasked = |source: Source| self.at_front().skip(1).all(|transfer| transfer.source != source);
+        order.map(Source::Mirror).find(|source| is_unasked(*source) && self.is_candidate(*source))
     }
 
     /// Returns the best holder to read from beside the present ones. A holder on this node's wireless channel never joins
@@ -125,9 +141,9 @@ impl Scheduler {
     pub(super) fn is_start_acceptable(&self, transfer: &Transfer, at: u64) -> bool {
         let repeated = transfer.range.start.saturating_sub(at);
         match transfer.purpose {
-            Purpose::Trial | Purpose::VerifiedRest => true,
+            // A silent transfer that recovers ends its second attempt, so only a dead one costs the repeated bytes.
+            Purpose::Front | Purpose::Trial | Purpose::ConnectionTrial | Purpose::VerifiedRest => true,
             Purpose::Reader | Purpose::Share => repeated == 0,
-            Purpose::Front => repeated <= VERIFICATION_BLOCK_BYTES || self.at_front().all(|other| other.body.is_none()),
             Purpose::Replacement => repeated <= self.repeated_bytes_worth_a_change(),
         }
     }

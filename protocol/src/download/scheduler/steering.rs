@@ -41,7 +41,7 @@ pub(super) struct Steering {
     /// The time since `interval_started_at` in which this node was not reading.
     pub(super) own_delay: Duration,
     /// Whether this node limited the rate in the last interval, so that a measurement would wrong the source.
-    is_self_limited: bool,
+    pub(super) is_self_limited: bool,
     /// The value of [`Circumstances::has_turn_to_compare`] at the last decision.
     has_turn_to_compare: bool,
     trial: Option<RunningTrial>,
@@ -228,6 +228,20 @@ impl Scheduler {
         self.poll_again_at(self.steering.gives_up_at);
     }
 
+    /// Requests the rest from `source`, which takes over as soon as it responds. Cancels any trial of another source.
+    pub(super) fn request_replacement_as_second_attempt(
+        &mut self,
+        now: Instant,
+        source: Source,
+        comparison: &mut SourceComparison,
+    ) {
+        let Some(gap) = self.missing.first().cloned() else { return };
+        self.end_trial(now, comparison);
+        self.open_second_attempt(now, source, gap, Purpose::Replacement);
+        self.steering.gives_up_at = now + RESPONSE_TIMEOUT_MAX;
+        self.steering.is_invited = false;
+    }
+
     /// A server that ignores ranges repeats the start of the file. That is worthwhile only early on, or to get away from
     /// a peer that may trickle on purpose.
     pub(super) fn repeated_bytes_worth_a_change(&self) -> u64 {
@@ -317,7 +331,7 @@ impl Scheduler {
     }
 
     /// Returns the number of missing bytes, or an estimate if the file's length is unknown.
-    fn remaining_bytes(&self) -> Option<u64> {
+    pub(super) fn remaining_bytes(&self) -> Option<u64> {
         self.missing_bytes().or_else(|| Some(self.properties.listed_size?.saturating_sub(self.front()?)))
     }
 }

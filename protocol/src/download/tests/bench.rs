@@ -29,6 +29,8 @@ pub(super) struct Server {
     pub(super) pause: Range<u64>,
     /// When the server has a hundredth of its rate.
     pub(super) fade: Range<u64>,
+    /// Whether `pause` and `fade` concern only the download's first connection.
+    pub(super) spares_new_connections: bool,
     /// When the server breaks all connections.
     pub(super) outage: Range<u64>,
     pub(super) lies: bool,
@@ -49,6 +51,7 @@ pub(super) const fn holder(rate: u64) -> Server {
         fade,
         outage,
         lies: false,
+        spares_new_connections: false,
         ignores_ranges: false,
         is_busy: false,
         shares_channel: false,
@@ -181,6 +184,7 @@ impl Run<'_> {
                 holders,
                 lease: self.lease,
                 has_readers,
+                is_awaited: has_readers,
                 is_throttled: !has_readers,
                 ..Default::default()
             };
@@ -209,10 +213,12 @@ impl Run<'_> {
         let Server { role, ignores_ranges, .. } = self.bench.servers[server];
         let is_permitted = match purpose {
             Purpose::Trial => role != Some(MirrorRole::Fallback),
-            Purpose::Replacement => role.is_none_or(|role| role == MirrorRole::Own),
+            Purpose::Replacement => {
+                role.is_none_or(|role| role == MirrorRole::Own) || self.scheduler.source() == Some(source)
+            }
             Purpose::Share => role.is_none(),
             Purpose::VerifiedRest => role == Some(MirrorRole::OtherClients),
-            Purpose::Front | Purpose::Reader => role != Some(MirrorRole::OtherClients),
+            Purpose::Front | Purpose::Reader | Purpose::ConnectionTrial => role != Some(MirrorRole::OtherClients),
         };
         assert!(is_permitted && !range.is_empty(), "{purpose:?} for {range:?} at {role:?}");
         let range = if ignores_ranges { 0..self.bench.size } else { range.start..range.end.min(self.bench.size) };
@@ -253,17 +259,18 @@ impl Run<'_> {
         let id = connection.id;
         let silence = Duration::from_millis(time - connection.active_at);
         let is_holder = server.role.is_none();
+        let is_faulty = !server.spares_new_connections || id.0 == 0;
+        let is_paused = is_faulty && server.pause.contains(&time);
         // A holder's lie shows in the first block.
         if server.outage.contains(&time) || is_holder && server.lies {
             let kind = if connection.is_open { MirrorFailure::BadResponse } else { MirrorFailure::NoResponse };
             return Some(Event::Failed(id, Failure { kind, ..Failure::INTERRUPTED }));
         }
-        if server.pause.contains(&time) || !connection.is_open && silence < Duration::from_millis(server.latency) {
+        if is_paused || !connection.is_open && silence < Duration::from_millis(server.latency) {
             if silence >= if is_holder { timeouts::BUSY_PEER } else { MIRROR_CONNECTION_TIMEOUT } {
                 return Some(Event::Failed(id, Failure { kind: MirrorFailure::NoResponse, ..Failure::INTERRUPTED }));
             }
-            return (connection.is_open && !is_holder && silence >= timeouts::MIRROR_SILENCE)
-                .then_some(Event::Silent(id));
+            return (connection.is_open && !is_holder && silence >= timeouts::DEADLINE).then_some(Event::Silent(id));
         }
         connection.active_at = time;
         let is_reported = connection.purpose != Purpose::VerifiedRest;
@@ -276,7 +283,7 @@ impl Run<'_> {
             self.received = if has_completed { self.bench.size } else { self.received };
             return Some(Event::Ended { transfer: id, is_end_of_file: has_completed });
         }
-        let rate = server.rate / if server.fade.contains(&time) { 100 } else { 1 };
+        let rate = server.rate / if is_faulty && server.fade.contains(&time) { 100 } else { 1 };
         let count = (rate * STEP / 1000).min(connection.range.end - connection.range.start);
         connection.range.start += count;
         self.outcome.sent[connection.server] += count;
