@@ -57,7 +57,7 @@ const FAILED_TRIAL_PAUSES: (Duration, Duration) = (Duration::from_secs(2), Durat
 const SAMPLES_BEFORE_LEAVING_SITE: usize = 3;
 
 /// The time of transfer from which one sample of a rate is taken.
-const SAMPLE_TIME: Duration = Duration::from_secs(1);
+pub(crate) const SAMPLE_TIME: Duration = Duration::from_secs(1);
 
 /// The number of samples for which another node's source is observed before it is doubted. That gives the node which is in
 /// charge of the source time to repair it. Each node picks a number, so that the first to leave can serve the others.
@@ -313,7 +313,7 @@ impl SourceComparison {
 
     /// Returns the rate of `source`, if it has been measured recently. It spans two samples, because many servers send
     /// in bursts.
-    fn rate(&self, now: Instant, source: SourceId) -> Option<u64> {
+    pub(crate) fn rate(&self, now: Instant, source: SourceId) -> Option<u64> {
         self.meters.get(&source).filter(|meter| now < meter.expires_at)?.rate_over(2)
     }
 

@@ -7,7 +7,7 @@
 //! 1. If no transfer is at the front, one is requested from the current source. If that source has failed, a
 //!    [`SourceSearch`] yields the next.
 //! 2. If all transfers at the front are silent, a *second attempt* requests the same bytes on a new connection.
-//!    The silent ones stay open. This does not apply to a relay, which pauses whenever its source does.
+//!    The silent ones stay open. A relay pauses whenever its source does, so it gets much more time.
 //! 3. A transfer ends as soon as another one has delivered its next byte. This decides every race.
 //! 4. The source at the front is measured, and is replaced by one that proves clearly faster ([`crate::comparison`]).
 //!    Silence is not a rate, so a source that was left for its silence is tried again.
@@ -19,6 +19,7 @@
 //! | `interface.rs` | what the scheduler's caller reports and carries out |
 //! | `scheduler.rs` | the set of transfers, and rules 1 and 3 |
 //! | `scheduler/parallel.rs` | rule 2, and the other transfers that run beside the one at the front |
+//! | `scheduler/waiting_clients.rs` | rule 2 behind a relay, and for the clients of other mirrors |
 //! | `scheduler/steering.rs` | rule 4 |
 //! | `scheduler/reconnection.rs` | rule 4 for a new connection to the same mirror |
 //! | `search.rs` | the order of the sources: the chain, holders, the download lease, upstream |

@@ -50,8 +50,11 @@ pub struct ReadPermission<'a> {
 /// The protections of one reader, apart from the withheld end of the file that protects all readers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReaderProtections {
-    /// If this is set, the reader turns to its own servers in that event, and also if the download fails.
-    pub fallback: Option<FallbackTrigger>,
+    /// Whether the client has named a mirror that the download does not count among its own. That mirror gets a second
+    /// attempt if the download is silent or slow.
+    pub has_other_mirror: bool,
+    /// Whether the reader continues at its own mirror if the download fails, because it has not chosen the source.
+    pub falls_back: bool,
     /// Whether the reader briefly waits for the file to be verified, so that it can use upstream if the file is wrong.
     pub holds_back: bool,
     /// Whether the client reads only a part of the file, which withholding the file's end does not protect. It gets no
@@ -60,17 +63,6 @@ pub struct ReaderProtections {
     /// Whether that part may stop before the end of the file. The response could then be complete before the digest has
     /// exposed a mixture of two versions, so the client waits for the verification if a mixture is possible.
     pub may_skip_end: bool,
-}
-
-/// The event that makes a reader leave a shared download.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FallbackTrigger {
-    /// A server that the client has not named is slow.
-    SlowServer,
-    /// The download has stalled, and will not try the client's preferred URL.
-    SilentServer,
-    /// A peer that is untrusted, or is itself still downloading, has stalled.
-    SilentPeer,
 }
 
 /// Returns what `reader` gets from `download`. Returns `None` if the reader must wait until the download has been
@@ -82,28 +74,23 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     let provenance = download.unverified.provenance;
     let total = download.trusted_total;
     let head = cross_server::head_for_url(download.head, download.unverified.url, reader.url);
+
     // Only a digest shows that the client's own server has the same content.
     let own_url = if download.has_exact_digest { reader.sources.first() } else { None };
     let holds_back = own_url.is_some() && should_hold_back(provenance, reader.expected);
-    let is_unnamed = |server| !reader.sources.iter().any(|url| is_same_origin(url, server));
-    let is_relayed = download.current_mirror.is_none() && !provenance.is_cached_copy();
-    // Unless the relaying peer reports another URL, it downloads from the server in the first client's request.
-    let first_clients_url = Some(download.unverified.url).filter(|url| is_relayed && !is_same_origin(url, reader.url));
-    let server = download.current_mirror.or(provenance.other_server()).or(first_clients_url);
-    let fallback = own_url.and_then(|own_url| {
-        if server.is_some_and(is_unnamed) {
-            Some(FallbackTrigger::SlowServer)
-        } else if !download.mirrors.contains(own_url) {
-            Some(FallbackTrigger::SilentServer)
-        } else {
-            (holds_back || is_relayed).then_some(FallbackTrigger::SilentPeer)
-        }
-    });
+    let has_other_mirror = own_url
+        .is_some_and(|url| !is_same_origin(download.unverified.url, reader.url) || !download.mirrors.contains(url));
+    let has_foreign_source = match download.current_mirror {
+        Some(mirror) => !reader.sources.iter().any(|url| is_same_origin(url, mirror)),
+        None => !provenance.is_cached_copy(),
+    };
+    let falls_back = own_url.is_some() && (has_other_mirror || has_foreign_source || holds_back);
+
     // The client gets the whole file instead of ranges if the length is unknown.
     let reads_only_part =
         total.is_some() && reader.range_request.is_some_and(|request| if_range_allows_range(request, &head.headers));
     let may_skip_end = reads_only_part && !reader.range_request.is_some_and(requests_rest_of_file);
-    let protections = ReaderProtections { fallback, holds_back, reads_only_part, may_skip_end };
+    let protections = ReaderProtections { has_other_mirror, falls_back, holds_back, reads_only_part, may_skip_end };
     Some(ReadPermission { head, total, protections })
 }
 
@@ -121,7 +108,6 @@ fn should_hold_back(provenance: &Provenance, expected: &ExpectedContent) -> bool
 
 #[cfg(test)]
 mod tests {
-    use super::FallbackTrigger::{SilentPeer, SilentServer, SlowServer};
     use super::Provenance::{OtherServer, OwnServer, TrustedCopy, UntrustedCopy};
     use super::*;
     use crate::content::{Algorithm, Digest};
@@ -156,26 +142,25 @@ mod tests {
         let provenances = [TrustedCopy, OwnServer, OtherServer(other[0].clone()), UntrustedCopy];
         let [copy, relayed, foreign, untrusted] = provenances.each_ref().map(from_peer);
         let upstream = DownloadFacts { current_mirror: Some(&own[0]), ..relayed };
-        // The results are the fallback, whether bytes are held back, and whether a peer's bytes must be verified.
         for (reader, download, expected) in [
-            (apt, upstream, Some((None, false, false))),
-            (apt, copy, Some((None, false, false))),
-            (apt, relayed, Some((Some(SilentPeer), false, false))),
-            (apt, DownloadFacts { has_exact_digest: false, ..relayed }, Some((None, false, false))),
-            (apt, foreign, Some((Some(SlowServer), false, false))),
+            (apt, upstream, Some((false, false, false, false))),
+            (apt, copy, Some((false, false, false, false))),
+            (apt, relayed, Some((false, true, false, false))),
+            (apt, DownloadFacts { has_exact_digest: false, ..relayed }, Some((false, false, false, false))),
+            (apt, foreign, Some((false, true, false, false))),
             (by_digest, foreign, None),
-            (elsewhere, upstream, Some((Some(SlowServer), false, false))),
-            (elsewhere, relayed, Some((Some(SlowServer), false, false))),
-            (elsewhere, copy, Some((Some(SilentServer), false, false))),
-            (apt, untrusted, Some((Some(SilentPeer), true, false))),
-            (by_digest, untrusted, Some((None, false, false))),
-            (ranges, untrusted, Some((Some(SilentPeer), true, true))),
-            (ranges, upstream, Some((None, false, true))),
-            (ranges, DownloadFacts { trusted_total: None, ..untrusted }, Some((Some(SilentPeer), true, false))),
-            (outdated_ranges, untrusted, Some((Some(SilentPeer), true, false))),
+            (elsewhere, upstream, Some((true, true, false, false))),
+            (elsewhere, relayed, Some((true, true, false, false))),
+            (elsewhere, copy, Some((true, true, false, false))),
+            (apt, untrusted, Some((false, true, true, false))),
+            (by_digest, untrusted, Some((false, false, false, false))),
+            (ranges, untrusted, Some((false, true, true, true))),
+            (ranges, upstream, Some((false, false, false, true))),
+            (ranges, DownloadFacts { trusted_total: None, ..untrusted }, Some((false, true, true, false))),
+            (outdated_ranges, untrusted, Some((false, true, true, false))),
         ] {
             let protections = permit_reading(reader, download).map(|it| it.protections);
-            let found = protections.map(|it| (it.fallback, it.holds_back, it.reads_only_part));
+            let found = protections.map(|it| (it.has_other_mirror, it.falls_back, it.holds_back, it.reads_only_part));
             assert_eq!(found, expected, "{reader:?}, {download:?}");
         }
         for (range, may_skip_end) in [("bytes=2-", false), ("bytes=2-5", true), ("bytes=2-5,99-", true)] {

@@ -38,8 +38,8 @@ pub enum MirrorRole {
     Own,
     /// The mirror is used only if another fails or is silent, because any client can make a server known as a mirror.
     Fallback,
-    /// A later client has named the mirror. Any client can name a server, so speed alone does not let it write to a shared
-    /// file. If it is faster, it supplies a [`Purpose::VerifiedRest`].
+    /// A later client has named the mirror. Any client can name a server, so it must not write to a shared file. If the
+    /// download is silent or much slower, this mirror supplies a [`Purpose::VerifiedRest`].
     OtherClients,
 }
 
@@ -119,8 +119,8 @@ pub enum Purpose {
     Trial,
     /// Like a trial, on a new connection to the mirror that supplies the front.
     ConnectionTrial,
-    /// The rest of the file goes to a temporary file, and is used only if the whole file then matches its digest. The
-    /// caller reports no bytes, but only [`Event::Ended`] with the end of the file, or a failure.
+    /// The rest of the file goes to a temporary file, which only that mirror's clients read until the whole file has
+    /// matched its digest. The caller reports the bytes without [`Event::Opened`], and then the end or a failure.
     VerifiedRest,
 }
 

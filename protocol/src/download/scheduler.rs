@@ -18,10 +18,12 @@ use crate::time::Instant;
 mod parallel;
 mod reconnection;
 mod steering;
+mod waiting_clients;
 
 use parallel::RateWindow;
 use reconnection::Reconnection;
 use steering::Steering;
+use waiting_clients::RestRace;
 
 /// After this many attempts have ended with wrong content, a download uses no more peers. One liar can cost an attempt
 /// behind an honest relay, and another as the source itself.
@@ -63,6 +65,8 @@ pub struct Scheduler {
     wanted: Option<VecDeque<Range<u64>>>,
     restarts: usize,
     has_progressed: bool,
+    /// When the front last advanced. After a wait that was not the source's fault, the next poll sets it.
+    advanced_at: Option<Instant>,
     steering: Steering,
     reconnection: Reconnection,
     actions: Vec<Action>,
@@ -86,6 +90,7 @@ struct Transfer {
     has_delivered: bool,
     is_second_attempt: bool,
     rate: RateWindow,
+    race: Option<RestRace>,
 }
 
 impl Transfer {
@@ -129,6 +134,7 @@ impl Scheduler {
             wanted: Some(VecDeque::new()),
             restarts: 0,
             has_progressed: false,
+            advanced_at: None,
             steering: Steering::default(),
             reconnection: Reconnection::default(),
             actions: Vec::new(),
@@ -246,6 +252,11 @@ impl Scheduler {
     }
 
     fn record_progress_at_front(&mut self, now: Instant, source: Source) {
+        self.advanced_at = Some(now);
+        if source.peer().is_some() {
+            // The relay has recovered before the mirror has responded.
+            self.transfers.retain(|transfer| !(transfer.is_second_attempt && transfer.purpose == Purpose::Replacement));
+        }
         self.use_source(source);
         self.search.begin_again();
         self.retries.record_progress();
@@ -281,6 +292,7 @@ impl Scheduler {
     pub fn record_own_delay(&mut self, delay: Duration) {
         self.transfers.iter_mut().for_each(|transfer| transfer.heard_at = transfer.heard_at + delay);
         self.steering.own_delay += delay;
+        self.advanced_at = self.advanced_at.map(|at| at + delay);
     }
 
     /// Records an event.
@@ -346,12 +358,12 @@ impl Scheduler {
             (Purpose::Trial, _) => return self.end_trial(now, comparison),
             (Purpose::ConnectionTrial, _) => return self.end_connection_trial(now, comparison),
             (Purpose::Reader, _) => return self.wanted = None,
-            (Purpose::VerifiedRest, _) => return self.not_for_parallel_use.extend([source]),
+            (Purpose::VerifiedRest, _) if !failure.is_outage => return self.not_for_parallel_use.extend([source]),
             (_, Source::Peer(peer)) => self.search.record_failure(peer, self.search.key()),
             (_, Source::Mirror(index)) => self.failed_mirrors.extend([index]),
         }
         self.last_failure_at = Some(now);
-        if purpose == Purpose::Replacement {
+        if matches!(purpose, Purpose::Replacement | Purpose::VerifiedRest) {
             if let Some(source) = self.id_of(source) {
                 comparison.record_silence(now, source);
             }
@@ -394,7 +406,7 @@ impl Scheduler {
             let is_out_of_retries = self.retry_at.is_none() && !self.is_outage;
             let is_hopeless = !may_change_source || is_out_of_retries;
             match self.source {
-                None if is_hopeless => self.actions.push(Action::Fail),
+                None if is_hopeless => self.give_up(now),
                 None => self.source = self.search_for_source(now, circumstances),
                 Some(_) => {}
             }
@@ -403,6 +415,7 @@ impl Scheduler {
             }
         }
         if may_change_source {
+            self.help_waiting_clients(now, circumstances, comparison);
             self.open_parallel_transfers(now, circumstances);
         }
         self.steer(now, circumstances, comparison);
@@ -442,7 +455,7 @@ impl Scheduler {
             SearchStep::Upstream => match self.retry_at.zip(self.current_mirror()) {
                 Some((at, mirror)) if at <= now => return Some(mirror),
                 Some((at, _)) => self.poll_again_at(at),
-                None => self.actions.push(Action::Fail),
+                None => self.give_up(now),
             },
         }
         None
@@ -451,6 +464,7 @@ impl Scheduler {
     /// Ends all transfers. The download can continue afterwards, and then requests the rest from the same source.
     pub fn stop(&mut self, now: Instant, comparison: &mut SourceComparison) {
         self.transfers.clear();
+        self.advanced_at = None;
         self.update_measurement(now, comparison);
         self.deadline = now;
     }
@@ -517,6 +531,7 @@ impl Scheduler {
             has_delivered: false,
             is_second_attempt: false,
             rate: RateWindow::starting_at(now),
+            race: None,
         });
         id
     }

@@ -216,6 +216,16 @@ fn later_clients_mirror_completes_a_slow_download_but_cannot_spoil_it() {
 }
 
 #[test]
+fn later_clients_mirror_takes_over_from_a_dead_one_but_not_after_a_pause_of_both() {
+    let later = |pause| Server { role: Some(MirrorRole::OtherClients), pause, ..mirror(MB) };
+    for dead in [Server { pause: 500..NEVER, ..mirror(MB) }, Server { outage: 500..NEVER, ..mirror(MB) }] {
+        assert_completes_within(&Bench::new(8 * MB, [dead, later(0..0)]), 11_500);
+    }
+    let bench = Bench::new(20 * MB, [Server { pause: 500..9000, ..mirror(MB) }, later(500..9000)]);
+    assert!(assert_completes_within(&bench, 29_000).sent[1] < 2 * MB);
+}
+
+#[test]
 fn each_mirror_gets_one_attempt_if_all_send_wrong_content() {
     let outcome = Bench::new(MB, [const { Server { lies: true, ..mirror(MB) } }; 3]).run();
     assert!(!outcome.is_complete && outcome.sent == [MB; 3], "{outcome:?}");

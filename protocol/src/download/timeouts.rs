@@ -6,7 +6,7 @@
 //! The scheduler applies the timeouts that start a second request. The timeouts that fail a transfer belong to its
 //! connection. For a peer, the node applies them in `cluster/source.rs` and `cluster/liveness.rs`, and extends them if the
 //! peer is far away; `server/peer.rs` sends the keep-alive messages. A mirror's connection fails when apt's or dnf's
-//! would. The node's `fetch/download/reader.rs` applies the timeouts after which one client leaves a shared download.
+//! would.
 
 use core::time::Duration;
 
@@ -47,8 +47,8 @@ pub const BUSY_PEER: Duration = Duration::from_secs(6);
 /// The longest time for which the tracker makes a node wait for its new predecessor when it repairs a chain.
 pub const CHAIN_REPAIR: Duration = Duration::from_secs(3);
 
-/// A client's request goes upstream itself if a relay has no data for this long. The relay may merely be queueing for a
-/// slow uplink, so the timeout is generous.
+/// A node goes upstream itself if a relay has no data for this long. The head of the chain makes the second attempt for
+/// all its followers, so this timeout is only for a relay that fails to do so. It must allow for hundreds of hops.
 pub const WAITING_RELAY: Duration = Duration::from_secs(15);
 
 /// A transfer fails if a relay has no data for this long.

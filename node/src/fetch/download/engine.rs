@@ -218,7 +218,7 @@ impl DownloadEngine {
             has_changed_mirror: AtomicBool::new(false),
             has_unconfirmed_version: AtomicBool::new(false),
             reader_requests: ReaderRequests::default(),
-            unshareable_mirrors: Mutex::default(),
+            rests: Mutex::default(),
             upstream_supplier: OnceLock::new(),
         };
         if let DownloadSource::Upstream(rest) = &response.body

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | start | `first_peer.rs` and `sources.rs` serve the first request, and `engine.rs` creates the download |
 //! | receive | `receiver.rs` drives the scheduler, `connect.rs` opens each range, and `transfer.rs` reads each body |
-//! | write | `pump.rs` fills and commits the file; `faster_mirrors.rs` completes it from a later client's mirror |
+//! | write | `pump.rs` fills and commits the file; `rests.rs` completes it from a later client's mirror |
 //! | read | `open.rs` admits the readers, `reader.rs` serves a client, and `relay.rs` serves a peer |
 //! | bypass the file | `stream.rs` gives one client a receiver of its own |
 
@@ -18,7 +18,6 @@ mod connect;
 mod continuation;
 mod destination;
 mod engine;
-mod faster_mirrors;
 mod first_peer;
 mod hasher;
 mod open;
@@ -29,6 +28,7 @@ mod reader;
 mod reader_requests;
 mod receiver;
 mod relay;
+mod rests;
 mod sources;
 mod stream;
 #[cfg(test)]
@@ -83,6 +83,7 @@ use crate::telemetry::status;
 use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
 use reader_requests::{ReaderRequest, ReaderRequests};
+use rests::RestState;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content.
@@ -128,8 +129,8 @@ pub struct Download {
     /// Whether the download has been resumed, and no `ETag` or `Last-Modified` has shown that the file is unchanged.
     has_unconfirmed_version: AtomicBool,
     reader_requests: ReaderRequests,
-    /// The mirrors of later clients that are much faster than the download, but could not complete its file.
-    unshareable_mirrors: Mutex<Vec<Url>>,
+    /// What the mirrors of later clients have sent, by the hash of the file's URL on each.
+    rests: Mutex<BTreeMap<KeyHash, RestState>>,
     /// See [`Self::upstream_supplier`].
     upstream_supplier: OnceLock<Arc<str>>,
 }

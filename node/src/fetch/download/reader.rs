@@ -3,19 +3,19 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use imirror_protocol::download::timeouts;
 use tokio::time::Instant;
 
 use super::reader_requests::ReaderRequest;
+use super::rests::{Rest, RestState};
 use super::stream::UncachedStream;
 use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
-use crate::content::Url;
+use crate::content::{KeyHash, Url};
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
-use crate::rules::reading::{FallbackTrigger, ReaderProtections};
+use crate::rules::reading::ReaderProtections;
 use crate::store::run_blocking;
 
 /// A cursor over the content of a download. Dropping the cursor tells the download that this reader has left.
@@ -23,7 +23,12 @@ pub struct DownloadReader {
     pub download: Arc<Download>,
     /// A direct stream from a peer or upstream, which this reader uses once the shared download cannot serve it.
     direct_stream: Option<Box<UncachedStream>>,
-    fallback_sources: Option<ClientFallbackSources>,
+    /// The upstream URLs at which the reader continues if the download fails.
+    fallback_urls: Vec<Url>,
+    /// The hashes of the client's upstream URLs, if the download has other mirrors.
+    other_mirrors: Vec<KeyHash>,
+    /// The rests from which the client has got bytes, until they have been compared with the verified file.
+    unverified_rests: Vec<Arc<Rest>>,
     /// Whether the reader gets the whole content even if the content does not match its digest.
     accepts_mismatch: bool,
     /// Until this time, the reader gets no bytes unless the download has ended.
@@ -36,58 +41,14 @@ pub struct DownloadReader {
     may_skip_end: bool,
 }
 
-/// The upstream URLs from a client's own request. They are tried if the client shares a download from another client's
-/// server and that download fails, stalls or is much slower.
-struct ClientFallbackSources {
-    urls: Vec<Url>,
-    /// `urls` are tried if the download receives nothing for this long.
-    timeout: Duration,
-    /// The number of received bytes and the time when the download was last seen to advance.
-    checkpoint: (u64, Instant),
-    /// Whether the download compares `urls` with its source on behalf of this client.
-    is_compared: bool,
-}
-
-impl ClientFallbackSources {
-    /// Returns true once if the client's own server is much faster than the download, and cannot complete it.
-    fn take_faster_verdict(&mut self, download: &Download) -> bool {
-        let is_faster =
-            self.is_compared && download.unshareable_mirrors.lock().iter().any(|url| self.urls.contains(url));
-        self.is_compared &= !is_faster;
-        is_faster
-    }
-
-    /// Waits until the download has stalled or the client's own server has proved faster, and returns true in the latter
-    /// case.
-    async fn wait_until_stalled_or_outrun(&mut self, download: &Download) -> bool {
-        while !self.take_faster_verdict(download) {
-            if tokio::time::timeout_at(self.checkpoint.1 + self.timeout, self.wait_for_progress(download))
-                .await
-                .is_err()
-            {
-                return false;
-            }
-            if download.has_all_bytes() || download.ending.get().is_some() {
-                return std::future::pending().await;
-            }
-            self.restart_measurement(download);
-        }
-        true
-    }
-
-    /// Waits until the download has advanced since the checkpoint, or has ended.
-    async fn wait_for_progress(&self, download: &Download) {
-        let has_advanced = || download.partial.received_byte_count() != self.checkpoint.0;
-        download
-            .wait_until(|| {
-                (has_advanced() || download.has_all_bytes() || download.ending.get().is_some()).then_some(())
-            })
-            .await;
-    }
-
-    fn restart_measurement(&mut self, download: &Download) {
-        self.checkpoint = (download.partial.received_byte_count(), Instant::now());
-    }
+/// Where a reader finds its next bytes.
+enum NextBytes {
+    File(Range<u64>),
+    Rest(Arc<Rest>, Range<u64>),
+    /// The client's own mirror is needed, but its bytes cannot be shared.
+    OwnStream,
+    EndOfContent,
+    Failure(Fault),
 }
 
 impl DownloadReader {
@@ -99,18 +60,12 @@ impl DownloadReader {
         download.updates.notify_waiters();
         let response = download.unread_response.lock().take();
         let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
-        let fallback_sources = protections.fallback.zip(urls.first()).map(|(trigger, url)| {
-            let timeout = match trigger {
-                FallbackTrigger::SlowServer | FallbackTrigger::SilentServer => timeouts::OTHER_CLIENTS_MIRROR,
-                FallbackTrigger::SilentPeer => timeouts::WAITING_RELAY,
-            };
-            let is_compared = trigger == FallbackTrigger::SlowServer && !download.sources.is_comparable(url);
-            if is_compared {
-                urls.iter().for_each(|url| download.reader_requests.add(ReaderRequest::Mirror(url.clone())));
-            }
-            let checkpoint = (download.partial.received_byte_count(), Instant::now());
-            ClientFallbackSources { urls: urls.to_vec(), timeout, checkpoint, is_compared }
-        });
+
+        let other_mirrors = if protections.has_other_mirror { urls } else { &[] };
+        for url in other_mirrors {
+            download.reader_requests.add(ReaderRequest::Mirror(url.clone()));
+        }
+
         let held_back_until = protections.holds_back.then(|| {
             let age = download.engine.clock.now().since(download.started);
             Instant::now() + timeouts::UNTRUSTED_COPY.saturating_sub(age)
@@ -119,7 +74,9 @@ impl DownloadReader {
         Self {
             download,
             direct_stream,
-            fallback_sources,
+            fallback_urls: if protections.falls_back { urls.to_vec() } else { Vec::new() },
+            other_mirrors: other_mirrors.iter().map(Url::key_hash).collect(),
+            unverified_rests: Vec::new(),
             accepts_mismatch: false,
             held_back_until,
             urls_for_partial_read,
@@ -138,11 +95,16 @@ impl DownloadReader {
     async fn next_verified_chunk(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
         self.download.wait_for_completion().await;
         if self.download.committed_cache_entry().is_some() {
-            return wait_for_bytes_and_read(&self.download, range, needs_memory).await;
+            let end = self.download.partial.end_of_received_data_at(range.start);
+            if end <= range.start {
+                return Ok(None);
+            }
+            return self.read_from_file(range.start..end.min(range.end), needs_memory).await.map(Some);
         }
+
         // The mirror may have replaced the file, so a new request could add bytes of another version to the response.
         if let Some(Ending::Failed(fault)) = self.download.ending.get()
-            && self.download.may_mix_versions()
+            && (self.download.may_mix_versions() || !self.unverified_rests.is_empty())
         {
             return Err(fault.clone());
         }
@@ -174,7 +136,8 @@ impl DownloadReader {
 
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn bytes_without_waiting(&self, range: Range<u64>) -> Option<Bytes> {
-        if self.direct_stream.is_some() || self.held_back_until.is_some() || self.must_withhold_all_bytes() {
+        let reads_only_file = self.direct_stream.is_none() && self.unverified_rests.is_empty();
+        if !reads_only_file || self.held_back_until.is_some() || self.must_withhold_all_bytes() {
             return None;
         }
         let end = self.download.readable_end_offset(range.start).min(range.end);
@@ -214,28 +177,11 @@ impl DownloadReader {
                 return Box::pin(self.continue_after_failure(range, needs_memory, fault)).await;
             }
         }
-        let arrived = loop {
-            let download = &self.download;
-            let read = wait_for_bytes_and_read(&self.download, range.clone(), needs_memory);
-            let Some(fallback) = &mut self.fallback_sources else { break read.await };
-            let is_outrun = tokio::select! {
-                biased;
-                arrived = read => break arrived,
-                is_outrun = fallback.wait_until_stalled_or_outrun(download) => is_outrun,
-            };
-            let stalled = Fault::internal("the download that this request shares with other clients has stalled");
-            let own = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, range.start, stalled));
-            // The client's own server may be no better, so return to the download if it recovers first.
-            let stream = tokio::select! {
-                biased;
-                stream = own => stream,
-                () = fallback.wait_for_progress(download), if !is_outrun => continue,
-            };
-            match stream {
-                Ok(stream) => return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await,
-                Err(_) => fallback.restart_measurement(download),
-            }
-        };
+
+        let arrived = self.wait_for_bytes_and_read(range.clone(), needs_memory).await;
+        if self.direct_stream.is_some() {
+            return arrived;
+        }
         // The download may have switched to a peer while this reader was waiting.
         if self.must_withhold_all_bytes() {
             return Box::pin(self.next_verified_chunk(range, needs_memory)).await;
@@ -246,6 +192,63 @@ impl DownloadReader {
         }
     }
 
+    async fn wait_for_bytes_and_read(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
+        loop {
+            match self.wait_for_bytes(&range).await {
+                NextBytes::File(part) => return self.read_from_file(part, needs_memory).await.map(Some),
+                NextBytes::Rest(rest, part) => {
+                    if !self.unverified_rests.iter().any(|known| Arc::ptr_eq(known, &rest)) {
+                        self.unverified_rests.push(rest.clone());
+                    }
+                    return rest.read(part).await.map(Some);
+                }
+                NextBytes::OwnStream => {
+                    if let Some(stream) = Box::pin(self.open_own_stream(range.start)).await {
+                        return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await;
+                    }
+                }
+                NextBytes::EndOfContent => return Ok(None),
+                NextBytes::Failure(fault) => return Err(fault),
+            }
+        }
+    }
+
+    async fn wait_for_bytes(&mut self, range: &Range<u64>) -> NextBytes {
+        let download = &self.download;
+        let other_mirrors = &self.other_mirrors;
+        download.wait_until(|| find_next_bytes(download, other_mirrors, range)).await
+    }
+
+    /// Reads received bytes of the download's file. Its digest does not cover what the client has read from a rest, so
+    /// those bytes are compared before the client can get the file's end.
+    async fn read_from_file(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Bytes, Fault> {
+        while let Some(rest) = self.unverified_rests.last()
+            && self.download.committed_cache_entry().is_some()
+        {
+            if !rest.agrees_with(&self.download).await {
+                return Err(Fault::internal("the requested mirror has sent bytes that differ from the verified file"));
+            }
+            self.unverified_rests.pop();
+        }
+        read_received_range(&self.download, range, needs_memory).await
+    }
+
+    /// Opens a stream from the client's own mirror, unless the download ends first. A reader tries this only once.
+    async fn open_own_stream(&mut self, from: u64) -> Option<UncachedStream> {
+        self.other_mirrors.clear();
+        // A stream verifies the download's own bytes before `from`, and not those that the client has read from a rest.
+        if !self.unverified_rests.is_empty() {
+            return None;
+        }
+        let fault = Fault::internal("the download that this request shares with other clients has stalled");
+        let download = &self.download;
+        let stream = UncachedStream::from_fallback_urls(download, &self.fallback_urls, from, fault);
+        tokio::select! {
+            stream = stream => stream.ok(),
+            () = download.wait_for_completion() => None,
+        }
+    }
+
     /// Returns the next bytes of `range` after the shared download has ended with `fault`, if there is a way.
     async fn continue_after_failure(
         &mut self,
@@ -253,11 +256,18 @@ impl DownloadReader {
         needs_memory: bool,
         fault: Fault,
     ) -> Result<Option<Bytes>, Fault> {
+        // A stream verifies the download's own bytes, so the client must not have read different ones.
+        for rest in &self.unverified_rests {
+            if !rest.agrees_with(&self.download).await {
+                return Err(fault);
+            }
+        }
+
         let download = &self.download;
         let accepts_mismatch = self.accepts_mismatch && !download.has_unverified_peer_bytes();
         let is_accepted_mismatch = accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. });
         let stream = if !is_accepted_mismatch {
-            stream_directly_after_failure(download, self.fallback_sources.as_ref(), range.start, fault).await?
+            stream_directly_after_failure(download, &self.fallback_urls, range.start, fault).await?
         } else if download.has_changed_mirror.load(Ordering::Relaxed) || download.may_mix_versions() {
             // A client may get a file with the wrong digest only as its own mirror has it. This download may combine
             // two mirrors or two versions, so stream the file from the first mirror again.
@@ -280,33 +290,31 @@ impl Drop for DownloadReader {
     }
 }
 
-async fn wait_for_bytes_and_read(
-    download: &Download,
-    range: Range<u64>,
-    needs_memory: bool,
-) -> Result<Option<Bytes>, Fault> {
-    let end = download.wait_until(|| {
-        let ending = download.ending.get();
-        let end = download.readable_end_offset(range.start);
-        if end > range.start {
-            return Some(Ok(Some(end)));
-        }
-        match ending {
-            Some(Ending::Complete(_)) => Some(Ok(None)),
-            Some(Ending::Streamed) => {
-                Some(Err(Fault::internal("the file is not stored on this node, and no source is available")))
-            }
-            Some(Ending::StoreFailed(fault) | Ending::Failed(fault)) => Some(Err(fault.clone())),
-            None => {
-                download.request_early(range.clone());
-                None
-            }
-        }
-    });
-    match end.await? {
-        Some(end) => read_received_range(download, range.start..end.min(range.end), needs_memory).await.map(Some),
-        None => Ok(None),
+/// Returns where a client of `other_mirrors` finds the start of `range`, or `None` if it must wait.
+fn find_next_bytes(download: &Download, other_mirrors: &[KeyHash], range: &Range<u64>) -> Option<NextBytes> {
+    let ending = download.ending.get();
+    let end = download.readable_end_offset(range.start);
+    if end > range.start {
+        return Some(NextBytes::File(range.start..end.min(range.end)));
     }
+    if let Some(ending) = ending {
+        return Some(match ending {
+            Ending::Complete(_) => NextBytes::EndOfContent,
+            Ending::Streamed => {
+                NextBytes::Failure(Fault::internal("the file is not stored on this node, and no source is available"))
+            }
+            Ending::StoreFailed(fault) | Ending::Failed(fault) => NextBytes::Failure(fault.clone()),
+        });
+    }
+
+    download.request_early(range.clone());
+    other_mirrors.iter().find_map(|mirror| {
+        let state = download.rests.lock().get(mirror).cloned()?;
+        let RestState::Shared(rest) = state else { return Some(NextBytes::OwnStream) };
+        let rest = rest.upgrade()?;
+        let part = rest.readable_part(range)?;
+        Some(NextBytes::Rest(rest, part))
+    })
 }
 
 pub(super) async fn read_received_range(
@@ -327,7 +335,7 @@ pub(super) async fn read_received_range(
 /// stream cannot help.
 async fn stream_directly_after_failure(
     download: &Arc<Download>,
-    fallback: Option<&ClientFallbackSources>,
+    fallback_urls: &[Url],
     from: u64,
     mut fault: Fault,
 ) -> Result<UncachedStream, Fault> {
@@ -342,10 +350,10 @@ async fn stream_directly_after_failure(
             Err(next) => fault = next,
         }
     }
-    match fallback {
-        Some(fallback) => UncachedStream::from_fallback_urls(download, &fallback.urls, from, fault).await,
-        None => Err(fault),
+    if fallback_urls.is_empty() {
+        return Err(fault);
     }
+    UncachedStream::from_fallback_urls(download, fallback_urls, from, fault).await
 }
 
 /// Opens a direct, uncached stream from the download's first URL, without a digest check. Returns `fault` if the client

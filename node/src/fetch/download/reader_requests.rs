@@ -16,7 +16,7 @@ const QUEUED_REQUESTS_MAX: usize = 256;
 pub(super) enum ReaderRequest {
     /// The reader waits for this range, which starts beyond the first missing byte.
     Range(Range<u64>),
-    /// The reader's client has named this mirror, which may be faster than the download's source.
+    /// The reader's client has named this mirror, which the download does not use.
     Mirror(Url),
 }
 

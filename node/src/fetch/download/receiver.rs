@@ -21,6 +21,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::connect::{OpenResponse, RangeSource, VersionCheck};
 use super::rates::origin_key;
 use super::reader_requests::ReaderRequest;
+use super::rests::{RestProgress, RestTransfer};
 use super::sources::{Mirror, SiteResponse};
 use super::transfer::{BodyEvent, Chunk, Transfer, TransferOptions};
 use super::{Download, DownloadSource, Sources, waiting_relay_timeout};
@@ -78,6 +79,7 @@ enum Job {
 enum Report {
     Response(OpenResponse),
     Body(BodyEvent),
+    Rest(Result<RestProgress, Fault>),
     Site(Option<SiteResponse>),
     ReaderRequest(ReaderRequest),
 }
@@ -327,18 +329,17 @@ impl Receiver {
                 if self.scheduler.is_second_attempt(id) {
                     self.record_second_attempt(id, source, &mirror, purpose);
                 }
+                if purpose == Purpose::VerifiedRest {
+                    let steps = RestTransfer::run(download.clone(), mirror.url);
+                    return self.add_job(Job::Transfer(id, purpose), steps.map(Report::Rest));
+                }
                 RangeSource::Mirror(mirror, self.requester_for(id, purpose))
             }
         };
+
         let check = VersionCheck { total: self.options.total, relies_on_digest: self.relies_on_digest };
         let request = async move {
-            let report = match (&source, purpose) {
-                (RangeSource::Mirror(mirror, _), Purpose::VerifiedRest) => download
-                    .complete_from_mirror(&mirror.url)
-                    .await
-                    .map(|total| Report::Body(BodyEvent::Ended(Some(total)))),
-                _ => download.open_range(&source, range, purpose, check).await.map(Report::Response),
-            };
+            let report = download.open_range(&source, range, purpose, check).await.map(Report::Response);
             report.unwrap_or_else(|fault| Report::Body(BodyEvent::Failed(fault)))
         };
         self.add_job(Job::Transfer(id, purpose), request.into_stream());
@@ -422,7 +423,8 @@ impl Receiver {
                 self.read_body(id, purpose, response);
                 return Ok(supplies.then_some(Delivery::Opened));
             }
-            (Report::Body(_) | Report::Response(_), _) => {}
+            (Report::Rest(progress), Job::Transfer(id, _)) => self.handle_rest_progress(id, progress),
+            (Report::Body(_) | Report::Response(_) | Report::Rest(_), _) => {}
             (Report::Site(response), _) => self.handle_site_response(response),
             (Report::ReaderRequest(ReaderRequest::Range(range)), _) => self.report(Event::Wanted(range)),
             (Report::ReaderRequest(ReaderRequest::Mirror(url)), _) => {
@@ -462,6 +464,21 @@ impl Receiver {
             BodyEvent::Failed(fault) => self.record_failure(id, fault),
         }
         Ok(None)
+    }
+
+    fn handle_rest_progress(&mut self, id: TransferId, progress: Result<RestProgress, Fault>) {
+        match progress {
+            Ok(RestProgress::Received(count)) => {
+                let rates = &self.download.engine.rates;
+                rates.update(|comparison, now| self.scheduler.record_bytes(now, id, count, comparison));
+            }
+            Ok(RestProgress::Complete(total)) => {
+                self.record_win_if_second_attempt(id);
+                self.report(Event::Ended { transfer: id, is_end_of_file: true });
+                self.length = Some(total);
+            }
+            Err(fault) => self.record_failure(id, fault),
+        }
     }
 
     fn is_at_own_mirror(&self, id: TransferId) -> bool {

@@ -131,7 +131,7 @@ impl Sources {
     }
 
     /// Returns whether the download may change to `mirror` merely because that is faster.
-    pub(super) fn is_comparable(&self, mirror: &Url) -> bool {
+    fn is_comparable(&self, mirror: &Url) -> bool {
         self.comparable_mirrors.contains(mirror)
     }
 

@@ -1,5 +1,5 @@
 //! Streams content to one client without caching it. Such a stream is used for all content that the node cannot cache,
-//! and for a client whose shared download has failed or stalled at another client's server.
+//! and for a client whose shared download has failed at another client's server.
 //!
 //! The stream follows the same rules as a download. It prefers peers to upstream, resumes at another source after a
 //! failure, never mixes two versions of a file, and withholds the last bytes until the expected digest matches. A

@@ -125,7 +125,9 @@ impl Scheduler {
         let may_change = identity == Identity::Digest || !has_responded;
         let order = own.into_iter().chain(same).chain(others.take(if may_change { count } else { 0 }));
 
-        let is_unasked = |source: Source| self.at_front().skip(1).all(|transfer| transfer.source != source);
+        let is_unasked = |source: Source| {
+            self.at_front().skip(1).all(|transfer| transfer.source != source) && !self.is_sending_rest(source)
+        };
         order.map(Source::Mirror).find(|source| is_unasked(*source) && self.is_candidate(*source))
     }
 

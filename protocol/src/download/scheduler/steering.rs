@@ -16,9 +16,6 @@ use crate::time::Instant;
 /// The number of holders that a download compares with its source.
 const COMPARED_HOLDERS_MAX: usize = 2;
 
-/// The maximum number of other clients' mirrors that send the rest of one file at the same time.
-const VERIFIED_RESTS_MAX: usize = 8;
-
 /// A replacement sends again what arrives while its request is under way. It is therefore given up once that exceeds one
 /// part in this many of the remaining bytes, and also [`LATE_REPLACEMENT_BYTES_MIN`].
 const LATE_REPLACEMENT_DIVISOR: u64 = 8;
@@ -113,11 +110,10 @@ impl Scheduler {
         if let Some(faster) = self.compare(now, &own, SourceOwner::ThisDownload, circumstances, comparison) {
             return self.request_replacement(now, faster, false);
         }
-        let others: Vec<_> = self.mirrors_with_role(MirrorRole::OtherClients).filter(|it| self.is_idle(*it)).collect();
-        if self.transfers.iter().filter(|it| it.purpose == Purpose::VerifiedRest).count() < VERIFIED_RESTS_MAX
-            && let Some(faster) = self.compare(now, &others, SourceOwner::OtherClient, circumstances, comparison)
-        {
-            self.open(now, faster, self.front().unwrap_or(0)..u64::MAX, Purpose::VerifiedRest);
+        let others = self.mirrors_for_rests();
+        if let Some(faster) = self.compare(now, &others, SourceOwner::OtherClient, circumstances, comparison) {
+            let rate = self.steering.measured.and_then(|(current, _)| comparison.rate(now, current));
+            self.request_rest(now, faster, rate.unwrap_or(0));
         }
     }
 
@@ -138,7 +134,7 @@ impl Scheduler {
         holders.map(Source::Peer).chain(self.mirrors_with_role(MirrorRole::Own)).collect()
     }
 
-    fn mirrors_with_role(&self, role: MirrorRole) -> impl Iterator<Item = Source> {
+    pub(super) fn mirrors_with_role(&self, role: MirrorRole) -> impl Iterator<Item = Source> {
         let indexes = (0..self.mirrors.len()).filter(move |index| self.mirrors[*index].1 == role);
         indexes.map(Source::Mirror).filter(|mirror| self.is_candidate(*mirror))
     }
@@ -260,6 +256,7 @@ impl Scheduler {
         transfer.purpose = Purpose::Front;
         transfer.range.start = self.front().unwrap_or(transfer.range.end);
         self.use_source(transfer.source);
+        self.advanced_at = Some(now);
         if let Some(former) = self.search.predecessor() {
             self.search.record_assignment(Assignment::Lead { replaces: None });
             self.ask_site(SiteRequest::ReportTookLead);

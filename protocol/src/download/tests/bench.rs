@@ -287,9 +287,8 @@ impl Run<'_> {
         let count = (rate * STEP / 1000).min(connection.range.end - connection.range.start);
         connection.range.start += count;
         self.outcome.sent[connection.server] += count;
-        if is_reported
-            && let Some(new) =
-                self.scheduler.record_bytes(self.now(), id, count, &mut self.comparison).filter(|it| !it.is_empty())
+        if let Some(new) =
+            self.scheduler.record_bytes(self.now(), id, count, &mut self.comparison).filter(|it| !it.is_empty())
         {
             assert!(connection.range.start - count <= new.start && new.end <= connection.range.start);
             assert!(
