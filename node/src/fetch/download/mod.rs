@@ -86,7 +86,8 @@ use reader_requests::{ReaderRequest, ReaderRequests};
 use rests::RestState;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
-/// therefore never receives a complete file with the wrong content.
+/// therefore never receives a complete file with the wrong content. Once a client has waited until the deadline, only
+/// the last byte is withheld, because the client would take a slow tail for silence.
 pub const WITHHELD_TAIL_BYTES: u64 = 64 * 1024;
 
 /// A download counts as too slow if it averages fewer bytes per second than this after `SLOW_DOWNLOAD_GRACE_PERIOD`.
@@ -401,10 +402,10 @@ impl Download {
     }
 
     /// Returns the offset up to which a client that is at `offset` may read. This is the end of the received bytes,
-    /// except that the last bytes of the file are withheld until its digest has been verified.
-    fn readable_end_offset(&self, offset: u64) -> u64 {
+    /// except for the file's last `withheld` bytes until its digest has been verified.
+    fn readable_end_offset(&self, offset: u64, withheld: u64) -> u64 {
         let mut attempt = self.attempt.lock();
-        let end = self.end_without_tail(offset, WITHHELD_TAIL_BYTES);
+        let end = self.end_without_tail(offset, withheld);
         attempt.has_served_client |= end > offset;
         end
     }

@@ -31,6 +31,8 @@ pub struct DownloadReader {
     unverified_rests: Vec<Arc<Rest>>,
     /// Whether the reader gets the whole content even if the content does not match its digest.
     accepts_mismatch: bool,
+    /// The number of bytes at the end of the file that the reader gets only after the digest check.
+    withheld_bytes: u64,
     /// Until this time, the reader gets no bytes unless the download has ended.
     held_back_until: Option<Instant>,
     /// Set if the client reads only a part of the file, which withholding the file's last bytes does not protect. The
@@ -78,6 +80,7 @@ impl DownloadReader {
             other_mirrors: other_mirrors.iter().map(Url::key_hash).collect(),
             unverified_rests: Vec::new(),
             accepts_mismatch: false,
+            withheld_bytes: WITHHELD_TAIL_BYTES,
             held_back_until,
             urls_for_partial_read,
             may_skip_end: protections.may_skip_end,
@@ -140,7 +143,7 @@ impl DownloadReader {
         if !reads_only_file || self.held_back_until.is_some() || self.must_withhold_all_bytes() {
             return None;
         }
-        let end = self.download.readable_end_offset(range.start).min(range.end);
+        let end = self.download.readable_end_offset(range.start, self.withheld_bytes).min(range.end);
         if end <= range.start || self.must_withhold_all_bytes() {
             return None;
         }
@@ -216,7 +219,17 @@ impl DownloadReader {
     async fn wait_for_bytes(&mut self, range: &Range<u64>) -> NextBytes {
         let download = &self.download;
         let other_mirrors = &self.other_mirrors;
-        download.wait_until(|| find_next_bytes(download, other_mirrors, range)).await
+        loop {
+            let withheld = self.withheld_bytes;
+            let next = download.wait_until(move || find_next_bytes(download, other_mirrors, range, withheld));
+            if let Ok(next) = tokio::time::timeout(timeouts::DEADLINE, next).await {
+                return next;
+            }
+            let waits_for_tail = download.partial.end_of_received_data_at(range.start) > range.start;
+            if waits_for_tail && !download.has_all_bytes() {
+                self.withheld_bytes = 1;
+            }
+        }
     }
 
     /// Reads received bytes of the download's file. Its digest does not cover what the client has read from a rest, so
@@ -271,7 +284,7 @@ impl DownloadReader {
         } else if download.has_changed_mirror.load(Ordering::Relaxed) || download.may_mix_versions() {
             // A client may get a file with the wrong digest only as its own mirror has it. This download may combine
             // two mirrors or two versions, so stream the file from the first mirror again.
-            stream_without_digest_check(download, range.start, fault).await?
+            stream_without_digest_check(download, range.start, self.withheld_bytes, fault).await?
         } else {
             let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
             if rest.is_empty() {
@@ -291,9 +304,14 @@ impl Drop for DownloadReader {
 }
 
 /// Returns where a client of `other_mirrors` finds the start of `range`, or `None` if it must wait.
-fn find_next_bytes(download: &Download, other_mirrors: &[KeyHash], range: &Range<u64>) -> Option<NextBytes> {
+fn find_next_bytes(
+    download: &Download,
+    other_mirrors: &[KeyHash],
+    range: &Range<u64>,
+    withheld: u64,
+) -> Option<NextBytes> {
     let ending = download.ending.get();
-    let end = download.readable_end_offset(range.start);
+    let end = download.readable_end_offset(range.start, withheld);
     if end > range.start {
         return Some(NextBytes::File(range.start..end.min(range.end)));
     }
@@ -361,9 +379,10 @@ async fn stream_directly_after_failure(
 async fn stream_without_digest_check(
     download: &Arc<Download>,
     from: u64,
+    withheld: u64,
     fault: Fault,
 ) -> Result<UncachedStream, Fault> {
-    if from > 0 && download.partial.total_length().is_none_or(|total| total > WITHHELD_TAIL_BYTES) {
+    if from > 0 && download.partial.total_length().is_none_or(|total| total > withheld) {
         return Err(fault);
     }
     let first = download.sources.mirrors().get(..1).unwrap_or_default();
