@@ -48,7 +48,7 @@ pub(super) struct MirrorResponse {
     pub(super) exchange: RequestResponseTimes,
 }
 
-type ResumablePartial = Option<Arc<PartialObject>>;
+pub(super) type ResumablePartial = Option<Arc<PartialObject>>;
 
 /// The result of the first request to one candidate.
 enum Attempt<'a> {
@@ -81,7 +81,7 @@ impl Fetcher {
             let partial = find_resumable_download(&self.components().store, fetch).await;
             let has_reached_upstream = AtomicBool::new(false);
             let request_from = |mirror: &'a Url| {
-                let response = self.fetch_from_mirror(fetch, mirror, partial.clone());
+                let response = self.fetch_until_first_byte(fetch, mirror, partial.clone());
                 response.map(|response| Attempt::Mirror(mirror, response.map(Box::new))).boxed()
             };
             let mut candidates: Vec<_> = sources.mirrors().iter().map(request_from).collect();

@@ -8,6 +8,7 @@
 mod copies;
 mod delayed_updates;
 mod download;
+mod first_byte;
 mod for_peers;
 mod integrity;
 mod joining;
