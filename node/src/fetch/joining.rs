@@ -18,10 +18,6 @@ use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, Shared
 use crate::content::is_same_origin;
 use crate::rules::supplier::find_supplier;
 
-/// How long a request waits for the verification of a download from a server that another client has named, before it
-/// starts a separate download. The wait is short, because the client receives nothing meanwhile.
-pub(crate) const FOREIGN_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// How long a request waits for a revalidation with another client's mirror. During an outage, it then waits five seconds
 /// for its own mirror and three for the probes of the uplink, and pacman gives up after ten.
 const OTHER_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -150,7 +146,7 @@ impl Fetcher {
         fetch: &FetchRequest,
         download: &Arc<Download>,
     ) -> (FetchOutcome, bool) {
-        if download.is_complete_within(FOREIGN_DOWNLOAD_TIMEOUT).await {
+        if download.is_complete_by(fetch.requester.deadline()).await {
             if download.destination().is_cache() {
                 return (FetchOutcome::AlreadyStored, true);
             } else if download.admits(fetch.as_reader()) {

@@ -1,8 +1,9 @@
 //! Decides which mirrors a fetch tries and in which order, from what each of them has recently shown.
 
 use http::StatusCode;
+use imirror_protocol::download::timeouts;
 
-use super::silence::{SILENCE_LIMIT_MIN, no_response_fault};
+use super::silence::no_response_fault;
 use super::{FetchRequest, SharedComponents};
 use crate::content::{Digest, Url};
 use crate::family::ContentClass;
@@ -75,7 +76,7 @@ impl SharedComponents {
         self.upstreams.known_outage_error(mirror).or_else(|| {
             (fetch.needed.expected.class == ContentClass::Package
                 && self.upstreams.should_avoid_silent_mirror(mirror, &fetch.requester))
-            .then(|| no_response_fault(mirror, SILENCE_LIMIT_MIN))
+            .then(|| no_response_fault(mirror, timeouts::SILENT_MIRROR))
         })
     }
 

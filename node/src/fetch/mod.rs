@@ -64,7 +64,6 @@ pub use download::{
     OpenedDownload, PeerReader, PrefetchThrottle, RELAY_PIECE_BYTES, RelayFailure, Sources, WITHHELD_TAIL_BYTES,
 };
 pub use for_peers::ContentForPeer;
-pub(crate) use joining::FOREIGN_DOWNLOAD_TIMEOUT;
 pub(crate) use mirrors::{default_request_headers, read_small_response};
 pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};
 pub(crate) use offer::AcceptedOffer;

@@ -4,7 +4,6 @@
 //! revalidate the file for the whole cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -20,7 +19,6 @@ use super::mirrors::MirrorResponse;
 use super::offer::{AcceptedOffer, check_offer};
 use super::response::MirrorResults;
 use super::revalidation::Revalidation;
-use super::silence::SILENCE_LIMIT_MIN;
 use super::{
     Destination, Download, DownloadParameters, FetchOutcome, FetchRequest, Fetcher, MetadataSource,
     NewTopLevelMetadata, SourceOutcome, Sources,
@@ -34,10 +32,6 @@ use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
 use crate::rules::copies::{Verdict, judge};
 use crate::store::WritePurpose;
-
-/// How long a revalidation may wait for other nodes in total, before this node contacts upstream itself. This is shorter
-/// than any limit on silence, so that a failing peer does not cause a stale response.
-const REVALIDATION_VIA_PEERS_TIMEOUT: Duration = SILENCE_LIMIT_MIN.saturating_sub(Duration::from_secs(2));
 
 /// How the attempt to get a file from other nodes has ended.
 pub(super) enum PeerStageResult {
@@ -199,7 +193,7 @@ impl Fetcher {
             return PeerStageResult::obtained_or_upstream(None);
         }
         let age = fetch.prefetch.as_ref().map_or(fetch.needed.accepted_confirmation_age(), |prefetch| prefetch.age);
-        let deadline = Instant::now() + REVALIDATION_VIA_PEERS_TIMEOUT;
+        let deadline = fetch.requester.deadline();
         match self
             .components()
             .site
@@ -259,7 +253,7 @@ impl Fetcher {
             let cached = fetch.cached.as_ref()?;
             let site = &self.components().site;
             let sources = self.sources_for(fetch);
-            let deadline = Instant::now() + REVALIDATION_VIA_PEERS_TIMEOUT;
+            let deadline = Instant::now() + timeouts::DEADLINE;
             let mut confirmed_at = cached.revalidated_at();
             let mut holder = None;
             let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());

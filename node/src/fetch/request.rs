@@ -162,8 +162,9 @@ impl FetchRequest {
 
     /// Returns this fetch for a client that has requested the upstream URL `requested`. Unless a digest settles the
     /// content, that URL's mirror is asked first.
-    pub(crate) fn for_client_of(mut self, requested: &Url) -> Self {
-        if self.needed.expected.digest().is_none()
+    pub(crate) fn for_client_of(mut self, requested: Option<&Url>) -> Self {
+        if let Some(requested) = requested
+            && self.needed.expected.digest().is_none()
             && let Some(index @ 1..) = self.source_on_mirror_of(requested)
         {
             self.own_mirror = Some(self.sources[index].key_hash());

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::{HeaderMap, StatusCode};
@@ -24,9 +23,6 @@ use crate::upstream::UpstreamResponse;
 
 /// Maximum number of URLs that are remembered as having unshareable responses.
 pub(super) const UNSHAREABLE_URLS_MAX: usize = 8192;
-
-/// How long a request waits for another request's response while it is unknown whether that response can be shared.
-const COLLAPSED_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of a fetch of non-repository content, which is cached according to RFC 9111.
 #[derive(Clone, Default)]
@@ -91,7 +87,7 @@ impl Fetcher {
         }
         // If the other request's response does not arrive in time, record the URL as unshareable. Later requests for
         // the URL then go upstream without waiting for each other, until a response turns out to be cacheable.
-        let outcome = tokio::time::timeout(COLLAPSED_REQUEST_TIMEOUT, outcome).await;
+        let outcome = tokio::time::timeout_at(fetch.requester.deadline(), outcome).await;
         (outcome.inspect_err(|_| self.0.unshareable_keys.insert(fetch.key, ())).unwrap_or(Rfc9111Outcome::Bypass), true)
     }
 

@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
+use imirror_protocol::download::timeouts::SILENT_MIRROR;
 use quick_cache::sync::Cache;
 
 use super::{FetchRequest, Fetcher};
 use crate::content::{KeyHash, Url};
 use crate::fault::{Cause, Fault};
-
-/// The limit for a server that has responded quickly so far. pacman gives up after ten seconds.
-pub(super) const SILENCE_LIMIT_MIN: Duration = Duration::from_secs(5);
 
 const REMEMBERED_FILES_MAX: usize = 4096;
 
@@ -23,13 +21,13 @@ impl SilenceLimits {
     }
 
     fn for_file(&self, key: &KeyHash) -> Duration {
-        self.0.get(key).unwrap_or(SILENCE_LIMIT_MIN)
+        self.0.get(key).unwrap_or(SILENT_MIRROR)
     }
 
     /// Records how long upstream has taken to send the response headers for a file.
     pub(super) fn record_response_time(&self, key: KeyHash, time: Duration) {
         match time.saturating_mul(2) {
-            limit if limit > SILENCE_LIMIT_MIN => self.0.insert(key, limit),
+            limit if limit > SILENT_MIRROR => self.0.insert(key, limit),
             _ => drop(self.0.remove(&key)),
         }
     }
@@ -80,7 +78,7 @@ mod tests {
         for (response_seconds, limit_seconds) in [(7, 14), (3, 6), (1, 5)] {
             limits.record_response_time(key, Duration::from_secs(response_seconds));
             assert_eq!(limits.for_file(&key).as_secs(), limit_seconds);
-            assert_eq!(limits.for_file(&KeyHash::of(b"other")), SILENCE_LIMIT_MIN);
+            assert_eq!(limits.for_file(&KeyHash::of(b"other")), SILENT_MIRROR);
         }
     }
 }

@@ -20,7 +20,6 @@ use http::HeaderMap;
 
 use super::{ClientRequest, Proxy, ProxyResponse};
 use crate::family::classify_url;
-use crate::fetch::FOREIGN_DOWNLOAD_TIMEOUT;
 use crate::rules::carries_credentials;
 
 impl Proxy {
@@ -35,7 +34,7 @@ impl Proxy {
         if !downloads.is_downloading(&request.key.key_hash())
             && let Some(other) = classify_url(&request.key).digest.and_then(|digest| downloads.find_by_digest(&digest))
         {
-            let _ = tokio::time::timeout(FOREIGN_DOWNLOAD_TIMEOUT, async {
+            let _ = tokio::time::timeout_at(request.requester.deadline(), async {
                 if let Some(entry) = other.wait_until_stored().await {
                     self.components().store.link_url_and_digest(&entry).await;
                 }

@@ -4,8 +4,6 @@
 //! client uses. Clients also download packages from mirrors that they fetched no metadata from. The path then
 //! identifies the package, and its length and date, or its digest, confirm the match.
 
-use std::time::Duration;
-
 use http::Method;
 
 use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent};
@@ -16,10 +14,6 @@ use crate::repository::ResolvedUrl;
 use crate::rules::copies::{Requirement, UpstreamResult};
 use crate::rules::quirks::urls_in_parent_dirs;
 use crate::telemetry::Outcome;
-
-/// Timeout for the HEAD request that checks whether the requested mirror has the same package as a copy cached from
-/// another mirror. If the check times out, the package is downloaded.
-const SAME_FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The path segment that is inserted into the cache key of a package outside its repository's directory. Some clients
 /// request such a package with `..` in the path and others normalise the path, and both must get the same cache key.
@@ -69,7 +63,8 @@ impl Proxy {
         let entry = self.components().find_cached_entry(&request.key, by_path).await?;
         let fetch = self.fetch_for(request, needed);
         let is_same =
-            tokio::time::timeout(SAME_FILE_CHECK_TIMEOUT, self.fetcher.mirror_has_same_file(&fetch, &entry)).await;
+            tokio::time::timeout_at(request.requester.deadline(), self.fetcher.mirror_has_same_file(&fetch, &entry))
+                .await;
         if !is_same.unwrap_or_default() {
             return None;
         }

@@ -6,7 +6,6 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::header::{IF_RANGE, RANGE, USER_AGENT};
 use http::{Method, StatusCode};
@@ -24,9 +23,6 @@ use crate::rules::packages::RequestDirectives;
 use crate::snapshots::SignatureOutcome;
 use crate::store::CacheEntry;
 use crate::telemetry::Outcome;
-
-/// How long a request for a signature waits to learn whether its mirror has the package. pacman waits ten seconds in all.
-const PACKAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Proxy {
     /// Serves the content that the request needs. If upstream fails or lacks the file, falls back to a substitute
@@ -121,8 +117,7 @@ impl Proxy {
     async fn mirror_has_signed_package(&self, request: &ClientRequest, needed: &Requirement) -> bool {
         let mut fetch = self.fetch_for(request, needed);
         fetch.sources = request.sources.iter().filter_map(signed_package).collect();
-        let response =
-            timeout(PACKAGE_CHECK_TIMEOUT, self.fetcher.fetch_for_single_client(&fetch, &Method::HEAD)).await;
+        let response = timeout(timeouts::DEADLINE, self.fetcher.fetch_for_single_client(&fetch, &Method::HEAD)).await;
         matches!(response, Ok(Ok(response)) if response.status == StatusCode::OK)
     }
 

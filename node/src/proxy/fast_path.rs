@@ -12,7 +12,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::{AGE, DATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use imirror_protocol::download::timeouts;
 use quick_cache::Equivalent;
+use tokio::time::Instant;
 
 use super::{
     ClientConnection, ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent,
@@ -25,6 +27,7 @@ use crate::os::clock::Timestamp;
 use crate::rules;
 use crate::rules::copies::{Permit, Requirement, judge_at};
 use crate::rules::quirks::is_above_repository_base;
+use crate::snapshots::WaitingRequest;
 use crate::store::HotObject;
 use crate::telemetry::Outcome;
 
@@ -163,6 +166,8 @@ impl Equivalent<RequestLine> for RequestLineRef<'_> {
 pub struct FastPathEntry {
     /// The URL to write to the access log.
     pub url: Url,
+    /// See [`ClientRequest::names_mirror`].
+    names_mirror: bool,
     pub class: ContentClass,
     hot: Weak<HotObject>,
     /// The request counter for this content, used for popularity statistics.
@@ -227,7 +232,10 @@ impl Proxy {
         let snapshots = self.snapshots.clone();
         let top_level = entry.needed.listed.top_level.clone()?;
         Some(Box::pin(async move {
-            snapshots.confirm_top_level_metadata(&top_level, &entry.url, entry.class, Some(client)).await
+            let named_mirror = if entry.names_mirror { Some(&entry.url) } else { None };
+            let request =
+                WaitingRequest { client: Some(client), named_mirror, deadline: Instant::now() + timeouts::DEADLINE };
+            snapshots.confirm_top_level_metadata(&top_level, entry.class, request).await
         }))
     }
 
@@ -274,6 +282,7 @@ impl Proxy {
         let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
         let entry = FastPathEntry {
             url: request.url.clone(),
+            names_mirror: request.names_mirror,
             class: expected.class,
             hot: Arc::downgrade(hot),
             request_counter: ObjectRequestCounter::new(&key, package_name_with_arch(&request.url).map(Into::into)),

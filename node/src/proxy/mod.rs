@@ -65,7 +65,7 @@ use crate::rules::build_files::own_label;
 use crate::rules::copies::{Permit, Requirement};
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{FetchPurpose, carries_credentials, hops};
-use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, ServedMetadata};
+use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, ServedMetadata, WaitingRequest};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, Requester, package_manager_user_agent};
 use fail_fast::fail_fast_for_ostree;
@@ -81,6 +81,8 @@ pub struct ClientRequest {
     pub key: Url,
     /// All URLs of the same content, in order of preference.
     pub sources: Vec<Url>,
+    /// Whether the client has named the server of `url`, and not a repository, an alias or a mirror list.
+    pub names_mirror: bool,
     /// The client's unmodified request headers.
     pub headers: HeaderMap,
     /// The request line, if this is an unconditional GET whose response can be remembered for serving repeated cache
@@ -93,6 +95,10 @@ pub struct ClientRequest {
 }
 
 impl ClientRequest {
+    fn named_mirror(&self) -> Option<&Url> {
+        if self.names_mirror { Some(&self.url) } else { None }
+    }
+
     /// Returns this request without its `Range` if the copy is stale and `If-Range` is absent. See [`Permit::is_stale`].
     fn limited_by(&self, permit: Permit) -> Cow<'_, Self> {
         let mut request = Cow::Borrowed(self);
@@ -133,7 +139,7 @@ impl Proxy {
         let trusts_dates = is_conditional || request.method == Method::HEAD;
         let requester = request.requester.clone();
         let fetch = self.components().new_fetch_for(resolved, needed.clone(), FetchPurpose::Client);
-        FetchRequest { headers, trusts_dates, requester, ..fetch.for_client_of(&request.url) }
+        FetchRequest { headers, trusts_dates, requester, ..fetch.for_client_of(request.named_mirror()) }
     }
 
     /// Handles a request. Errors are converted into error responses.
@@ -216,7 +222,10 @@ impl Proxy {
         let snapshots = &self.snapshots;
         let url = &request.key;
         let directives = RequestDirectives::from_headers(&request.headers);
-        let needed = snapshots.prepare_requirement(url, &request.url, classification, request.client, directives).await;
+        let deadline = request.requester.deadline();
+        let waiting = WaitingRequest { client: request.client, named_mirror: request.named_mirror(), deadline };
+        let needed = snapshots.prepare_requirement(url, classification, waiting, directives).await;
+
         // The first attempt is skipped if a mismatch is already known.
         let mut failed_attempt = None;
         if !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {

@@ -77,6 +77,7 @@ mod tests {
                 key: url.clone(),
                 url,
                 sources: Vec::new(),
+                names_mirror: true,
                 headers,
                 line: None,
                 client: None,

@@ -271,6 +271,7 @@ mod tests {
             url: url.clone(),
             key: url,
             sources: Vec::new(),
+            names_mirror: true,
             headers: HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0,5-6"))]),
             line: None,
             client: None,

@@ -91,6 +91,7 @@ impl ProxyWithUpstream {
             method: Method::GET,
             key,
             sources,
+            names_mirror: true,
             url,
             headers,
             line: None,

@@ -35,6 +35,11 @@ impl NamedFile {
         sources.iter().find(|source| **source == self.named).unwrap_or(&sources[0]).clone()
     }
 
+    /// Returns whether the client has chosen one of the file's mirrors itself.
+    pub(super) fn names_mirror(&self) -> bool {
+        self.route != Route::NamedRepository && self.resolved.sources.contains(&self.named)
+    }
+
     fn describe(&self, components: &SharedComponents, client: Option<IpAddr>, method: &Method) -> AccessRequest {
         let options = &components.options;
         let key = &self.resolved.key;

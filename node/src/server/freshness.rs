@@ -115,6 +115,7 @@ impl ClientService {
         };
         let requester = UnadmittedRequester::for_node().admitted_as(self.admit(client, &Method::HEAD, &file)?);
         let url = file.upstream_url();
+        let names_mirror = file.names_mirror();
         let ResolvedUrl { key, sources } = file.resolved;
         let classification = classify_url(&key);
         let cached = self.proxy.components().find_cached_entry(&key, &classification.expected_content()).await;
@@ -128,6 +129,7 @@ impl ClientService {
             url: url.clone(),
             key: key.clone(),
             sources,
+            names_mirror,
             headers: headers.clone(),
             line: None,
             client: None,

@@ -438,11 +438,12 @@ impl ClientService {
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
             .map(RequestLineRef::to_owned_request_line);
         let (parts, body) = request.into_parts();
+        let names_mirror = file.names_mirror();
         let ResolvedUrl { key, sources } = file.resolved;
         let client = Some(recorder.client().connection.for_request(&parts.headers));
         let method = parts.method;
         let headers = parts.headers;
-        Ok((ClientRequest { method, url, key, sources, headers, line, client, requester }, body))
+        Ok((ClientRequest { method, url, key, sources, names_mirror, headers, line, client, requester }, body))
     }
 }
 

@@ -4,9 +4,9 @@
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::timeout;
+use imirror_protocol::download::timeouts;
+use tokio::time::{Instant, timeout_at};
 
 use super::{ClientConnection, RepositorySnapshots};
 use crate::content::{KeyHash, Url};
@@ -18,6 +18,16 @@ use crate::repository::{ExpectedChecksum, root};
 use crate::rules::copies::{Requirement, requirement};
 use crate::rules::packages::RequestDirectives;
 use crate::store::CacheEntry;
+
+/// A client's request, as far as the preparation of its metadata needs to know it.
+#[derive(Clone, Copy)]
+pub(crate) struct WaitingRequest<'a> {
+    pub(crate) client: Option<ClientConnection>,
+    /// The requested file's URL on the mirror that the client has named, if it has named one.
+    pub(crate) named_mirror: Option<&'a Url>,
+    /// Metadata that has not arrived by this time continues to load for later requests.
+    pub(crate) deadline: Instant,
+}
 
 /// The top-level metadata that is being served to a client.
 pub(crate) enum ServedMetadata<'a> {
@@ -36,47 +46,39 @@ pub(crate) enum ChecksumMismatchDecision {
     Disputed(Requirement),
 }
 
-/// How long a request for an installer file, such as a kernel or boot image, waits for the small file that lists its
-/// checksum. After the timeout, the checksums that are already known apply.
-const INSTALLER_CHECKSUM_FILE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a package request waits for the revalidation of top-level metadata. The revalidation continues after the
-/// timeout.
-const METADATA_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Larger top-level metadata is a whole package database, for which a client that has it must not wait.
 const AWAITED_TOP_LEVEL_BYTES_MAX: u64 = 256 * 1024;
 
 impl RepositorySnapshots {
     /// Returns what a client's request needs, after bringing the metadata that decides it up to date. `url` is the
-    /// file's cache URL, and `requested` is its URL on the client's mirror.
+    /// file's cache URL.
     pub(crate) async fn prepare_requirement(
         &self,
         url: &Url,
-        requested: &Url,
         classification: &UrlClassification,
-        client: Option<ClientConnection>,
+        request: WaitingRequest<'_>,
         directives: RequestDirectives,
     ) -> Requirement {
         let mut may_have_been_rejected = false;
         if classification.is_installer && !directives.only_if_cached {
-            self.refresh_installer_checksums(url, classification).await;
+            self.refresh_installer_checksums(url, classification, request.deadline).await;
         } else if !directives.only_if_cached {
             if classification.digest.is_none()
                 && let Some(top_level) =
                     self.components().options.generations.listed_versions(url, classification, |_| None).top_level
             {
-                self.confirm_top_level_metadata(&top_level, requested, classification.class, client).await;
+                self.confirm_top_level_metadata(&top_level, classification.class, request).await;
             }
             self.follow_patch_request(url);
             if classification.class == ContentClass::Package {
-                self.prepare_imported_package(url, client).await;
+                self.prepare_imported_package(url, request).await;
             }
             if classification.class == ContentClass::Package && classification.digest.is_none() {
-                may_have_been_rejected = self.load_index_if_useful(url, requested, client).await;
+                may_have_been_rejected = self.load_index_if_useful(url, request).await;
             }
         }
-        let needed = self.requirement(url, classification, client, directives).await;
+
+        let needed = self.requirement(url, classification, request.client, directives).await;
         if may_have_been_rejected { needed.suspecting_damage() } else { needed }
     }
 
@@ -198,48 +200,48 @@ impl RepositorySnapshots {
 
     /// Revalidates `top_level` before its checksums decide a request for a file of this `class`, unless the client has
     /// just received it. Such a client may have newer metadata from elsewhere. Each connection waits once a minute.
-    /// `requested` is the file's URL on the mirror to ask.
     pub(crate) async fn confirm_top_level_metadata(
         &self,
         top_level: &Url,
-        requested: &Url,
         class: ContentClass,
-        client: Option<ClientConnection>,
+        request: WaitingRequest<'_>,
     ) {
         let now = self.components().clock.now();
-        if let Some(client) = client.filter(|it| !self.state.client_generations.is_same_run(*it, top_level, class, now))
+        if let Some(client) = request.client
+            && !self.state.client_generations.is_same_run(client, top_level, class, now)
         {
-            let revalidation = self.revalidate_for_client(top_level.clone(), requested.clone(), now);
+            let revalidation = self.revalidate_for_client(top_level.clone(), request, now);
             self.state.refreshes.revalidate_if_due(client, top_level.key_hash(), now, revalidation).await;
         }
     }
 
-    /// Revalidates `top_level` in a separate task, and waits for a limited time unless upstream has just been silent.
-    async fn revalidate_for_client(&self, top_level: Url, requested: Url, now: Timestamp) {
+    /// Revalidates `top_level` in a separate task, and waits until the deadline unless upstream has just been silent.
+    async fn revalidate_for_client(&self, top_level: Url, request: WaitingRequest<'_>, now: Timestamp) {
         let is_unresponsive = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
         let snapshots = self.clone();
+        let mirror = request.named_mirror.cloned();
+        let late_at = Instant::now() + timeouts::DEADLINE;
         let revalidation_task = tasks::spawn("revalidate metadata for a client", async move {
+            let directives = RequestDirectives::default();
             let mut revalidation =
-                pin!(snapshots.revalidate_top_level_on_mirror_of(&top_level, &requested, RequestDirectives::default()));
-            let responded = timeout(METADATA_REVALIDATION_TIMEOUT, &mut revalidation).await;
-            snapshots.state.refreshes.record_revalidation_result(
-                &top_level,
-                responded == Ok(true),
-                snapshots.components().clock.now(),
-            );
+                pin!(snapshots.revalidate_top_level_on_mirror_of(&top_level, mirror.as_ref(), directives));
+            let responded = timeout_at(late_at, &mut revalidation).await;
+            let now = snapshots.components().clock.now();
+            snapshots.state.refreshes.record_revalidation_result(&top_level, responded == Ok(true), now);
             if responded.is_err() {
                 revalidation.await;
             }
         });
+
         if !is_unresponsive {
-            let _ = timeout(METADATA_REVALIDATION_TIMEOUT, revalidation_task).await;
+            let _ = timeout_at(request.deadline, revalidation_task).await;
         }
     }
 
     /// Revalidates the file that lists the checksums of installer files such as kernels and boot images. The node has
     /// to fetch that file itself, because firmware and boot loaders never request it. If no checksum file is known and
     /// the requested file is not cached yet, the usual location of the checksum file is tried.
-    async fn refresh_installer_checksums(&self, url: &Url, classification: &UrlClassification) {
+    async fn refresh_installer_checksums(&self, url: &Url, classification: &UrlClassification, deadline: Instant) {
         let fetcher = &self.fetcher;
         let generations = &self.components().options.generations;
         let mut checksum_file = generations.top_level_url_for_file(url);
@@ -250,12 +252,10 @@ impl RepositorySnapshots {
         }
         let Some(checksum_file) = checksum_file else { return };
         // After a timeout the fetch continues, so that the next request can use its result.
-        let responded = timeout(
-            INSTALLER_CHECKSUM_FILE_TIMEOUT,
-            self.revalidate_top_level_metadata(&checksum_file, RequestDirectives::default()),
-        )
-        .await
-        .is_ok();
+        let responded =
+            timeout_at(deadline, self.revalidate_top_level_metadata(&checksum_file, RequestDirectives::default()))
+                .await
+                .is_ok();
         // If upstream has removed the checksum list, its checksums no longer apply.
         if responded
             && generations.has_top_level_metadata(&checksum_file)
@@ -292,7 +292,7 @@ impl RepositorySnapshots {
             && let Some(download) = self.components().downloads.find_joinable(&url.key_hash())
             && download.total_len().is_none_or(|bytes| bytes <= AWAITED_TOP_LEVEL_BYTES_MAX)
         {
-            download.is_complete_within(METADATA_REVALIDATION_TIMEOUT).await;
+            download.is_complete_by(Instant::now() + timeouts::DEADLINE).await;
         }
     }
 

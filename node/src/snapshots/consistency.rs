@@ -4,10 +4,9 @@
 //! A refresh must cost no more than it does directly, so the node checks only files that it would download anyway.
 //! Only a failure holds new metadata back. A slow file does not, because clients can read it while it arrives.
 
-use std::time::Duration;
-
 use futures_util::stream::{self, StreamExt};
 use http::StatusCode;
+use imirror_protocol::download::timeouts;
 
 use super::RepositorySnapshots;
 use crate::family::{MetadataListing, classify_url};
@@ -15,9 +14,6 @@ use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, UpdateDelayReason
 use crate::os::clock::Timestamp;
 use crate::repository::ListedFile;
 use crate::store::CacheEntry;
-
-/// How long new top-level metadata waits for the checks of all its files together.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 const CONCURRENT_CHECKS_MAX: usize = 16;
 
@@ -49,7 +45,7 @@ impl RepositorySnapshots {
         let checks =
             in_use.into_iter().map(|new| async move { (self.check_file(fetch, from, entry, next, &new).await, new) });
         let checks = stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS_MAX);
-        let mut checks = checks.take_until(tokio::time::sleep(CHECK_TIMEOUT)).boxed();
+        let mut checks = checks.take_until(tokio::time::sleep(timeouts::DEADLINE)).boxed();
         let mut is_any_missing = false;
         while let Some((result, file)) = checks.next().await {
             let Err(reason) = result else { continue };

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use percent_encoding::percent_decode_str;
 
 use super::index_loading::IndexDemand;
-use super::{ClientConnection, RepositorySnapshots};
+use super::{RepositorySnapshots, WaitingRequest};
 use crate::content::{Algorithm, Url};
 use crate::family::{ContentClass, classify_url};
 use crate::repository::{ExpectedChecksum, IMPORTED_PACKAGES_BASE, package_request_url};
@@ -32,7 +32,7 @@ pub fn imported_package_url(file_name: &str) -> Option<Url> {
 impl RepositorySnapshots {
     /// If a package with the file name in `url` has been imported, makes sure that the lookup for `url` finds that
     /// package if it has the checksum that the repository lists.
-    pub(super) async fn prepare_imported_package(&self, url: &Url, client: Option<ClientConnection>) {
+    pub(super) async fn prepare_imported_package(&self, url: &Url, request: WaitingRequest<'_>) {
         let components = self.components();
         let file_name = percent_decode_str(url.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
         let Some(key) = imported_package_url(&file_name).map(|imported| imported.key_hash()) else { return };
@@ -40,7 +40,7 @@ impl RepositorySnapshots {
         if entry.is_none() && !components.site.is_available_from_peers(&key) {
             return;
         }
-        self.load_index_that_lists(url, client, IndexDemand::Required).await;
+        self.load_index_that_lists(url, request, IndexDemand::Required).await;
         if let Some(checksum) = components.options.generations.current_checksum(url)
             && let Some(entry) = entry
         {

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use imirror_protocol::download::timeouts;
 use quick_cache::sync::Cache;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
-use super::{ClientConnection, RepositorySnapshots};
+use super::{ClientConnection, RepositorySnapshots, WaitingRequest};
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ContentClass, classify_url, index_identity, package_name_with_arch};
 use crate::fetch::{FetchOutcome, FetchRequest};
@@ -24,15 +25,8 @@ use crate::repository::ListedFile;
 use crate::rules::FetchPurpose;
 use crate::store::CacheEntry;
 
-/// How long a request for a package waits for the package index. apt and dnf wait 30 seconds for a response.
-/// After the timeout, the package is downloaded, and the index continues to load for later requests.
-const INDEX_LOAD_TIMEOUT: Duration = Duration::from_secs(15);
-
 /// How long a package index that could not be loaded is not tried again.
 const INDEX_RETRY_DELAY: Duration = Duration::from_secs(600);
-
-/// How long a request waits for a small package index that it can do without.
-const OPTIONAL_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An index of up to this size costs about as much time as a revalidation, and is loaded at once.
 const SMALL_INDEX_BYTES_MAX: u64 = 96 * 1024;
@@ -125,13 +119,8 @@ impl Default for IndexLoadAttempts {
 
 impl RepositorySnapshots {
     /// Loads the index of the package at `url` if no digest is known, and if one is needed or worth its cost. Returns
-    /// whether `client` may have rejected the site's copy, which an index that is still missing could verify.
-    pub(super) async fn load_index_if_useful(
-        &self,
-        url: &Url,
-        requested: &Url,
-        client: Option<ClientConnection>,
-    ) -> bool {
+    /// whether the client may have rejected the site's copy, which an index that is still missing could verify.
+    pub(super) async fn load_index_if_useful(&self, url: &Url, request: WaitingRequest<'_>) -> bool {
         let components = self.components();
         let key = url.key_hash();
         let generations = &components.options.generations;
@@ -140,10 +129,10 @@ impl RepositorySnapshots {
         }
         // No copy of an untrusted peer is accepted without a digest.
         if !components.options.trusts_peers && !components.site.has_no_peers() {
-            self.load_index_that_lists(url, client, IndexDemand::Required).await;
+            self.load_index_that_lists(url, request, IndexDemand::Required).await;
             return false;
         }
-        let repeating = client.filter(|client| self.state.unverified_requests.record(*client, key));
+        let repeating = request.client.filter(|client| self.state.unverified_requests.record(*client, key));
         // A client can repeat its request before the file that it has just received is committed.
         let _ = components.downloads.join_or_wait_for_commit(&key).await;
         let stored_bytes = components.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);
@@ -154,12 +143,11 @@ impl RepositorySnapshots {
         // A package that no known index lists may be newer than the node's top-level metadata.
         if !generations.is_listed_in_retained_metadata(url) {
             let top_levels = generations.top_level_urls_for_package(url);
-            let confirm =
-                |top_level| self.confirm_top_level_metadata(top_level, requested, ContentClass::Package, client);
+            let confirm = |top_level| self.confirm_top_level_metadata(top_level, ContentClass::Package, request);
             join_all(top_levels.iter().take(SUITES_PER_REQUEST_MAX).map(confirm)).await;
         }
         let demand = if repeating.is_some() { IndexDemand::Repeated } else { IndexDemand::Earned };
-        self.load_index_that_lists(url, client, demand(stored_bytes.unwrap_or(0))).await;
+        self.load_index_that_lists(url, request, demand(stored_bytes.unwrap_or(0))).await;
         // The requests of a proxy come from many machines.
         repeating.is_some_and(|client| !client.is_proxied())
             && !generations.unparsed_indexes_for_package(url).is_empty()
@@ -167,22 +155,21 @@ impl RepositorySnapshots {
 
     /// Loads package indexes until one lists the package at `url`, unless its checksum is already known. A request that
     /// does not require the digest waits only for an index that is no larger than its package.
-    pub(super) async fn load_index_that_lists(&self, url: &Url, client: Option<ClientConnection>, demand: IndexDemand) {
+    pub(super) async fn load_index_that_lists(&self, url: &Url, request: WaitingRequest<'_>, demand: IndexDemand) {
         let generations = &self.components().options.generations;
         if generations.listed_versions_after_parsing(url, &classify_url(url), |_| None).await.current.is_some() {
             return;
         }
         let Some(first) = generations.unparsed_indexes_for_package(url).into_iter().next() else { return };
-        let wait = match demand {
-            IndexDemand::Required => Some(INDEX_LOAD_TIMEOUT),
-            IndexDemand::Repeated(bytes) | IndexDemand::Earned(bytes) => {
-                is_covered_by(&first, bytes).then_some(OPTIONAL_INDEX_TIMEOUT)
-            }
+        let is_awaited = match demand {
+            IndexDemand::Required => true,
+            IndexDemand::Repeated(bytes) | IndexDemand::Earned(bytes) => is_covered_by(&first, bytes),
         };
-        let loading = self.clone().load_indexes_until_listed(url.clone(), client, demand, wait.is_some());
+
+        let loading = self.clone().load_indexes_until_listed(url.clone(), request.client, demand, is_awaited);
         let loading = tasks::spawn("load indexes", loading);
-        if let Some(wait) = wait {
-            let _ = timeout(wait, loading).await;
+        if is_awaited && timeout_at(request.deadline, loading).await.is_err() {
+            tracing::debug!(%url, "continuing without a digest, because the package index has missed the deadline");
         }
     }
 
@@ -207,7 +194,9 @@ impl RepositorySnapshots {
                 return;
             }
             if let Some(top_level) = generations.top_level_url_for_file(&index.url) {
-                self.confirm_top_level_metadata(&top_level, &url, ContentClass::Package, client).await;
+                let request =
+                    WaitingRequest { client, named_mirror: None, deadline: Instant::now() + timeouts::DEADLINE };
+                self.confirm_top_level_metadata(&top_level, ContentClass::Package, request).await;
             }
             // The index may have been patched or replaced in the meantime.
             if unparsed().contains(&index) && attempt.begin_if_due(&index, self.components().clock.now()) {

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_protocol::download::timeouts;
 use quick_cache::sync::Cache;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
@@ -42,7 +43,7 @@ use crate::rules::packages::RequestDirectives;
 use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
 use signatures::read_metadata_into_memory;
 
-pub(crate) use checksums::{ChecksumMismatchDecision, ServedMetadata};
+pub(crate) use checksums::{ChecksumMismatchDecision, ServedMetadata, WaitingRequest};
 pub use client_roots::ClientConnection;
 pub use imported::imported_package_url;
 pub(crate) use signatures::SignatureOutcome;
@@ -52,10 +53,6 @@ const REMEMBERED_VALID_SIGNATURES_MAX: usize = 4096;
 
 /// Maximum number of top-level metadata files for which the node remembers that it has held back an update.
 const REMEMBERED_HELD_UPDATES_MAX: usize = 4096;
-
-/// When the node generates a metalink for a client, how long it waits for upstream to revalidate the file whose digest
-/// goes into that metalink.
-const METALINK_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of concurrent signature verification processes.
 const CONCURRENT_SIGNATURE_CHECKS_MAX: usize = 2;
@@ -142,14 +139,14 @@ impl RepositorySnapshots {
     /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
     /// give a usable response.
     pub(crate) async fn revalidate_top_level_metadata(&self, top_level: &Url, directives: RequestDirectives) -> bool {
-        self.revalidate_top_level_on_mirror_of(top_level, top_level, directives).await
+        self.revalidate_top_level_on_mirror_of(top_level, None, directives).await
     }
 
     /// Like [`Self::revalidate_top_level_metadata`], for a client that has requested the upstream URL `requested`.
     async fn revalidate_top_level_on_mirror_of(
         &self,
         top_level: &Url,
-        requested: &Url,
+        requested: Option<&Url>,
         directives: RequestDirectives,
     ) -> bool {
         let needed =
@@ -182,11 +179,8 @@ impl RepositorySnapshots {
         if let Some(checksum) = needed.expected.checksum().or(needed.listed.current.as_ref()) {
             return Some(metalink::RepomdVersion::new(&checksum.digest, checksum.size));
         }
-        let revalidated = timeout(
-            METALINK_REVALIDATION_TIMEOUT,
-            self.revalidate_top_level_metadata(url, RequestDirectives::default()),
-        )
-        .await;
+        let revalidated =
+            timeout(timeouts::DEADLINE, self.revalidate_top_level_metadata(url, RequestDirectives::default())).await;
         let stored = self.components().find_cached_entry(url, &needed.expected).await?;
         let is_top_level = root::locate_top_level_metadata(url).is_some();
         if !is_top_level {

@@ -6,9 +6,9 @@
 //! a mirror that cannot deliver the package either, and pacman verifies it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::{FutureExt, select_ok};
+use imirror_protocol::download::timeouts;
 use tokio::time::timeout;
 
 use super::{ClientConnection, RepositorySnapshots};
@@ -20,9 +20,6 @@ use crate::store::CacheEntry;
 
 /// RFC 2606 reserves the domain, so no repository can have these URLs.
 const SUBSTITUTES_BASE: &str = "http://signatures.invalid/";
-
-/// pacman gives up after ten seconds without a byte.
-const OTHER_MIRRORS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl RepositorySnapshots {
     /// Makes the file at `url`, which `client` is receiving, the substitute for its package's signature, if it is one.
@@ -56,7 +53,7 @@ impl RepositorySnapshots {
         let fetches: Vec<_> = others.iter().filter_map(fetch_from).collect();
         if !fetches.is_empty()
             && !self.fetcher.is_cached_on_any_node(&substitute, None).await
-            && let Ok(Ok((entry, _))) = timeout(OTHER_MIRRORS_TIMEOUT, select_ok(fetches)).await
+            && let Ok(Ok((entry, _))) = timeout(timeouts::DEADLINE, select_ok(fetches)).await
         {
             self.cache_as_substitute(&entry, substitute.clone()).await;
         }

@@ -6,9 +6,9 @@
 //! (`consistency.rs`). If the repository has a metalink, `metalinks.rs` chooses the version.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt;
+use imirror_protocol::download::timeouts;
 use tokio::time::{Instant, timeout_at};
 
 use super::RepositorySnapshots;
@@ -22,10 +22,6 @@ use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::root;
 use crate::store::{CacheEntry, NewObjectMetadata};
-
-/// New top-level metadata that takes longer than this is streamed to clients, which would otherwise time out. pacman
-/// gives up after ten seconds without a byte.
-const WAIT_BEFORE_STREAMING: Duration = Duration::from_secs(5);
 
 impl RepositorySnapshots {
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also decides
@@ -100,9 +96,10 @@ impl RepositorySnapshots {
         }
     }
 
-    /// Returns the download of the next version if its bytes are still arriving after [`WAIT_BEFORE_STREAMING`].
+    /// Returns the download of the next version if its bytes are still arriving although a second attempt has had its
+    /// time. It is then streamed to the clients, which would otherwise time out.
     async fn next_version_if_slow(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        tokio::time::sleep(WAIT_BEFORE_STREAMING).await;
+        tokio::time::sleep(timeouts::SILENT_MIRROR).await;
         let download = self.streamable_next_version(fetch)?;
         download.advances_without_ending().await.then_some(download)
     }
@@ -113,7 +110,7 @@ impl RepositorySnapshots {
         let generations = &self.components().options.generations;
         let Some(top_level) = generations.top_level_url_for_file(url) else { return };
         let mut parsed = generations.subscribe_to_parsed_metadata();
-        let deadline = Instant::now() + WAIT_BEFORE_STREAMING;
+        let deadline = Instant::now() + timeouts::SILENT_MIRROR;
         while generations.is_being_replaced(&top_level) && timeout_at(deadline, parsed.changed()).await.is_ok() {}
     }
 

@@ -39,6 +39,7 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, ur
         url: url.clone(),
         key,
         sources,
+        names_mirror: true,
         headers,
         line: None,
         client: None,

@@ -54,9 +54,6 @@ pub const WAITING_RELAY: Duration = Duration::from_secs(15);
 /// A transfer fails if a relay has no data for this long.
 pub const STALLED_RELAY: Duration = Duration::from_secs(30);
 
-/// A client gets an untrusted peer's bytes unverified if the file has not been verified within this time.
-pub const UNTRUSTED_COPY: Duration = Duration::from_secs(5);
-
 /// A client turns to its own mirror if a download from another client's mirror is silent for this long.
 pub const OTHER_CLIENTS_MIRROR: Duration = Duration::from_secs(4);
 
@@ -82,7 +79,6 @@ const _: () = {
     assert!(is_ascending(&[CHAIN_REPAIR, OTHER_CLIENTS_MIRROR, WAITING_RELAY, STALLED_RELAY]));
     // The next source has time to respond before the client gives up.
     assert!(is_ascending(&[BUSY_PEER, PACMAN.saturating_sub(DEADLINE)]));
-    assert!(is_ascending(&[UNTRUSTED_COPY, PACMAN]));
     assert!(is_ascending(&[WAITING_RELAY, APT_AND_DNF.saturating_sub(DEADLINE)]));
 };
 

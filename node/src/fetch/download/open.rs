@@ -2,7 +2,8 @@
 //! decision of `rules/reading.rs`.
 
 use std::sync::Arc;
-use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
 
 use super::{Destination, Download, DownloadReader, PeerReader};
 use crate::os::tasks;
@@ -74,11 +75,11 @@ impl Download {
         });
     }
 
-    /// Keeps the download running for at most `limit`, and returns whether its file is then complete and verified.
-    pub(crate) async fn is_complete_within(self: &Arc<Self>, limit: Duration) -> bool {
+    /// Keeps the download running until `deadline` at most, and returns whether its file is then complete and verified.
+    pub(crate) async fn is_complete_by(self: &Arc<Self>, deadline: Instant) -> bool {
         // A download to a temporary file pauses while it has no reader.
         let _reader = (self.destination == Destination::TemporaryFile).then(|| self.unprotected_reader());
-        tokio::time::timeout(limit, self.wait_until_stored()).await.is_ok_and(|entry| entry.is_some())
+        timeout_at(deadline, self.wait_until_stored()).await.is_ok_and(|entry| entry.is_some())
     }
 
     /// Waits until all content has arrived, and returns whether it matches its digest. Content that cannot be cached is

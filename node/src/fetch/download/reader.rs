@@ -70,7 +70,7 @@ impl DownloadReader {
 
         let held_back_until = protections.holds_back.then(|| {
             let age = download.engine.clock.now().since(download.started);
-            Instant::now() + timeouts::UNTRUSTED_COPY.saturating_sub(age)
+            Instant::now() + timeouts::DEADLINE.saturating_sub(age)
         });
         let urls_for_partial_read = protections.reads_only_part.then(|| urls.to_vec());
         Self {

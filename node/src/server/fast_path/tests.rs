@@ -141,6 +141,7 @@ impl TestNode {
             method: Method::GET,
             key,
             sources,
+            names_mirror: true,
             url,
             headers,
             line,

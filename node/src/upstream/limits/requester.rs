@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_protocol::download::timeouts::DEADLINE;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -40,6 +41,7 @@ pub type UnadmittedRequester = Requester<()>;
 struct Interest {
     waiter: Option<Waiter>,
     works: Vec<Arc<UpstreamWork>>,
+    deadline: Instant,
 }
 
 /// The upstream requests of one requester.
@@ -168,7 +170,8 @@ impl UnadmittedRequester {
     fn new(waiter: Option<Waiter>, place: PlaceInOrder) -> Self {
         let work = Arc::new(UpstreamWork { place, ..UpstreamWork::default() });
         work.replace_waiter(None, waiter);
-        Self { interest: Arc::new(Mutex::new(Interest { waiter, works: vec![work.clone()] })), work, admission: () }
+        let interest = Interest { waiter, works: vec![work.clone()], deadline: Instant::now() + DEADLINE };
+        Self { interest: Arc::new(Mutex::new(interest)), work, admission: () }
     }
 }
 
@@ -231,6 +234,7 @@ impl<A> Requester<A> {
 
     /// Sets whether the client has pipelined its request and is still receiving earlier responses.
     pub fn set_early(&self, is_early: bool) {
+        self.interest.lock().deadline = Instant::now() + DEADLINE;
         self.change_waiter(|waiter| Some(Waiter { is_early, ..waiter? }));
     }
 
@@ -243,6 +247,18 @@ impl<A> Requester<A> {
             }
             changed.await;
         }
+    }
+
+    /// Returns when the request stops waiting for anything but its own mirror. See [`DEADLINE`]. The time of a pipelined
+    /// request starts again when it becomes due.
+    pub fn deadline(&self) -> Instant {
+        self.interest.lock().deadline
+    }
+
+    /// Waits until the request is due and its [deadline](Self::deadline) has passed.
+    pub async fn wait_until_deadline(&self) {
+        self.wait_until_due().await;
+        sleep_until(self.deadline()).await;
     }
 
     /// Returns a guard whose drop means that the client has gone.
@@ -261,7 +277,7 @@ impl<A> Requester<A> {
     }
 
     fn change_waiter(&self, change: impl FnOnce(Option<Waiter>) -> Option<Waiter>) {
-        let Interest { waiter, works } = &mut *self.interest.lock();
+        let Interest { waiter, works, .. } = &mut *self.interest.lock();
         let old = std::mem::replace(waiter, change(*waiter));
         works.iter().for_each(|work| work.replace_waiter(old, *waiter));
         self.work.became_due.notify_waiters();
