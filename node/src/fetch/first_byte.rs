@@ -21,6 +21,7 @@ impl Fetcher {
         mirror: &Url,
         partial: ResumablePartial,
     ) -> Result<MirrorResponse, Fault> {
+        tracing::debug!(%mirror, "asking a mirror");
         let received = self.fetch_from_mirror(fetch, mirror, partial).await?;
         if received.response.status != StatusCode::OK || received.response.body.is_assembled() {
             return Ok(received);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Fetcher, PeerReader, SharedFetchKey};
+use super::{Fetcher, PeerReader};
 use crate::content::KeyHash;
 use crate::family::{ContentClass, classify_url};
 use crate::fault::Fault;
@@ -67,7 +67,7 @@ impl Fetcher {
         known_object: Option<ObjectId>,
         requester: &UnadmittedRequester,
     ) -> Result<ContentForPeer, Fault> {
-        self.0.pending.add_waiter(SharedFetchKey::Content(*key), requester);
+        self.0.pending.add_waiter(*key, requester);
         self.components().downloads.wait_for_announced_download(key).await;
         if let Some(download) = self.components().downloads.join_or_wait_for_commit(key).await
             && (known_object.is_none() || known_object == download.expected_object_id())

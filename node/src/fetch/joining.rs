@@ -1,26 +1,20 @@
 //! Lets concurrent requests share a fetch of repository content, and decides when a request stops waiting for it.
 //!
-//! All requests for one digest share one fetch, although their URLs may name unrelated servers. A request must not fail
-//! or hang because of a server from another client's URL, so it tries its own URLs when the shared fetch fails, stays
-//! silent, or delivers something that the request must not receive.
+//! Without a digest, only requests for the same mirror share a fetch. All requests for one digest share one, although
+//! their URLs may name unrelated servers. If that fetch fails or misses a request's deadline, the clients of each other
+//! mirror share a second fetch from their own. The first download to start ends all the fetches that can use it.
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use imirror_protocol::download::timeouts;
 use tokio::time::timeout;
 
+use super::concurrent_versions::key_on_mirror;
 use super::pending::SharedFetch;
 use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
-use crate::content::is_same_origin;
-use crate::rules::supplier::find_supplier;
-
-/// How long a request waits for a revalidation with another client's mirror. During an outage, it then waits five seconds
-/// for its own mirror and three for the probes of the uplink, and pacman gives up after ten.
-const OTHER_REVALIDATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Fetcher {
     /// Joins the pending fetch or the running download of the same content, or else runs `work`, which performs
@@ -31,88 +25,110 @@ impl Fetcher {
         fetch: &FetchRequest,
         work: BoxFuture<'static, FetchOutcome>,
     ) -> (FetchOutcome, bool) {
-        let shared = self.join_pending_for_same_mirror(fetch).await;
+        let shared = self.join_pending(self.sharing_key(fetch), fetch);
         let joined = shared.joined().cloned();
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
-        let running = if joined.is_none() { self.components().downloads.find_joinable(&fetch.key) } else { None };
+        let running = if joined.is_none() { self.find_running_download(fetch) } else { None };
         if let Some(download) = &running {
             download.add_waiter(&fetch.requester);
         }
-        let fetcher = self.clone();
-        let request = fetch.clone();
-        let candidate = running.clone();
-        let work = async move {
-            match candidate {
-                Some(it) if request.cached.is_some() && request.prefers_other_mirror_than(&it) => work.await,
-                Some(it) if fetcher.join_unless_outdated(&request, &it).await => FetchOutcome::Downloading(it),
-                _ if fetcher.was_cached_since_lookup(&request).await => FetchOutcome::AlreadyStored,
-                _ => work.await,
-            }
-        };
-        let has_joined = |outcome: &FetchOutcome| match (outcome, &running) {
-            (FetchOutcome::Downloading(download), Some(running)) => Arc::ptr_eq(download, running),
-            _ => joined.is_some(),
-        };
-        let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
-        if fetch.cached.is_some() {
-            let outcome = self
-                .unless_upstream_is_silent(fetch, joined.is_some(), outcome)
-                .await
-                .unwrap_or_else(FetchOutcome::Stale);
-            if matches!(outcome, FetchOutcome::Stale(_))
-                && fetch.is_for_build_tool
-                && let Some(download) = self.fetch_later_version_from_peers(fetch).await
-            {
-                return (FetchOutcome::Downloading(download), false);
-            }
-            let has_joined = has_joined(&outcome);
-            return (outcome, has_joined);
+        if let Some(joined) = &joined {
+            tracing::debug!(url = %fetch.url, of = %joined.own_mirror().unwrap_or(&joined.url), "joined a pending fetch");
         }
-        let (outcome, has_joined) = match &joined {
-            Some(joined) if self.has_different_mirror(fetch, joined) => {
-                self.await_shared_or_fetch_separately(fetch, outcome).await
-            }
-            Some(joined) if !is_same_origin(&joined.url, &fetch.url) => match outcome.await {
-                outcome if is_valid_for_all_servers(&outcome) => (outcome, true),
-                _ => self.fetch_upstream_without_lease(fetch).await,
-            },
-            _ => {
-                let outcome = outcome.await;
-                let has_joined = has_joined(&outcome);
-                (outcome, has_joined)
-            }
+
+        let work = self.clone().join_download_or_run(fetch.clone(), running.clone(), work);
+        let result = shared.run(work.boxed()).map(|outcome| {
+            let has_joined = match (&outcome, &running) {
+                (Ok(FetchOutcome::Downloading(download)), Some(running)) => Arc::ptr_eq(download, running),
+                _ => joined.is_some(),
+            };
+            (outcome.unwrap_or_else(FetchOutcome::Failed), has_joined)
+        });
+
+        let (outcome, has_joined) = if fetch.cached.is_some() {
+            self.await_revalidation(fetch, joined.is_some(), result).await
+        } else {
+            self.await_miss(fetch, joined.as_deref(), result).await
         };
-        match &outcome {
+        tracing::debug!(url = %fetch.url, has_joined, "a fetch has ended: {}", outcome.describe());
+        (outcome, has_joined)
+    }
+
+    fn sharing_key(&self, fetch: &FetchRequest) -> SharedFetchKey {
+        let Some(own) = fetch.deciding_mirror() else { return SharedFetchKey::Content(fetch.key) };
+        // Once the client's mirror is known to fail, a request must not join a fetch that still waits for it.
+        let mirrors = self.components().mirrors_to_try(fetch);
+        let url = key_on_mirror(own.key_hash(), mirrors.first().unwrap_or(own));
+        SharedFetchKey::OwnSources { content: fetch.key, url }
+    }
+
+    async fn join_download_or_run(
+        self,
+        fetch: FetchRequest,
+        running: Option<Arc<Download>>,
+        work: BoxFuture<'static, FetchOutcome>,
+    ) -> FetchOutcome {
+        if let Some(download) = running
+            && self.join_unless_outdated(&fetch, &download).await
+        {
+            return FetchOutcome::Downloading(download);
+        }
+        if self.was_cached_since_lookup(&fetch).await {
+            return FetchOutcome::AlreadyStored;
+        }
+
+        let outcome = work.await;
+        self.end_overtaken_fetches(&fetch, &outcome);
+        outcome
+    }
+
+    /// Hands a new download to the other fetches of its digest, and cancels their requests.
+    fn end_overtaken_fetches(&self, winner: &FetchRequest, outcome: &FetchOutcome) {
+        let FetchOutcome::Downloading(download) = outcome else { return };
+        let Some(digest) = winner.needed.expected.digest() else { return };
+        self.0.pending.overtake(winner.key, |other| {
+            let can_use = other.needed.expected.digest() == Some(digest) && download.admits(other.as_reader());
+            if can_use { Some(outcome.clone()) } else { None }
+        });
+    }
+
+    /// Awaits the `result` of a fetch that has a cached copy to fall back on.
+    async fn await_revalidation(
+        &self,
+        fetch: &FetchRequest,
+        has_joined: bool,
+        result: impl Future<Output = (FetchOutcome, bool)>,
+    ) -> (FetchOutcome, bool) {
+        let result = self.unless_upstream_is_silent(fetch, has_joined, result).await;
+        let result = result.unwrap_or_else(|fault| (FetchOutcome::Stale(fault), has_joined));
+        if matches!(result.0, FetchOutcome::Stale(_))
+            && fetch.is_for_build_tool
+            && let Some(download) = self.fetch_later_version_from_peers(fetch).await
+        {
+            return (FetchOutcome::Downloading(download), false);
+        }
+        result
+    }
+
+    /// Awaits the `result` of a fetch of an uncached file, which is the work of the request `joined` if that is given.
+    async fn await_miss(
+        &self,
+        fetch: &FetchRequest,
+        joined: Option<&FetchRequest>,
+        result: impl Future<Output = (FetchOutcome, bool)> + Send,
+    ) -> (FetchOutcome, bool) {
+        let result = match joined.filter(|joined| fetch.has_other_mirror_than(joined)) {
+            Some(joined) => {
+                self.await_other_mirror(fetch, joined, result.map(|(outcome, _)| outcome).boxed()).boxed().await
+            }
+            None => result.await,
+        };
+        match &result.0 {
             FetchOutcome::Downloading(download) if !download.admits(fetch.as_reader()) => {
                 self.await_verified_or_fetch_separately(fetch, download).await
             }
-            _ => (outcome, has_joined),
+            _ => result,
         }
-    }
-
-    /// Joins the pending fetch of the content, or else registers `fetch`. A pending revalidation with another mirror of the
-    /// repository is awaited first, so that two updates rarely overlap. Its outcome says nothing about this client's mirror.
-    async fn join_pending_for_same_mirror(&self, fetch: &FetchRequest) -> SharedFetch<FetchOutcome> {
-        // Once the client's mirror is known to fail, a fetch that still waits for it would only yield the stale copy.
-        if fetch.own_mirror.is_some()
-            && fetch.conditions.is_top_level
-            && fetch.cached.is_some()
-            && let Some(first) = self.components().mirrors_to_try(fetch).first()
-            && Some(first.key_hash()) != fetch.own_mirror
-        {
-            return self.join_pending(SharedFetchKey::OwnSources { content: fetch.key, url: first.key_hash() }, fetch);
-        }
-        for _ in 0..=fetch.sources.len() {
-            let shared = self.join_pending(SharedFetchKey::Content(fetch.key), fetch);
-            if fetch.cached.is_none() || shared.joined().is_none_or(|other| other.own_mirror == fetch.own_mirror) {
-                return shared;
-            }
-            if timeout(OTHER_REVALIDATION_TIMEOUT, shared.run(std::future::pending().boxed())).await.is_err() {
-                break;
-            }
-        }
-        let key = SharedFetchKey::OwnSources { content: fetch.key, url: fetch.own_mirror.unwrap_or(fetch.key) };
-        self.join_pending(key, fetch)
     }
 
     /// Joins the pending fetch for `key`, or else registers `fetch` under that key.
@@ -139,8 +155,8 @@ impl Fetcher {
         download.admits(fetch.as_reader()).then_some(download)
     }
 
-    /// Waits briefly until `download`, whose unverified bytes `fetch` must not receive, is verified. Otherwise fetches
-    /// the content separately.
+    /// Gives `download`, whose unverified bytes `fetch` must not receive, until the deadline to be verified. Otherwise
+    /// fetches the content separately.
     async fn await_verified_or_fetch_separately(
         &self,
         fetch: &FetchRequest,
@@ -163,56 +179,61 @@ impl Fetcher {
         }
     }
 
-    /// Returns whether the request `joiner`, which shares the fetch `joined`, prefers a mirror that `joined` will not
-    /// try.
-    fn has_different_mirror(&self, joiner: &FetchRequest, joined: &FetchRequest) -> bool {
-        let is_tried =
-            |source| self.components().append_known_mirrors(&joined.url, joined.sources.clone()).contains(source);
-        joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
-    }
-
-    /// Waits for the outcome of `joined`, another request's fetch from different servers. If that fetch fails or stays
-    /// silent, tries the sources of `fetch`. Also returns whether the outcome came from another request.
-    fn await_shared_or_fetch_separately<'a>(
-        &'a self,
-        fetch: &'a FetchRequest,
-        joined: impl Future<Output = FetchOutcome> + Send + 'a,
-    ) -> BoxFuture<'a, (FetchOutcome, bool)> {
-        async move {
-            let mut joined = pin!(joined.fuse());
-            if let Ok(outcome) = timeout(timeouts::OTHER_CLIENTS_MIRROR, &mut joined).await
-                && is_valid_for_all_servers(&outcome)
-            {
+    /// Awaits the `outcome` of `joined`, a fetch from another client's mirror. If that fetch fails or misses the deadline,
+    /// asks the mirror of `fetch`. Also returns whether the outcome came from another request.
+    async fn await_other_mirror(
+        &self,
+        fetch: &FetchRequest,
+        joined: &FetchRequest,
+        outcome: BoxFuture<'_, FetchOutcome>,
+    ) -> (FetchOutcome, bool) {
+        let mut usable = pin!(outcome.map(|outcome| Some(outcome).filter(is_valid_for_all_servers)).fuse());
+        let overdue = async {
+            fetch.requester.wait_until_deadline().await;
+            // If the fetch is waiting for a peer, the head of the chain makes the second attempt for all nodes first.
+            let _ = timeout(timeouts::NEW_CONNECTION, joined.requester.wait_until_begun()).await;
+        };
+        tokio::select! {
+            outcome = &mut usable => if let Some(outcome) = outcome {
                 return (outcome, true);
-            }
-            tokio::select! {
-                own_outcome = self.fetch_upstream_without_lease(fetch) => own_outcome,
-                Some(outcome) = joined.map(|outcome| Some(outcome).filter(is_valid_for_all_servers)) => (outcome, true),
-            }
+            },
+            () = overdue => {}
         }
-        .boxed()
+
+        tracing::debug!(url = %fetch.url, "asking the client's own mirror, because the joined fetch has not delivered");
+        let own = FetchRequest { preferred_mirror: fetch.named_mirror.clone(), ..fetch.clone() };
+        tokio::select! {
+            biased;
+            result = self.fetch_upstream_without_lease(&own) => result,
+            Some(outcome) = usable => (outcome, true),
+        }
     }
 
     /// Fetches from upstream without coordinating with other nodes, even if one of them is downloading the same
     /// content. Requests on this node for the same URL still share this fetch.
     pub(super) async fn fetch_upstream_without_lease(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
-        let shared =
-            self.join_pending(SharedFetchKey::OwnSources { content: fetch.key, url: fetch.url.key_hash() }, fetch);
+        let url = fetch.named_mirror.as_ref().unwrap_or(&fetch.url).key_hash();
+        let shared = self.join_pending(SharedFetchKey::OwnSources { content: fetch.key, url }, fetch);
         let fetcher = self.clone();
         let fetch = fetch.clone();
         let has_joined = shared.joined().is_some();
         let work = async move {
-            fetcher.fetch_from_mirrors(&fetch, &fetcher.sources_for(&fetch), None).await.refuse_new_top_level()
+            let outcome =
+                fetcher.fetch_from_mirrors(&fetch, &fetcher.sources_for(&fetch), None).await.refuse_new_top_level();
+            fetcher.end_overtaken_fetches(&fetch, &outcome);
+            outcome
         };
         (shared.run(work.boxed()).await.unwrap_or_else(FetchOutcome::Failed), has_joined)
     }
 }
 
 impl FetchRequest {
-    /// Returns whether `download` has top-level metadata from another mirror than the one that this fetch asks first.
-    pub(crate) fn prefers_other_mirror_than(&self, download: &Download) -> bool {
-        let supplier = find_supplier(&download.object_metadata().head.headers, &self.sources);
-        supplier.is_some() && supplier != self.sources.first()
+    /// Returns whether this request's client has named a mirror for which the fetch `joined` does not wait.
+    fn has_other_mirror_than(&self, joined: &Self) -> bool {
+        if self.named_mirror.is_some() {
+            return self.named_mirror != joined.named_mirror;
+        }
+        self.url != joined.url && self.sources.first().is_some_and(|source| !joined.sources.contains(source))
     }
 }
 

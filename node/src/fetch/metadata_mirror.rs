@@ -40,6 +40,24 @@ impl SharedComponents {
         }
     }
 
+    /// Returns those of several sources of `fetch` that have supplied the top-level metadata which may list its file.
+    pub(super) async fn mirrors_of_served_metadata<'a>(&self, fetch: &'a FetchRequest) -> Vec<&'a Url> {
+        let mut suppliers = Vec::new();
+        if fetch.sources.len() == 1 || fetch.conditions.is_top_level {
+            return suppliers;
+        }
+        for top_level in self.options.generations.top_level_urls_for_package(&fetch.url) {
+            let mirrors = self.options.repos.resolve(&top_level).sources;
+            if let Ok(Some(entry)) = self.store.lookup(top_level.key_hash()).await
+                && let Some(supplier) = find_supplier(&entry.head.headers, &mirrors)
+                && let Some(index) = fetch.source_on_mirror_of(supplier)
+            {
+                suppliers.push(&fetch.sources[index]);
+            }
+        }
+        suppliers
+    }
+
     /// Returns the URL of the top-level metadata whose served version the file of `fetch` must match, if mirrors can
     /// disagree about that file.
     fn top_level_to_match(&self, fetch: &FetchRequest) -> Option<Url> {

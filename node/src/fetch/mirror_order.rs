@@ -1,6 +1,5 @@
 //! Decides which mirrors a fetch tries and in which order, from what each of them has recently shown.
 
-use http::StatusCode;
 use imirror_protocol::download::timeouts;
 
 use super::silence::no_response_fault;
@@ -8,9 +7,7 @@ use super::{FetchRequest, SharedComponents};
 use crate::content::{Digest, Url};
 use crate::family::ContentClass;
 use crate::fault::Fault;
-use crate::os::clock::Timestamp;
 use crate::telemetry::status::MirrorWeakness::SingleRange;
-use crate::upstream::UpstreamClient;
 
 /// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
 const MIRRORS_TRIED_MAX: usize = 6;
@@ -85,31 +82,5 @@ impl SharedComponents {
     pub(crate) fn has_sent_wrong_content(&self, mirror: &Url, digest: Option<&Digest>) -> bool {
         self.upstreams.has_host_sent_wrong_content(mirror)
             || digest.is_some_and(|digest| self.checksum_mismatches.has_mirror_failed(mirror, digest))
-    }
-}
-
-/// Records what the overlapping requests for one file show about their mirrors.
-pub(super) struct MirrorRace {
-    upstreams: UpstreamClient,
-    began_at: Timestamp,
-    /// The mirrors without a result, in the order in which they are asked.
-    pending: Vec<Url>,
-}
-
-impl MirrorRace {
-    pub(super) fn new(components: &SharedComponents, mirrors: &[Url]) -> Self {
-        let upstreams = components.upstreams.clone();
-        let began_at = components.clock.now();
-        Self { upstreams, began_at, pending: mirrors.to_vec() }
-    }
-
-    /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
-    /// is silent. That must be recorded now, because its request is usually dropped before it times out.
-    pub(super) fn record_result(&mut self, mirror: &Url, status: Option<StatusCode>) {
-        let Some(index) = self.pending.iter().position(|it| it == mirror) else { return };
-        self.pending.remove(index);
-        if status.is_some() {
-            self.pending[..index].iter().for_each(|earlier| self.upstreams.record_silence(earlier, self.began_at));
-        }
     }
 }

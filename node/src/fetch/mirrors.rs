@@ -1,6 +1,6 @@
-//! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. If a mirror is slow to
-//! respond, the next mirror is tried in parallel, and the first usable response wins. A node in another zone can
-//! be one further candidate.
+//! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. `mirror_race.rs`
+//! decides when the next one is tried in parallel, and the first usable response wins. A node in another zone can be one
+//! further candidate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, ETAG,
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_protocol::download::timeouts;
 
-use super::mirror_order::MirrorRace;
+use super::mirror_race::MirrorRace;
 use super::response::{MirrorResults, unverifiable_status_error};
 use super::{BufferedResponse, CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::content::{Url, is_same_origin};
@@ -25,7 +25,7 @@ use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::version::{FileVersion, VersionOrder, conditional_headers, not_modified_confirms_cached_response};
 use crate::rules::{RequestResponseTimes, cross_server, packages, resume};
 use crate::store::{CacheEntry, PartialObject, Store};
-use crate::upstream::{Request, Timeouts, UpstreamResponse};
+use crate::upstream::{Request, UpstreamResponse};
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 64 * 1024;
@@ -66,18 +66,10 @@ impl Fetcher {
         place_of_other_zone: Option<usize>,
     ) -> BoxFuture<'a, SourceOutcome> {
         async move {
-            // Without validators, revalidate with a HEAD request: a package with the same name and length counts as
-            // unchanged.
-            if let Some(entry) = &fetch.cached
-                && fetch.needed.expected.class == ContentClass::Package
-                && fetch.is_unlikely_to_change(entry.version_identifiers())
-                && cross_server::server_sends_no_validators(&entry.head.headers)
-                && let Some((_, length)) = self.send_head_to_first_mirror(fetch).await
-                && length == entry.size
-            {
-                self.components().store.mark_revalidated(entry, None);
+            if self.revalidate_by_length(fetch).await {
                 return FetchOutcome::Revalidated.into();
             }
+
             let partial = find_resumable_download(&self.components().store, fetch).await;
             let has_reached_upstream = AtomicBool::new(false);
             let request_from = |mirror: &'a Url| {
@@ -92,14 +84,26 @@ impl Fetcher {
                 };
                 candidates.insert(index, request.boxed());
             }
-            let mut attempts = HedgedAttempts::new(head_start(fetch, sources.mirrors()), candidates);
+
+            let mut attempts = HedgedAttempts::new(timeouts::DEADLINE, candidates);
             let mut results = MirrorResults::default();
-            let mut race = MirrorRace::new(self.components(), sources.mirrors());
-            let timer = |delay| fetch.requester.wait_until_late(delay);
-            while let Some(attempt) = renewing_lease_while_queued(fetch, sources, attempts.next_with_timer(timer)).await
-            {
+            let mut race = MirrorRace::new(self.components(), fetch, sources.mirrors());
+            loop {
+                let next = attempts.next_with_timer(|_| race.wait_until_next_is_due());
+                let needs_other_zone = place_of_other_zone.is_some() && results.is_upstream_unreachable();
+                let attempt = tokio::select! {
+                    biased;
+                    attempt = renewing_lease_while_queued(fetch, sources, next) => attempt,
+                    (count, fault) = race.wait_until_given_up(), if !needs_other_zone => {
+                        results.record_abandoned(fetch, count, fault);
+                        None
+                    }
+                };
+                let Some(attempt) = attempt else { break };
+
                 match attempt {
                     Attempt::Mirror(mirror, Ok(response)) => {
+                        tracing::debug!(%mirror, status = response.response.status.as_u16(), "a mirror has responded");
                         race.record_result(mirror, Some(response.response.status));
                         if let Some(outcome) =
                             self.evaluate_mirror_response(fetch, sources, mirror, *response, &mut results).await
@@ -108,6 +112,7 @@ impl Fetcher {
                         }
                     }
                     Attempt::Mirror(mirror, Err(fault)) => {
+                        tracing::debug!(%mirror, %fault, "a mirror has failed");
                         race.record_result(mirror, None);
                         results.record_failure(fault);
                     }
@@ -117,12 +122,28 @@ impl Fetcher {
                     }
                     Attempt::OtherZone(None) => continue,
                 }
-                attempts.set_head_start(timeouts::DEADLINE);
+
+                race.review_pending_mirrors().await;
                 has_reached_upstream.store(!results.is_upstream_unreachable(), Ordering::Relaxed);
             }
             self.outcome_after_all_mirrors(fetch, sources, results).await
         }
         .boxed()
+    }
+
+    /// Revalidates a package that has no validators with a HEAD request, and returns whether its length is unchanged.
+    async fn revalidate_by_length(&self, fetch: &FetchRequest) -> bool {
+        if let Some(entry) = &fetch.cached
+            && fetch.needed.expected.class == ContentClass::Package
+            && fetch.is_unlikely_to_change(entry.version_identifiers())
+            && cross_server::server_sends_no_validators(&entry.head.headers)
+            && let Some((_, length)) = self.send_head_to_first_mirror(fetch).await
+            && length == entry.size
+        {
+            self.components().store.mark_revalidated(entry, None);
+            return true;
+        }
+        false
     }
 
     /// Returns whether the first mirror of `fetch` has the same package as `entry`, which came from another mirror. A
@@ -257,20 +278,24 @@ impl Fetcher {
         method: &Method,
     ) -> Result<(UpstreamResponse, Url), Fault> {
         let mut last_error = Fault::internal("no upstream URL is known for this file");
-        let request_from = |url: Url| {
-            let request = fetch.upstream_request(method.clone(), &url, &self.components().hops);
-            async move { (self.components().upstreams.fetch(request).await, url) }.boxed()
-        };
         let mirrors = self.components().order_by_health(fetch.sources.clone(), fetch);
-        let mut race = MirrorRace::new(self.components(), &mirrors);
-        let mut responses = HedgedAttempts::new(timeouts::DEADLINE, mirrors.into_iter().map(request_from));
-        while let Some((response, url)) = responses.next().await {
-            race.record_result(&url, response.as_ref().ok().map(|response| response.status));
+        let mut requests = Vec::new();
+        for url in &mirrors {
+            let request = fetch.upstream_request(method.clone(), url, &self.components().hops);
+            requests.push(async move { (self.components().upstreams.fetch(request).await, url) }.boxed());
+        }
+
+        let mut race = MirrorRace::new(self.components(), fetch, &mirrors);
+        let mut responses = HedgedAttempts::new(timeouts::DEADLINE, requests);
+        loop {
+            let next = responses.next_with_timer(|_| race.wait_until_next_is_due()).await;
+            let Some((response, url)) = next else { break };
+            race.record_result(url, response.as_ref().ok().map(|response| response.status));
             match response {
                 Ok(response) if response.status.is_server_error() => {
                     last_error = Fault::from_http_status(url.authority(), response.status, &response.headers);
                 }
-                Ok(response) => return Ok((response, url)),
+                Ok(response) => return Ok((response, url.clone())),
                 Err(fault) => last_error = fault,
             }
         }
@@ -313,17 +338,6 @@ impl FetchRequest {
             headers.insert(CACHE_CONTROL, cache_control);
         }
         headers
-    }
-}
-
-/// Returns how long the first of `mirrors` is awaited before the next one is asked too. A faster mirror that lags must not
-/// confirm metadata in place of the client's own, and the limit on silence already ends the client's wait.
-fn head_start(fetch: &FetchRequest, mirrors: &[Url]) -> Duration {
-    let begins_with_own_mirror = mirrors.first().is_some_and(|first| Some(first.key_hash()) == fetch.own_mirror);
-    if begins_with_own_mirror && fetch.conditions.is_top_level && fetch.cached.is_some() {
-        Timeouts::PACKAGE_MANAGER_DEFAULTS.head
-    } else {
-        timeouts::DEADLINE
     }
 }
 

@@ -27,7 +27,14 @@ impl Fetcher {
             self.components().prefer_mirror_of_served_metadata(fetch).await;
             let sources = self.sources_for(fetch);
             let had_copy = fetch.cached.is_some();
-            let result = if fetch.plan.may_use_peers { self.run_peer_stage(fetch, &sources).await } else { None };
+            // While this node downloads the file from another mirror, its peers could only relay that download.
+            let has_other_download =
+                fetch.can_mirrors_differ() && self.components().downloads.is_downloading(&fetch.key);
+            let result = if fetch.plan.may_use_peers && !has_other_download {
+                self.run_peer_stage(fetch, &sources).await
+            } else {
+                None
+            };
             let mut leases = match result {
                 Some(PeerStageResult::Obtained(outcome)) => return outcome,
                 Some(PeerStageResult::UseUpstream(leases)) => leases,

@@ -5,6 +5,7 @@
 //! This module does not track which metadata version each client has. It returns a new version of top-level metadata
 //! (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`, and the caller decides when to serve it.
 
+mod concurrent_versions;
 mod copies;
 mod delayed_updates;
 mod download;
@@ -15,6 +16,7 @@ mod joining;
 mod known_version;
 mod metadata_mirror;
 mod mirror_order;
+mod mirror_race;
 mod mirrors;
 mod mismatches;
 mod miss;

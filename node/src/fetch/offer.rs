@@ -10,6 +10,7 @@ use crate::content::{Algorithm, Digest, KeyHash};
 use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
 use crate::os::clock::Timestamp;
 use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
+use crate::rules::supplier::find_supplier;
 use crate::rules::{CachedResponseHead, FileVersion, Provenance, cross_server};
 use crate::store::ObjectId;
 
@@ -112,7 +113,13 @@ pub(super) fn check_offer(
         // Whether a client may read the unverified bytes of any other download is decided when the client opens it.
         (None, _) => *peer_key == fetch.key || *peer_key == fetch.url.key_hash(),
     };
-    if !may_share {
+    // Top-level metadata names its supplier, which must be the client's mirror while the file is still arriving.
+    let is_from_other_mirror = copy.is_arriving
+        && fetch
+            .deciding_mirror()
+            .zip(find_supplier(&theirs.head.headers, &fetch.sources))
+            .is_some_and(|(a, b)| a != b);
+    if !may_share || is_from_other_mirror {
         return Err(OfferRefusal::OtherServer);
     }
     // An invented size would make this node evict files, or announce the wrong length to its client.

@@ -80,6 +80,21 @@ impl FetchOutcome {
         }
     }
 
+    /// Explains the outcome for the debug log.
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Downloading(download) => format!("the file is arriving from {}", download.source_name()),
+            Self::Revalidated => "the cached copy is current".into(),
+            Self::AlreadyStored => "another request has just cached the file".into(),
+            Self::UpstreamOlder => "the cached copy stays, because the mirror's version is older or incomplete".into(),
+            Self::Replaced(_) => "a new version has replaced the cached copy".into(),
+            Self::Stale(fault) => format!("the cached copy is unconfirmed: {fault}"),
+            Self::SmallResponse(response) => format!("status {} is forwarded", response.status),
+            Self::Unshared(_, status) => format!("an uncacheable response with status {status} is forwarded"),
+            Self::Failed(fault) => format!("no source has delivered the file: {fault}"),
+        }
+    }
+
     /// Returns whether the outcome is an upstream response that reaches the client as the server sent it.
     pub(super) fn is_forwarded_response(&self) -> bool {
         matches!(self, Self::SmallResponse(_) | Self::Unshared(..))

@@ -197,7 +197,7 @@ impl Fetcher {
         match self
             .components()
             .site
-            .query_peer_revalidation(&fetch.own_mirror.unwrap_or(fetch.key), age, deadline)
+            .query_peer_revalidation(&fetch.deciding_mirror().map_or(fetch.key, Url::key_hash), age, deadline)
             .await
         {
             RevalidationQueryOutcome::Revalidate(revalidation) => PeerStageResult::UseUpstream(UpstreamAccessLeases {
@@ -382,6 +382,15 @@ impl Fetcher {
         candidate: &PeerCandidate,
         response: (PeerDownload, AcceptedOffer),
     ) -> Option<Arc<Download>> {
+        // The fetch for another mirror may already be copying the same object.
+        if fetch.can_mirrors_differ()
+            && response.1.object.is_some()
+            && let Some(running) = self.find_download_to_join(fetch)
+            && running.expected_object_id() == response.1.object
+        {
+            return Some(running);
+        }
+
         let must_verify_first = response.1.must_verify_first;
         let download = self.start_download(self.peer_download_parameters(fetch, sources, candidate, response)).ok()?;
         if must_verify_first && !Box::pin(download.verify()).await {

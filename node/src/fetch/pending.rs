@@ -10,7 +10,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::FetchRequest;
 use crate::content::KeyHash;
@@ -23,9 +23,9 @@ use crate::upstream::UnadmittedRequester;
 pub(crate) enum SharedFetchKey {
     /// Requests for the content with this cache key.
     Content(KeyHash),
-    /// Requests that cannot use the shared fetch of `content`, and go upstream for the URL with the hash `url`.
+    /// Requests for `content` that depend on the same mirror, which the hash `url` identifies.
     OwnSources { content: KeyHash, url: KeyHash },
-    /// Requests that have found a new version of the top-level metadata whose URL has this hash.
+    /// Requests that have found a new version of the top-level metadata that is downloaded under this key.
     NextMetadata(KeyHash),
 }
 
@@ -38,6 +38,8 @@ struct PendingFetch<T> {
     request: Arc<FetchRequest>,
     /// Has one receiver for each waiting request.
     outcome: watch::Sender<Option<T>>,
+    /// Cancels the work, because another fetch has supplied the outcome.
+    overtaken: Arc<Notify>,
 }
 
 impl<T> Default for PendingFetches<T> {
@@ -51,23 +53,42 @@ impl<T> PendingFetches<T> {
     pub(super) fn join(&self, key: SharedFetchKey, request: &FetchRequest) -> SharedFetch<T> {
         match self.0.lock().entry(key) {
             Entry::Occupied(pending) => {
-                let PendingFetch { request: owner, outcome } = pending.get();
+                let PendingFetch { request: owner, outcome, .. } = pending.get();
                 request.requester.join(&owner.requester);
                 SharedFetch { role: Role::Joiner(owner.clone()), outcome: outcome.subscribe() }
             }
             Entry::Vacant(vacant) => {
                 let request = Arc::new(request.clone());
                 let (sender, outcome) = watch::channel(None);
-                vacant.insert(PendingFetch { request: request.clone(), outcome: sender.clone() });
-                SharedFetch { role: Role::Owner(Registration { table: self.0.clone(), key, request, sender }), outcome }
+                let overtaken = Arc::new(Notify::new());
+                vacant.insert(PendingFetch {
+                    request: request.clone(),
+                    outcome: sender.clone(),
+                    overtaken: overtaken.clone(),
+                });
+                let registration = Registration { table: self.0.clone(), key, request, sender, overtaken };
+                SharedFetch { role: Role::Owner(registration), outcome }
             }
         }
     }
 
-    /// Makes the pending fetch for `key`, if there is one, count as demand of the client of `requester`.
-    pub(super) fn add_waiter(&self, key: SharedFetchKey, requester: &UnadmittedRequester) {
-        if let Some(pending) = self.0.lock().get(&key) {
+    /// Makes the pending fetches of `content` count as demand of the client of `requester`.
+    pub(super) fn add_waiter(&self, content: KeyHash, requester: &UnadmittedRequester) {
+        for (_, pending) in fetches_of(&self.0.lock(), content) {
             requester.join(&pending.request.requester);
+        }
+    }
+
+    /// Cancels each pending fetch of `content` for which `outcome_for` has an outcome, and gives its requests that outcome.
+    pub(super) fn overtake(&self, content: KeyHash, outcome_for: impl Fn(&FetchRequest) -> Option<T>) {
+        let mut table = self.0.lock();
+        let outcomes: Vec<_> =
+            fetches_of(&table, content).filter_map(|(key, it)| Some((*key, outcome_for(&it.request)?))).collect();
+        for (key, outcome) in outcomes {
+            if let Some(pending) = table.remove(&key) {
+                pending.outcome.send_replace(Some(outcome));
+                pending.overtaken.notify_one();
+            }
         }
     }
 
@@ -80,6 +101,14 @@ impl<T> PendingFetches<T> {
             .map(|pending| pending.request.clone())
             .collect()
     }
+}
+
+fn fetches_of<T>(
+    table: &BTreeMap<SharedFetchKey, PendingFetch<T>>,
+    content: KeyHash,
+) -> impl Iterator<Item = (&SharedFetchKey, &PendingFetch<T>)> {
+    let [first, last] = [u8::MIN, u8::MAX].map(|byte| SharedFetchKey::OwnSources { content, url: KeyHash([byte; _]) });
+    table.get_key_value(&SharedFetchKey::Content(content)).into_iter().chain(table.range(first..=last))
 }
 
 /// One request's part in a shared fetch.
@@ -118,12 +147,14 @@ struct Registration<T> {
     key: SharedFetchKey,
     request: Arc<FetchRequest>,
     sender: watch::Sender<Option<T>>,
+    overtaken: Arc<Notify>,
 }
 
 impl<T: Send + Sync> Registration<T> {
     async fn run(self, work: BoxFuture<'static, T>) {
         let outcome = tokio::select! {
             biased;
+            () = self.overtaken.notified() => return,
             outcome = work => outcome,
             () = self.wait_until_abandoned() => return,
         };
@@ -150,19 +181,25 @@ impl<T: Send + Sync> Registration<T> {
             self.request.requester.wait_until_queued().await;
             let mut table = self.table.lock();
             if self.sender.is_closed() {
-                table.remove(&self.key);
-                return;
+                return self.leave(&mut table);
             }
+        }
+    }
+}
+
+impl<T> Registration<T> {
+    /// Removes the entry, unless this fetch has been overtaken and a later one has its key.
+    fn leave(&self, table: &mut BTreeMap<SharedFetchKey, PendingFetch<T>>) {
+        if let Entry::Occupied(pending) = table.entry(self.key)
+            && Arc::ptr_eq(&pending.get().request, &self.request)
+        {
+            pending.remove();
         }
     }
 }
 
 impl<T> Drop for Registration<T> {
     fn drop(&mut self) {
-        if let Entry::Occupied(pending) = self.table.lock().entry(self.key)
-            && Arc::ptr_eq(&pending.get().request, &self.request)
-        {
-            pending.remove();
-        }
+        self.leave(&mut self.table.lock());
     }
 }

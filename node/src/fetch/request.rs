@@ -29,9 +29,8 @@ pub(crate) struct FetchRequest {
     pub(crate) sources: Vec<Url>,
     /// The one of `sources` that has the version that this fetch needs, if the others may have another.
     pub(crate) preferred_mirror: Option<Url>,
-    /// The hash of the first source, if the client has named another mirror than the repository's first. Only requests that
-    /// agree in this share a revalidation, because a lagging mirror also confirms an outdated copy.
-    pub(crate) own_mirror: Option<KeyHash>,
+    /// The one of several `sources` that the client has named. A client of a repository's name has named none.
+    pub(crate) named_mirror: Option<Url>,
     pub(crate) needed: Requirement,
     /// The stored copy to revalidate.
     pub(crate) cached: Option<Arc<CacheEntry>>,
@@ -121,7 +120,7 @@ impl SharedComponents {
             url,
             sources,
             preferred_mirror: None,
-            own_mirror: None,
+            named_mirror: None,
             plan: FetchPlan::new(expected, conditions),
             conditions,
             needed,
@@ -160,17 +159,35 @@ impl FetchRequest {
         }
     }
 
-    /// Returns this fetch for a client that has requested the upstream URL `requested`. Unless a digest settles the
-    /// content, that URL's mirror is asked first.
+    /// Returns this fetch for a client that has requested the upstream URL `requested`. That URL's mirror is asked first.
+    /// If a digest settles the content, only the repository's first mirror comes before it.
     pub(crate) fn for_client_of(mut self, requested: Option<&Url>) -> Self {
-        if let Some(requested) = requested
-            && self.needed.expected.digest().is_none()
-            && let Some(index @ 1..) = self.source_on_mirror_of(requested)
+        if self.sources.len() > 1
+            && let Some(index) = requested.and_then(|requested| self.source_on_mirror_of(requested))
         {
-            self.own_mirror = Some(self.sources[index].key_hash());
-            self.sources[..=index].rotate_right(1);
+            self.named_mirror = Some(self.sources[index].clone());
+            let place = if self.needed.expected.digest().is_some() { index.min(1) } else { 0 };
+            self.sources[place..=index].rotate_right(1);
         }
         self
+    }
+
+    /// Returns the mirror that the client would ask without a node, if there is one.
+    pub(super) fn own_mirror(&self) -> Option<&Url> {
+        match &self.sources[..] {
+            [only] => Some(only),
+            _ => self.named_mirror.as_ref(),
+        }
+    }
+
+    /// Returns whether the mirrors share this file's cache key, although each can have another version.
+    pub(crate) fn can_mirrors_differ(&self) -> bool {
+        self.sources.len() > 1 && self.needed.expected.digest().is_none()
+    }
+
+    /// Returns the client's mirror if the others must not speak for it. Pending work is then shared only within that mirror.
+    pub(crate) fn deciding_mirror(&self) -> Option<&Url> {
+        if self.can_mirrors_differ() { self.named_mirror.as_ref() } else { None }
     }
 
     /// Returns the index of the source that is on the same mirror as `file`, another file of the same repository.

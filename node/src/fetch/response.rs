@@ -52,12 +52,23 @@ pub(super) struct MirrorResults {
     is_supplier_older: bool,
     /// The number of mirrors that have an older version than the cache.
     older_count: usize,
+    /// The number of mirrors that were no longer awaited after the client's own had refused the request.
+    abandoned_count: usize,
 }
 
 impl MirrorResults {
     pub(super) fn record_failure(&mut self, fault: Fault) {
         let slot = if fault.is_upstream_unreachable() { &mut self.unreachable_error } else { &mut self.other_error };
         slot.get_or_insert(fault);
+    }
+
+    /// Records that `count` mirrors are no longer awaited. That is an outage unless the client's own mirror has decided.
+    pub(super) fn record_abandoned(&mut self, fetch: &FetchRequest, count: usize, fault: Fault) {
+        if self.is_error_from_requested_mirror && fetch.own_mirror().is_some() {
+            self.abandoned_count = count;
+        } else {
+            self.record_failure(fault);
+        }
     }
 
     /// Returns whether a mirror was unreachable, and none has refused the request.
@@ -113,7 +124,7 @@ impl Fetcher {
         match response.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
-                if let Some(outcome) = self.find_concurrent_update(fetch, entry.version_identifiers()).await {
+                if let Some(outcome) = self.find_concurrent_version(fetch, source, entry.version_identifiers()).await {
                     return Some(outcome.into());
                 }
                 self.components().store.mark_revalidated(
@@ -148,7 +159,7 @@ impl Fetcher {
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 let version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
-                if let Some(outcome) = self.find_concurrent_update(fetch, version).await {
+                if let Some(outcome) = self.find_concurrent_version(fetch, source, version).await {
                     return Some(outcome.into());
                 }
                 match self.compare_with_cached_version(fetch, source, &received.response) {
@@ -211,34 +222,14 @@ impl Fetcher {
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
             status if status.is_success() => Some(FetchOutcome::for_single_client(received.response).into()),
             _ => {
+                let is_requested_mirror = fetch.own_mirror().or(fetch.sources.first()) == Some(source);
                 match read_small_response(received.response).await {
-                    Ok(response) => results.record_error_response(response, fetch.sources.first() == Some(source)),
+                    Ok(response) => results.record_error_response(response, is_requested_mirror),
                     Err(fault) => results.record_failure(fault),
                 }
                 None
             }
         }
-    }
-
-    /// Returns the update that another mirror has delivered during `fetch`, unless the `offered` version is newer. A running
-    /// download of an older version is no longer cached, because it could finish last.
-    async fn find_concurrent_update(&self, fetch: &FetchRequest, offered: FileVersion<'_>) -> Option<FetchOutcome> {
-        let cached = fetch.cached.as_ref()?;
-        if !fetch.conditions.is_top_level || fetch.sources.len() < 2 || fetch.needed.expected.digest().is_some() {
-            return None;
-        }
-        let components = self.components();
-        if let Some(download) = components.downloads.find_joinable(&fetch.key) {
-            if download.facts().version.compare(offered, false) != VersionOrder::Newer {
-                return Some(FetchOutcome::Downloading(download));
-            }
-            if offered.compare(download.facts().version, false) == VersionOrder::Older {
-                components.downloads.stop_caching_download(&fetch.key);
-            }
-        }
-        let stored = components.store.lookup(fetch.key).await.ok()??;
-        let is_sufficient = stored.version_identifiers().compare(offered, false) != VersionOrder::Newer;
-        (stored.object != cached.object && is_sufficient).then_some(FetchOutcome::Replaced(stored))
     }
 
     /// Compares upstream's version with the cached version, unless the cached version contradicts the expected digest.
@@ -314,6 +305,9 @@ impl Fetcher {
         {
             return FetchOutcome::Downloading(other).into();
         }
+        if fetch.can_mirrors_differ() && partial.is_none() {
+            return self.start_beside_other_mirrors(fetch, source, download).into();
+        }
         self.start_download_or_pass_through(DownloadParameters { resumed: partial, ..download }).into()
     }
 
@@ -325,7 +319,8 @@ impl Fetcher {
         mut results: MirrorResults,
     ) -> SourceOutcome {
         let Some((older, source)) = results.older_response.take() else {
-            return self.outcome_without_content(fetch, sources.mirrors().len(), results).await.into();
+            let mirrors_tried = sources.mirrors().len() - results.abandoned_count;
+            return self.outcome_without_content(fetch, mirrors_tried, results).await.into();
         };
         let all_mirrors_are_older = results.reason_to_serve_stale().is_none() && results.error_response.is_none();
         // A mirror's name often resolves to several servers, one of which may lag, so a second mirror must agree.
@@ -366,7 +361,8 @@ impl Fetcher {
                 return FetchOutcome::Stale(fault);
             }
         }
-        if is_deleted_upstream && fetch.cached.is_some() {
+        // A mirror that has not responded may still have the file, and its clients need the copy during an outage.
+        if is_deleted_upstream && fetch.cached.is_some() && results.abandoned_count == 0 {
             // Purge only the cache keys of this request. The same content may still exist under another mirror's URL.
             self.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(
                 fetch.possible_cache_keys().map(|key| Key(key.0)),

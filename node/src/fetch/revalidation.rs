@@ -35,7 +35,7 @@ impl Fetcher {
             Verdict::Verify(_) | Verdict::Refuse => false,
         };
         if !is_usable {
-            self.components().downloads.stop_caching_download(&download.cache_key());
+            self.components().downloads.retire(download);
         }
         is_usable
     }

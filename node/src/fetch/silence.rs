@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use imirror_protocol::download::timeouts::SILENT_MIRROR;
+use imirror_protocol::download::timeouts::{NEW_CONNECTION, SILENT_MIRROR};
 use quick_cache::sync::Cache;
 
 use super::{FetchRequest, Fetcher};
@@ -47,7 +47,12 @@ impl Fetcher {
         work: impl Future<Output = T>,
     ) -> Result<T, Fault> {
         let components = self.components();
-        let limit = self.0.silence_limits.for_file(&fetch.key);
+        let mut limit = self.0.silence_limits.for_file(&fetch.key);
+        if fetch.own_mirror().is_none() {
+            // The client depends on the node's failover, so the next mirror needs time to respond.
+            limit = limit.max(fetch.head_start() + NEW_CONNECTION);
+        }
+
         let asked_at = components.clock.now();
         // The order changes as soon as any request records the silence, so it must be read before the wait.
         let mirrors = if has_joined { Vec::new() } else { components.mirrors_to_try(fetch) };

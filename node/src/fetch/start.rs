@@ -137,6 +137,7 @@ impl Fetcher {
             detects_truncation: fetch.plan.detects_truncation,
             withhold_tail: fetch.plan.withholds_tail,
             must_verify_first: false,
+            displaces_another: false,
             on_complete: Some(self.download_completion_callback(fetch)),
             on_wrong_content: self.wrong_content_callback(fetch),
             throttle: fetch.prefetch.as_ref().map(|prefetch| prefetch.throttle.clone()),

@@ -14,7 +14,7 @@ use imirror_protocol::download::timeouts;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::mirror_order::MirrorRace;
+use super::mirror_race::PendingMirrors;
 use super::mirrors::{MirrorResponse, REVALIDATE_WITH_ORIGIN};
 use super::response::MirrorResults;
 use super::{FetchRequest, Fetcher, SourceOutcome};
@@ -50,7 +50,7 @@ pub(crate) struct FoundVersion {
 pub(crate) struct VersionSearch {
     fetcher: Fetcher,
     attempts: HedgedAttempts<'static, (Url, Result<FoundVersion, Fault>)>,
-    race: MirrorRace,
+    pending: PendingMirrors,
     /// Those of the first mirrors that have no result yet.
     awaited: Vec<Url>,
     /// The mirrors that have responded, each with the rank of its version.
@@ -88,7 +88,7 @@ impl VersionSearch {
         Self {
             fetcher: fetcher.clone(),
             attempts: HedgedAttempts::new(timeouts::DEADLINE, mirrors.iter().map(ask)).starting_with(first_mirrors),
-            race: MirrorRace::new(fetcher.components(), &mirrors),
+            pending: PendingMirrors::new(fetcher.components(), &mirrors),
             awaited: mirrors.iter().take(first_mirrors).cloned().collect(),
             ranks: Vec::new(),
             newest_rank: known_rank.unwrap_or(UNLISTED),
@@ -131,7 +131,7 @@ impl VersionSearch {
     async fn take_next_result(&mut self) -> bool {
         let Some((mirror, result)) = self.attempts.next().await else { return false };
         self.awaited.retain(|it| *it != mirror);
-        self.race.record_result(&mirror, result.is_ok().then_some(StatusCode::OK));
+        self.pending.record_result(&mirror, result.is_ok().then_some(StatusCode::OK));
         match result {
             Ok(found) if found.rank == UNLISTED => {
                 let detail = "a version of the metadata that the metalink does not list";

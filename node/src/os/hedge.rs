@@ -27,11 +27,6 @@ impl<'a, T> HedgedAttempts<'a, T> {
         self
     }
 
-    /// Changes the head start of the attempts that have not started yet.
-    pub fn set_head_start(&mut self, head_start: Duration) {
-        self.head_start = head_start;
-    }
-
     /// Returns the result of whichever attempt finishes next, or `None` when all have finished. A further call means
     /// that the caller could not use the previous result, so that call starts the next waiting attempt immediately.
     pub async fn next(&mut self) -> Option<T> {

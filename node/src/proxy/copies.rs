@@ -177,13 +177,10 @@ impl Proxy {
             let permit = judge(needed, download.facts()).permit()?;
             self.respond_from_running_download(request, &needed.expected, download, permit, outcome)
         };
-        // The client's own mirror can have a newer version than the update that is arriving.
-        let is_update_from_other_mirror = cached.is_some()
-            && download.as_ref().is_some_and(|it| self.fetch_for(request, needed).prefers_other_mirror_than(it));
-        let may_join = request.method == Method::GET && !is_update_from_other_mirror;
-        if (may_join || needed.directives.only_if_cached)
+        if (request.method == Method::GET || needed.directives.only_if_cached)
             && let Some(response) = download.and_then(|it| respond_from(&it, Outcome::Collapsed))
         {
+            tracing::debug!(url = %request.url, "joined a running download");
             return Ok(response);
         }
         if needed.directives.only_if_cached {
@@ -283,6 +280,9 @@ impl Proxy {
         let key = needed.expected.cache_lookup_key(&request.key);
         let url_key = request.key.key_hash();
         let download = self.components().downloads.join_or_wait_for_commit(&key).await;
+        if download.is_some() && needed.expected.digest().is_none() && !needed.directives.only_if_cached {
+            return self.fetcher.find_running_download(&self.fetch_for(request, needed));
+        }
         match download.filter(|download| download.admits(request.as_reader(&needed.expected))) {
             None if key != url_key => self.components().downloads.join_or_wait_for_commit(&url_key).await,
             download => download,

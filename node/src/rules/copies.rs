@@ -219,7 +219,7 @@ pub struct Requirement {
     pub expected: ExpectedContent,
     pub directives: RequestDirectives,
     pub listed: ListedVersions,
-    requested_at: Timestamp,
+    pub requested_at: Timestamp,
     /// Without a digest, upstream must have confirmed the copy at or after this time.
     not_before: Timestamp,
     /// Without a digest, the confirmation must also be younger than this. `None` leaves the limit to upstream's headers.

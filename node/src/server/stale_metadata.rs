@@ -129,9 +129,11 @@ impl ClientService {
         }
         let history = self.client_histories.of(client);
         if self.may_serve_stale(&history, &request, &original, received_at, is_uplink_down).await {
+            tracing::debug!(url = %request.url, "serving stale metadata, because no mirror of the client seems to work");
             history.lock().record_served_copy(&request, self.clock.now());
             return response;
         }
+        tracing::debug!(url = %request.url, "withholding stale metadata, because the client may have a working mirror");
         history.lock().record_withheld_copy(&request, self.clock.now());
         let text = "Bad Gateway\n\nThe mirror is failing, and the cached copy of its metadata may be outdated. Try another \
                     mirror, or repeat the command to use that copy.\n";

@@ -28,7 +28,7 @@ use futures_util::future::BoxFuture;
 use imirror_protocol::download::timeouts;
 use quick_cache::sync::Cache;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
 use crate::content::{Algorithm, Digest, KeyHash, Url};
@@ -73,6 +73,8 @@ struct RepositorySnapshotsInner {
     unverified_requests: index_loading::UnverifiedRequests,
     /// When each top-level metadata file was last kept in service because its next generation was incomplete.
     held_updates: Cache<KeyHash, Timestamp>,
+    /// Held while the top-level metadata with this key is switched to a downloaded version.
+    switch_locks: Cache<KeyHash, Arc<Mutex<()>>>,
     /// When the mirrors were last searched in the background for the version of `repomd.xml` with this key.
     version_searches: Cache<KeyHash, Timestamp>,
     /// A listed file that could not be fetched, by the key and the digest of its `repomd.xml`.
@@ -99,6 +101,7 @@ impl RepositorySnapshots {
             index_load_attempts: index_loading::IndexLoadAttempts::default(),
             unverified_requests: index_loading::UnverifiedRequests::new(),
             held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
+            switch_locks: Cache::new(TRACKED_REPOSITORIES_MAX),
             version_searches: Cache::new(TRACKED_REPOSITORIES_MAX),
             missing_files: Cache::new(TRACKED_REPOSITORIES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),

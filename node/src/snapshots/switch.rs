@@ -5,6 +5,7 @@
 //! is served unless its signature is invalid, it comes from a lagging mirror, or the mirror lacks a file that it lists
 //! (`consistency.rs`). If the repository has a metalink, `metalinks.rs` chooses the version.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -13,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::RepositorySnapshots;
 use crate::content::{KeyHash, Url};
+use crate::family::MetadataListing;
 use crate::fault::Fault;
 use crate::fetch::{
     Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, SharedFetchKey,
@@ -21,6 +23,7 @@ use crate::fetch::{
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::root;
+use crate::rules::version::VersionOrder;
 use crate::store::{CacheEntry, NewObjectMetadata};
 
 impl RepositorySnapshots {
@@ -44,7 +47,7 @@ impl RepositorySnapshots {
             return outcome;
         }
         // A lagging mirror must not hide an update or a withdrawal at the mirror that supplied the cached version.
-        let mut retry = FetchRequest { sources: others, ..fetch.clone() };
+        let mut retry = FetchRequest { sources: others, named_mirror: None, ..fetch.clone() };
         retry.plan.may_use_peers = false;
         match self.fetcher.fetch_from_sources(&mut retry).await {
             SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
@@ -68,13 +71,13 @@ impl RepositorySnapshots {
     /// Downloads the new top-level metadata `next` and starts to serve it, or joins the request that is already doing so.
     pub(super) async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
         let NewTopLevelMetadata { mut download, from, mut lease } = next;
-        let key = next_version_key(&fetch.url);
+        let key = next_version_key(fetch);
         download.metadata =
             NewObjectMetadata { key, digest: fetch.needed.expected.digest().cloned(), ..download.metadata };
         download.options.withhold_tail = false;
         download.options.on_complete = None;
         download.options.throttle = None;
-        let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(fetch.url.key_hash()), fetch);
+        let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(key), fetch);
         let snapshots = self.clone();
         let old = fetch.clone();
         let work = async move { snapshots.cache_metadata_or_pass_through(&old, &from, download).await };
@@ -117,7 +120,7 @@ impl RepositorySnapshots {
     /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first, or
     /// the mirror has just been inconsistent.
     fn streamable_next_version(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let download = self.components().downloads.find_joinable(&next_version_key(&fetch.url))?;
+        let download = self.components().downloads.find_joinable(&next_version_key(fetch))?;
         let recently = self.components().clock.now().earlier_by(UpdateDelayReason::Unfinished.longest_delay());
         (fetch.plan.may_pass_through
             && fetch.needed.expected.digest().is_none()
@@ -191,8 +194,18 @@ impl RepositorySnapshots {
         let parsed = tasks::run_blocking("read top-level metadata", move || {
             root::parse_top_level_metadata(location.kind, &root::read_top_level_metadata(blob.reader())?)
         });
+        let listing = parsed.await.ok().and_then(Result::ok);
+
+        // Several mirrors can deliver updates at once, and an older one must not replace a newer one.
+        let Ok(lock) =
+            self.state.switch_locks.get_or_insert_with(&url.key_hash(), || Ok::<_, Infallible>(Arc::default()));
+        let _switching = lock.lock().await;
+        if let Some(served) = self.find_concurrent_switch(fetch, entry, listing.as_ref()).await {
+            return Ok(FetchOutcome::Replaced(served));
+        }
+
         // Check the new metadata's age and listed files. Metadata that cannot be parsed is served without these checks.
-        if let (Ok(Ok(listing)), Some(cached)) = (parsed.await, &fetch.cached) {
+        if let (Some(listing), Some(cached)) = (listing, &fetch.cached) {
             if generations.is_older_than_served_metadata(url, &listing) && !self.is_withdrawn(fetch, from, cached).await
             {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
@@ -208,6 +221,7 @@ impl RepositorySnapshots {
                 self.keep_as_fallback(url, cached).await;
             }
         }
+
         self.activate_signature(url, entry).await;
         // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.parse_metadata_if_new(url, entry).await;
@@ -225,9 +239,34 @@ impl RepositorySnapshots {
         }
         Ok(FetchOutcome::Replaced(linked))
     }
+
+    /// Returns the version to which another mirror's fetch has switched during `fetch`, unless `entry` is newer.
+    async fn find_concurrent_switch(
+        &self,
+        fetch: &FetchRequest,
+        entry: &CacheEntry,
+        listing: Option<&MetadataListing>,
+    ) -> Option<Arc<CacheEntry>> {
+        let served = self.components().store.lookup(fetch.url.key_hash()).await.ok()??;
+        let has_switched = match &fetch.cached {
+            Some(cached) => served.object != cached.object,
+            None => served.revalidated_at() > fetch.needed.requested_at,
+        };
+        if !fetch.can_mirrors_differ() || !has_switched {
+            return None;
+        }
+        let generations = &self.components().options.generations;
+        let is_older = listing.is_some_and(|listing| generations.is_older_than_served_metadata(&fetch.url, listing))
+            || served.version_identifiers().compare(entry.version_identifiers(), false) == VersionOrder::Older;
+        if is_older || served.object == entry.object { Some(served) } else { None }
+    }
 }
 
-/// Returns the cache key under which a new version of the top-level metadata at `url` is downloaded.
-fn next_version_key(url: &Url) -> KeyHash {
-    KeyHash::of(format!("next {url}").as_bytes())
+/// Returns the cache key under which `fetch` downloads a new version of top-level metadata.
+fn next_version_key(fetch: &FetchRequest) -> KeyHash {
+    let url = &fetch.url;
+    match fetch.deciding_mirror() {
+        Some(mirror) => KeyHash::of(format!("next {url} from {mirror}").as_bytes()),
+        None => KeyHash::of(format!("next {url}").as_bytes()),
+    }
 }

@@ -43,10 +43,23 @@ impl ActiveDownloads {
 
     /// Removes `download`, unless a newer download has been registered under the same key.
     pub(super) fn unregister(&self, download: &Arc<Download>) {
+        remove_download(&mut self.lock_running_downloads(), download);
+    }
+
+    /// Frees the cache key of `download`, whose content is then not cached. New readers find it under `key`.
+    pub(crate) fn set_aside(&self, download: &Arc<Download>, key: KeyHash) {
         let mut running = self.lock_running_downloads();
-        if running.get(&download.cache_key()).is_some_and(|other| Arc::ptr_eq(other, download)) {
-            running.remove(&download.cache_key());
+        if remove_download(&mut running, download) && download.set_aside_key.set(key).is_ok() {
+            running.insert(key, download.clone());
+            drop(running);
+            download.partial.discard();
         }
+    }
+
+    /// Like [`Self::stop_caching_download`], but leaves any other download with the same cache key alone.
+    pub(crate) fn retire(&self, download: &Arc<Download>) {
+        self.unregister(download);
+        download.partial.discard();
     }
 
     pub(super) fn count(&self) -> usize {
@@ -83,6 +96,7 @@ impl ActiveDownloads {
         let is_match = |it: &&Arc<Download>| {
             it.object_metadata().class == ContentClass::Package
                 && it.cache_key() != *url_key
+                && it.set_aside_key.get().is_none()
                 && it.object_metadata().url.key_hash() == *url_key
         };
         self.lock_running_downloads().values().find(is_match).map(|download| download.cache_key())
@@ -199,4 +213,14 @@ impl ActiveDownloads {
         announcements.insert(key, receiver);
         announcement
     }
+}
+
+/// Removes `download` from `running`, and returns whether it was there.
+fn remove_download(running: &mut BTreeMap<KeyHash, Arc<Download>>, download: &Arc<Download>) -> bool {
+    let key = download.set_aside_key.get().copied().unwrap_or(download.cache_key());
+    let is_registered = running.get(&key).is_some_and(|other| Arc::ptr_eq(other, download));
+    if is_registered {
+        running.remove(&key);
+    }
+    is_registered
 }

@@ -200,6 +200,7 @@ impl DownloadEngine {
             started: self.clock.now(),
             reconfirmed_at: Mutex::default(),
             ending: OnceLock::new(),
+            set_aside_key: OnceLock::new(),
             unread_response: Mutex::new(None),
             // The first bytes of a resumed download may have come from any source.
             suppliers: Mutex::new(Suppliers {

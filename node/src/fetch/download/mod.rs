@@ -112,6 +112,8 @@ pub struct Download {
     /// When upstream last confirmed the version for a request that joined the download.
     reconfirmed_at: Mutex<Option<Timestamp>>,
     ending: OnceLock<Ending>,
+    /// See [`ActiveDownloads::set_aside`].
+    set_aside_key: OnceLock<KeyHash>,
     /// The original response of a [`Destination::Stream`], until the first reader takes it.
     unread_response: Mutex<Option<OpenResponse>>,
     suppliers: Mutex<Suppliers>,
@@ -214,6 +216,16 @@ impl Download {
     /// Describes the upstream server or peer that currently supplies the download's bytes.
     pub fn source_name(&self) -> String {
         self.suppliers.lock().current.log_name.to_string()
+    }
+
+    /// Returns the mirror whose response has started the download, or else the one that it would ask first.
+    pub(super) fn first_mirror(&self) -> Option<&Url> {
+        self.sources.mirrors().first()
+    }
+
+    /// See [`DownloadOptions::displaces_another`].
+    pub(super) fn has_displaced_another(&self) -> bool {
+        self.options.displaces_another
     }
 
     /// Returns the peer that currently supplies the download's bytes, if any.
@@ -334,7 +346,7 @@ impl Download {
     }
 
     /// Returns whether this download copies a file that another node has cached, directly or through further nodes.
-    fn is_copy_of_cached_file(&self) -> bool {
+    pub(super) fn is_copy_of_cached_file(&self) -> bool {
         self.expected_object_id().is_some() || self.object_metadata().confirmed_at.is_some()
     }
 
@@ -541,13 +553,16 @@ impl Download {
             })
             .await;
         }
+
+        let is_for_cache = self.destination().is_cache() && self.set_aside_key.get().is_none();
         if let Some(on_complete) = &self.options.on_complete
-            && self.destination().is_cache()
+            && is_for_cache
         {
             on_complete(outcome.as_ref());
         }
         self.engine.active.unregister(self);
-        let is_stored = outcome.is_ok() && self.destination().is_cache();
+
+        let is_stored = outcome.is_ok() && is_for_cache;
         // The download gives up its lease and its place in the chain even if nothing was stored.
         if let Some(lease) = self.sources.take_lease()
             && is_stored

@@ -48,6 +48,8 @@ pub struct DownloadOptions {
     pub withhold_tail: bool,
     /// Whether the source may well have other content, so that further requests wait until the file is verified.
     pub must_verify_first: bool,
+    /// Whether the download has taken its cache key from another mirror's running download.
+    pub displaces_another: bool,
     /// Called when a download into the cache ends, before readers are notified or get the withheld bytes.
     pub on_complete: Option<CompletionCallback>,
     /// Called with the upstream URL that has delivered the whole content with a wrong digest.
@@ -82,6 +84,7 @@ impl DownloadParameters {
             detects_truncation: false,
             withhold_tail: false,
             must_verify_first: false,
+            displaces_another: false,
             on_complete: None,
             on_wrong_content: None,
             throttle: None,

@@ -1,0 +1,113 @@
+//! Orders the concurrent downloads of a file without a digest from several mirrors of one repository.
+//!
+//! The mirrors share the file's cache key and its stored copy, but a client joins only a download from its own mirror.
+//! The download of the newest version has the cache key. Any other is *set aside*: it is not cached, and serves the
+//! clients of its mirror under a key of its own.
+
+use std::sync::Arc;
+
+use super::{Download, DownloadParameters, FetchOutcome, FetchRequest, Fetcher};
+use crate::content::{KeyHash, Url};
+use crate::rules::version::{FileVersion, VersionOrder};
+
+impl Fetcher {
+    /// Returns the running download that `fetch` may share without depending on another client's mirror.
+    pub(crate) fn find_running_download(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
+        let download = self.components().downloads.find_joinable(&fetch.key);
+        // A lagging mirror's top-level metadata would also hide an update from the clients of the repository's name.
+        let prefers_one_mirror = fetch.named_mirror.is_some() || fetch.conditions.is_top_level;
+        let is_stored_copy = download.as_ref().is_some_and(|download| download.is_copy_of_cached_file());
+        if !fetch.can_mirrors_differ() || !prefers_one_mirror || is_stored_copy {
+            return download;
+        }
+        self.find_download_from(self.components().mirrors_to_try(fetch).first()?, fetch.key)
+    }
+
+    fn find_download_from(&self, mirror: &Url, key: KeyHash) -> Option<Arc<Download>> {
+        let downloads = &self.components().downloads;
+        let under_cache_key = downloads.find_joinable(&key).filter(|download| download.first_mirror() == Some(mirror));
+        under_cache_key.or_else(|| downloads.find_joinable(&key_on_mirror(key, mirror)))
+    }
+
+    /// Returns the result of a concurrent fetch, if that makes the version `offered` by `mirror` unnecessary. Another
+    /// mirror's download gets until the deadline, so that a small file is rarely set aside.
+    pub(super) async fn find_concurrent_version(
+        &self,
+        fetch: &FetchRequest,
+        mirror: &Url,
+        offered: FileVersion<'_>,
+    ) -> Option<FetchOutcome> {
+        if !fetch.can_mirrors_differ() {
+            return None;
+        }
+        let is_sufficient = |other: FileVersion<'_>| match other.compare(offered, false) {
+            VersionOrder::Same => !fetch.conditions.may_be_damaged,
+            VersionOrder::Older => fetch.conditions.is_top_level,
+            VersionOrder::Newer => false,
+        };
+
+        if let Some(download) = self.find_download_from(mirror, fetch.key)
+            && is_sufficient(download.content_version())
+        {
+            return Some(FetchOutcome::Downloading(download));
+        }
+        if let Some(other) = self.components().downloads.find_joinable(&fetch.key)
+            && is_sufficient(other.content_version())
+        {
+            other.is_complete_by(fetch.requester.deadline()).await;
+        }
+
+        let stored = self.components().store.lookup(fetch.key).await.ok()??;
+        if !is_sufficient(stored.version_identifiers()) {
+            return None;
+        }
+        match &fetch.cached {
+            Some(cached) if stored.object != cached.object => Some(FetchOutcome::Replaced(stored)),
+            // An earlier copy is one that the request has refused.
+            None if stored.stored_at > fetch.needed.requested_at => Some(FetchOutcome::AlreadyStored),
+            _ => None,
+        }
+    }
+
+    /// Starts a download from `mirror`. If another mirror's download is running, one of the two is set aside.
+    pub(super) fn start_beside_other_mirrors(
+        &self,
+        fetch: &FetchRequest,
+        mirror: &Url,
+        mut parameters: DownloadParameters,
+    ) -> FetchOutcome {
+        let downloads = &self.components().downloads;
+        let Some(other) = downloads.find_joinable(&fetch.key) else {
+            return self.start_download_or_pass_through(parameters);
+        };
+
+        let metadata = &parameters.metadata;
+        let offered = FileVersion { headers: &metadata.head.headers, total: metadata.total, digest: None };
+        let takes_cache_key = match other.content_version().compare(offered, false) {
+            // Versions without dates have no order, and each of them counts as newer than the other.
+            VersionOrder::Newer if offered.compare(other.content_version(), false) == VersionOrder::Older => true,
+            // The other download may have stalled. The key changes hands only once, so that one of them gets cached.
+            VersionOrder::Newer | VersionOrder::Same => !other.has_displaced_another(),
+            VersionOrder::Older => false,
+        };
+        if takes_cache_key {
+            parameters.options.displaces_another = true;
+            downloads.set_aside(&other, key_on_mirror(fetch.key, other.first_mirror().unwrap_or(mirror)));
+            return self.start_download_or_pass_through(parameters);
+        }
+
+        let key = key_on_mirror(fetch.key, mirror);
+        parameters.metadata.key = key;
+        parameters.options.on_complete = None;
+        let outcome = self.start_download_or_pass_through(parameters);
+        if let FetchOutcome::Downloading(download) = &outcome {
+            downloads.set_aside(download, key);
+        }
+        outcome
+    }
+}
+
+/// Returns a key for the work on `key` that only the clients of `mirror` share.
+pub(super) fn key_on_mirror(key: KeyHash, mirror: &Url) -> KeyHash {
+    KeyHash::of(&[&key.0[..], mirror.as_str().as_bytes()].concat())
+}

@@ -1,0 +1,156 @@
+//! Times the overlapping requests for one file: when the next mirror is asked, and when the others are given up.
+//!
+//! A client waits for its own mirror as it would without a node. Once that mirror has responded, the others get only
+//! until the deadline. A client of a repository's name has no mirror of its own, and waits for the whole search.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use imirror_protocol::download::timeouts::{DEADLINE, NEW_CONNECTION, SILENT_MIRROR};
+use tokio::time::{Instant, sleep_until};
+
+use super::silence::no_response_fault;
+use super::{FetchRequest, SharedComponents};
+use crate::content::Url;
+use crate::fault::{Fault, is_temporary_failure};
+use crate::os::clock::Timestamp;
+use crate::telemetry::status::MirrorWeakness;
+use crate::upstream::{Timeouts, UpstreamClient};
+
+const USUAL_TIMEOUT: Duration = Timeouts::PACKAGE_MANAGER_DEFAULTS.head;
+
+/// What the requests for one file have shown about their mirrors so far.
+pub(super) struct MirrorRace<'a> {
+    components: &'a SharedComponents,
+    fetch: &'a FetchRequest,
+    times_out_at: Instant,
+    first: Option<&'a Url>,
+    pending: PendingMirrors,
+    /// The mirrors that have responded with anything but a temporary failure.
+    responded: Vec<&'a Url>,
+    /// When the client stops waiting, once only optional mirrors are left.
+    deadline: Option<Instant>,
+}
+
+impl FetchRequest {
+    /// Returns the head start of the first mirror, unless the client has named it. A faster mirror may lag, so it is
+    /// asked for a file that can change only after the second attempt has had its time.
+    pub(super) fn head_start(&self) -> Duration {
+        if self.can_mirrors_differ() && self.needed.expected.may_change() { SILENT_MIRROR } else { DEADLINE }
+    }
+}
+
+impl<'a> MirrorRace<'a> {
+    pub(super) fn new(components: &'a SharedComponents, fetch: &'a FetchRequest, mirrors: &'a [Url]) -> Self {
+        Self {
+            components,
+            fetch,
+            times_out_at: Instant::now() + USUAL_TIMEOUT,
+            first: mirrors.first(),
+            pending: PendingMirrors::new(components, mirrors),
+            responded: Vec::new(),
+            deadline: None,
+        }
+    }
+
+    /// Records the status from `mirror`, or `None` for a failure.
+    pub(super) fn record_result(&mut self, mirror: &'a Url, status: Option<StatusCode>) {
+        self.pending.record_result(mirror, status);
+        if status.is_some_and(|status| !is_temporary_failure(status)) {
+            self.responded.push(mirror);
+        }
+    }
+
+    /// Waits until a further mirror should be asked, although the earlier ones have not all responded.
+    pub(super) async fn wait_until_next_is_due(&self) {
+        let requester = &self.fetch.requester;
+        if self.deadline.is_some() {
+            // One silent mirror must not use up the time of the next.
+            return requester.wait_until_late(DEADLINE - NEW_CONNECTION).await;
+        }
+        let Some(first) = self.first.filter(|first| self.pending.mirrors.contains(first)) else {
+            return requester.wait_until_late(DEADLINE).await;
+        };
+        if self.fetch.deciding_mirror() != Some(first) {
+            return requester.wait_until_late(self.fetch.head_start()).await;
+        }
+
+        loop {
+            requester.wait_until_late(DEADLINE).await;
+            if Instant::now() >= self.times_out_at || self.components.upstreams.known_outage_error(first).is_some() {
+                return;
+            }
+        }
+    }
+
+    /// Starts the deadline if the client needs none of the pending mirrors. Call this after each unusable result.
+    pub(super) async fn review_pending_mirrors(&mut self) {
+        if self.deadline.is_some() || self.pending.mirrors.is_empty() || self.awaits_own_mirror() {
+            return;
+        }
+
+        let fetch = self.fetch;
+        let has_result = fetch.own_mirror().or(fetch.sources.first()).is_some_and(|it| self.responded.contains(&it));
+        let mut awaited: Vec<&Url> = self.pending.mirrors.iter().collect();
+        if has_result {
+            awaited.retain(|mirror| !self.components.upstreams.has_weakness(mirror, MirrorWeakness::Silent));
+        }
+        if awaited.is_empty() {
+            self.deadline = Some(Instant::now());
+            return;
+        }
+
+        // The client may have got its metadata from another mirror, and then needs files that its own still lacks.
+        let needed = if has_result && fetch.own_mirror().is_some() {
+            self.components.mirrors_of_served_metadata(fetch).await
+        } else {
+            fetch.sources.iter().collect()
+        };
+        if !awaited.iter().any(|mirror| needed.contains(mirror)) {
+            self.deadline = Some(Instant::now() + DEADLINE);
+        }
+    }
+
+    /// Waits until the pending mirrors are given up, and returns their number and a timeout error.
+    pub(super) async fn wait_until_given_up(&self) -> (usize, Fault) {
+        // Requests wait as long as their clients do, so a silent mirror would otherwise hold back another's response.
+        let has_response = !self.responded.is_empty() && !self.awaits_own_mirror();
+        let Some(mirror) = self.pending.mirrors.first() else { return std::future::pending().await };
+        match self.deadline {
+            Some(deadline) => sleep_until(deadline).await,
+            None if has_response => self.fetch.requester.wait_until_late(USUAL_TIMEOUT).await,
+            None => std::future::pending().await,
+        }
+
+        tracing::debug!(url = %self.fetch.url, %mirror, "no longer waiting for another mirror");
+        let waited = self.components.clock.now().since(self.pending.began_at);
+        (self.pending.mirrors.len(), no_response_fault(mirror, waited))
+    }
+
+    fn awaits_own_mirror(&self) -> bool {
+        self.fetch.own_mirror().is_some_and(|own| self.pending.mirrors.contains(own))
+    }
+}
+
+/// The mirrors without a result, in the order in which they are asked.
+pub(super) struct PendingMirrors {
+    upstreams: UpstreamClient,
+    began_at: Timestamp,
+    mirrors: Vec<Url>,
+}
+
+impl PendingMirrors {
+    pub(super) fn new(components: &SharedComponents, mirrors: &[Url]) -> Self {
+        Self { upstreams: components.upstreams.clone(), began_at: components.clock.now(), mirrors: mirrors.to_vec() }
+    }
+
+    /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
+    /// is silent. That must be recorded now, because its request is usually dropped before it times out.
+    pub(super) fn record_result(&mut self, mirror: &Url, status: Option<StatusCode>) {
+        let Some(index) = self.mirrors.iter().position(|it| it == mirror) else { return };
+        self.mirrors.remove(index);
+        if status.is_some() {
+            self.mirrors[..index].iter().for_each(|earlier| self.upstreams.record_silence(earlier, self.began_at));
+        }
+    }
+}
