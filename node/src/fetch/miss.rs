@@ -3,11 +3,9 @@
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::download::waiting_relay_timeout;
 use super::peers::{PeerStageResult, UpstreamAccessLeases};
 use super::{FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::content::Url;
-use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
 
 impl Fetcher {
@@ -27,19 +25,18 @@ impl Fetcher {
             self.components().prefer_mirror_of_served_metadata(fetch).await;
             let sources = self.sources_for(fetch);
             let had_copy = fetch.cached.is_some();
+
             // While this node downloads the file from another mirror, its peers could only relay that download.
             let has_other_download =
                 fetch.can_mirrors_differ() && self.components().downloads.is_downloading(&fetch.key);
-            let result = if fetch.plan.may_use_peers && !has_other_download {
-                self.run_peer_stage(fetch, &sources).await
-            } else {
-                None
-            };
-            let mut leases = match result {
-                Some(PeerStageResult::Obtained(outcome)) => return outcome,
-                Some(PeerStageResult::UseUpstream(leases)) => leases,
-                None => UpstreamAccessLeases::default(),
-            };
+            let mut leases = UpstreamAccessLeases::default();
+            if fetch.plan.may_use_peers && !has_other_download {
+                match self.run_peer_stage(fetch, &sources).await {
+                    PeerStageResult::Obtained(outcome) => return outcome,
+                    PeerStageResult::UseUpstream(granted) => leases = granted,
+                }
+            }
+
             // The wait for other nodes was not upstream's silence.
             fetch.requester.record_activity();
             let other_zone = self.place_of_other_zone(fetch, sources.mirrors());
@@ -49,8 +46,13 @@ impl Fetcher {
             let mut outcome = if has_copy_from_peer && stands_alone && fetch.prefetch.is_none() {
                 self.revalidate_copy_from_peer(fetch, sources, other_zone).await
             } else {
-                self.fetch_from_mirrors(fetch, &sources, other_zone).await
+                tokio::select! {
+                    biased;
+                    outcome = self.fetch_from_mirrors(fetch, &sources, other_zone) => outcome,
+                    outcome = self.follow_new_leader(fetch, &sources) => outcome,
+                }
             };
+
             match &mut outcome {
                 SourceOutcome::Final(outcome) => leases.report_revalidated_version(fetch, outcome),
                 SourceOutcome::NewTopLevel(next) => next.lease.take_over(leases),
@@ -95,33 +97,5 @@ impl Fetcher {
         Sources::new(mirrors, fetch.plan.may_use_peers)
             .comparing_first_mirrors(comparable)
             .with_lease_details(lease_details)
-    }
-
-    /// Tries the peers, and also upstream once they have been silent for too long. The request to a silent peer stays
-    /// open, because a slow mirror will respond to that peer's earlier request first.
-    async fn run_peer_stage(&self, fetch: &mut FetchRequest, sources: &Sources) -> Option<PeerStageResult> {
-        let original = fetch.clone();
-        let peers = self.fetch_or_revalidate_via_peers(fetch, sources).map(Some).boxed();
-        let upstream = self.fetch_past_peers(&original).map(|outcome| outcome.map(PeerStageResult::obtained)).boxed();
-        let mut attempts = HedgedAttempts::new(waiting_relay_timeout(&original.url), [peers, upstream]);
-        // The peer downloads a pipeline in order, so an early request is not late yet.
-        let timer = |delay| original.requester.wait_until_due().then(move |()| tokio::time::sleep(delay));
-        loop {
-            if let Some(result) = attempts.next_with_timer(timer).await? {
-                return Some(result);
-            }
-        }
-    }
-
-    /// Requests the content from upstream without the lease. Returns `None` unless upstream delivers it.
-    async fn fetch_past_peers(&self, fetch: &FetchRequest) -> Option<FetchOutcome> {
-        if fetch.cached.is_some() || self.components().downloads.is_downloading(&fetch.key) {
-            return None;
-        }
-        match self.fetch_from_mirrors(fetch, &self.sources_for(fetch), None).await.refuse_new_top_level() {
-            outcome @ FetchOutcome::Downloading(_) => Some(outcome),
-            outcome @ FetchOutcome::Unshared(_, status) if status.is_success() => Some(outcome),
-            _ => None,
-        }
     }
 }

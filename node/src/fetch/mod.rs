@@ -14,6 +14,7 @@ mod for_peers;
 mod integrity;
 mod joining;
 mod known_version;
+mod late_peers;
 mod metadata_mirror;
 mod mirror_order;
 mod mirror_race;

@@ -14,7 +14,7 @@ use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::download::{PeerCandidate, PeerScope};
+use super::download::{PeerCandidate, PeerScope, PeerStage};
 use super::mirrors::MirrorResponse;
 use super::offer::{AcceptedOffer, check_offer};
 use super::response::MirrorResults;
@@ -127,14 +127,15 @@ impl Fetcher {
     }
 
     /// Fetches from a peer that has the content or is downloading it.
-    async fn fetch_from_peers(&self, fetch: &FetchRequest, sources: &Sources) -> PeerStageResult {
+    pub(super) async fn fetch_from_peers(&self, fetch: &FetchRequest, sources: &Sources) -> PeerStageResult {
         let site = &self.components().site;
         let announce = || self.components().downloads.announce_upcoming_download(fetch.key);
         // Other nodes can be told to read from this one as soon as it has joined.
         let mut announcement = fetch.plan.joins_chain.then(announce);
-        if fetch.plan.joins_chain {
+        if fetch.plan.joins_chain && sources.chain().is_none() {
             sources.join_chain(site, &fetch.key, fetch.needed.expected.size());
         }
+
         let mut search =
             sources.search(site, PeerScope::Near, fetch.possible_cache_keys()).asking_coordinator(fetch.key);
         while let Some(mut candidate) =
@@ -143,9 +144,12 @@ impl Fetcher {
             if matches!(search.route(), Some(protocol::DownloadRoute::Parent(_))) {
                 candidate.delegation = fetch.to_delegation_message(false);
             }
+            tracing::debug!(url = %fetch.url, peer = %site.node_display_name(candidate.peer), "asking a peer");
             fetch.requester.record_source();
             let response = search.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
             let Some((body, mut offer)) = response.flatten() else { continue };
+            sources.advance_peer_stage(PeerStage::Offered);
+
             // A package can be large, so its client does not wait until it is cached, as it does for metadata.
             let is_package = fetch.needed.expected.class == ContentClass::Package;
             if is_package && judge(&fetch.needed, offer.facts()) == Verdict::Revalidate {

@@ -1,7 +1,6 @@
 //! What the caller of a [`super::Scheduler`] reports and carries out. Offsets and sizes are in bytes.
 
 use core::ops::Range;
-use core::time::Duration;
 
 use super::{HeldLease, MirrorFailure, SiteRequest};
 use crate::chains::{Assignment, LeaderSource};
@@ -64,10 +63,7 @@ pub enum DownloadKind {
     /// A peer's file is copied. The copy uses only that peer, unless somebody reads it.
     Replica,
     /// One client gets the bytes in order, without a file. It retries by itself, so no outage is waited out.
-    Stream {
-        /// How long a relay may have no data.
-        relay_timeout: Duration,
-    },
+    Stream,
 }
 
 /// What shows that two responses have the same content.

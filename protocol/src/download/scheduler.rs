@@ -377,7 +377,7 @@ impl Scheduler {
         if let Source::Mirror(_) = source {
             let mirrors = self.usable_mirror_count();
             let delay = match self.properties.kind {
-                DownloadKind::Stream { .. } => self.retries.delay_for_stream(mirrors),
+                DownloadKind::Stream => self.retries.delay_for_stream(mirrors),
                 DownloadKind::Shared | DownloadKind::Replica => self.retries.delay_for_download(failure, mirrors),
             };
             self.retry_at = delay.map(|delay| now + delay);
@@ -425,9 +425,11 @@ impl Scheduler {
 
     /// A relay whose own download has stalled keeps its connection alive for longer than a stream's client waits.
     fn leave_waiting_relay_of_stream(&mut self, now: Instant, comparison: &mut SourceComparison) {
-        let DownloadKind::Stream { relay_timeout } = self.properties.kind else { return };
+        if self.properties.kind != DownloadKind::Stream {
+            return;
+        }
         let is_relay = |transfer: &Transfer| transfer.source.peer().is_some() && !transfer.is_from_holder();
-        let stalled = self.at_front().find(|it| is_relay(it) && now.since(it.heard_at) >= relay_timeout);
+        let stalled = self.at_front().find(|it| is_relay(it) && now.since(it.heard_at) >= timeouts::SILENT_MIRROR);
         if let Some(id) = stalled.map(|transfer| transfer.id) {
             self.handle_failure(now, id, Failure::INTERRUPTED, comparison);
         }
@@ -439,7 +441,7 @@ impl Scheduler {
             return None;
         }
         // A stream has no lease, and therefore gets no route to another zone from the coordinator.
-        let uses_far_holders = self.is_outage || matches!(self.properties.kind, DownloadKind::Stream { .. });
+        let uses_far_holders = self.is_outage || self.properties.kind == DownloadKind::Stream;
         let far = circumstances.holders.far_sources.iter().filter(|_| uses_far_holders);
         let holders = circumstances.holders.sources.iter().chain(far).map(|holder| holder.peer);
         let key = self.search.key();

@@ -12,8 +12,6 @@ mod bench;
 
 use bench::{Bench, MB, NEVER, Outcome, Server, holder, mirror};
 
-const STREAM: DownloadKind = DownloadKind::Stream { relay_timeout: timeouts::WAITING_RELAY };
-
 #[track_caller]
 fn assert_completes_within(bench: &Bench, millis: u64) -> Outcome {
     let outcome = bench.run();
@@ -152,9 +150,12 @@ fn resumed_request_is_also_sent_to_the_next_mirror() {
 
 #[test]
 fn stream_leaves_a_slow_mirror_but_does_not_blame_it_for_a_slow_client() {
-    assert_completes_within(&with_kind(STREAM, Bench::new(40 * MB, [mirror(200_000), mirror(40 * MB)])), 2500);
+    assert_completes_within(
+        &with_kind(DownloadKind::Stream, Bench::new(40 * MB, [mirror(200_000), mirror(40 * MB)])),
+        2500,
+    );
     let bench = Bench { own_rate: 200_000, ..Bench::new(8 * MB, [mirror(40 * MB), holder(4 * MB)]) };
-    assert_eq!(assert_completes_within(&with_kind(STREAM, bench), 41_000).sent[0], 0);
+    assert_eq!(assert_completes_within(&with_kind(DownloadKind::Stream, bench), 41_000).sent[0], 0);
 }
 
 #[test]
@@ -236,7 +237,7 @@ fn download_waits_out_a_short_outage_but_a_stream_and_a_replica_do_not() {
     let until = |end| Bench::new(MB, [Server { outage: 500..end, ..mirror(MB) }]);
     assert_completes_within(&until(20_000), 24_000);
     assert!((30_000..35_000).contains(&until(NEVER).run().time));
-    let stream = with_kind(STREAM, until(20_000)).run();
+    let stream = with_kind(DownloadKind::Stream, until(20_000)).run();
     assert!(!stream.is_complete && stream.requests.len() == 3, "{stream:?}");
     let bench = Bench::new(MB, [mirror(MB), Server { outage: 500..510, ..holder(MB) }, holder(MB)]);
     let replica = with_kind(DownloadKind::Replica, bench).run();
@@ -279,7 +280,7 @@ fn draw_download(seed: u64) -> (Bench, u64) {
     let healthy = below(mirrors);
     let size = (1 + below(40)) * MB;
     let kind = match below(4) {
-        0 => STREAM,
+        0 => DownloadKind::Stream,
         1 if holders > 0 => DownloadKind::Replica,
         _ => DownloadKind::Shared,
     };

@@ -54,9 +54,6 @@ pub const WAITING_RELAY: Duration = Duration::from_secs(15);
 /// A transfer fails if a relay has no data for this long.
 pub const STALLED_RELAY: Duration = Duration::from_secs(30);
 
-/// A client turns to its own mirror if a download from another client's mirror is silent for this long.
-pub const OTHER_CLIENTS_MIRROR: Duration = Duration::from_secs(4);
-
 /// The sources that have failed are candidates again once bytes arrive this long after the last failure.
 pub const FAILED_SOURCE: Duration = Duration::from_secs(5);
 
@@ -76,7 +73,7 @@ const _: () = {
     assert!(is_ascending(&[PEER_KEEP_ALIVE.saturating_mul(3), PEER_RESPONSE, PEER_SILENCE, CONGESTED_PEER, BUSY_PEER]));
     assert!(is_ascending(&[HOLDER_PAUSE.0, HOLDER_PAUSE.1, PEER_SILENCE]));
     // A repair does not look like silence.
-    assert!(is_ascending(&[CHAIN_REPAIR, OTHER_CLIENTS_MIRROR, WAITING_RELAY, STALLED_RELAY]));
+    assert!(is_ascending(&[CHAIN_REPAIR, SILENT_MIRROR, WAITING_RELAY, STALLED_RELAY]));
     // The next source has time to respond before the client gives up.
     assert!(is_ascending(&[BUSY_PEER, PACMAN.saturating_sub(DEADLINE)]));
     assert!(is_ascending(&[WAITING_RELAY, APT_AND_DNF.saturating_sub(DEADLINE)]));

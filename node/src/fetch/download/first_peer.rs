@@ -9,7 +9,7 @@ use imirror_protocol::transfer::DelegatedDownload;
 use imirror_protocol::{DownloadRoute, Key, NodeId};
 
 use super::Sources;
-use super::sources::SiteResponse;
+use super::sources::{PeerStage, SiteResponse};
 use crate::cluster::site::Site;
 use crate::content::KeyHash;
 
@@ -169,6 +169,9 @@ impl FirstPeerSearch<'_> {
 
     fn choose(&mut self, peer: NodeId, key: Key) -> PeerCandidate {
         self.current = Some((peer, key));
+        if self.needs_copy {
+            self.sources.advance_peer_stage(PeerStage::AwaitingRelay);
+        }
         if let Some(chain) = self.sources.chain() {
             chain.set_source(Some(peer));
         }

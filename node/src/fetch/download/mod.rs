@@ -64,8 +64,8 @@ pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
 pub use parameters::{DownloadOptions, DownloadParameters};
 pub use reader::DownloadReader;
 pub use relay::{PeerReader, RELAY_PIECE_BYTES, RelayFailure};
+pub(crate) use sources::PeerStage;
 pub use sources::Sources;
-pub(crate) use sources::waiting_relay_timeout;
 pub use throttle::PrefetchThrottle;
 
 use crate::cluster::site::DownloadLease;

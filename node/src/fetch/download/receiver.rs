@@ -24,7 +24,7 @@ use super::reader_requests::ReaderRequest;
 use super::rests::{RestProgress, RestTransfer};
 use super::sources::{Mirror, SiteResponse};
 use super::transfer::{BodyEvent, Chunk, Transfer, TransferOptions};
-use super::{Download, DownloadSource, Sources, waiting_relay_timeout};
+use super::{Download, DownloadSource, Sources};
 use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
 use crate::rules::resume;
 use crate::upstream::Requester;
@@ -116,7 +116,6 @@ impl Receiver {
         from: u64,
         response: Option<OpenResponse>,
     ) -> Self {
-        let kind = DownloadKind::Stream { relay_timeout: waiting_relay_timeout(&download.object_metadata().url) };
         let search = SourceSearch::among_holders(Key(download.cache_key().0));
         let total = download.trusted_total_len();
         let source = match &response {
@@ -125,8 +124,12 @@ impl Receiver {
             None if sources.may_use_peers() => download.source_peer().map(Source::Peer),
             None => None,
         };
-        let scheduler =
-            Scheduler::new(properties(download, kind), search, source, Some(from..total.unwrap_or(u64::MAX)));
+        let scheduler = Scheduler::new(
+            properties(download, DownloadKind::Stream),
+            search,
+            source,
+            Some(from..total.unwrap_or(u64::MAX)),
+        );
         let mut receiver = Self::new(download, Arc::new(sources), scheduler, total, true);
         if let Some(response) = response {
             receiver.options.counts_bytes = response.supplier.peer.is_some();

@@ -3,17 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use imirror_protocol::chains::Assignment;
-use imirror_protocol::download::{ChainPlace, HeldLease, MirrorRole, SiteRequest, SourceSearch, timeouts};
+use imirror_protocol::download::{ChainPlace, HeldLease, MirrorRole, SiteRequest, SourceSearch};
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId, PeerDownloadPlan};
 use parking_lot::Mutex;
 
 use super::rates::origin_key;
 use crate::cluster::site::{ChainLink, DownloadLease, DownloadLeaseOutcome, Site};
 use crate::content::{KeyHash, Url};
-use crate::family::classify_url;
 
 /// An upstream URL of the content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +28,18 @@ pub(super) enum SiteResponse {
     Assigned(Assignment),
     /// The peer to read from with its key for the file, or else `None` for upstream, and the reason if zones matter.
     Lease(Option<(NodeId, KeyHash)>, Option<DownloadRoute>),
+}
+
+/// How far the first request for a file has come within the site. It only advances.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PeerStage {
+    /// The fetch is asking the tracker, the coordinator or a holder, all of which should respond at once.
+    #[default]
+    Searching,
+    /// The fetch has been sent to a peer that may itself be waiting for upstream.
+    AwaitingRelay,
+    /// A peer has offered the file.
+    Offered,
 }
 
 /// The sources of one fetch, download or uncached stream.
@@ -49,6 +59,7 @@ pub struct Sources {
 #[derive(Default)]
 struct SourcesState {
     may_use_peers: bool,
+    peer_stage: PeerStage,
     chain: Option<Arc<ChainLink>>,
     lease: Option<(DownloadLease, HeldLease)>,
     /// The peers' cache keys for the file. A peer may have cached it by its URL although this node knows its digest.
@@ -88,8 +99,14 @@ impl Sources {
         Self { comparable_mirrors: self.comparable_mirrors.clone(), lease_details, ..sources }
     }
 
-    /// Returns the sources for a download that starts with a response from `mirror`. The lease moves to the result.
+    /// Returns the sources for a download that starts with a response from `mirror`. The lease moves to the result,
+    /// and a follower takes the lead of its chain.
     pub(crate) fn for_download_from_mirror(&self, mirror: &Url) -> Self {
+        if let Some(chain) = self.chain()
+            && chain.predecessor().is_some()
+        {
+            chain.report_took_lead();
+        }
         let others = self.mirrors.iter().filter(|other| *other != mirror);
         self.for_download(std::iter::once(mirror).chain(others).cloned().collect(), HeldLease::Upstream)
     }
@@ -178,13 +195,22 @@ impl Sources {
         }
     }
 
+    pub(crate) fn peer_stage(&self) -> PeerStage {
+        self.state.lock().peer_stage
+    }
+
+    pub(crate) fn advance_peer_stage(&self, stage: PeerStage) {
+        let mut state = self.state.lock();
+        state.peer_stage = state.peer_stage.max(stage);
+    }
+
     /// Joins the relay chain for `key`, if that is possible.
     pub(crate) fn join_chain(&self, site: &Site, key: &KeyHash, size: Option<u64>) {
         let link = site.join_chain(key, size, self.comparable_mirrors.first().map(origin_key));
         self.state.lock().chain = link.map(Arc::new);
     }
 
-    pub(super) fn chain(&self) -> Option<Arc<ChainLink>> {
+    pub(crate) fn chain(&self) -> Option<Arc<ChainLink>> {
         self.state.lock().chain.clone()
     }
 
@@ -262,11 +288,4 @@ impl Sources {
         let previous = lease.and_then(|lease| self.state.lock().lease.replace((lease, kind)));
         drop(previous);
     }
-}
-
-/// Returns how long a client waits for a silent peer that is fetching the content of `url`. A URL that contains its
-/// digest, such as that of an image layer, gets the shorter timeout, because the peer may be fetching the same content
-/// from an unrelated server.
-pub(crate) fn waiting_relay_timeout(url: &Url) -> Duration {
-    if classify_url(url).digest.is_some() { timeouts::OTHER_CLIENTS_MIRROR } else { timeouts::WAITING_RELAY }
 }

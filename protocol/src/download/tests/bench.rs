@@ -120,7 +120,7 @@ impl Bench {
     /// Runs the download. Panics if it breaks a rule that holds for every download.
     pub(super) fn run(&self) -> Outcome {
         let (search, source) = match self.properties.kind {
-            DownloadKind::Stream { .. } => (SourceSearch::among_holders(KEY), None),
+            DownloadKind::Stream => (SourceSearch::among_holders(KEY), None),
             DownloadKind::Shared => (SourceSearch::new(KEY, ChainPlace::Outside), None),
             DownloadKind::Replica => {
                 (SourceSearch::among_holders(KEY), self.holders().next().map(|it| Source::Peer(it.peer)))
