@@ -1,10 +1,7 @@
-//! Saves the download of new top-level metadata whose bytes have already crossed the uplink: for another server, or
-//! through a redirect.
+//! Saves the download of a package database, such as pacman's `extra.db`, whose new version another server already has.
 //!
 //! The request to the client's mirror names the entity tag of that version. Only if the mirror confirms this tag do
 //! the known bytes become the body of its response, which then passes the same checks as any other response.
-
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -13,13 +10,13 @@ use http::header::{CONTENT_LENGTH, ETAG, IF_MODIFIED_SINCE};
 use http::{HeaderMap, Method, StatusCode};
 use imirror_protocol::NodeId;
 use imirror_protocol::download::timeouts;
-use quick_cache::sync::Cache;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
 
 use super::offer::AcceptedOffer;
 use super::{FetchRequest, Fetcher};
 use crate::cluster::transfer::KnownContentHashes;
-use crate::content::{KeyHash, Url};
+use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::rules::supplier::{SUPPLIER_HEADER, find_supplier};
@@ -28,66 +25,18 @@ use crate::rules::{CachedResponseHead, packages};
 use crate::store::ObjectId;
 use crate::upstream::{UpstreamBody, UpstreamResponse};
 
-/// Ubuntu's `InRelease` has about 270 kB.
-const REDIRECTED_RELEASE_BYTES_MAX: usize = 512 * 1024;
-const REDIRECTED_RELEASES_MAX: usize = 32;
+/// Smaller top-level metadata is not worth a query to the servers at each revalidation.
+const SHARED_METADATA_BYTES_MIN: u64 = 1 << 20;
 
-/// A version of a file that the site has received, but that this node has not cached under the requested URL.
-#[derive(Clone)]
+/// A version of a file that another server has cached.
 struct KnownVersion {
     head: CachedResponseHead,
     length: u64,
-    content: KnownContent,
-}
-
-impl KnownVersion {
-    /// Returns whether this version came from the mirror `source`, which must be the URL that was used to look it up.
-    fn is_from(&self, source: &Url) -> bool {
-        match self.content {
-            KnownContent::InMemory(_) => true,
-            KnownContent::OnPeer(..) => find_supplier(&self.head.headers, std::slice::from_ref(source)).is_some(),
-        }
-    }
-}
-
-#[derive(Clone)]
-enum KnownContent {
-    InMemory(Bytes),
-    OnPeer(NodeId, ObjectId),
-}
-
-/// The Release files that have arrived through a redirect, by their final URL, to which apt's hook sends apt next.
-///
-/// The cached file of the first URL cannot take their place. The redirector may have supplied some or all of its bytes, and
-/// must not speak for the mirror.
-pub(super) struct RedirectedReleases(Arc<Cache<KeyHash, KnownVersion>>);
-
-impl Default for RedirectedReleases {
-    fn default() -> Self {
-        Self(Arc::new(Cache::new(REDIRECTED_RELEASES_MAX)))
-    }
+    peer: NodeId,
+    object: ObjectId,
 }
 
 impl Fetcher {
-    /// Keeps the body of `response` once it has been read, if `source` has redirected a Release file to another server.
-    pub(super) fn remember_if_redirected(&self, source: &Url, response: &mut UpstreamResponse) {
-        let components = self.components();
-        if response.status != StatusCode::OK
-            || response.body.is_assembled()
-            || components.upstreams.release_redirect(source).as_ref() != Some(&response.url)
-            || packages::check_storable(&response.url, response.status, &response.headers).is_err()
-        {
-            return;
-        }
-        let releases = self.0.redirected_releases.0.clone();
-        let key = response.url.key_hash();
-        let head = packages::status_and_headers_to_cache(&response.headers, components.clock.now());
-        response.body.copy_when_complete(REDIRECTED_RELEASE_BYTES_MAX, move |bytes| {
-            let length = bytes.len() as u64;
-            releases.insert(key, KnownVersion { head, length, content: KnownContent::InMemory(bytes) });
-        });
-    }
-
     /// Requests top-level metadata from `source` if the site knows another version than the cached one. A 304 in the result
     /// confirms the cached version. Returns `None` if an ordinary request is needed.
     pub(super) async fn request_with_known_version(
@@ -95,11 +44,12 @@ impl Fetcher {
         fetch: &FetchRequest,
         source: &Url,
     ) -> Result<Option<UpstreamResponse>, Fault> {
-        let Some(known) = self.find_known_version(fetch, source).await else { return Ok(None) };
+        let Some(known) = self.find_later_version_on_servers(fetch).await else { return Ok(None) };
         let cached = fetch.cached.as_ref().map(|entry| &entry.head.headers).filter(|it| is_identified_by_tag(it));
         let mut request = fetch.upstream_request(Method::GET, source, &self.components().hops);
         // Varnish never matches a list of tags, so the cached version is named only to a mirror that may be lagging.
-        let alternative = if known.is_from(source) { None } else { cached };
+        let is_supplier = find_supplier(&known.head.headers, std::slice::from_ref(source)).is_some();
+        let alternative = if is_supplier { None } else { cached };
         request.headers.extend(conditions_for_either(&known.head.headers, alternative));
         let response = self.components().upstreams.fetch(request).await?;
         if response.status != StatusCode::NOT_MODIFIED || cached.is_some_and(|it| has_tag_of(&response.headers, it)) {
@@ -108,24 +58,12 @@ impl Fetcher {
         if !has_tag_of(&response.headers, &known.head.headers) {
             return Ok(None);
         }
-        let Some(chunks) = self.read_known_content(fetch, known.content).await else { return Ok(None) };
+        let Some(chunks) = self.read_known_content(fetch, &known).await else { return Ok(None) };
         let mut headers = packages::merge_not_modified_headers(&known.head, &response.headers).headers;
         headers.remove(SUPPLIER_HEADER);
         headers.insert(CONTENT_LENGTH, known.length.into());
         let body = UpstreamBody::assembled(chunks, &headers, source.host());
         Ok(Some(UpstreamResponse { status: StatusCode::OK, headers, body, ..response }))
-    }
-
-    async fn find_known_version(&self, fetch: &FetchRequest, source: &Url) -> Option<KnownVersion> {
-        let redirected = self.0.redirected_releases.0.remove(&source.key_hash());
-        if fetch.conditions.may_be_damaged || fetch.needed.expected.digest().is_some() {
-            return None;
-        }
-        let known = match redirected {
-            Some((_, known)) => known,
-            None => self.find_later_version_on_servers(fetch).await?,
-        };
-        is_identified_by_tag(&known.head.headers).then_some(known)
     }
 
     /// Returns the version that upstream has last confirmed to a server in this zone, unless this node has cached it.
@@ -134,7 +72,7 @@ impl Fetcher {
         if !fetch.plan.trusts_peers || !fetch.plan.may_use_peers {
             return None;
         }
-        let cached = fetch.cached.as_ref()?;
+        let cached = fetch.cached.as_ref().filter(|cached| cached.size >= SHARED_METADATA_BYTES_MIN)?;
         let site = &self.components().site;
         let queries = FuturesUnordered::new();
         for holder in site.peers_to_fetch_from(&fetch.key).sources {
@@ -145,10 +83,13 @@ impl Fetcher {
         let offers: Vec<_> = queries.take_until(tokio::time::sleep(timeouts::PEER_SILENCE)).collect().await;
         let (peer, offer) = offers.into_iter().flatten().max_by_key(|(_, offer)| offer.confirmed_at)?;
         let object = offer.object?;
-        if object == cached.object || offer.confirmed_at < cached.revalidated_at() {
+        if object == cached.object
+            || offer.confirmed_at < cached.revalidated_at()
+            || !is_identified_by_tag(&offer.head.headers)
+        {
             return None;
         }
-        Some(KnownVersion { head: offer.head, length: offer.total?, content: KnownContent::OnPeer(peer, object) })
+        Some(KnownVersion { head: offer.head, length: offer.total?, peer, object })
     }
 
     async fn query_version(&self, fetch: &FetchRequest, peer: NodeId) -> Option<(NodeId, AcceptedOffer)> {
@@ -157,34 +98,32 @@ impl Fetcher {
         Some((peer, self.accept_offer(fetch, &fetch.key, &offer)?))
     }
 
-    /// Starts to read `content`. If a peer fails later, the chunks end early, and the download resumes at the mirror.
-    async fn read_known_content(&self, fetch: &FetchRequest, content: KnownContent) -> Option<mpsc::Receiver<Bytes>> {
-        let (sender, chunks) = mpsc::channel(1);
-        match content {
-            KnownContent::InMemory(bytes) => sender.try_send(bytes).ok()?,
-            KnownContent::OnPeer(peer, object) => {
-                let request = self.components().site.request_object_from_peer(
-                    peer,
-                    &fetch.key,
-                    KnownContentHashes::Nothing,
-                    0..u64::MAX,
-                    timeouts::PEER_RESPONSE,
-                );
-                let (mut body, offer) = tokio::time::timeout(timeouts::PEER_SILENCE, request).await.ok()??;
-                if offer.object != Some(object) {
-                    return None;
-                }
-                let telemetry = self.components().telemetry.clone();
-                tasks::spawn("read metadata from a peer", async move {
-                    while let Ok(Some(chunk)) = body.next_chunk().await {
-                        telemetry.count_bytes_from_peers(chunk.len() as u64);
-                        if sender.send(chunk).await.is_err() {
-                            break;
-                        }
-                    }
-                });
-            }
+    /// Starts to read `known`. If its peer fails or misses the deadline, the chunks end early, and the download resumes at
+    /// the mirror.
+    async fn read_known_content(&self, fetch: &FetchRequest, known: &KnownVersion) -> Option<mpsc::Receiver<Bytes>> {
+        let deadline = Instant::now() + timeouts::DEADLINE;
+        let request = self.components().site.request_object_from_peer(
+            known.peer,
+            &fetch.key,
+            KnownContentHashes::Nothing,
+            0..u64::MAX,
+            timeouts::PEER_RESPONSE,
+        );
+        let (mut body, offer) = timeout_at(deadline, request).await.ok()??;
+        if offer.object != Some(known.object) {
+            return None;
         }
+
+        let (sender, chunks) = mpsc::channel(1);
+        let telemetry = self.components().telemetry.clone();
+        tasks::spawn("read metadata from a peer", async move {
+            while let Ok(Ok(Some(chunk))) = timeout_at(deadline, body.next_chunk()).await {
+                telemetry.count_bytes_from_peers(chunk.len() as u64);
+                if sender.send(chunk).await.is_err() {
+                    break;
+                }
+            }
+        });
         Some(chunks)
     }
 }

@@ -196,13 +196,10 @@ impl Fetcher {
         };
         let requested_at = self.components().clock.now();
         let is_top_level = fetch.conditions.is_top_level && matches!(fetch.caching, CachingPolicy::Repository { .. });
-        let to_mirror_response = |partial, mut response| {
+        let to_mirror_response = |partial, response| {
             let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
             if fetch.needed.expected.may_change() {
                 self.0.silence_limits.record_response_time(fetch.key, exchange.responded_at.since(requested_at));
-            }
-            if is_top_level {
-                self.remember_if_redirected(source, &mut response);
             }
             MirrorResponse { response, partial, exchange }
         };

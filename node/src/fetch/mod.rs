@@ -196,7 +196,6 @@ struct FetcherInner {
     pending_rfc9111: PendingFetches<Rfc9111Outcome>,
     silence_limits: SilenceLimits,
     integrity_records: IntegrityRecords,
-    redirected_releases: known_version::RedirectedReleases,
 }
 
 impl Fetcher {
@@ -231,7 +230,6 @@ impl Fetcher {
             pending_rfc9111: PendingFetches::default(),
             integrity_records: IntegrityRecords::default(),
             silence_limits: SilenceLimits::new(),
-            redirected_releases: known_version::RedirectedReleases::default(),
         }))
     }
 }

@@ -70,13 +70,6 @@ impl BodySource {
     }
 }
 
-/// The state of [`UpstreamBody::copy_when_complete`].
-struct BodyCopy {
-    bytes: Vec<u8>,
-    max_bytes: usize,
-    on_complete: Box<dyn FnOnce(Bytes) + Send + Sync>,
-}
-
 /// A streaming response body. Dropping it before the end closes its connection or resets its stream.
 pub struct UpstreamBody {
     /// Body bytes that were read ahead and have not been returned to the caller yet.
@@ -91,7 +84,6 @@ pub struct UpstreamBody {
     length: Option<u64>,
     has_framing: bool,
     is_assembled: bool,
-    copy: Option<Box<BodyCopy>>,
     limiter: Arc<RateLimiter>,
     stall_timeout: Duration,
     /// The timer for the stall timeout, which fails the body if upstream sends nothing. It applies only while waiting
@@ -126,7 +118,6 @@ impl UpstreamBody {
             length,
             has_framing: is_chunked || length.is_some() || matches!(source, BodySource::Http2(_)),
             is_assembled: matches!(source, BodySource::Assembled(_)),
-            copy: None,
             source,
             tickets,
             host,
@@ -152,25 +143,6 @@ impl UpstreamBody {
     /// Returns whether the bytes are [assembled](Self::assembled), and so do not measure upstream's traffic.
     pub fn is_assembled(&self) -> bool {
         self.is_assembled
-    }
-
-    /// Passes a copy of this unread body to `on_complete` when its end arrives. Does nothing if the body fails, exceeds
-    /// `max_bytes`, or could be truncated unnoticed.
-    pub fn copy_when_complete(&mut self, max_bytes: usize, on_complete: impl FnOnce(Bytes) + Send + Sync + 'static) {
-        if self.has_framing {
-            self.copy = Some(Box::new(BodyCopy { bytes: Vec::new(), max_bytes, on_complete: Box::new(on_complete) }));
-            self.extend_copy(&self.first_chunk.clone().unwrap_or_default());
-            self.finish_if_complete();
-        }
-    }
-
-    fn extend_copy(&mut self, data: &[u8]) {
-        let Some(copy) = &mut self.copy else { return };
-        if copy.bytes.len() + data.len() > copy.max_bytes {
-            self.copy = None;
-        } else {
-            copy.bytes.extend_from_slice(data);
-        }
     }
 
     /// Returns the length of the whole body, if upstream reported it.
@@ -295,9 +267,6 @@ impl UpstreamBody {
                     data.truncate(usize::try_from(*remaining).unwrap_or(usize::MAX));
                     *remaining -= data.len() as u64;
                 }
-                if let Some(data) = frame.data_ref() {
-                    self.extend_copy(data);
-                }
                 let received = frame.data_ref().map_or(0, |data| data.len() as u64);
                 self.is_waiting = false;
                 self.report_bytes(received);
@@ -366,9 +335,6 @@ impl UpstreamBody {
             _ => {}
         }
         self.tickets.clear();
-        if let Some(copy) = self.copy.take() {
-            (copy.on_complete)(copy.bytes.into());
-        }
     }
 }
 

@@ -263,12 +263,11 @@ fn parallel_connections_of_one_run_all_get_a_frequently_requested_package() {
     }
 }
 
-/// Publishes only a Release file of about 200 kB, and returns its size, which is the same on every day.
-fn publish_large_release(origin: &Origin, day: u8) -> usize {
-    let files = (0..2300).map(|number| format!(" {} 1 main/Contents-{number}\n", sha256_hex(&[day])));
+/// Publishes only a Release file that is as large as a package database, and has the same size on every day.
+fn publish_large_release(origin: &Origin, day: u8) {
+    let files = (0..12_500).map(|number| format!(" {} 1 main/Contents-{number}\n", sha256_hex(&[day])));
     let release = format!("Date: {} UTC\nSHA256:\n{}", http_date(day), files.collect::<Vec<_>>().concat());
-    origin.put(RELEASE_PATH, Page::new(release.clone().into()).with_last_modified(&format!("{} GMT", http_date(day))));
-    release.len()
+    origin.put(RELEASE_PATH, Page::new(release.into()).with_last_modified(&format!("{} GMT", http_date(day))));
 }
 
 /// Refreshes as apt does after the first day. An unconditional request could make the node suspect damage.
@@ -280,40 +279,6 @@ fn refresh_release(node: &Node, origin: &Origin, day_of_own_copy: u8) -> Vec<u8>
 fn redirect_release(redirector: &Origin, mirror: &Origin) {
     let redirect = Misbehaviour::MovedTo(mirror.url(RELEASE_PATH));
     redirector.put(RELEASE_PATH, Page::new(Vec::new()).with_misbehaviour(redirect));
-}
-
-#[test]
-fn redirected_release_is_downloaded_once_for_both_urls_unless_the_mirror_has_replaced_it() {
-    let [redirector, mirror] = [(); 2].map(|()| Origin::start());
-    redirect_release(&redirector, &mirror);
-    let node = Node::start(&["127.0.0.1"], "");
-    for (day, framing) in [(2, Misbehaviour::None), (3, Misbehaviour::None), (4, Misbehaviour::Chunked)] {
-        let total = publish_large_release(&mirror, day) * usize::from(day - 1);
-        misbehave(&mirror, RELEASE_PATH, framing);
-        for origin in [&redirector, &mirror] {
-            assert!(refresh_release(&node, origin, day - 1) == *mirror.page(RELEASE_PATH).body, "day {day}");
-        }
-        assert_eq!(mirror.body_bytes_sent(RELEASE_PATH), total, "day {day}");
-        assert_eq!(node.status()["traffic"]["bytes_from_upstream"], total, "day {day}");
-    }
-    for (day, origin) in [(5, &redirector), (6, &mirror)] {
-        publish_large_release(&mirror, day);
-        assert!(refresh_release(&node, origin, 4) == *mirror.page(RELEASE_PATH).body, "day {day}");
-    }
-}
-
-#[test]
-fn weak_entity_tag_does_not_confirm_a_redirected_release() {
-    let [redirector, mirror] = [(); 2].map(|()| Origin::start());
-    redirect_release(&redirector, &mirror);
-    let node = Node::start(&["127.0.0.1"], "");
-    for (day, origin) in [(2, &redirector), (3, &mirror)] {
-        publish_large_release(&mirror, day);
-        let mut page = mirror.page(RELEASE_PATH);
-        page.etag = Some("W/\"release\"".to_owned());
-        mirror.put(RELEASE_PATH, page);
-        assert!(refresh_release(&node, origin, 1) == *mirror.page(RELEASE_PATH).body, "day {day}");
-    }
 }
 
 #[test]
