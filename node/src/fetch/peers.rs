@@ -152,7 +152,11 @@ impl Fetcher {
 
             // A package can be large, so its client does not wait until it is cached, as it does for metadata.
             let is_package = fetch.needed.expected.class == ContentClass::Package;
-            if is_package && judge(&fetch.needed, offer.facts()) == Verdict::Revalidate {
+            let is_unconfirmed = is_package && judge(&fetch.needed, offer.facts()) == Verdict::Revalidate;
+            // Only top-level metadata names the mirror from which it is arriving.
+            let may_have_other_mirror =
+                offer.is_arriving && fetch.deciding_mirror().is_some() && !fetch.conditions.is_top_level;
+            if is_unconfirmed || may_have_other_mirror {
                 match self.revalidate_copy(fetch, offer.facts()).await {
                     Revalidation::Done(upstream) => offer.record_revalidation(upstream, self.components().clock.now()),
                     Revalidation::Outdated(response) => return self.use_newer_response(fetch, sources, response).await,
