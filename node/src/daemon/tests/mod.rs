@@ -38,9 +38,6 @@ use super::THREAD_STACK_BYTES;
 use scenario::Scenario;
 use verdict::{Grade, Verdict};
 
-/// The cells that are allowed to fail, one on each line. Even these cells must not deliver wrong content or panic.
-const KNOWN_FAILURES: &str = include_str!("known_failures.txt");
-
 thread_local! {
     static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
 }
@@ -91,12 +88,9 @@ fn check(cells: impl Iterator<Item = Scenario>) {
         let name = cell.name.clone();
         let Verdict { grade, details } = judge_on_new_thread(cell);
 
-        let is_known = KNOWN_FAILURES.lines().any(|line| line == name);
         match grade {
-            Grade::Passed if is_known => println!("fixed {name}: {details}"),
             Grade::Passed if selection.is_some() => println!("pass  {name}: {details}"),
             Grade::Passed => {}
-            Grade::Failed if is_known => println!("known {name}: {details}"),
             Grade::Failed | Grade::Broken => {
                 println!("FAIL  {name}: {details}");
                 failures.push(name);
