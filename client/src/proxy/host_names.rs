@@ -78,7 +78,8 @@ impl Proxy {
             return Ok(true);
         }
         let path = format!("/-/resolves/{host}?{}", addresses.join(","));
-        let timeout = deadline.saturating_duration_since(Instant::now());
+        // A timeout marks the node as failed, so it needs some time even if the search has used up the deadline.
+        let timeout = deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1));
         let response = request_from_selected_node(self, node, &path, HeaderMap::new(), timeout).await?;
         response.body.discard().await;
         Ok(response.status == StatusCode::OK)
