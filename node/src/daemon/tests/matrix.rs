@@ -127,6 +127,11 @@ fn faulty_other_mirror(cell: &mut Scenario, client: Client, fault: &str) {
     }
     if fault == "wrong_bytes" {
         stretch_download(cell, client.file, 2);
+        if client.file.has_digest() {
+            // A client that has joined the download is aborted before the end of the file, and its retry must succeed.
+            cell.clients[1].expectation = Expectation::MayFail;
+            cell.clients.push(Client { starts_at: Duration::from_secs(4), ..client });
+        }
     }
 }
 
@@ -202,6 +207,10 @@ fn crowd_with_two_mirrors(cell: &mut Scenario, client: Client, fault: &str) {
     for client in cell.clients.iter_mut().step_by(2) {
         client.mirror = Other;
     }
+    if fault == "outage" {
+        // Each node asks both mirrors during the outage, and cancels the losers only after it has measured them.
+        cell.copies_max = Some(1.5);
+    }
 }
 
 fn crowd_behind_faulty_connection(cell: &mut Scenario, client: Client, fault: &str) {
@@ -224,8 +233,11 @@ fn scanning_gateway(cell: &mut Scenario, client: Client, fault: &str) {
             ..client
         });
     }
-    // The gateway must not have more work than it would have with direct clients.
-    cell.requests_max = Some(cell.clients.len());
+    // A node leaves a relay after `STALLED_RELAY`, and then waits for its own request, which it has sent later.
+    for client in cell.clients.iter_mut().filter(|client| client.node > 0) {
+        client.expectation = Expectation::AnyCompleteVersion;
+    }
+    cell.requests_max = Some(2 * cell.nodes.len());
 }
 
 /// Different files share an uplink of 2 Mbit/s, or one with a round trip of 600 ms.
