@@ -119,7 +119,7 @@ async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
     );
     write_stdout("\nEvery download was verified against the mirror's file.\n")?;
     if cfg!(debug_assertions) {
-        write_stdout("This binary is not optimised. Nodes are faster with `cargo run --release`.\n")?;
+        write_stdout("This binary is not optimised. Nodes are faster with `cargo run --release -- demo`.\n")?;
     }
     nodes::start_missing_nodes(dir, mirror.address, &token, &mut nodes).await?;
     let addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
