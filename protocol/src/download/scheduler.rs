@@ -311,6 +311,8 @@ impl Scheduler {
                 if self.search.record_assignment(assignment) {
                     self.transfers.retain(|it| matches!(it.purpose, Purpose::Reader | Purpose::VerifiedRest));
                     self.source = None;
+                    // The new source has not been silent yet.
+                    self.advanced_at = None;
                 }
             }
             Event::LeaseResponse(peer) => {

@@ -20,6 +20,29 @@ fn assert_completes_within(bench: &Bench, millis: u64) -> Outcome {
 }
 
 #[test]
+fn follower_does_not_blame_a_new_leader_for_the_silence_of_the_former() {
+    let comparison = &mut SourceComparison::new(0);
+    let key = Key([0; 16]);
+    let [former, new] = [1, 2].map(|byte| NodeId([byte; 16]));
+    let search = SourceSearch::new(key, ChainPlace::Following(former));
+    let mut scheduler = Scheduler::new(Bench::new(MB, []).properties, search, Some(Source::Peer(former)), Some(0..MB));
+    scheduler.add_mirror(key, MirrorRole::Own);
+    let start = Instant::default();
+    scheduler.adopt(start, Body::Peer { is_holder: false, is_far: false }, false);
+    let awaited = Circumstances { is_awaited: true, ..Default::default() };
+    scheduler.poll(start, &awaited, comparison);
+
+    let assigned_at = start + timeouts::WAITING_RELAY;
+    scheduler.handle(assigned_at, Event::Assigned(Assignment::Follow(new)), comparison);
+    let mut asks_mirror = |now| {
+        let actions = scheduler.poll(now, &awaited, comparison);
+        actions.iter().any(|action| matches!(action, Action::Open { source: Source::Mirror(_), .. }))
+    };
+    assert!(!asks_mirror(assigned_at));
+    assert!(asks_mirror(assigned_at + timeouts::WAITING_RELAY));
+}
+
+#[test]
 fn follower_takes_the_lead_only_after_the_leaders_slow_start() {
     for (invited_at, latency, takes_lead) in [(1000, 50, true), (1000, 800, false), (7000, 800, true)] {
         let at = |millis: u64| Instant::from_micros(millis * 1000);
