@@ -33,6 +33,9 @@ const ASSIGNMENTS_PER_DOWNLOAD_MAX: u32 = 64;
 /// The number of assignments that taking the lead counts as. A node that has to do so twice stays outside the chain.
 const ASSIGNMENTS_PER_TAKEOVER: u32 = ASSIGNMENTS_PER_DOWNLOAD_MAX / 2;
 
+/// The number of assignments that a takeover counts as if the tracker has proposed it, which is no sign of a fault.
+const ASSIGNMENTS_PER_INVITED_TAKEOVER: u32 = ASSIGNMENTS_PER_DOWNLOAD_MAX / 8;
+
 const LEAD: Assignment = Assignment::Lead { replaces: None };
 
 /// An event of one of this node's downloads of a file with a digest.
@@ -100,6 +103,8 @@ struct OwnDownload {
     /// When the download stops waiting for an assignment.
     gives_up_at: Option<Instant>,
     is_known_to_tracker: bool,
+    /// Whether the tracker has invited the download to lead since its last takeover.
+    is_invited: bool,
 }
 
 impl OwnDownload {
@@ -137,7 +142,9 @@ impl Reporter {
             ChainInput::TookLead(key) => {
                 let Some(download) = self.downloads.get_mut(&key) else { return };
                 download.assign(LEAD, out);
-                download.assignment_count += ASSIGNMENTS_PER_TAKEOVER;
+                let is_invited = core::mem::take(&mut download.is_invited);
+                download.assignment_count +=
+                    if is_invited { ASSIGNMENTS_PER_INVITED_TAKEOVER } else { ASSIGNMENTS_PER_TAKEOVER };
                 download.progress.source = None;
                 self.events.push(download.entry(ChainEvent::TookLead));
                 self.is_report_due = true;
@@ -168,6 +175,7 @@ impl Reporter {
             failed_source: None,
             gives_up_at: None,
             is_known_to_tracker: false,
+            is_invited: false,
         };
         self.is_report_due = true;
         self.downloads.insert(key, download);
@@ -299,6 +307,7 @@ impl Reporter {
             }
         }
         if let Some((key, source)) = plan.invitation.filter(|(_, source)| source.peer().is_none_or(&is_usable)) {
+            self.downloads.entry(key).and_modify(|download| download.is_invited = true);
             out.push(Output::InvitedToLead { key, source });
         }
         let starts_survey = plan.starts_survey && self.measure_at.is_some() && self.survey_started_at.is_none();
