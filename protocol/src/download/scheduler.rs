@@ -67,8 +67,6 @@ pub struct Scheduler {
     has_progressed: bool,
     /// When the front last advanced. After a wait that was not the source's fault, the next poll sets it.
     advanced_at: Option<Instant>,
-    /// Since when only the mirrors of later clients have been left.
-    out_of_sources_at: Option<Instant>,
     steering: Steering,
     reconnection: Reconnection,
     actions: Vec<Action>,
@@ -137,7 +135,6 @@ impl Scheduler {
             restarts: 0,
             has_progressed: false,
             advanced_at: None,
-            out_of_sources_at: None,
             steering: Steering::default(),
             reconnection: Reconnection::default(),
             actions: Vec::new(),
@@ -256,7 +253,6 @@ impl Scheduler {
 
     fn record_progress_at_front(&mut self, now: Instant, source: Source) {
         self.advanced_at = Some(now);
-        self.out_of_sources_at = None;
         if source.peer().is_some() {
             // The relay has recovered before the mirror has responded.
             self.transfers.retain(|transfer| !(transfer.is_second_attempt && transfer.purpose == Purpose::Replacement));

@@ -250,6 +250,17 @@ fn later_clients_mirror_takes_over_from_a_dead_one_but_not_after_a_pause_of_both
 }
 
 #[test]
+fn failed_mirror_is_retried_for_as_long_as_a_later_clients_mirror_delivers() {
+    let later = || Server { role: Some(MirrorRole::OtherClients), ..mirror(10_000) };
+    for (recovers_at, limit) in [(60_000, 70_000), (NEVER, 160_000)] {
+        assert_completes_within(
+            &Bench::new(2 * MB, [Server { outage: 500..recovers_at, ..mirror(MB) }, later()]),
+            limit,
+        );
+    }
+}
+
+#[test]
 fn each_mirror_gets_one_attempt_if_all_send_wrong_content() {
     let outcome = Bench::new(MB, [const { Server { lies: true, ..mirror(MB) } }; 3]).run();
     assert!(!outcome.is_complete && outcome.sent == [MB; 3], "{outcome:?}");

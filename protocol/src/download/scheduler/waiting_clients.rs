@@ -66,13 +66,14 @@ impl Scheduler {
         if waits_for_site && !has_turn { timeouts::WAITING_RELAY } else { timeouts::DEADLINE }
     }
 
-    /// Fails the download, unless a later client's mirror completes it before the other clients time out. Their retries
-    /// must find a new download, because they cannot read from that mirror.
+    /// Fails the download, unless a later client's mirror can still complete it.
     pub(super) fn give_up(&mut self, now: Instant) {
         self.request_rests_from_all_clients_mirrors(now);
-        let is_overdue = now.since(*self.out_of_sources_at.get_or_insert(now)) >= timeouts::OUTAGE;
-        if is_overdue || self.running_rests().next().is_none() {
+        if self.running_rests().next().is_none() {
             self.actions.push(Action::Fail);
+        } else if self.transfers.iter().any(|it| it.purpose == Purpose::VerifiedRest && it.at > it.range.start) {
+            // That mirror may trickle, and the other clients cannot read from it. Theirs may recover meanwhile.
+            self.retry_at.get_or_insert(now + timeouts::FAILED_SOURCE);
         }
     }
 
