@@ -18,4 +18,6 @@ pub mod sendfile;
 pub(crate) mod simulation;
 pub mod tasks;
 pub mod terminal;
+#[cfg(test)]
+pub(crate) mod test_process;
 pub mod workers;

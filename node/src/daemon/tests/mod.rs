@@ -35,8 +35,12 @@ use std::{env, panic, thread};
 use regex_lite::Regex;
 
 use super::THREAD_STACK_BYTES;
+use crate::os::test_process;
 use scenario::Scenario;
 use verdict::{Grade, Verdict};
+
+/// A node keeps its files open until its process ends, and the usual limit is 1,024 open files.
+const CELLS_PER_PROCESS: usize = 25;
 
 thread_local! {
     static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
@@ -83,8 +87,16 @@ fn seeds() -> impl Iterator<Item = u64> {
 
 fn check(cells: impl Iterator<Item = Scenario>) {
     let selection = env::var("TEST_CELLS").ok().map(|pattern| Regex::new(&pattern).unwrap());
+    let cells = cells.filter(|cell| selection.as_ref().is_none_or(|pattern| pattern.is_match(&cell.name)));
+    let Some(part) = test_process::assigned_part() else {
+        let parts = 0..cells.count().div_ceil(CELLS_PER_PROCESS);
+        let failed_parts = parts.filter(|part| !test_process::run_part(*part)).count();
+        assert_eq!(failed_parts, 0, "some cells have failed");
+        return;
+    };
+
     let mut failures = Vec::new();
-    for cell in cells.filter(|cell| selection.as_ref().is_none_or(|pattern| pattern.is_match(&cell.name))) {
+    for cell in cells.skip(part * CELLS_PER_PROCESS).take(CELLS_PER_PROCESS) {
         let name = cell.name.clone();
         let Verdict { grade, details } = judge_on_new_thread(cell);
 

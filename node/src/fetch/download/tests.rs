@@ -12,6 +12,7 @@ use crate::content::{Algorithm, Digest, Url};
 use crate::fetch::Fetcher;
 use crate::fetch::tests::components_caching_in;
 use crate::os::clock::Clock;
+use crate::os::test_process;
 use crate::rules::reading::ReaderProtections;
 use crate::store::{CachedResponseHead, DigestHasher, StoreObserver, WritePurpose};
 use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
@@ -289,6 +290,12 @@ impl StoreObserver for BusyDisk {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
     const FILE_COUNT: usize = 3 * BACKPRESSURE_DOWNLOAD_COUNT;
+    // The threads of other tests must not be counted.
+    if test_process::assigned_part().is_none() {
+        assert!(test_process::run_part(0));
+        return;
+    }
+
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_caching_in(&dir);
     let (release, released) = mpsc::channel();
