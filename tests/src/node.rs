@@ -385,11 +385,18 @@ pub fn reserve_loopback_port() -> SocketAddr {
     // Start at a random port, so that a test rarely gets the port of a node that an earlier test has just stopped.
     let first = RandomState::new().hash_one(()) as usize % RESERVABLE_PORTS.len();
     let ports = RESERVABLE_PORTS.cycle().skip(first).take(RESERVABLE_PORTS.len());
-    let mut addresses = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let mut addresses =
+        ports.filter(|port| !is_udp_port_in_use(*port)).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let address = addresses.find(|address| rustix::net::bind(&socket, address).is_ok()).expect("a free port");
     sockopt::set_socket_reuseaddr(&socket, true).unwrap();
     keep_until_test_ends(socket);
     address
+}
+
+/// Reads the kernel's tables, because another test's child process could inherit a probing socket and keep the port.
+fn is_udp_port_in_use(port: u16) -> bool {
+    let tables = ["udp", "udp6"].map(|name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}")));
+    tables.iter().flatten().any(|table| table.contains(&format!(":{port:04X} ")))
 }
 
 /// Changes a byte of a file in place, as a failing disk would.
