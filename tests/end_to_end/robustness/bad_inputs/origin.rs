@@ -248,13 +248,14 @@ fn default_response(request: &RecordedRequest) -> Vec<u8> {
         REFLECTED_HEADERS.iter().filter(|name| request.has_header(name)).map(|name| line(name, name)).collect();
     let size = request.target.split_once("size=").map_or("", |(_, rest)| rest);
     let digits = size.find(|c: char| !c.is_ascii_digit()).unwrap_or(size.len());
+    // Converting megabytes of text can take so long that the node sends a second attempt.
+    let padding = vec![b'z'; size[..digits].parse().unwrap_or(0)];
     let body = format!(
-        "METHOD={}\nTARGET={}\n{}{}{reflected}END\n{}",
+        "METHOD={}\nTARGET={}\n{}{}{reflected}END\n",
         request.method,
         request.path(),
         line("host", "HOST"),
         line("accept-encoding", "AE"),
-        "z".repeat(size[..digits].parse().unwrap_or(0))
     );
     let vary = match () {
         () if request.target.contains("vary=1") => "Vary: Accept-Encoding\r\n",
@@ -264,9 +265,9 @@ fn default_response(request: &RecordedRequest) -> Vec<u8> {
     let head = format!(
         "HTTP/1.1 200 OK\r\nCache-Control: max-age=600\r\nETag: \"v1\"\r\nContent-Type: text/plain\r\n{vary}\
          Content-Length: {}\r\n\r\n",
-        body.chars().count()
+        body.chars().count() + padding.len()
     );
-    script::latin1(&if request.method == "HEAD" { head } else { head + &body })
+    if request.method == "HEAD" { script::latin1(&head) } else { [script::latin1(&(head + &body)), padding].concat() }
 }
 
 /// Binds a free port for the origin. Also binds that port number plus 777 on all IPv4 and IPv6 addresses, as the port
