@@ -110,7 +110,7 @@ impl Fetcher {
         result
     }
 
-    /// Awaits the `result` of a fetch of an uncached file, which is the work of the request `joined` if that is given.
+    /// Awaits the `result` of a cache miss. If another request has started the fetch, `joined` is that request.
     async fn await_miss(
         &self,
         fetch: &FetchRequest,

@@ -1,4 +1,4 @@
-//! Saves the download of a package database, such as pacman's `extra.db`, whose new version another server already has.
+//! Reads large metadata, such as pacman's `extra.db`, from another server that already has its new version.
 //!
 //! The request to the client's mirror names the entity tag of that version. Only if the mirror confirms this tag do
 //! the known bytes become the body of its response, which then passes the same checks as any other response.

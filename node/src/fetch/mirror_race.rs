@@ -1,4 +1,4 @@
-//! Times the overlapping requests for one file: when the next mirror is asked, and when the others are given up.
+//! Decides when a fetch also asks the next mirror, and when it stops waiting for the others.
 //!
 //! A client waits for its own mirror as it would without a node. Once that mirror has responded, the others get only
 //! until the deadline. A client of a repository's name has no mirror of its own, and waits for the whole search.

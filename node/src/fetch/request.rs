@@ -29,7 +29,7 @@ pub(crate) struct FetchRequest {
     pub(crate) sources: Vec<Url>,
     /// The one of `sources` that has the version that this fetch needs, if the others may have another.
     pub(crate) preferred_mirror: Option<Url>,
-    /// The one of several `sources` that the client has named. A client of a repository's name has named none.
+    /// The mirror in the client's URL. It is `None` if there is only one source, or if the client requested `/NAME/`.
     pub(crate) named_mirror: Option<Url>,
     pub(crate) needed: Requirement,
     /// The stored copy to revalidate.

@@ -307,7 +307,7 @@ impl Scheduler {
                 if self.search.record_assignment(assignment) {
                     self.transfers.retain(|it| matches!(it.purpose, Purpose::Reader | Purpose::VerifiedRest));
                     self.source = None;
-                    // The new source has not been silent yet.
+                    // The silence of the former source must not count against the new one.
                     self.advanced_at = None;
                 }
             }
