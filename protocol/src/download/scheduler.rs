@@ -355,12 +355,15 @@ impl Scheduler {
 
     fn handle_failure(&mut self, now: Instant, id: TransferId, failure: Failure, comparison: &mut SourceComparison) {
         let Some(index) = self.index_of(id) else { return };
-        let Transfer { source, purpose, range, body, .. } = self.transfers.remove(index);
+        let Transfer { source, purpose, range, at, body, .. } = self.transfers.remove(index);
         match (purpose, source) {
             (Purpose::Trial, _) => return self.end_trial(now, comparison),
             (Purpose::ConnectionTrial, _) => return self.end_connection_trial(now, comparison),
             (Purpose::Reader, _) => return self.wanted = None,
-            (Purpose::VerifiedRest, _) if !failure.is_outage => return self.not_for_parallel_use.extend([source]),
+            // The bytes of a failed rest are lost, so another request would download them again.
+            (Purpose::VerifiedRest, _) if !failure.is_outage || at > range.start => {
+                return self.not_for_parallel_use.extend([source]);
+            }
             (_, Source::Peer(peer)) => self.search.record_failure(peer, self.search.key()),
             (_, Source::Mirror(index)) => self.failed_mirrors.extend([index]),
         }

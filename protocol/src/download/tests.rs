@@ -261,6 +261,15 @@ fn failed_mirror_is_retried_for_as_long_as_a_later_clients_mirror_delivers() {
 }
 
 #[test]
+fn later_clients_mirror_sends_the_rest_only_once() {
+    let later = Server { role: Some(MirrorRole::OtherClients), outage: 6000..6500, ..mirror(MB) };
+    let later = Server { fails_like_uplink: true, ..later };
+    let bench = Bench::new(8 * MB, [Server { outage: 500..20_000, ..mirror(MB) }, later]);
+    let outcome = assert_completes_within(&bench, 32_000);
+    assert_eq!(outcome.requests.iter().filter(|request| request.2 == Purpose::VerifiedRest).count(), 1);
+}
+
+#[test]
 fn each_mirror_gets_one_attempt_if_all_send_wrong_content() {
     let outcome = Bench::new(MB, [const { Server { lies: true, ..mirror(MB) } }; 3]).run();
     assert!(!outcome.is_complete && outcome.sent == [MB; 3], "{outcome:?}");

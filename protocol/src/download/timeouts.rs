@@ -54,10 +54,12 @@ pub const WAITING_RELAY: Duration = Duration::from_secs(15);
 /// A transfer fails if a relay has no data for this long.
 pub const STALLED_RELAY: Duration = Duration::from_secs(30);
 
-/// The sources that have failed are candidates again once bytes arrive this long after the last failure.
+/// The sources that have failed are candidates again once bytes arrive this long after the last failure. While only a
+/// later client's mirror delivers, the failed mirrors are retried at this interval.
 pub const FAILED_SOURCE: Duration = Duration::from_secs(5);
 
-/// A download fails once it has waited this long between its retries, without receiving a byte.
+/// A download fails once it has waited this long between its retries, without receiving a byte, unless a later client's
+/// mirror is still sending the rest.
 pub const OUTAGE: Duration = Duration::from_secs(30);
 
 /// pacman gives up after this long without a byte.

@@ -33,6 +33,8 @@ pub(super) struct Server {
     pub(super) spares_new_connections: bool,
     /// When the server breaks all connections.
     pub(super) outage: Range<u64>,
+    /// Whether the errors during `outage` suggest that the uplink is down.
+    pub(super) fails_like_uplink: bool,
     pub(super) lies: bool,
     pub(super) ignores_ranges: bool,
     pub(super) is_busy: bool,
@@ -50,6 +52,7 @@ pub(super) const fn holder(rate: u64) -> Server {
         pause,
         fade,
         outage,
+        fails_like_uplink: false,
         lies: false,
         spares_new_connections: false,
         ignores_ranges: false,
@@ -264,7 +267,10 @@ impl Run<'_> {
         // A holder's lie shows in the first block.
         if server.outage.contains(&time) || is_holder && server.lies {
             let kind = if connection.is_open { MirrorFailure::BadResponse } else { MirrorFailure::NoResponse };
-            return Some(Event::Failed(id, Failure { kind, ..Failure::INTERRUPTED }));
+            return Some(Event::Failed(
+                id,
+                Failure { kind, is_outage: server.fails_like_uplink, ..Failure::INTERRUPTED },
+            ));
         }
         if is_paused || !connection.is_open && silence < Duration::from_millis(server.latency) {
             if silence >= if is_holder { timeouts::BUSY_PEER } else { MIRROR_CONNECTION_TIMEOUT } {
