@@ -52,6 +52,8 @@ stage_file_list() { # [FILE]
 
 # Stages the deletion of PATH if imirror created it and no package manager or tool still needs it.
 delete_unless_needed() { # PATH
+  # A link that was built into a read-only image must not prevent an undo.
+  if [ "$1" = "$COMMAND_LINK" ] && is_read_only "$1"; then return 0; fi
   for list in files others; do
     while read -r _ needed; do [ "$needed" != "$1" ] || return 0; done <"$work/$list"
   done

@@ -113,6 +113,8 @@ remove() { # PATH…
 # because an edited file belongs to the administrator. Pass PATH without the $root prefix.
 is_ours() { # PATH
   case $1 in
+    # Where /usr/sbin is a link to /usr/bin, a regular file with this name is the package's script.
+    "$COMMAND_LINK") [ -h "$root$1" ] || return ;;
     "$HERE"/settings/*) ;;
     "$HERE"/* | "$BINARY_FILE" | /etc/ostree/imirror/* | /var/lib/flatpak/imirror/*) return 0 ;;
   esac

@@ -63,10 +63,12 @@ main() {
   fi
 }
 
-# Succeeds if a user has downloaded this script from a node to change the running system, and sudo is installed.
+# Succeeds if a user has started the downloaded or installed script to change or test the running system, and sudo is
+# installed.
 needs_sudo() {
-  [ -z "$root$dry_run${_imirror_under_sudo:-}" ] && [ -n "${IMIRROR_BINARIES+set}" ] &&
-    [ "${0##*/}" != "${SELF##*/}" ] && [ "$(id -u)" != 0 ] && command -v sudo >/dev/null
+  [ -z "$dry_run" ] || [ "$action" = status ] || return
+  [ -n "${IMIRROR_BINARIES+set}" ] || [ "${0##*/}" = "${SELF##*/}" ] || return
+  [ -z "$root${_imirror_under_sudo:-}" ] && [ "$(id -u)" != 0 ] && command -v sudo >/dev/null
 }
 
 # Runs this script again as root, and exits with its status. A script that was read from a pipe has to be downloaded
@@ -82,7 +84,8 @@ run_with_sudo() { # ARGUMENT…
   fi
   trap - EXIT HUP INT PIPE TERM
   [ -z "$json" ] || exec >&8
-  say "$script" | sudo env _imirror_under_sudo=yes sh "$@"
+  say "$script" | sudo env _imirror_under_sudo=yes IMIRROR_NODE="${IMIRROR_NODE:-}" IMIRROR_SITE="${IMIRROR_SITE:-}" \
+    IMIRROR_SITE_KEY="${IMIRROR_SITE_KEY:-}" sh "$@"
   exit
 }
 
@@ -335,13 +338,19 @@ remove_state() {
 
 SELF=/usr/local/sbin/imirror-setup
 
+# Only /usr/bin is in every PATH. On RHEL, sudo searches nothing under /usr/local, and Debian's users have no sbin.
+COMMAND_LINK=/usr/bin/imirror-setup
+
 # The last line of the assembled script. The braces make any truncated form of this line a syntax error.
 LAST='{ main "$@"; }'
 
-# Stages a copy of this script as $SELF, unless the imirror-client package provides it.
+# Stages a copy of this script as $SELF, unless the imirror-client package provides it, and the link to it.
 # Reads $package, $sources and $nodes.
 stage_script_copy() {
-  [ -z "$package" ] || return 0
+  if [ -n "$package" ]; then
+    stage_command_link
+    return
+  fi
   if is_run_from_file; then
     cp "$0" "$work/script"
   else
@@ -357,10 +366,17 @@ stage_script_copy() {
     # the installed settings.
     # shellcheck disable=SC2016 # `$` is sed's address of the last line
     write "$SELF" 755 sed -n '/^#!/,$p' "$work/script"
+    stage_command_link
   else
     note "This script could not be saved as $SELF. \
 To undo the setup, run the setup command again as root, and end it with: sh -s -- --undo"
   fi
+}
+
+# Stages the link to $SELF, unless /usr is read-only.
+stage_command_link() {
+  [ -w "$root${COMMAND_LINK%/*}" ] || [ -h "$root$COMMAND_LINK" ] || return 0
+  write_link "$COMMAND_LINK" "..${SELF#/usr}"
 }
 
 # Succeeds if $0 is this script. In a pipe, $0 is the shell's name, and any user could have created a file with that

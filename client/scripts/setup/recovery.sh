@@ -30,5 +30,5 @@ print_possible_files() {
   process_tools true setup
   cat "$staged_list"
   printf -- '- %s\n' "$SELF" "$MANUAL_PAGE" "$BINARY_FILE" "$BINARY" "$EXEC_LINK" "$HERE/site" "$HERE/nodes" \
-    "$HERE/bases" "$HERE/exclusions" | grep -vxF -e "- $PACKAGE_SCRIPT"
+    "$HERE/bases" "$HERE/exclusions" "$COMMAND_LINK" | grep -vxF -e "- $PACKAGE_SCRIPT"
 }

@@ -96,3 +96,19 @@ fn temporary_directory_with_quotes_is_avoided() {
     let (code, output) = machine.run_script(&script, &["env", &variable, "sh"], "--undo");
     assert!(code == 0 && output.starts_with('/') && !output.contains('"'), "{output}");
 }
+
+#[test]
+fn command_is_linked_into_usr_bin_and_a_script_that_has_replaced_the_link_survives_the_undo() {
+    for is_replaced in [false, true] {
+        let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("usr/bin/x", b"")]);
+        let command = "usr/bin/imirror-setup";
+        assert_eq!(machine.run_setup(&format!("--node {}", start_fake_node())).0, 0);
+        assert!(machine.read(command) == script());
+        if is_replaced {
+            fs::remove_file(machine.path(command)).unwrap();
+            machine.write(command, script().as_bytes());
+        }
+        assert_eq!(machine.run_setup("--undo").0, 0);
+        assert_eq!(machine.path(command).symlink_metadata().is_ok(), is_replaced);
+    }
+}
