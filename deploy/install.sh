@@ -53,13 +53,30 @@ binary_targets() {
   fi
 }
 
+# Prints the path of a new temporary directory in which programs can run. Hardened machines mount /tmp with noexec.
+make_directory() {
+  # Under sudo, the variables can name a user's directories, from which root must run nothing.
+  if [ "$(id -u)" = 0 ]; then set -- /usr/lib; else set -- "${XDG_RUNTIME_DIR:-}" "${HOME:-}"; fi
+  for parent in "${TMPDIR:-/tmp}" /var/tmp "$@"; do
+    directory=$(mktemp -d "$parent/imirror.XXXXXX") || continue
+    if echo '#!/bin/sh' >"$directory/test" && chmod u+x "$directory/test" && "$directory/test"; then
+      echo "$directory"
+      return
+    fi
+    rm -r "$directory"
+  done
+  return 1
+} 2>/dev/null
+
 main() {
   targets=$(binary_targets)
   for machine in $targets; do [ -z "$(checksum "$machine")" ] || break; done
   [ -n "$(checksum "$machine")" ] ||
     fail "this machine is ${targets%% *}, and $FROM has binaries for $(echo "$PROGRAMS" | sed 's/.* //' | tr '\n' ' ')only"
   [ "$(id -u)" = 0 ] || command -v sudo >/dev/null || fail "the installation requires root, and sudo is not available. Run this command as root."
-  directory=$(mktemp -d) && cd "$directory" || exit
+  directory=$(make_directory) ||
+    fail "no temporary directory lets programs run. Run \`export TMPDIR=DIRECTORY\` with one that is not mounted noexec, and try again."
+  cd "$directory" || exit
   trap 'rm -r "$directory"' EXIT
   trap 'exit 1' HUP INT TERM
   get_binary "$machine" imirror || fail "cannot fetch $FROM/imirror-$machine"
@@ -68,7 +85,7 @@ main() {
   chmod u+x imirror
   why=$(./imirror --version 2>&1) || case $why in
     *GLIBC_*) fail "the binary needs a newer C library than this system has. Binaries built by deploy/release need only glibc 2.17. Details: $why" ;;
-    *) fail "the binary cannot run on this machine. If $directory is mounted noexec, set TMPDIR to another directory. Details: $why" ;;
+    *) fail "the binary cannot run on this machine. Details: $why" ;;
   esac
   # Also download the binaries for other architectures, which the new node serves to its clients. A failure is not
   # fatal, because the node itself does not need them.

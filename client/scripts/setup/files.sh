@@ -180,7 +180,8 @@ fingerprint() { # PATH
   if [ -h "$1" ]; then
     say "link to $(readlink "$1")"
   else
-    [ ! -x "$1" ] || say program
+    # `test -x` fails for every file on a file system that is mounted noexec.
+    case $(ls -ldn "$1") in ???[xs]*) say program ;; esac
     if command -v sha256sum >/dev/null; then sha256sum; else cat; fi <"$1"
     say .
   fi
