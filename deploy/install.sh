@@ -18,6 +18,8 @@ get() ( # URL FILE
   if command -v curl >/dev/null; then
     curl -fsSLo "$2" "$1" ${is_node:+--noproxy '*'}
   else
+    # A wget2 with libproxy obeys only the variable, and any other wget only the option.
+    [ -z "$is_node" ] || export no_proxy='*'
     wget -qO "$2" "$1" ${is_node:+--proxy=off}
   fi
 )

@@ -40,6 +40,7 @@ main() {
   work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
   no_binary='' is_any_installed='' is_any_working='' is_accepted=''
   dry_run='' json='' download='' is_state_new='' chosen='' left_out=''
+  find_source_port
   use_package "$@"
   trap clean_up EXIT
   trap interrupted HUP INT PIPE TERM
@@ -73,13 +74,16 @@ needs_sudo() {
 
 # Runs this script again as root, and exits with its status. A script that was read from a pipe has to be downloaded
 # again, and this function returns if that fails.
-# Reads $json.
+# Reads $json, $site_nodes and $fixed_nodes.
 run_with_sudo() { # ARGUMENT…
   script=''
   if is_run_from_file; then
     set -- "$0" "$@"
   else
-    [ -n "${IMIRROR_SOURCE:-}" ] && script=$(get 30 "http://$IMIRROR_SOURCE/-/setup") || return 0
+    for source in ${IMIRROR_SOURCE:-} $site_nodes $fixed_nodes ''; do
+      [ -n "$source" ] || return 0
+      ! script=$(get 30 "http://$source/-/setup") || break
+    done
     set -- -s -- "$@"
   fi
   trap - EXIT HUP INT PIPE TERM

@@ -11,6 +11,22 @@ installed_nodes() {
   cat "$root$HERE/nodes" 2>/dev/null
 }
 
+# Corrects the port of the node that has served this script. If the request named no port, the node has assumed port 80,
+# and has listed the alternatives.
+# Reads $IMIRROR_OTHER_PORTS. Sets $IMIRROR_SOURCE and $IMIRROR_SITE.
+find_source_port() {
+  [ -n "${IMIRROR_OTHER_PORTS:-}" ] || return 0
+  for port in 80 $IMIRROR_OTHER_PORTS; do
+    source=${IMIRROR_SOURCE%:*}:$port
+    is_node "$source" || continue
+    IMIRROR_SITE=$(for node in $IMIRROR_SITE; do
+      if [ "$node" = "$IMIRROR_SOURCE" ]; then say "$source"; else say "$node"; fi
+    done)
+    IMIRROR_SOURCE=$source
+    return
+  done
+}
+
 # Probes the nodes and decides which of them to configure.
 # Reads $fixed_nodes, $site_nodes, $is_served and $is_forced. Sets $nodes, $alive to the node to test with if one
 # responds, and $sources to the nodes from which to download.
@@ -107,7 +123,8 @@ report_silent_node() { # NODE
     return
   fi
   refusal=$(get 2 "http://$1/-/setup" | sed -n 's/^# Refused: //p' | tr -cd ' -~')
-  warn "${refusal:-no node responds at $1. If the node is running, check that its firewall allows this machine}"
+  warn "${refusal:-no node responds at $1. If the node is running, check that its firewall allows this machine}" \
+    "${IMIRROR_OTHER_PORTS:+If the node has another port, end the setup command with: sh -s -- --site ${1%:*}:PORT}"
 }
 
 # Succeeds unless the node has a host name that does not resolve.

@@ -42,7 +42,8 @@ $(print_setup_command "${alive:-${nodes%% *}}")"
 
 # Prints the setup command with a download program that this machine has.
 print_setup_command() { # NODE
-  if command -v curl >/dev/null; then downloader="curl -fsS --noproxy '*'"; else downloader='wget --proxy=off -qO-'; fi
+  downloader="curl -fsS --noproxy '*'"
+  command -v curl >/dev/null || downloader="env no_proxy='*' wget --proxy=off -qO-"
   say "$downloader 'http://$1/-/setup' | sh"
 }
 

@@ -59,6 +59,9 @@ request() { # SECONDS URL
     bypass_proxy "$2"
     if command -v curl >/dev/null; then
       run_curl -i -m "$1" "$2"
+    elif wget --version | grep -q Wget2; then
+      # wget2 ignores -S if the file goes to standard output.
+      run_wget "$1" -q --save-headers --content-on-error -U "$user_agent" -O - "$2"
     else
       run_wget "$1" -qS -U "$user_agent" -O - "$2" 2>&1
     fi </dev/null 2>/dev/null | head -c 65536 | tr -cd ' -~\n'

@@ -217,7 +217,9 @@ impl ClientService {
             Endpoint::SetupScript => {
                 let nodes = lists::nodes_for_setup_script(&requester, &self.proxy.components().site);
                 let key = self.queries.site_keys().current.public_key().to_string();
-                setup::serve_setup_script(Some(setup::SetupScriptVariables { nodes, source: own_address, key })).await
+                let other_ports = requester.other_possible_ports(self.public_address.as_ref().map(|it| it.port));
+                let variables = setup::SetupScriptVariables { nodes, source: own_address, other_ports, key };
+                setup::serve_setup_script(Some(variables)).await
             }
             Endpoint::Machine => {
                 let token = target.query.filter(|token| !token.is_empty());

@@ -59,6 +59,8 @@ pub(crate) struct SetupScriptVariables {
     pub(crate) nodes: Vec<String>,
     /// The `HOST:PORT` by which the client reached this node.
     pub(crate) source: String,
+    /// The ports that the script tries if no node responds at `source`.
+    pub(crate) other_ports: Vec<u16>,
     /// The site's public key.
     pub(crate) key: String,
 }
@@ -68,7 +70,7 @@ pub(crate) struct SetupScriptVariables {
 /// the client.
 pub(crate) async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Response<Bytes> {
     let mut header = String::new();
-    if let Some(SetupScriptVariables { nodes, source, key }) = site {
+    if let Some(SetupScriptVariables { nodes, source, other_ports, key }) = site {
         let nodes = nodes.join(" ");
         // The node addresses can come from the request's `Host` header, and are the only request data in the script.
         // Reject shell metacharacters in them.
@@ -76,6 +78,10 @@ pub(crate) async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Re
             return text_response(StatusCode::BAD_REQUEST, "text/plain", "The Host header is not a valid host name.\n");
         }
         header = format!("IMIRROR_SITE='{nodes}'\nIMIRROR_SITE_KEY='{key}'\nIMIRROR_SOURCE='{source}'\n");
+        if !other_ports.is_empty() {
+            let ports = Vec::from_iter(other_ports.iter().map(u16::to_string)).join(" ");
+            header += &format!("IMIRROR_OTHER_PORTS='{ports}'\n");
+        }
     }
     let script = header + &script_with_checksums(binary::describe_served_binaries().await.ok().as_ref());
     text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script)

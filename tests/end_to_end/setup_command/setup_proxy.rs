@@ -112,7 +112,7 @@ fn clients_behind_a_strict_proxy_use_the_node_and_fall_back_through_the_proxy() 
     // Hashing a debug binary can take longer than wget waits.
     server.shell("curl -fsS --noproxy '*' -o /dev/null http://localhost:3142/-/setup");
     let curl = readme_command("curl -fsS ");
-    let wget = readme_command("wget ");
+    let wget = readme_command("env no_proxy='*' wget ");
     let cases = [
         (ClientDistribution::Stable, PUBLIC_MIRROR, &wget),
         (ClientDistribution::Stable, INTERNAL_MIRROR, &wget),

@@ -203,6 +203,18 @@ impl NodeListRequester<'_> {
         }
     }
 
+    /// Returns the ports other than 80 that a `Host` header without a port can stand for, because wget2 never sends
+    /// one. A reverse proxy or a mapped port looks the same to the node, so the client has to test them.
+    pub(super) fn other_possible_ports(&self, public_port: Option<u16>) -> Vec<u16> {
+        if self.host.is_none_or(|host| host.contains(':') && !host.ends_with(']')) {
+            return Vec::new();
+        }
+        let mut ports = Vec::from_iter(public_port.into_iter().chain(self.local.map(|local| local.port())));
+        ports.retain(|port| *port != 80);
+        ports.dedup();
+        ports
+    }
+
     /// Returns the `HOST:PORT` by which the client reached this node: the already validated `Host` header, or else the
     /// connection's local address.
     pub(super) fn node_address_used_by_client(&self) -> String {

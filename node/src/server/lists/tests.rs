@@ -81,3 +81,17 @@ fn requested_node_address_comes_from_a_valid_host_header_or_the_local_address() 
         assert_eq!(name(host, local), expected, "{host:?}");
     }
 }
+
+#[test]
+fn only_a_host_header_without_a_port_has_other_possible_ports() {
+    let local = "192.0.2.1:3142".parse().ok();
+    for (host, public_port, expected) in [
+        ("lab1", None, &[3142][..]),
+        ("[2001:db8::1]", Some(8080), &[8080, 3142]),
+        ("lab1", Some(80), &[3142]),
+        ("lab1:8080", None, &[]),
+    ] {
+        let requester = NodeListRequester { address: "192.0.2.9".parse().unwrap(), local, host: Some(host) };
+        assert_eq!(requester.other_possible_ports(public_port), expected, "{host}");
+    }
+}

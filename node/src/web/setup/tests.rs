@@ -6,6 +6,7 @@ async fn request_setup_script(node: Option<&str>) -> (u16, String) {
     let variables = |node: &str| SetupScriptVariables {
         nodes: vec!["192.0.2.7:3142".into(), node.into()],
         source: node.into(),
+        other_ports: Vec::new(),
         key: "abc".into(),
     };
     let response = serve_setup_script(node.map(variables)).await;

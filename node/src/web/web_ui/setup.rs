@@ -57,7 +57,7 @@ fn setup_instructions(address: &str) -> Markup {
          no node is available.</p>{}{}\
          <p>The script adds hooks for the package managers and may install a dnf5 plugin. For Flatpak \
          and OSTree, it edits their settings and adds a local service. It prints what is cached from now on, and how to \
-         undo the setup. Without <code>curl</code>, use <code>wget --proxy=off -qO- {}</code> instead. On a machine \
+         undo the setup. Without <code>curl</code>, use <code>env no_proxy='*' wget --proxy=off -qO- {}</code> instead. On a machine \
          that has only apt, run:</p>{}\
          <p>The script comes over plain HTTP and runs as root. If you do not trust the network, run \
          <code>sudo imirror site show</code> on the node itself. It prints a command that checks the script first.</p>\
