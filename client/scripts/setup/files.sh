@@ -273,6 +273,7 @@ accept() {
     case $path in /etc/systemd/*) has_units=yes ;; "$AWAY") forget_routes ;; esac
   done
   [ -z "$has_units" ] || reload_units
+  [ -z "$is_changed" ] || restart_packagekit
   changes=0
   remove_leftovers
 } 2>/dev/null
@@ -317,6 +318,7 @@ roll_back() {
     remove "$new" "$old"
   done
   [ -z "$has_units" ] || reload_units
+  restart_packagekit
   [ -z "$is_state_new" ] || remove_state
   remove_leftovers
   [ -z "$is_accepted" ] || return 0

@@ -70,8 +70,7 @@ can_bind() { # FILE
     timeout 20 systemd-run --quiet --collect -p Type=oneshot -p "BindPaths=$RUN/trial:$1" /bin/sh -c "[ ! -s $1 ]"
 } </dev/null >/dev/null 2>&1
 
-# Reloads systemd and tells PackageKit to exit when it is idle, because PackageKit reads its settings only at startup.
-# The next D-Bus request starts PackageKit again.
+# Makes systemd read the changed units.
 reload_units() {
   [ -z "$root" ] && [ -d /run/systemd/system ] || return 0
   # A systemd path unit stays active after its unit file has been deleted, so stop it explicitly.
@@ -79,6 +78,12 @@ reload_units() {
     [ -e "$UNITS/$watcher" ] || systemctl stop "$watcher" </dev/null
   done
   systemctl daemon-reload
+} </dev/null >/dev/null 2>&1
+
+# Tells PackageKit to exit when it is idle, because it reads a package manager's settings only at startup. This
+# cancels its queued and background tasks. The next D-Bus request starts PackageKit again.
+restart_packagekit() {
+  [ -z "$root" ] && [ -d /run/systemd/system ] || return 0
   timeout 5 busctl call --auto-start=no org.freedesktop.PackageKit /org/freedesktop/PackageKit \
     org.freedesktop.PackageKit SuggestDaemonQuit
 } </dev/null >/dev/null 2>&1
