@@ -5,6 +5,7 @@
 FAMILIES="$FAMILIES dnf"
 dnf_place=/etc/dnf
 DNF5_ACTIONS=/etc/dnf/libdnf5-plugins/actions.d/imirror.actions
+DNF5_UPGRADE_NOTICE='The package libdnf5-plugin-actions requires its own version of libdnf5, so installing it can upgrade dnf5.'
 
 # Stages the hooks for all variants of dnf that are installed.
 # Reads $root. Sets $has_dnf_proxy, and $microdnf and $packagekit if those programs need copies of the .repo files.
@@ -121,7 +122,10 @@ pre_transaction::::$HERE/dnf-cache --record-links \${conf.cachedir}"
 # Reads $root, $work, $dry_run, $may_install, $has_dnf_proxy. Sets $without_actions to the files that only this
 # fallback needs.
 dnf5_without_actions() {
-  [ -z "$dry_run" ] || [ -z "$may_install" ] || [ -n "$root" ] || record_addition 'package libdnf5-plugin-actions'
+  if [ -n "$dry_run" ] && [ -n "$may_install" ] && [ -z "$root" ]; then
+    record_addition 'package libdnf5-plugin-actions'
+    note "$DNF5_UPGRADE_NOTICE To prevent that, add --no-install."
+  fi
   written_before=$(grep -c . "$work/files")
   [ -n "$has_dnf_proxy" ] || dnf5_wrappers
   overrides=/etc/dnf/repos.override.d/zz-imirror.repo
@@ -155,6 +159,7 @@ dnf_check() {
 # Reads $work, $may_install, $without_actions. Sets $dnf5 to the wrapper if the plugin cannot be installed.
 dnf5_install_actions() {
   say 'the options given to the setup script forbid installing packages' >"$work/dnf"
+  [ -z "$may_install" ] || say "Installing a plugin for dnf5. $DNF5_UPGRADE_NOTICE"
   if [ -n "$may_install" ] &&
     "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
     tell 'dnf: installed libdnf5-plugin-actions, which dnf5 needs to run the imirror hook'

@@ -373,8 +373,10 @@ fn setup_installs_the_dnf5_actions_plugin_through_the_node_and_drops_its_workaro
     run_command(Command::new("sh").args(["-ec", build]).arg(ClientDistribution::Today.root()).current_dir(&tree));
     lab.origin.serve_directory(&tree.path().join("served"));
     lab.client.shell(REMOVE_DNF5_PLUGINS_SCRIPT);
+    assert!(lab.set_up("dnf --dry-run").contains("can upgrade dnf5"));
     let run_setup = || {
         let output = lab.set_up("dnf");
+        assert!(output.lines().next().unwrap().contains("can upgrade dnf5"), "{output}");
         assert!(output.contains("installed libdnf5-plugin-actions"), "{output}");
         output
     };
