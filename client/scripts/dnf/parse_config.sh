@@ -31,18 +31,37 @@ print_originals() {
   done
 }
 
-# Prints sed commands that expand dnf's variables.
+# Prints the value that the distribution's release package provides for a variable.
 # Uses no variables.
-print_variable_edits() {
+print_release_variable() { # NAME
+  rpm -q --provides --whatprovides "system-release($1)" 2>/dev/null | sed -n "s/^system-release($1) = //p"
+}
+
+# Prints a `NAME VALUE` line for each of dnf's variables. The first line for a name counts.
+# Uses no variables.
+print_variables() {
+  for file in /etc/dnf/vars/* /etc/yum/vars/*; do [ ! -f "$file" ] || echo "${file##*/} $(sed q "$file")"; done
   case $(uname -m) in i?86) arch=i386 ;; armv7*) arch=armhfp ;; *) arch=$(uname -m) ;; esac
-  release=$(rpm -q --provides --whatprovides 'system-release(releasever)' 2>/dev/null |
-    sed -n 's/^system-release(releasever) = //p')
+  release=$(sed q /etc/dnf/vars/releasever /etc/yum/vars/releasever 2>/dev/null) minor=''
+  [ -n "$release" ] || release=$(print_release_variable releasever) minor=$(print_release_variable releasever_minor)
   [ -n "$release" ] || release=$(sed -n 's/^VERSION_ID="\{0,1\}\([^"]*\).*/\1/p' /etc/os-release)
-  {
-    for file in /etc/dnf/vars/* /etc/yum/vars/*; do [ ! -f "$file" ] || echo "${file##*/} $(sed q "$file")"; done
-    printf 'basearch %s\nreleasever %s\n' "$arch" "$release"
-  } | sed -e 's/[\\&|]/\\&/g' \
-    -e 's/^\([A-Za-z0-9_]*\) \(.*\)/s|${\1}|\2|g;s|$\1$|\2|;s|$\1\\([^A-Za-z0-9_]\\)|\2\\1|g/'
+  case $release in *.*) minor=${minor:-${release#*.}} ;; esac
+  printf '%s %s\n' arch "$(uname -m)" basearch "$arch" releasever "$release" releasever_major "${release%%.*}" \
+    releasever_minor "$minor"
+}
+
+# Prints sed commands that expand `$NAME`, `${NAME}`, `${NAME:-DEFAULT}` and `${NAME:+ALTERNATIVE}`.
+# Uses no variables.
+# shellcheck disable=SC2016 # These variables are dnf's.
+print_variable_edits() {
+  variables=$(print_variables | sed -n -e 's/[\\&|]/\\&/g' -e '/^[A-Za-z0-9_]* [^{}]*$/p')
+  # Add the braces first, so that no value can extend the name before it.
+  printf '%s\n' "$variables" | sed 's/^\([^ ]*\) .*/s|$\1\\>|${\1}|g/'
+  printf '%s\n' "$variables" | sed 's/^\([^ ]*\) \(.*\)/s|${\1}|\2|g/'
+  # Expand the innermost conditions, until none is left. The last two commands are for empty and unset variables.
+  echo :condition
+  printf '%s\n' "$variables" | sed -n 's/^\([^ ]*\) \(..*\)/s|${\1:-[^{}]*}|\2|;s|${\1:+\\([^{}]*\\)}|\\1|;tcondition/p'
+  printf '%s;tcondition\n' 's|${[A-Za-z0-9_]*:-\([^{}]*\)}|\1|' 's|${[A-Za-z0-9_]*:+[^{}]*}||'
 }
 
 # Prints a section for each dnf repository. A section has the defaults from [main], then the repository's own keys, and

@@ -35,6 +35,8 @@ print_edits() {
         # Keep the metalink, which contains the metadata checksum. The generated mirror list is named after a hash of
         # the repository ID, because libdnf would treat a path that contains `metalink` as a metalink.
         list=$work/lists/$(printf %s "$id" | sha256sum | cut -c 1-16)
+        # librepo reads that list, and expands only plain variables.
+        case $url in *\{*:[+-]*) url=${urls%%,*} ;; esac
         printf '%s\n' "$url" >"$list" || continue
         printf '%ss/^mirrorlist/#&/\ns/%s.*/&\\nmirrorlist=%s/\n' "$section" "$head" \
           "$(escape_for_sed "file://$list")"

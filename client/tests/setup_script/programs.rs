@@ -388,6 +388,15 @@ fn replacements_for_find_search_all_depths_and_compare_times() {
 }
 
 #[test]
+fn conditional_variables_of_dnf_are_expanded() {
+    let code = r#"print_variables() { printf '%s\n' 'v 10' 'v_minor 1' 'empty '; }
+        echo 'epel${v_minor:+-z}-$v${v_minor:+.$v_minor} $v$v_minor ${empty:+a}${no:-${v:-b}} ${v:+${no:-c}} $other' |
+          sed "$(print_variable_edits)""#;
+    let script = read_script_sources()["dnf/parse_config.sh"].clone() + code;
+    assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), "epel-z-10.1 101 10 c $other\n");
+}
+
+#[test]
 fn error_is_attributed_to_the_node_only_if_it_has_the_nodes_header() {
     for (header, reason) in [
         ("Via: 1.1 lab1 (imirror)", "node:1 responded with status 403"),
