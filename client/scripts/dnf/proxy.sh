@@ -34,17 +34,20 @@ is_node_proxied() {
 }
 
 probed_proxy=''
-# Succeeds unless dnf has to reach the node through a proxy that does not forward its requests.
-# Reads $sets_no_proxy and the variables of `is_node_proxied`. Sets $probed_proxy and $proxy_response, which cache the
+# Succeeds unless dnf has to reach the node through a proxy that does not forward its requests. Prints a warning in
+# that case, because only this run knows the proxy variables of its shell.
+# Reads $sets_no_proxy and the variables of `is_node_proxied`. Sets $probed_proxy and $proxy_status, which cache the
 # most recent result, and $why if it fails.
 dnf_reaches_node() {
   [ -z "$sets_no_proxy" ] && is_node_proxied || return 0
+  why="the proxy ${effective_proxy##*@} does not forward requests to $node. Add ${node%:*} to no_proxy, or run \
+imirror-setup in a root shell that has this proxy"
   if [ "$probed_proxy" != "$proxy_username@$effective_proxy" ]; then
     probed_proxy=$proxy_username@$effective_proxy
-    proxy_response=$(use_network_settings && run_curl -f -m $UPSTREAM_TIMEOUT "http://$node$PROBE" | head -c 65536)
+    (use_network_settings && run_curl -f -m $UPSTREAM_TIMEOUT "http://$node$PROBE") | grep -q FindProxyForURL
+    proxy_status=$?
+    [ "$proxy_status" = 0 ] || [ -n "${IMIRROR_CHECK:-}" ] ||
+      printf 'imirror: warning: this run bypasses the cache, because %s.\n' "$why" >&2
   fi
-  case $proxy_response in *FindProxyForURL*) return 0 ;; esac
-  why="the proxy ${effective_proxy##*@} does not forward requests to $node. Run imirror-setup again, or add the node to \
-no_proxy"
-  return 1
+  return "$proxy_status"
 }

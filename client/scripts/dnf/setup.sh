@@ -32,8 +32,9 @@ dnf_files() {
 # Prints the proxies in dnf's settings.
 # Reads $root.
 dnf_proxy() {
-  for settings in dnf/dnf.conf 'dnf/libdnf5.conf.d/*.conf' 'dnf/repos.override.d/*.repo' 'yum.repos.d/*.repo'; do
-    each "$root/etc" "$settings" grep '^proxy[[:space:]]*='
+  for settings in etc/dnf/dnf.conf 'etc/dnf/libdnf5.conf.d/*.conf' 'etc/dnf/repos.override.d/*.repo' \
+    'etc/*.repos.d/*.repo' 'usr/share/dnf5/libdnf.conf.d/*.conf' 'usr/share/dnf5/repos*.d/*.repo'; do
+    each "$root" "$settings" grep '^proxy[[:space:]]*='
   done 2>/dev/null | sed -e '/_none_/d' -e 's/^[^=]*=[[:space:]]*//'
 }
 
@@ -81,9 +82,9 @@ ExecStopPost=-/bin/rm -f $RUN/$name.env"
 # Stages the wrapper under each name of dnf5.
 # Reads $root.
 dnf5_wrappers() {
-  for name in dnf5 dnf yum; do
+  for name in dnf5 dnf yum microdnf; do
     case $name:$(readlink "$root/usr/bin/$name") in
-      dnf5:* | *:dnf5)
+      dnf5:* | *[:/]dnf5)
         if sudo_forbids "/usr/local/bin/$name"; then
           report_sudo_rule "/usr/bin/$name" "/usr/local/bin/$name"
         else

@@ -397,6 +397,18 @@ fn conditional_variables_of_dnf_are_expanded() {
 }
 
 #[test]
+fn dnf_warns_once_if_the_proxy_of_its_shell_refuses_the_node() {
+    let code =
+        "run_curl() { :; }; node=node:1 http_proxy=http://ann:sesame@proxy:2; dnf_reaches_node || dnf_reaches_node";
+    let script = [installable_script_text("client.sh"), &read_script_sources()["dnf/proxy.sh"], code].concat();
+    let output = run_with_interpreter(&["sh"], &script, Stdio::null());
+    assert!(
+        output.lines().count() == 1 && output.contains("bypasses the cache, because the proxy proxy:2"),
+        "{output}"
+    );
+}
+
+#[test]
 fn error_is_attributed_to_the_node_only_if_it_has_the_nodes_header() {
     for (header, reason) in [
         ("Via: 1.1 lab1 (imirror)", "node:1 responded with status 403"),
