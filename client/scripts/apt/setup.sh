@@ -86,7 +86,8 @@ END
   fi
   sed -n 's|^imirror: \(https\{0,1\}://.*/\(In\)\{0,1\}Release: \)|\1|p' "$work/apt/output" \
     >"$work/apt/files"
-  user_agent='Debian APT-HTTP/1.3'
+  user_agent=$(apt-config dump Acquire::http::User-Agent --format '%v')
+  user_agent=${user_agent:-Debian APT-HTTP/1.3}
   while IFS= read -r line; do
     apt_report_source "${line%%Release: *}Release" "${line#*Release: }"
   done <"$work/apt/files"
@@ -115,30 +116,57 @@ apt_report_source() { # URL MESSAGE
   source_name=$(say "${1%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')
   if apt_plain_url "${source_name%% *}"; then
     leave "[$source_name]: this URL works only through a cache. Replace it with $plain_url" 'No fallback'
-    return
+  elif apt_has_skipped_mirror "$source_name"; then
+    note "apt uses another mirror instead of ${host##*@}, which does not work."
+  elif ! apt_node_stores "$1"; then
+    report_uncached_repository "$source_name" "$why"
+  elif [ "${2%% *}" = only ]; then
+    leave "[$source_name]: $2. Its packages come from a node and are verified by their digests." 'Partly cached'
+    record_verdict cached "$source_name"
+  else
+    ready "$host" "$source_name"
   fi
+}
+
+# Succeeds if apt got nothing from this entry of a mirror list, even without the node, and has tried the next entry.
+# Reads $work.
+apt_has_skipped_mirror() { # "URL SUITE"
+  grep -q ' Mirrorlist' "$work/apt/output" &&
+    [ "$(grep -F " $1 " "$work/apt/output" | sed -n 's/^\(...\):[0-9].*/\1/p' | sort -u)" = Ign ]
+}
+
+# Succeeds if the node stores the files of a source, on the route that the transport's message in $why describes.
+# Reads $work, $alive, $user_agent. Sets $node, and $why if it fails.
+apt_node_stores() { # RELEASE_URL
   case $why in
-    'from '*)
-      ready "$host" "$source_name"
-      return
-      ;;
-    'only HTTPS protects this source'*)
-      node=$alive
-      if ! serves_by_digest; then
-        why="$UNSIGNED, and $node runs an earlier version that cannot serve packages by digest"
-      elif request 10 "http://$node$PROBE?https://$host/"; then
-        leave "[$source_name]: $2. Its packages come from a node and are verified by their digests." 'Partly cached'
-        record_verdict cached "$source_name"
-        return
-      fi
-      ;;
+    'from '*) node=${why#from } && at_node "$1" ;;
+    'only HTTPS protects this source'*) node=$alive && apt_by_digest "$1" ;;
     *:[0-9]*': '*)
       # apt reports only the status code, so repeat the request to get the node's reason.
       node=${why%%: *}
       at_node "$1" && request 10 "$at"
+      false
       ;;
-  esac
-  report_uncached_repository "$source_name" "$why"
+    *) false ;;
+  esac && node_stores "$at"
+}
+
+# Maps a metadata file of an unsigned HTTPS source to the kind of URL by which apt requests that source's packages.
+# Reads $work, $node. Sets $at, or $why if it fails.
+apt_by_digest() { # RELEASE_URL
+  if ! serves_by_digest; then
+    why="$UNSIGNED, and $node runs an earlier version that cannot serve packages by digest"
+    return 1
+  fi
+  sample=$work/apt/lists/partial/sample
+  for url in "$1" "${1%/*}/Packages.gz" "${1%/*}/Packages.xz" "${1%/*}/Packages"; do
+    remove "$sample"
+    timeout 10 /usr/lib/apt/apt-helper -c "$work/apt/conf" download-file "$url" "$sample" || continue
+    at=http://$node/by-digest/sha256:$(sha256 "$sample")/$(say "${url#https://}" | sed 's,/[.]/,/,')
+    return 0
+  done </dev/null >/dev/null 2>&1
+  why='apt cannot download its metadata'
+  return 1
 }
 
 # Succeeds if the node supports /by-digest/. Such a node rejects a request without a digest with an error that contains

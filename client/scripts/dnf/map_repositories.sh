@@ -77,6 +77,10 @@ plan_repository() {
 # Sets $at.
 check_and_print() {
   check_repository || at=''
+  if [ -n "${IMIRROR_CHECK:-}" ] && [ -n "$at" ]; then
+    url_of_file "$at" $REPOMD
+    node_stores "$file_url" || at=''
+  fi
   copy_root_metadata
   mark_unconfirmed_run
   print_changes

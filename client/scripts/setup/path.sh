@@ -139,7 +139,7 @@ check_in_path() { # NAME USER-AGENT
         name=${name% *}
         name=${name%/*/APKINDEX.tar.gz}
         name=${name%/*/Packages.adb}
-        if request 20 "$at"; then ready "$name"; else report_uncached_repository "$name" "$why"; fi
+        if node_stores "$at"; then ready "$name"; else report_uncached_repository "$name" "$why"; fi
         ;;
       '#- '*) report_uncached_repository "${name%%: *}" "${name#*: }" ;;
     esac

@@ -537,9 +537,12 @@ fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
     for reason in ["a query string or a token", "only HTTPS protects", "a user name and a password"] {
         assert!(output.contains(reason), "{reason}: {output}");
     }
+    // The setup has tested the node by requesting this file by its digest.
+    let setup_requests = origin.requests("/unsigned/dists/stable/InRelease").len();
     client.sh(APT_DOWNLOAD_SCRIPT);
     let is_fetched_by_node = |directory: &str| {
         let seen = origin.requests(&format!("/{directory}/dists/stable/InRelease"));
+        let seen = &seen[if directory == "unsigned" { setup_requests } else { 0 }..];
         assert!(!seen.is_empty(), "{directory}");
         seen.iter().any(|seen| seen.headers.contains_key("via"))
     };

@@ -238,8 +238,9 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
         client.sh(&format!("echo 'machine {} login me password secret' >/etc/apt/auth.conf", origin.address()));
         assert_eq!((direct_downloads("a password"), fake_node.requests(&path).len()), (1, before));
     }
-    for metadata in ["/dists/stable/Release", "/dists/stable/main/binary-amd64/Packages.gz"] {
-        assert!(count(metadata, true) == 0 && count(metadata, false) > 0, "{metadata}");
+    // Only the setup's test requests `Release` from the node, by its digest.
+    for (metadata, from_node) in [("/dists/stable/Release", 1), ("/dists/stable/main/binary-amd64/Packages.gz", 0)] {
+        assert!(count(metadata, true) == from_node && count(metadata, false) > 0, "{metadata}");
     }
 }
 

@@ -58,7 +58,7 @@ fn run_setup_script(client: &Machine, node: &Node, manager: &str) -> String {
 /// Some servers accept requests only from package managers.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn repositories_are_probed_with_their_package_managers_user_agent() {
+fn repository_counts_as_cached_if_the_node_stores_it_for_the_package_managers_user_agent() {
     for (system, has_curl) in [(ClientDistribution::Stable, true), (ClientDistribution::Today, false)] {
         let authority = CertificateAuthority::default();
         let dir = TempDir::new().unwrap();
@@ -74,6 +74,17 @@ fn repositories_are_probed_with_their_package_managers_user_agent() {
             let requests = origin.requests(metadata_path);
             assert!(requests[0].headers["user-agent"].starts_with(agent), "{system:?}: {:?}", requests[0].headers);
         }
+        for (_, path, text, _) in PACKAGE_MANAGERS {
+            let page = Page::new(format!("{text}\n").into()).with_header("Cache-Control: private");
+            origin.put(&format!("/private{path}"), page);
+        }
+        let output = client.sh(&format!(
+            "cd /etc; sed -i 's,{},&/private,' apt/sources.list yum.repos.d/* zypp/repos.d/* pacman.conf apk/repositories
+             ! imirror-setup --status --strict 2>/dev/null",
+            origin.address()
+        ));
+        assert!(output.matches("without storing it").count() == 5 && !output.contains("cached by"), "{output}");
+
         origin.put("/old/Release", Page::new("Suite: old\n".into()));
         client.sh(&format!("echo 'deb {} /' > /etc/apt/sources.list", origin.url("/old")));
         let output = run_setup_script(&client, &node, "apt");

@@ -85,6 +85,10 @@ async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMa
     } else if path != "/v2/" && origin_url_from_path(path).is_none_or(|url| is_private_url(url.as_str())) {
         return Err(Failure::declined("this URL is invalid or may contain a secret, so it is never sent to a node"));
     }
+    let health = request_from_node(proxy, None, "/-/health", HeaderMap::new()).await;
+    if health.is_err_and(|failure| failure.status() == Some(StatusCode::SERVICE_UNAVAILABLE)) {
+        return Err(Failure::declined("the node cannot write to its cache; run `sudo imirror doctor` there"));
+    }
     match request_from_node(proxy, None, path, headers).await {
         Ok((node, _)) => Ok(format!("node {}", node.address())),
         Err(failure) if !is_by_digest => Err(failure),

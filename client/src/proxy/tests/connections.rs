@@ -58,6 +58,10 @@ async fn check_endpoint_reports_whether_the_node_serves_a_public_path() {
             "{path}"
         );
     }
+
+    mocks.node.set_replies("/-/health", [Reply::status(503)]);
+    let check = client.get(&format!("/-/check{}", mocks.proxied_origin_path("/repo/config")), &[]).await;
+    assert!(check.header("imirror-error").contains("cannot write to its cache"));
     assert_eq!(mocks.node.requests_containing("config").len(), 2);
 }
 

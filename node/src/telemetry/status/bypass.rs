@@ -32,7 +32,7 @@ pub static BYPASS_REASONS: [BypassReason; 8] = [
     },
     BypassReason {
         name: "upstream",
-        description: "the node cannot download the repository",
+        description: "the node cannot download or store the repository",
         remedy: "Check the repository's URL, and run `sudo imirror doctor` on the node",
     },
     BypassReason {
