@@ -28,7 +28,7 @@ use crate::telemetry::text::replace_control_characters;
 use crate::upstream::{ListenAddress, UpstreamClient};
 pub(super) use uplink::check_parent_proxy;
 
-/// The lowest open file limit that `imirror doctor` accepts without a warning. This many descriptors cover the upstream
+/// The lowest open file limit that `imirror doctor` accepts without a note. This many descriptors cover the upstream
 /// connections and the files being served, with some headroom.
 const RECOMMENDED_OPEN_FILES_MIN: u64 = 16 * 1024;
 
@@ -86,6 +86,14 @@ impl Finding {
     pub(super) fn describe_problem(&self) -> Option<String> {
         matches!(self.verdict, Verdict::Warn | Verdict::Fail)
             .then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
+    }
+
+    /// Like [`Self::describe_problem`], but includes the note about a firewall, which a new node has yet to open.
+    pub(super) fn describe_for_new_node(&self) -> Option<String> {
+        if self.what == "firewall" && self.verdict == Verdict::Note {
+            return Some(format!("{}: {}. {}", self.what, self.found, self.advice));
+        }
+        self.describe_problem()
     }
 }
 
@@ -201,6 +209,11 @@ fn ok_finding(subject: &'static str, found: impl Into<String>) -> Finding {
     Finding { what: subject, verdict: Verdict::Ok, found: found.into(), advice: String::new() }
 }
 
+/// Builds a finding about something that may need attention, although no test or request has failed.
+fn note_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
+    Finding { what: subject, verdict: Verdict::Note, found: found.into(), advice: advice.into() }
+}
+
 fn warning_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
     Finding { what: subject, verdict: Verdict::Warn, found: found.into(), advice: advice.into() }
 }
@@ -314,7 +327,7 @@ fn check_open_file_limit(limit: Option<u64>) -> Finding {
         Some(limit) if limit < RECOMMENDED_OPEN_FILES_MIN => {
             let advice =
                 "Set LimitNOFILE=65536 in the systemd unit, or run `ulimit -n 65536` before starting the node.";
-            warning_finding(
+            note_finding(
                 "open files",
                 format!("the limit of {limit} open files is too low for a large number of clients"),
                 advice,
@@ -361,7 +374,7 @@ fn name_servers_finding(config: &Config, servers: &[String], unresponsive: &[Str
     match (servers, unresponsive, &config.upstream.proxy) {
         ([], _, None) => {
             let advice = "Add a name server to /etc/resolv.conf, or set `[upstream] proxy` so that the parent proxy resolves names.";
-            warning_finding("name servers", "none in /etc/resolv.conf, so mirror host names may not resolve", advice)
+            note_finding("name servers", "none in /etc/resolv.conf, so mirror host names may not resolve", advice)
         }
         ([], _, Some(_)) => ok_finding("name servers", "not needed because the parent proxy resolves names"),
         (_, [], _) => ok_finding("name servers", format!("{} configured", servers.len())),
@@ -429,15 +442,13 @@ fn check_udp_buffers(limit: Option<u64>) -> Finding {
         Some(limit) => {
             let advice =
                 "If the site has several nodes, run `sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
-            warning_finding(
+            note_finding(
                 "UDP buffers",
                 format!("at most {}, which slows transfers between nodes", format_bytes(limit)),
                 advice,
             )
         }
-        None => {
-            warning_finding("UDP buffers", "cannot read the maximum buffer size", "Check `sysctl net.core.rmem_max`.")
-        }
+        None => note_finding("UDP buffers", "cannot read the maximum buffer size", "Check `sysctl net.core.rmem_max`."),
     }
 }
 
@@ -555,12 +566,15 @@ mod tests {
         let servers =
             parse_name_servers("# nameserver 192.0.2.1\nsearch x\nnameserver 192.0.2.2\nnameserver  ::1 # x\n");
         assert_eq!(servers, ["192.0.2.2", "::1"]);
-        let warnings = [
+        let notes = [
             check_open_file_limit(Some(1024)),
             name_servers_finding(&direct, &[], &[]),
-            name_servers_finding(&direct, &servers, &servers[1..]),
             check_udp_buffers(Some(212_992)),
             check_udp_buffers(None),
+        ];
+        assert!(notes.iter().all(|note| note.verdict == Verdict::Note && !note.advice.is_empty()), "{notes:?}");
+        let warnings = [
+            name_servers_finding(&direct, &servers, &servers[1..]),
             check_udp_to_nodes(&unresponsive),
             check_udp_to_nodes(&[closed]),
             stopped_service_finding(),

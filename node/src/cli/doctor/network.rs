@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use if_addrs::Interface;
 
-use super::{Finding, ok_finding, warning_finding};
+use super::{Finding, note_finding, ok_finding, warning_finding};
 use crate::cluster::discovery;
 use crate::config::Config;
 
@@ -70,7 +70,7 @@ fn multicast_finding(probe_result: Option<Result<String, String>>, seeds: usize)
         }
         (Some(Err(reason)), _) => ok_finding("multicast", format!("{reason}; the node uses `[site] seeds` instead")),
         (None, 0) => {
-            warning_finding("multicast", "disabled and no seeds are set, so nodes cannot discover each other", advice)
+            note_finding("multicast", "disabled and no seeds are set, so nodes cannot discover each other", advice)
         }
         (None, _) => ok_finding("multicast", "disabled; the node uses `[site] seeds` instead"),
     }
@@ -140,24 +140,24 @@ fn firewall_finding(firewall: DetectedFirewall, listen: SocketAddr, front: Optio
     }
     match firewall {
         DetectedFirewall::None => ok_finding("firewall", "no firewall drops incoming packets by default"),
-        DetectedFirewall::Firewalld => warning_finding(
+        DetectedFirewall::Firewalld => note_finding(
             "firewall",
             format!("firewalld is running and must allow {ports}"),
             advice(
                 "If the ports are not open yet, run `firewall-cmd --permanent --add-service=imirror && firewall-cmd --reload`.",
             ),
         ),
-        DetectedFirewall::Ufw => warning_finding(
+        DetectedFirewall::Ufw => note_finding(
             "firewall",
             format!("ufw is enabled and must allow {ports}"),
             advice("If the ports are not open yet, run `ufw allow imirror`."),
         ),
-        DetectedFirewall::DropByDefault => warning_finding(
+        DetectedFirewall::DropByDefault => note_finding(
             "firewall",
             format!("incoming packets are dropped by default; the rules must allow {ports}"),
             "Run `nft list ruleset`. If the rules accept these ports, no action is needed.",
         ),
-        DetectedFirewall::Unreadable => warning_finding(
+        DetectedFirewall::Unreadable => note_finding(
             "firewall",
             format!("only root can read the firewall rules; they must allow {ports}"),
             "Run `imirror doctor` as root to check the firewall.",
@@ -171,13 +171,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_multicast_and_no_seeds_gives_warning() {
+    fn broken_multicast_and_no_seeds_gives_warning() {
         let broken = || Some(Err("a packet could not be sent: Network is unreachable".to_owned()));
         for (finding, verdict) in [
             (multicast_finding(Some(Ok("eth0".into())), 0), Verdict::Ok),
             (multicast_finding(broken(), 0), Verdict::Warn),
             (multicast_finding(broken(), 1), Verdict::Ok),
-            (multicast_finding(None, 0), Verdict::Warn),
+            (multicast_finding(None, 0), Verdict::Note),
             (multicast_finding(None, 2), Verdict::Ok),
         ] {
             assert_eq!((finding.verdict, finding.advice.is_empty()), (verdict, verdict == Verdict::Ok), "{finding:?}");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn firewall_warning_lists_required_ports() {
+    fn firewall_note_lists_required_ports() {
         let listen = "[::]:3142".parse().unwrap();
         assert_eq!(firewall_finding(DetectedFirewall::None, listen, None).verdict, Verdict::Ok);
         for firewall in [
@@ -195,7 +195,7 @@ mod tests {
             DetectedFirewall::Unreadable,
         ] {
             let finding = firewall_finding(firewall, listen, Some("[::]:3128".parse().unwrap()));
-            assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
+            assert!(finding.verdict == Verdict::Note && finding.describe_for_new_node().is_some(), "{finding:?}");
             assert!(finding.found.contains("3142/tcp") && finding.found.contains("3142/udp"), "{finding:?}");
             assert!(!finding.advice.contains("ufw allow imirror"), "the profile does not open port 3128");
             assert!(finding.found.contains("3128/tcp for clients of the central proxy"), "{finding:?}");

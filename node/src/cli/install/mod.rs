@@ -453,7 +453,7 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
     let findings = doctor::run_checks(&loaded.config);
     let problems: Vec<String> =
-        findings.iter().filter_map(|finding| Some(finding.describe_problem()? + "\n")).collect();
+        findings.iter().filter_map(|finding| Some(finding.describe_for_new_node()? + "\n")).collect();
     format!(
         "imirror {} is installed and running as a {role}{site}.\n{notes}\
          {next_step}\n\
