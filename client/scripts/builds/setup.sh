@@ -166,7 +166,7 @@ check_docker_runtime() {
   if grep -qsF "PATH=$BUILDS/docker:" "/proc/${daemon#*=}/environ"; then
     ready 'docker build'
   else
-    report_bypass incomplete "docker build, until you run \`systemctl restart docker\`"
+    report_bypass incomplete "docker build, until you run \`sudo systemctl restart docker\`"
   fi
 }
 

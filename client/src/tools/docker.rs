@@ -127,7 +127,7 @@ impl Tool for Docker {
 
     fn note_after_edit(&self) -> Option<&'static str> {
         Some(
-            "Docker has not read the new daemon.json yet. Run `systemctl reload docker` after a setup, and restart \
+            "Docker has not read the new daemon.json yet. Run `sudo systemctl reload docker` after a setup, and restart \
              Docker after an undo.",
         )
     }

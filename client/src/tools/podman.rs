@@ -165,7 +165,7 @@ fn plan_system_images(machine: &Machine, mirrors: &BTreeMap<String, String>, pla
     plan.add_imirror_file(SYSTEM_IMAGES_DROP_IN_PATH, &mirror_tables(mirrors.keys()));
     let is_installed = |path, text: &str| machine.read_lossy(path).is_ok_and(|installed| installed.contains(text));
     let remedy = if machine.exists(SYSTEM_IMAGES_DROP_IN_PATH) {
-        "Reboot, or run `systemctl start imirror-refresh`"
+        "Reboot, or run `sudo systemctl start imirror-refresh`"
     } else {
         "Run `imirror-setup`"
     };

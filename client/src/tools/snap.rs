@@ -104,7 +104,7 @@ impl Tool for Snap {
 
     fn restart(&self, machine: &Machine) -> Result<()> {
         if let Some(id) = unfinished_change(machine)? {
-            bail!("snapd is in the middle of a change. Run `snap watch {id}`, and then `systemctl restart snapd`");
+            bail!("snapd is in the middle of a change. Run `snap watch {id}`, and then `sudo systemctl restart snapd`");
         }
         units::systemctl(machine, "try-restart", &[SERVICE]).map(drop)
     }

@@ -21,7 +21,7 @@ impl<'a> ProxyUnderTest<'a> {
     /// Checks and returns the local proxy that systemd starts on demand.
     pub(super) fn connect_to_systemd_service(machine: &'a Machine<'a>) -> Result<Self> {
         check_local_proxy_responds(machine, PROXY_ADDRESS)
-            .context("the local proxy does not work (see `journalctl -u 'imirror-proxy.*'`)")?;
+            .context("the local proxy does not work (see `sudo journalctl -u 'imirror-proxy.*'`)")?;
         let proxy = RunningProxy { address: PROXY_ADDRESS.to_owned(), _guard: None };
         Ok(Self { machine, proxy, may_restart_service: false })
     }
@@ -77,7 +77,7 @@ impl<'a> ProxyUnderTest<'a> {
                 ensure!(
                     check.status == 200,
                     "the setup reaches a node, but imirror-proxy.service does not ({}). Check whether SELinux or a \
-                     firewall blocks the service: see `journalctl -u imirror-proxy` and `ausearch -m avc`",
+                     firewall blocks the service: see `sudo journalctl -u imirror-proxy` and `sudo ausearch -m avc`",
                     check.failure_reason()
                 );
             }

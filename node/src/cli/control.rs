@@ -46,8 +46,8 @@ impl NodeConnectionError {
         }
         if has_service {
             return format!(
-                "no node is running on this machine ({socket}: {error}). Start the service with `systemctl start \
-                 imirror`, or run `journalctl -u imirror` to see why it stopped."
+                "no node is running on this machine ({socket}: {error}). Start the service with `sudo systemctl start \
+                 imirror`, or run `sudo journalctl -u imirror` to see why it stopped."
             );
         }
         format!(

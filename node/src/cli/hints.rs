@@ -12,20 +12,20 @@ const UNKNOWN_SUBCOMMAND_HINTS: [(&[&str], &str); 12] = [
     ),
     (
         &["start", "enable"],
-        "`systemctl start imirror` starts the service, and `imirror run` starts a node in the foreground",
+        "`sudo systemctl start imirror` starts the service, and `imirror run` starts a node in the foreground",
     ),
     (
         &["stop", "quit", "shutdown", "disable"],
-        "`systemctl stop imirror` stops the service, and Ctrl-C stops a node in the foreground; run `imirror \
+        "`sudo systemctl stop imirror` stops the service, and Ctrl-C stops a node in the foreground; run `imirror \
          drain` first to copy its files to other nodes",
     ),
     (
         &["restart", "reload"],
-        "`systemctl restart imirror` restarts the service, and `systemctl reload imirror` reopens its log",
+        "`sudo systemctl restart imirror` restarts the service, and `sudo systemctl reload imirror` reopens its log",
     ),
     (
         &["log", "logs", "journal"],
-        "`journalctl -u imirror` shows the log, and `imirror why NAME` explains how a package was served",
+        "`sudo journalctl -u imirror` shows the log, and `imirror why NAME` explains how a package was served",
     ),
     (&["peer", "peers", "node", "members", "cluster"], "`imirror nodes` shows the nodes of the site"),
     (

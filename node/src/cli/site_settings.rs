@@ -53,7 +53,12 @@ pub(super) fn copy_for_join(
 pub(super) fn copy_on_request(loaded: &LoadedConfig, node: SocketAddr) -> anyhow::Result<String> {
     loaded.check_node_can_start()?;
     ensure!(!loaded.config.is_workstation(), "this node is a workstation, and only servers share their settings");
-    let token = loaded.config.site.token.as_ref().context("this machine has no site yet. Run `imirror join` first")?;
+    let token = loaded
+        .config
+        .site
+        .token
+        .as_ref()
+        .context("this machine has no site yet. Run `sudo imirror join TOKEN` first")?;
     let report = copy(loaded, token, node, install::write_file_atomically).context("no settings were copied")?;
     Ok(format!("{report}To apply any changes, restart the node: {}\n", site::node_restart_hint(loaded)))
 }

@@ -331,7 +331,7 @@ fn warn_if_root_uses_another_users_cache(dir: &Path) {
     if rustix::process::geteuid().is_root() && owner != 0 {
         tracing::warn!(
             "{} belongs to user {owner}, but the node is running as root, so that user will be unable to read newly \
-             cached files. Did you mean to run `systemctl start imirror`?",
+             cached files. Did you mean to run `sudo systemctl start imirror`?",
             dir.display()
         );
     }

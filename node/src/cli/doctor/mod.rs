@@ -170,8 +170,7 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
 /// Returns the warning that the systemd service is stopped. The service has fewer permissions than root, so it can fail
 /// to start even if every check passes for root.
 fn stopped_service_finding() -> Finding {
-    let advice =
-        "Start the service with `systemctl start imirror`, or run `journalctl -u imirror` to see why it stopped.";
+    let advice = "Start the service with `sudo systemctl start imirror`, or run `sudo journalctl -u imirror` to see why it stopped.";
     warning_finding("service", "the imirror service is installed but not running", advice)
 }
 
@@ -345,7 +344,7 @@ fn check_system_date(now_seconds: u64) -> Finding {
     failure_finding(
         "clock",
         "the system date is in the past, so TLS certificates appear invalid",
-        "Set the clock: `timedatectl set-ntp true`.",
+        "Set the clock: `sudo timedatectl set-ntp true`.",
     )
 }
 
@@ -440,15 +439,16 @@ fn check_udp_buffers(limit: Option<u64>) -> Finding {
             ok_finding("UDP buffers", format!("up to {}", format_bytes(limit)))
         }
         Some(limit) => {
-            let advice =
-                "If the site has several nodes, run `sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
+            let advice = "If the site has several nodes, run `sudo sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
             note_finding(
                 "UDP buffers",
                 format!("at most {}, which slows transfers between nodes", format_bytes(limit)),
                 advice,
             )
         }
-        None => note_finding("UDP buffers", "cannot read the maximum buffer size", "Check `sysctl net.core.rmem_max`."),
+        None => {
+            note_finding("UDP buffers", "cannot read the maximum buffer size", "Check `sudo sysctl net.core.rmem_max`.")
+        }
     }
 }
 

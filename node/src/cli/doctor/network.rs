@@ -144,23 +144,23 @@ fn firewall_finding(firewall: DetectedFirewall, listen: SocketAddr, front: Optio
             "firewall",
             format!("firewalld is running and must allow {ports}"),
             advice(
-                "If the ports are not open yet, run `firewall-cmd --permanent --add-service=imirror && firewall-cmd --reload`.",
+                "If the ports are not open yet, run `sudo firewall-cmd --permanent --add-service=imirror && sudo firewall-cmd --reload`.",
             ),
         ),
         DetectedFirewall::Ufw => note_finding(
             "firewall",
             format!("ufw is enabled and must allow {ports}"),
-            advice("If the ports are not open yet, run `ufw allow imirror`."),
+            advice("If the ports are not open yet, run `sudo ufw allow imirror`."),
         ),
         DetectedFirewall::DropByDefault => note_finding(
             "firewall",
             format!("incoming packets are dropped by default; the rules must allow {ports}"),
-            "Run `nft list ruleset`. If the rules accept these ports, no action is needed.",
+            "Run `sudo nft list ruleset`. If the rules accept these ports, no action is needed.",
         ),
         DetectedFirewall::Unreadable => note_finding(
             "firewall",
             format!("only root can read the firewall rules; they must allow {ports}"),
-            "Run `imirror doctor` as root to check the firewall.",
+            "Run `sudo imirror doctor` to check the firewall.",
         ),
     }
 }

@@ -23,8 +23,7 @@ pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
     match fetch_status() {
         Ok((status, health)) => health_findings(&status, &health),
         Err(error) => {
-            let advice =
-                "Check `journalctl -u imirror` for errors, and restart the node with `systemctl restart imirror`.";
+            let advice = "Check `sudo journalctl -u imirror` for errors, and restart the node with `sudo systemctl restart imirror`.";
             vec![failure_finding("running node", format!("{error:#}"), advice)]
         }
     }

@@ -68,11 +68,11 @@ impl ServiceUnit {
         }
         if let Some(found) = forbidden {
             let advice =
-                "Add this directory to `ReadWritePaths=` with `systemctl edit imirror`, and restart the service.";
+                "Add this directory to `ReadWritePaths=` with `sudo systemctl edit imirror`, and restart the service.";
             return Some(failure_finding(subject, found, advice));
         }
         let found = format!("the service runs as the user {}, who cannot write to {}", self.user, path.display());
-        let advice = "If only imirror uses this directory, run `chown -R imirror:imirror` on it. Otherwise configure \
+        let advice = "If only imirror uses this directory, run `sudo chown -R imirror:imirror` on it. Otherwise configure \
             a directory that only imirror uses.";
         path.is_dir().then(|| failure_finding(subject, found, advice))
     }
