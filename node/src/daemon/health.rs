@@ -1,9 +1,10 @@
-//! Decides which upstream failures are alarms of the node, and which are only notes about a client's sources.
+//! Decides which upstream failures are alarms of the node, and which are only notes about a mirror or a client's sources.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Components;
+use crate::content::Url;
 use crate::fault::Fault;
 use crate::proxy::privacy::without_path;
 use crate::telemetry::status::{ClientError, ClientNote, Health, SettingsStatus};
@@ -40,6 +41,19 @@ impl ClientFailures {
     }
 }
 
+/// Returns the servers that no download depends on, because each of their `repositories` has a mirror that `works`.
+fn dispensable_servers(repositories: Vec<Vec<String>>, works: impl Fn(&str) -> bool) -> BTreeSet<String> {
+    let (working, failing): (Vec<_>, Vec<_>) =
+        repositories.into_iter().partition(|mirrors| mirrors.iter().any(|mirror| works(mirror)));
+    let needed: BTreeSet<String> = failing.into_iter().flatten().collect();
+    working.into_iter().flatten().filter(|server| !needed.contains(server)).collect()
+}
+
+/// Returns the `HOST:PORT` for the name of an outage, which can also be a URL.
+fn server_of_outage(name: &str) -> String {
+    Url::parse(name).map_or_else(|_| name.to_owned(), |url| host_and_port(&url))
+}
+
 /// Describes a fault in the form of [`Health::unreachable`].
 fn cause_and_details(fault: &Fault) -> String {
     format!("{}; {fault}", ClientError::describe_cause_label(fault.cause_label()))
@@ -50,8 +64,16 @@ impl Components {
         let upstreams = &self.proxy.components().upstreams;
         let mut alarms = self.failures_at_unproven_servers().alarms;
         let has_any_worked = self.has_any_upstream_worked();
-        let outages = upstreams
-            .outages(|server| !has_any_worked || alarms.contains_key(server) || self.has_upstream_worked(server));
+        let dispensable = self.dispensable_mirrors();
+        let (_, outages): (Vec<_>, Vec<_>) = upstreams
+            .outages(|server| {
+                !has_any_worked
+                    || alarms.contains_key(server)
+                    || dispensable.contains(server)
+                    || self.has_upstream_worked(server)
+            })
+            .into_iter()
+            .partition(|(name, _)| dispensable.contains(&server_of_outage(name)));
         alarms.retain(|server, _| outages.iter().all(|(host, _)| host != server));
         // A single URL is listed if its server has asked to retry later. That URL may be private, so omit its path.
         let describe = |hosts: Vec<(String, Fault)>, explain: fn(&Fault) -> String| {
@@ -91,9 +113,25 @@ impl Components {
         let has_any_worked = self.has_any_upstream_worked();
         // A node without internet access does not become healthy when its clients stop trying.
         let age_max = if has_any_worked { CLIENT_FAILURE_TTL } else { Duration::MAX };
-        let failures =
-            self.telemetry.client_notes(self.clock.now(), age_max, |server| self.has_upstream_worked(server));
+        let dispensable = self.dispensable_mirrors();
+        let is_harmless = |server: &str| dispensable.contains(server) || self.has_upstream_worked(server);
+        let failures = self.telemetry.client_notes(self.clock.now(), age_max, is_harmless);
         ClientFailures::classify(failures, has_any_worked)
+    }
+
+    /// Returns the mirrors (`HOST:PORT`) whose failure reaches no client, because the node uses another one.
+    fn dispensable_mirrors(&self) -> BTreeSet<String> {
+        let upstreams = &self.proxy.components().upstreams;
+        let failed: BTreeSet<String> =
+            upstreams.outages(|_| true).iter().map(|(name, _)| server_of_outage(name)).collect();
+        let named = self.config.repos.keys().map(|repo| self.repos.mirrors(repo));
+        let listed = self.repos.repositories_with_mirror_lists().into_iter().map(|repo| repo.mirrors());
+        // A client that names a server itself has no other mirror, even if that server is also in a list.
+        let bases = self.generations.repository_statuses().into_iter().map(|(base, _)| base);
+        let single = bases.filter(|base| self.repos.configured_name_for_url(base).is_none()).map(|base| vec![base]);
+        let repositories =
+            named.chain(listed).chain(single).map(|mirrors| mirrors.iter().map(host_and_port).collect()).collect();
+        dispensable_servers(repositories, |server| !failed.contains(server) && upstreams.has_responded(server))
     }
 
     /// Returns whether any upstream server has worked, in this run or an earlier one.
@@ -118,6 +156,12 @@ impl Components {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_mirror_matters_only_to_a_repository_without_a_working_one() {
+        let repositories = ["abw", "b", "cd"].map(|servers| servers.chars().map(String::from).collect());
+        assert_eq!(String::from_iter(dispensable_servers(repositories.into(), |server| server == "w")), "aw");
+    }
 
     #[test]
     fn failure_is_an_alarm_if_no_server_has_worked_or_several_clients_fail() {
