@@ -166,6 +166,8 @@ impl Equivalent<RequestLine> for RequestLineRef<'_> {
 pub struct FastPathEntry {
     /// The URL to write to the access log.
     pub url: Url,
+    /// See [`ClientRequest::mirror_list_host`].
+    pub mirror_list_host: Option<Box<str>>,
     /// See [`ClientRequest::names_mirror`].
     names_mirror: bool,
     pub class: ContentClass,
@@ -282,6 +284,7 @@ impl Proxy {
         let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
         let entry = FastPathEntry {
             url: request.url.clone(),
+            mirror_list_host: request.mirror_list_host(),
             names_mirror: request.names_mirror,
             class: expected.class,
             hot: Arc::downgrade(hot),

@@ -42,6 +42,12 @@ impl SelectedResponseParts {
 }
 
 impl ClientRequest {
+    /// Returns the host of the mirror list from which the node chooses a server. The traffic counts for that host,
+    /// because `url` is only the list's first entry, which may be dead.
+    pub fn mirror_list_host(&self) -> Option<Box<str>> {
+        (!self.names_mirror && !self.sources.contains(&self.key)).then(|| self.key.host().into())
+    }
+
     /// Returns whether a response from `entry` would have a body, because the client does not have that version.
     pub(super) fn needs_body_of(&self, entry: &CacheEntry) -> bool {
         let result =

@@ -26,6 +26,8 @@ pub(super) struct ResponseRecorder {
     started: Timestamp,
     method: Method,
     target: RequestTarget,
+    /// See [`crate::proxy::ClientRequest::mirror_list_host`].
+    pub(super) mirror_list_host: Option<Box<str>>,
     content_kind: RequestedContentKind,
     status: StatusCode,
     outcome: Outcome,
@@ -88,6 +90,7 @@ impl ResponseRecorder {
             started,
             method: method.clone(),
             target: RequestTarget::Text(String::new()),
+            mirror_list_host: None,
             content_kind: RequestedContentKind::Other,
             status: StatusCode::OK,
             outcome: Outcome::Error,
@@ -136,6 +139,14 @@ impl ResponseRecorder {
     /// Records whether the request has credentials, which keep its URL out of the web UI.
     pub(super) fn set_has_credentials(&mut self, has_credentials: bool) {
         self.has_credentials = has_credentials;
+    }
+
+    fn host_in_statistics(&self) -> Option<&str> {
+        let mirror_list_host = match &self.target {
+            RequestTarget::FastPath(entry) => &entry.mirror_list_host,
+            _ => &self.mirror_list_host,
+        };
+        mirror_list_host.as_deref().or_else(|| self.target.upstream_url().map(Url::host))
     }
 
     fn is_private(&self) -> bool {
@@ -301,7 +312,7 @@ impl Drop for ResponseRecorder {
         service.telemetry.count_request(self.outcome, self.content_kind, !self.ended, self.fault);
         if !matches!(self.outcome, Outcome::Own | Outcome::Denied) {
             let may_record_host = !self.is_private() && self.error_cause.is_none();
-            let host = if may_record_host { self.target.upstream_url().map(Url::host) } else { None };
+            let host = if may_record_host { self.host_in_statistics() } else { None };
             service.telemetry.record_served_response(self.started, self.client.address, host, self.outcome, self.bytes);
         }
         if self.client.permitted

@@ -445,7 +445,9 @@ impl ClientService {
         let client = Some(recorder.client().connection.for_request(&parts.headers));
         let method = parts.method;
         let headers = parts.headers;
-        Ok((ClientRequest { method, url, key, sources, names_mirror, headers, line, client, requester }, body))
+        let request = ClientRequest { method, url, key, sources, names_mirror, headers, line, client, requester };
+        recorder.mirror_list_host = request.mirror_list_host();
+        Ok((request, body))
     }
 }
 
