@@ -267,7 +267,7 @@ fn latest_report_of_a_bypass_is_shown_on_every_node_and_survives_a_restart() {
     let report = |node: &Node, counts: &str| {
         node.request("GET", &format!("/-/setup-report?{counts}"), &node.address(), &[]).status
     };
-    assert_eq!(report(&site[0], "cached=2&proxy=1&private=1"), 200);
+    assert_eq!(report(&site[0], "cached=2&proxy=1&upstream=1&private=1"), 200);
     assert_eq!(report(&site[0], "cached=many"), 400);
     site[0].stop();
     site[0].run();
@@ -279,7 +279,12 @@ fn latest_report_of_a_bypass_is_shown_on_every_node_and_survives_a_restart() {
         {
             assert!(text.contains("proxy or firewall blocks") && text.contains("no_proxy"), "{text}");
         }
-        assert!(page_text(node, "/-/").contains("has a repository that bypasses the cache"));
+        let page = page_text(node, "/-/");
+        assert!(
+            page.contains("reported just now that a repository") || page.contains("ago that a repository"),
+            "{page}"
+        );
+        assert!(!page.contains("cannot download"), "{page}");
         assert!(page_text(node, "/-/metrics").contains("imirror_site_clients_bypassing{reason=\"proxy\"} 1\n"));
     }
     assert_eq!(report(&site[1], "cached=2&excluded=1&private=1"), 200);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{BYPASS_REASONS, ClientError, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
 use crate::os::clock::Timestamp;
-use crate::telemetry::text::{quote_for_shell, shorten_for_display};
+use crate::telemetry::text::{format_minutes_ago, quote_for_shell, shorten_for_display};
 
 /// How long a refused client is mentioned. The list of clients keeps showing it.
 const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
@@ -134,7 +134,7 @@ impl Status {
         problems
             .extend(self.peer_status_reports().flat_map(|(node, it)| problems_of_node(node, &it.health, &it.settings)));
         problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
-        problems.extend(self.bypass_problems());
+        problems.extend(self.bypass_problems(now));
         problems.sort_by_key(|problem| problem.kind);
         problems
     }
@@ -174,18 +174,23 @@ impl Status {
         problems
     }
 
-    fn bypass_problems(&self) -> Vec<Problem> {
+    fn bypass_problems(&self, now: Timestamp) -> Vec<Problem> {
         let clients = self.site_clients();
         let mut problems = Vec::new();
-        for reason in &BYPASS_REASONS {
-            let mut affected = clients.iter().filter(|(_, client)| client.bypasses_because_of(reason));
-            let Some((_, first)) = affected.next() else { continue };
-            let summary = match affected.count() {
-                0 => format!("{} has a repository that bypasses the cache", first.display_name()),
-                others => format!("{} and {others} more have repositories that bypass the cache", first.display_name()),
+        // The nodes know their current upstream problems, whereas a report outlives the repair.
+        for reason in BYPASS_REASONS.iter().filter(|reason| reason.name != "upstream") {
+            let affected = clients.iter().filter(|(_, client)| client.bypasses_because_of(reason));
+            let reports: Vec<_> =
+                affected.filter_map(|(_, client)| Some((client, client.repositories.as_ref()?.at))).collect();
+            let Some((latest, at)) = reports.iter().max_by_key(|(_, at)| *at) else { continue };
+            let name = latest.display_name();
+            let age = format_minutes_ago(*at, now);
+            let summary = match reports.len() - 1 {
+                0 => format!("{name} reported {age} that a repository bypasses the cache"),
+                others => format!("{name} ({age}) and {others} more reported that a repository bypasses the cache"),
             };
             problems.push(
-                Problem::new(ProblemKind::Bypass, &first.name, summary, reason.remedy).because(reason.description),
+                Problem::new(ProblemKind::Bypass, &latest.name, summary, reason.remedy).because(reason.description),
             );
         }
         problems
