@@ -90,11 +90,18 @@ pub(super) fn format_status(
 
 /// Adds the site's problems, which come first in the output.
 fn add_problems(screen: &mut StatusScreen, problems: &[Problem], is_service: bool) {
-    for of_kind in problems.chunk_by(|a, b| a.kind == b.kind) {
-        screen.add_list(&of_kind[0].kind.label(), 2, of_kind, ToString::to_string);
+    let mut problems = Vec::from_iter(problems);
+    problems.sort_by_key(|problem| (problem.kind, problem.hint));
+    // The last hint shares its line with the reference to `doctor`.
+    let mut hint = String::new();
+    for similar in problems.chunk_by(|a, b| (a.kind, a.hint) == (b.kind, b.hint)) {
+        if !hint.is_empty() {
+            screen.add_row("", hint.trim_end());
+        }
+        screen.add_list(&similar[0].kind.label(), 2, similar, ToString::to_string);
+        hint = similar[0].hint.map(|hint| format!("{hint}. ")).unwrap_or_default();
     }
     if problems.iter().any(|problem| !problem.advice.is_empty()) {
-        let hint = problems.iter().find_map(|problem| problem.hint).map(|hint| format!("{hint}. ")).unwrap_or_default();
         screen.add_row("", &format!("{hint}Run `{}imirror doctor` for advice.", if is_service { "sudo " } else { "" }));
     }
 }

@@ -111,3 +111,14 @@ fn status_of_the_service_advises_running_doctor_with_sudo() {
             .contains("Run `sudo imirror doctor`")
     );
 }
+
+#[test]
+fn each_remedy_follows_its_own_problem() {
+    let health = Health {
+        unreachable: vec![format!("example.org:80: {}", Health::PROXY_LOGIN_REJECTED)],
+        checksum_mismatches: vec!["example.net:80: wrong".into()],
+        ..Health::default()
+    };
+    let text = format_at_80_columns(&Status::example(), &health);
+    assert!(["rejects", "install --proxy", "mismatch"].map(|part| text.find(part).unwrap()).is_sorted(), "{text}");
+}
