@@ -10,7 +10,7 @@ use imirror_protocol::token::{BadToken, Token};
 
 use super::raw::{ConfigProblem, RawSettings, RawValue, Setting, SettingOrigin};
 use super::surroundings::{DefaultDirs, ProcessEnvironment};
-use super::{Config, ConfigSources, Repo, SiteSettings, environment, keys, mistakes, units};
+use super::{Config, ConfigSources, Repo, SiteSettings, environment, keys, mistakes, no_proxy, units};
 use crate::os::disk;
 use crate::os::terminal::quote_for_shell;
 
@@ -90,6 +90,7 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
         if is_workstation { WORKSTATION_CACHE_DISK_PERCENT_MAX } else { DEFAULT_CACHE_DISK_PERCENT_MAX },
     );
     environment::apply_proxy_variables(&mut raw, process_env);
+    no_proxy::report_mistaken_entries(&mut raw);
     let (token, token_problem) = match read_token(&mut raw) {
         Ok(token) => (token, None),
         Err(problem) => (None, Some(problem)),

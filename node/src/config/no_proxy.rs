@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use super::raw::{ConfigProblem, RawSettings, SettingOrigin};
 use super::units::{parse_host_pattern, parse_network};
 
 pub const KEY: &str = "upstream.no_proxy";
@@ -12,6 +13,38 @@ pub(super) const VARIABLES: [&str; 2] = ["no_proxy", "NO_PROXY"];
 
 pub const EXPECTED_ENTRY: &str =
     "a domain, address or network without a scheme or port, such as \"example.org\" or \"10.0.0.0/8\"";
+
+/// `clients.allow` has this keyword, but here it would be a host name.
+const PRIVATE_KEYWORD: &str = "private";
+
+/// Splits a list at the separators of curl, Windows and Java, and at white space.
+pub(super) fn split_entries(text: &str) -> impl Iterator<Item = String> {
+    text.split(|c: char| c.is_whitespace() || ",;|".contains(c)).filter(|entry| !entry.is_empty()).map(str::to_owned)
+}
+
+/// Returns whether `entry` has the syntax of a domain, but is meant as addresses, such as `10.0.0.1-9` or `10.x.x.x`.
+pub fn is_mistaken_for_domain(entry: &str) -> bool {
+    let is_address_pattern = entry.split_once('.').is_some_and(|(first, rest)| {
+        first.parse::<u8>().is_ok() && rest.chars().all(|c| c.is_ascii_digit() || ".-xX".contains(c))
+    });
+    let is_domain = parse_entry(entry).is_some() && parse_network(entry).is_none();
+    is_domain && (is_address_pattern || entry == "-" || entry.eq_ignore_ascii_case(PRIVATE_KEYWORD))
+}
+
+/// Reports each entry that [`is_mistaken_for_domain`]. That is an error only on the command line, because a node must
+/// still start with the files and variables that an earlier version accepted.
+pub(super) fn report_mistaken_entries(raw: &mut RawSettings) {
+    let Some(setting) = raw.settings.get(KEY) else { return };
+    for entry in setting.value.texts().iter().filter(|entry| is_mistaken_for_domain(entry)) {
+        let message = format!("the entry {entry:?} in `{KEY}` matches no address: expected {EXPECTED_ENTRY}");
+        let problem = ConfigProblem { origin: setting.origin.clone(), message };
+        if matches!(setting.origin, SettingOrigin::Flag(_)) {
+            raw.problems.push(problem);
+        } else {
+            raw.warnings.push(problem.to_string());
+        }
+    }
+}
 
 /// Validates one exception, and returns it in the form that [`bypasses_parent`] requires.
 pub fn parse_entry(text: &str) -> Option<String> {
@@ -30,8 +63,7 @@ pub fn parse_entry(text: &str) -> Option<String> {
 /// Returns the name of the variable that has the exceptions, and its entries, which can be malformed.
 pub fn read_variable(variables: &BTreeMap<String, String>) -> Option<(&'static str, Vec<String>)> {
     VARIABLES.into_iter().find_map(|name| {
-        let entries = variables.get(name)?.split([',', ' ']).filter(|entry| !entry.is_empty());
-        let entries: Vec<String> = entries.map(str::to_owned).collect();
+        let entries: Vec<String> = split_entries(variables.get(name)?).collect();
         (!entries.is_empty()).then_some((name, entries))
     })
 }

@@ -105,6 +105,11 @@ impl RawSettings {
     }
 
     pub fn set(&mut self, key: &str, value: RawValue, origin: SettingOrigin) {
+        let value = if key == no_proxy::KEY {
+            RawValue::Texts(value.texts().iter().flat_map(|text| no_proxy::split_entries(text)).collect())
+        } else {
+            value
+        };
         self.settings.insert(key.to_owned(), Setting { value, origin });
     }
 

@@ -41,8 +41,10 @@ impl MachineExceptions {
         let mut malformed = BTreeSet::new();
         for entry in sources.iter().filter(|(source, _)| applies(source)).flat_map(|(_, entries)| entries) {
             match no_proxy::parse_entry(entry) {
-                Some(entry) => valid.insert(entry),
-                None => malformed.insert(entry.clone()),
+                Some(parsed) if !no_proxy::is_mistaken_for_domain(&parsed) => valid.insert(parsed),
+                // The dot of `.private` shows that it is a domain.
+                Some(_) if !no_proxy::is_mistaken_for_domain(entry) => valid.insert(entry.clone()),
+                _ => malformed.insert(entry.clone()),
             };
         }
         // This entry would turn off the proxy that the administrator has just named.

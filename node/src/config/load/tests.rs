@@ -519,3 +519,23 @@ fn advice_for_a_readable_token_quotes_its_path() {
     let loaded = machine.load(&[("IMIRROR_SITE_TOKEN_FILE", path.to_str().unwrap())]).unwrap();
     assert!(machine.strip_temp_dir_prefix(&loaded.warnings[0]).ends_with("chmod 600 'my site/token'"));
 }
+
+#[test]
+fn exceptions_can_have_any_common_separator() {
+    for list in ["'a b;c, d'", "['a,b', 'c|d']"] {
+        let loaded = load_from_text(&format!("upstream.no_proxy = {list}")).unwrap();
+        assert_eq!(loaded.config.upstream.no_proxy, ["a", "b", "c", "d"]);
+    }
+}
+
+#[test]
+fn exception_that_matches_no_address_is_an_error_in_a_flag_and_a_warning_in_a_file() {
+    for entry in ["private", "10.10.0.1-10.10.0.9", "10.x.x.x"] {
+        let list = format!(".private 163.example.org 10.0.0.1 {entry}");
+        let warnings = load_from_text(&format!("upstream.no_proxy = '{list}'")).unwrap().warnings;
+        assert!(warnings.len() == 1 && warnings[0].contains(entry), "{warnings:?}");
+        let settings = vec![("--set".into(), no_proxy::KEY.into(), list)];
+        let flags = CommandLineOverrides { settings, ..CommandLineOverrides::default() };
+        assert!(load(&flags, &Machine::new().environment(true, &[])).unwrap_err().to_string().contains(entry));
+    }
+}
