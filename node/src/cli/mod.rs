@@ -144,7 +144,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Run => {
             log::init_logging(arguments.log.as_deref())?;
             let loaded = load()?;
-            for warning in &loaded.warnings {
+            for warning in loaded.all_warnings() {
                 tracing::warn!("{warning}");
             }
             loaded.check_node_can_start()?;
@@ -386,7 +386,7 @@ fn drain_node_and_wait(socket: &Path, output: OutputFormat) -> anyhow::Result<Dr
 }
 
 fn print_config_warnings(loaded: &LoadedConfig) {
-    for warning in &loaded.warnings {
+    for warning in loaded.all_warnings() {
         let _ = writeln!(io::stderr(), "imirror: warning: {warning}");
     }
     if let Some(problem) = &loaded.token_problem {
@@ -410,7 +410,7 @@ fn check_config(loaded: &LoadedConfig, output: OutputFormat) -> anyhow::Result<(
         return Err(UsageError(format!("the service's user cannot read {file}. Run: {remedy}")).into());
     }
     print_config_warnings(loaded);
-    let checked = ConfigCheckOutput { files: &loaded.files, warnings: &loaded.warnings };
+    let checked = ConfigCheckOutput { files: &loaded.files, warnings: &loaded.all_warnings() };
     print_text_or_json(&checked, output, |checked| screen::format_config_check_result(checked.files))
 }
 

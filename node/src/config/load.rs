@@ -34,6 +34,8 @@ pub struct LoadedConfig {
     /// The configuration files that were read.
     pub files: Vec<PathBuf>,
     pub warnings: Vec<String>,
+    /// A warning for each overridden line. An override can be deliberate, so it does not fail `doctor --strict`.
+    pub overridden: Vec<String>,
     /// The error if a site token is configured but is unreadable or invalid. The daemon must refuse to start in that
     /// case.
     pub token_problem: Option<ConfigProblem>,
@@ -51,6 +53,11 @@ pub struct DisplayedSetting {
 }
 
 impl LoadedConfig {
+    /// Returns the warnings, followed by the overridden lines.
+    pub fn all_warnings(&self) -> Vec<String> {
+        [self.warnings.as_slice(), &self.overridden].concat()
+    }
+
     /// Fails with the problems that keep a node from starting, but do not affect the other subcommands.
     pub fn check_node_can_start(&self) -> Result<(), ConfigError> {
         self.token_problem.clone().map_or(Ok(()), |problem| Err(ConfigError(vec![problem])))
@@ -123,6 +130,7 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
         sources,
         config,
         files,
+        overridden: mistakes::overridden_line_warnings(&raw),
         warnings: raw.warnings,
         token_problem,
     })

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::raw::RawSettings;
+use super::raw::{RawSettings, Setting, SettingOrigin};
 use super::surroundings::drop_in_files;
 use super::{Config, ThroughPeers};
 
@@ -68,6 +68,17 @@ pub(super) fn prefetch_package_list_warnings(settings: &RawSettings, config: &Co
         )
     });
     joined.chain(unused).collect()
+}
+
+/// Returns a warning for each line whose value another file or a variable overrides. A flag applies only to one command.
+pub(super) fn overridden_line_warnings(raw: &RawSettings) -> Vec<String> {
+    let warning = |(key, line): &(String, Setting)| {
+        let Setting { value, origin } = raw.settings.get(key)?;
+        let is_overridden = *value != line.value && !matches!(origin, SettingOrigin::Flag(_));
+        is_overridden
+            .then(|| format!("{}: `{key}` has no effect, because {origin} overrides it. Change it there", line.origin))
+    };
+    raw.replaced.iter().filter_map(warning).collect()
 }
 
 /// Returns a warning if the settings leave the node no route to upstream.

@@ -84,6 +84,8 @@ pub struct RawSettings {
     pub problems: Vec<ConfigProblem>,
     /// Possible mistakes that do not prevent the node from starting.
     pub warnings: Vec<String>,
+    /// The administrator's settings that a later source has replaced, with their keys.
+    pub replaced: Vec<(String, Setting)>,
 }
 
 impl RawSettings {
@@ -110,7 +112,11 @@ impl RawSettings {
         } else {
             value
         };
-        self.settings.insert(key.to_owned(), Setting { value, origin });
+        if let Some(earlier) = self.settings.insert(key.to_owned(), Setting { value, origin })
+            && earlier.origin.is_administrator()
+        {
+            self.replaced.push((key.to_owned(), earlier));
+        }
     }
 
     /// Adds the settings from the TOML document `text`. `path` is used only to record their origin.

@@ -55,7 +55,8 @@ fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck, has_uplink: boo
             subject,
             format!("{address} denies requests for the site's repositories (403)"),
             "Ask the proxy's administrator to allow them for this machine. In squid.conf, that line must come before \
-             `http_access deny all`. Add internal hosts to `[upstream] no_proxy` instead.",
+             `http_access deny all`. For internal hosts, run `sudo imirror install --set upstream.no_proxy=HOST,HOST` \
+             with all your exceptions.",
         ),
         (Failed(reason), _)
             if reason.contains(Health::PROXY_LOGIN_REJECTED) || reason.contains(Health::PROXY_LOGIN_MISSING) =>

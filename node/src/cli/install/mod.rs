@@ -302,7 +302,7 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
             let notes = [
                 unchanged,
                 Some(report),
-                Some(loaded.warnings.iter().map(|warning| format!("Warning: {warning}\n")).collect()),
+                Some(loaded.all_warnings().iter().map(|warning| format!("Warning: {warning}\n")).collect()),
                 settings::cache_size_note(flags, &loaded.config),
                 takeover_report,
                 skipped_user.map(|user| options.takeover_hint(&user) + "\n"),

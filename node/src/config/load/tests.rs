@@ -539,3 +539,16 @@ fn exception_that_matches_no_address_is_an_error_in_a_flag_and_a_warning_in_a_fi
         assert!(load(&flags, &Machine::new().environment(true, &[])).unwrap_err().to_string().contains(entry));
     }
 }
+
+#[test]
+fn overridden_line_is_named_unless_it_has_the_same_value_or_was_copied_from_the_site() {
+    let machine = Machine::new();
+    machine.write("etc/imirror/conf.d/00-from-site.toml", "upstream.no_proxy = 'a'");
+    machine.write("etc/imirror/imirror.toml", "name = 'a'\nupstream.no_proxy = 'b'");
+    machine.write("etc/imirror/conf.d/install.toml", "name = 'a'\nupstream.no_proxy = 'c'");
+    assert_eq!(
+        machine.strip_temp_dir_prefix(&machine.load(&[]).unwrap().all_warnings().concat()),
+        "etc/imirror/imirror.toml:2: `upstream.no_proxy` has no effect, because etc/imirror/conf.d/install.toml:2 \
+         overrides it. Change it there"
+    );
+}

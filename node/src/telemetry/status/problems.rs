@@ -11,6 +11,8 @@ use crate::telemetry::text::{format_minutes_ago, quote_for_shell, shorten_for_di
 const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
 
 const REFUSED_HOST_HINT: &str = "Check `[upstream] no_proxy`";
+const INTERNAL_HOST_ADVICE: &str = "If the host is internal, add it to `[upstream] no_proxy`: run `sudo imirror install \
+                                    --set upstream.no_proxy=HOST,HOST` with all your exceptions";
 
 /// Nodes of all versions report their health as text, so these phrases must not change.
 impl Health {
@@ -198,11 +200,11 @@ impl Status {
 
     fn client_problems(&self, now: Timestamp) -> Vec<Problem> {
         let notes = self.site_client_notes().into_iter().map(|note| {
-            let problem = |advice| Problem::new(ProblemKind::Client, &note.first.client, note.describe(), advice);
+            let problem = |advice: &str| Problem::new(ProblemKind::Client, &note.first.client, note.describe(), advice);
             if is_refused_by_proxy(&note.first.why) {
-                let advice = "If the host is internal, add it to `[upstream] no_proxy`. Otherwise check the proxy's rules \
-                              and that client's package sources";
-                return Problem { hint: Some(REFUSED_HOST_HINT), ..problem(advice) };
+                let advice =
+                    format!("Check the proxy's rules and that client's package sources. {INTERNAL_HOST_ADVICE}");
+                return Problem { hint: Some(REFUSED_HOST_HINT), ..problem(&advice) };
             }
             problem("Check the package sources there")
         });
@@ -261,8 +263,8 @@ fn unreachable_problem(node: &str, entry: &str) -> Problem {
     }
     let summary = format!("{node} cannot reach {server}");
     if is_refused_by_proxy(reason) {
-        let advice = "Check the proxy's rules and `[upstream] proxy`. Internal hosts belong in `[upstream] no_proxy`";
-        return problem(summary, advice, REFUSED_HOST_HINT).because(reason);
+        let advice = format!("Check the proxy's rules and `[upstream] proxy`. {INTERNAL_HOST_ADVICE}");
+        return problem(summary, &advice, REFUSED_HOST_HINT).because(reason);
     }
     let advice = "Check that machine's uplink and firewall, `[upstream] proxy` and the proxy's rules. If it is meant to \
                   have no uplink, set `[upstream] uplink = false`";
