@@ -117,7 +117,7 @@ impl SiteSettings {
             } else if !keys::is_covered_by(unit, &self.own) {
                 uncopied.push(unit.into());
                 let is_withheld = settings.iter().any(|(_, value)| value.is_none());
-                copy.notes.push(if is_withheld { manual_setting_note(unit) } else { unsupported(unit) });
+                copy.notes.push(if is_withheld { SettingsCopy::manual_setting_note(unit) } else { unsupported(unit) });
             }
         }
         copy.toml +=
@@ -126,10 +126,13 @@ impl SiteSettings {
     }
 }
 
-fn manual_setting_note(name: &str) -> String {
-    let example =
-        if name == "upstream.proxy" { " For the service, run `sudo imirror install --proxy URL`." } else { "" };
-    format!("Set `{name}` manually, because it contains a secret or depends on the other machine.{example}")
+impl SettingsCopy {
+    /// Returns the note about a setting that the other server has withheld.
+    pub fn manual_setting_note(name: &str) -> String {
+        let example =
+            if name == "upstream.proxy" { " For the service, run `sudo imirror install --proxy URL`." } else { "" };
+        format!("Set `{name}` manually, because it contains a secret or depends on the other machine.{example}")
+    }
 }
 
 fn is_site_wide(key: &str) -> bool {

@@ -82,6 +82,7 @@ fn one_command_for_each_node_gives_a_healthy_site_behind_a_strict_proxy() {
     ));
     let output = second.shell(command);
     assert!(output.contains("only through the proxy of /etc/environment") && !output.contains("sesame"), "{output}");
+    assert!(!output.contains("manually"), "{output}");
     third.shell(&format!("{command} --set upstream.uplink=false"));
     for machine in &machines {
         machine.wait_for("all have joined", || machine.shell("imirror nodes").matches("alive").count() == 3);

@@ -25,7 +25,7 @@ use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
 use super::{control, doctor, readers, request_node_api, site, site_settings};
-use crate::config::{CommandLineOverrides, Config, LoadedConfig};
+use crate::config::{CommandLineOverrides, Config, LoadedConfig, SettingsCopy};
 use crate::telemetry::status::Status;
 use crate::telemetry::text::quote_for_shell;
 use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
@@ -274,6 +274,9 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
             report += &site_settings::copy_for_join(&load()?, token, options.node, write);
         }
         report += &parent_proxy::adopt_from_machine(flags, options.node, &mut replaced)?;
+        if load()?.sources.is_set_by_administrator(parent_proxy::PROXY_KEY) {
+            report = report.replace(&(SettingsCopy::manual_setting_note(parent_proxy::PROXY_KEY) + "\n"), "");
+        }
         interruption.check()?;
         // Decide on a restart before installing the binaries for other architectures. The node reads those binaries
         // from disk on demand, so changing them needs no restart.

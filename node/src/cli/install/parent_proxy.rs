@@ -18,7 +18,7 @@ use crate::telemetry::status::{ParentProxyCheck, Status};
 use crate::telemetry::text::quote_for_shell;
 use crate::web::endpoint::Endpoint;
 
-const PROXY_KEY: &str = "upstream.proxy";
+pub(super) const PROXY_KEY: &str = "upstream.proxy";
 const DIRECT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The nodes that this machine uses as a client.
