@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use super::dnf_settings::DnfSettings;
 use super::machine::command_output;
 use super::machine_proxy::{APT, DNF, ENVIRONMENT, ENVIRONMENT_FILE, MachineProxy, assignments, servers_in};
 use crate::config::{ParentProxy, ProcessEnvironment, no_proxy};
@@ -18,13 +19,10 @@ pub(super) struct MachineExceptions {
 impl MachineExceptions {
     pub(super) fn read(parent: &ParentProxy) -> Self {
         let query = ["dump", "--format", "%f=%v%n", "Acquire::http::Proxy", "Acquire::https::Proxy"];
-        let dnf_files = fs::read_dir("/etc/yum.repos.d").into_iter().flatten().flatten().map(|entry| entry.path());
-        let dnf_files = dnf_files.filter(|path| path.extension().is_some_and(|it| it == "repo"));
-        let dnf_repositories: Vec<String> = dnf_files.filter_map(|path| fs::read_to_string(path).ok()).collect();
         let in_variable = |variables| no_proxy::read_variable(&variables).unwrap_or_default().1;
         let sources = [
             (APT, direct_hosts_of_apt(&command_output("apt-config", &query).unwrap_or_default())),
-            (DNF, direct_hosts_of_dnf(&dnf_repositories.join("\n"))),
+            (DNF, DnfSettings::read().direct_urls().flat_map(servers_in).map(|url| url.host().to_owned()).collect()),
             (ENVIRONMENT, in_variable(ProcessEnvironment::capture().variables)),
             (ENVIRONMENT_FILE, in_variable(assignments(&fs::read_to_string(ENVIRONMENT_FILE).unwrap_or_default()))),
         ];
@@ -59,25 +57,16 @@ fn direct_hosts_of_apt(settings: &str) -> Vec<String> {
     hosts.map(str::to_owned).collect()
 }
 
-/// Returns the hosts of the repositories that turn off dnf's proxy.
-fn direct_hosts_of_dnf(repositories: &str) -> Vec<String> {
-    let turns_off_proxy = |line: &str| matches!(&*line.replace([' ', '\t'], ""), "proxy=" | "proxy=_none_");
-    let sections = repositories.split("\n[").filter(|section| section.lines().any(turns_off_proxy));
-    sections.flat_map(servers_in).map(|url| url.host().to_owned()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::units::parse_parent_proxy;
 
     #[test]
-    fn direct_hosts_are_found_in_the_settings_of_apt_and_dnf() {
+    fn direct_hosts_are_found_in_the_settings_of_apt() {
         let apt = "Acquire::https::Proxy=DIRECT\nAcquire::http::proxy::a.example.org=DIRECT\n\
                    Acquire::http::Proxy::b.example.org=http://example.org\n";
         assert_eq!(direct_hosts_of_apt(apt), ["a.example.org"]);
-        let dnf = "[a]\nbaseurl=http://a.example.org:81/a\nproxy = _none_\n[b]\nbaseurl=http://b.example.org\n#proxy=";
-        assert_eq!(direct_hosts_of_dnf(dnf), ["a.example.org"]);
     }
 
     #[test]

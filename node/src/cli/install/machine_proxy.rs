@@ -6,8 +6,8 @@ use std::net::ToSocketAddrs;
 use std::path::Path;
 
 use imirror_common::proxy_url::ProxyUrl;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
+use super::dnf_settings::DnfSettings;
 use super::machine::command_output;
 use crate::config::units::DEFAULT_HTTP_PROXY_PORT;
 use crate::config::{PROXY_VARIABLES, ParentProxy, ProcessEnvironment};
@@ -21,12 +21,11 @@ pub(super) const ENVIRONMENT_FILE: &str = "/etc/environment";
 
 const APT_DEFAULT_PROXY_PORT: u16 = 80;
 
-/// The files, and the directories of files, that list the repositories of package managers.
-const SOURCE_LISTS: [&str; 6] = [
+/// The files, and the directories of files, that list the repositories of package managers other than dnf.
+const SOURCE_LISTS: [&str; 5] = [
     "/etc/apt/sources.list",
     "/etc/apt/sources.list.d",
     "/etc/apt/mirrors",
-    "/etc/yum.repos.d",
     "/etc/zypp/repos.d",
     "/etc/pacman.d/mirrorlist",
 ];
@@ -45,14 +44,15 @@ pub(super) struct MachineProxy {
 impl MachineProxy {
     /// Returns the machine's HTTP proxies. Those of the package managers come first, because they allow the mirrors.
     pub(super) fn all() -> Vec<Self> {
-        let read = |path| fs::read_to_string(path).unwrap_or_default();
+        let dnf = DnfSettings::read().proxy().unwrap_or_default();
+        let environment_file = fs::read_to_string(ENVIRONMENT_FILE).unwrap_or_default();
         let apt = command_output("apt-config", &["shell", "a", "Acquire::http::Proxy", "b", "Acquire::https::Proxy"]);
         let variables = ProcessEnvironment::capture().variables;
-        Self::parse(&apt.unwrap_or_default(), &read("/etc/dnf/dnf.conf"), &variables, &read(ENVIRONMENT_FILE))
+        Self::parse(&apt.unwrap_or_default(), &dnf, &variables, &environment_file)
     }
 
     /// `apt` is the output of `apt-config shell`. sudo removes the variables, so their file is read as well.
-    fn parse(apt: &str, dnf_conf: &str, variables: &BTreeMap<String, String>, environment_file: &str) -> Vec<Self> {
+    fn parse(apt: &str, dnf_proxy: &str, variables: &BTreeMap<String, String>, environment_file: &str) -> Vec<Self> {
         let mut proxies = Vec::new();
         let mut add = |source: &str, text: &str, default_port| {
             let url = text.parse::<ProxyUrl>().ok().filter(|url| !url.has_path && url.host != "_none_");
@@ -63,7 +63,7 @@ impl MachineProxy {
         for text in assignments(apt).into_values().filter(|text| text.contains("://")) {
             add(APT, &text, APT_DEFAULT_PROXY_PORT);
         }
-        add(DNF, &dnf_proxy(dnf_conf).unwrap_or_default(), DEFAULT_HTTP_PROXY_PORT);
+        add(DNF, dnf_proxy, DEFAULT_HTTP_PROXY_PORT);
         for (source, variables) in [(ENVIRONMENT, variables), (ENVIRONMENT_FILE, &assignments(environment_file))] {
             for text in PROXY_VARIABLES.iter().filter_map(|name| variables.get(*name)) {
                 add(source, text, DEFAULT_HTTP_PROXY_PORT);
@@ -103,27 +103,15 @@ pub(super) fn assignments(text: &str) -> BTreeMap<String, String> {
     words.filter_map(|word| word.split_once('=').map(|(name, value)| (name.into(), value.into()))).collect()
 }
 
-fn dnf_proxy(dnf_conf: &str) -> Option<String> {
-    let main = dnf_conf.lines().map(str::trim).skip_while(|line| *line != "[main]").skip(1);
-    let options: BTreeMap<&str, &str> = main
-        .take_while(|line| !line.starts_with('['))
-        .filter_map(|line| line.split_once('=').map(|(name, value)| (name.trim(), value.trim())))
-        .collect();
-    let mut url: ProxyUrl = options.get("proxy")?.parse().ok()?;
-    let encoded = |name| Some(utf8_percent_encode(options.get(name)?, NON_ALPHANUMERIC).to_string());
-    if let Some(user) = encoded("proxy_username").filter(|user| !user.is_empty()) {
-        url.login = Some(format!("{user}:{}", encoded("proxy_password").unwrap_or_default()));
-    }
-    Some(url.to_full_url(DEFAULT_HTTP_PROXY_PORT))
-}
-
 /// Returns the top-level URL of each server from which this machine gets packages.
 pub(super) fn repository_servers() -> Vec<Url> {
     let files = SOURCE_LISTS.into_iter().map(Path::new).flat_map(|path| {
         let entries = fs::read_dir(path).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).chain([path.to_owned()])
     });
-    servers_in(&files.filter_map(|file| fs::read_to_string(file).ok()).collect::<Vec<_>>().join("\n"))
+    let mut sources: Vec<String> = files.filter_map(|file| fs::read_to_string(file).ok()).collect();
+    sources.extend(DnfSettings::read().urls().map(str::to_owned));
+    servers_in(&sources.join("\n"))
 }
 
 pub(super) fn servers_in(sources: &str) -> Vec<Url> {
@@ -146,7 +134,7 @@ mod tests {
     fn proxies_are_found_in_the_settings_of_apt_and_dnf_and_in_the_environment() {
         let proxies = MachineProxy::parse(
             "a='http://apt.example.org/'\nb='DIRECT'\n",
-            "[main]\nproxy = http://dnf.example.org:3128\nproxy_username=ann\nproxy_password=a@b\n[x]\nproxy=_none_",
+            "http://ann:a%40b@dnf.example.org:3128",
             &[("all_proxy".into(), "socks5://example.org".into()), ("https_proxy".into(), "example.net".into())].into(),
             "# http_proxy=http://old.example.org\nexport http_proxy=\"http://file.example.org:8080\"\n",
         );
@@ -160,7 +148,7 @@ mod tests {
             ]
         );
         assert_eq!(proxies[1].url_for_display(), "http://USER:PASSWORD@dnf.example.org:3128");
-        assert!(MachineProxy::parse("", "[main]\nproxy=_none_", &BTreeMap::new(), "http_proxy=").is_empty());
+        assert!(MachineProxy::parse("", "_none_", &BTreeMap::new(), "http_proxy=").is_empty());
     }
 
     #[test]

@@ -1,0 +1,146 @@
+//! Reads the proxy and the repositories from the settings of dnf 4 and dnf5.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use imirror_common::proxy_url::ProxyUrl;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use crate::config::units::DEFAULT_HTTP_PROXY_PORT;
+
+const DROP_IN_DIRS: [&str; 2] = ["usr/share/dnf5/libdnf.conf.d", "etc/dnf/libdnf5.conf.d"];
+const OVERRIDE_DIRS: [&str; 2] = ["usr/share/dnf5/repos.override.d", "etc/dnf/repos.override.d"];
+const DEFAULT_REPOSDIR: &str = "/etc/yum.repos.d,/etc/yum/repos.d,/etc/distro.repos.d,/usr/share/dnf5/repos.d";
+
+pub(super) struct DnfSettings {
+    main: BTreeMap<String, String>,
+    enabled_repositories: Vec<Section>,
+}
+
+struct Section {
+    name: String,
+    options: BTreeMap<String, String>,
+}
+
+impl DnfSettings {
+    pub(super) fn read() -> Self {
+        Self::read_under(Path::new("/"))
+    }
+
+    fn read_under(root: &Path) -> Self {
+        let sections =
+            read_dirs(root, &DROP_IN_DIRS, "conf").into_iter().chain(read_file(&root.join("etc/dnf/dnf.conf")));
+        let (main, mut repositories): (Vec<_>, Vec<_>) = sections.partition(|section| section.name == "main");
+        let main: BTreeMap<_, _> = main.into_iter().flat_map(|section| section.options).collect();
+
+        let dirs = main.get("reposdir").map_or(DEFAULT_REPOSDIR, String::as_str).split([',', ' ']);
+        for dir in dirs.filter_map(|dir| dir.strip_prefix('/')) {
+            repositories.extend(read_dirs(root, &[dir], "repo"));
+        }
+        for Section { name: pattern, options } in read_dirs(root, &OVERRIDE_DIRS, "repo") {
+            for repository in repositories.iter_mut().filter(|it| it.matches(&pattern)) {
+                repository.options.extend(options.clone());
+            }
+        }
+        repositories.retain(|it| !it.has_value("enabled", &["0", "false", "no", "off"]));
+        Self { main, enabled_repositories: repositories }
+    }
+
+    /// Returns the URL of the proxy in `[main]`, with its login.
+    pub(super) fn proxy(&self) -> Option<String> {
+        let mut url: ProxyUrl = self.main.get("proxy")?.parse().ok()?;
+        let encoded = |name: &str| Some(utf8_percent_encode(self.main.get(name)?, NON_ALPHANUMERIC).to_string());
+        if let Some(user) = encoded("proxy_username").filter(|user| !user.is_empty()) {
+            url.login = Some(format!("{user}:{}", encoded("proxy_password").unwrap_or_default()));
+        }
+        Some(url.to_full_url(DEFAULT_HTTP_PROXY_PORT))
+    }
+
+    /// Returns the URLs of all repositories.
+    pub(super) fn urls(&self) -> impl Iterator<Item = &str> {
+        self.enabled_repositories.iter().flat_map(Section::urls)
+    }
+
+    /// Returns the URLs of the repositories that turn off the proxy.
+    pub(super) fn direct_urls(&self) -> impl Iterator<Item = &str> {
+        self.enabled_repositories.iter().filter(|it| it.has_value("proxy", &["", "_none_"])).flat_map(Section::urls)
+    }
+}
+
+impl Section {
+    fn has_value(&self, key: &str, values: &[&str]) -> bool {
+        self.options.get(key).is_some_and(|value| values.contains(&value.to_ascii_lowercase().as_str()))
+    }
+
+    /// `pattern` can have one `*`.
+    fn matches(&self, pattern: &str) -> bool {
+        let Some((start, end)) = pattern.split_once('*') else { return self.name == pattern };
+        self.name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end))
+    }
+
+    /// Omits `gpgkey`, which often still names the distribution's server after the packages have moved to another.
+    fn urls(&self) -> impl Iterator<Item = &str> {
+        let values = ["baseurl", "metalink", "mirrorlist"].into_iter().filter_map(|key| self.options.get(key));
+        values.flat_map(|value| value.split([',', ' '])).filter(|url| !url.is_empty())
+    }
+}
+
+/// Reads files in the order of their names. A file hides one with the same name in an earlier directory.
+fn read_dirs(root: &Path, dirs: &[&str], extension: &str) -> Vec<Section> {
+    let entries = dirs.iter().flat_map(|dir| fs::read_dir(root.join(dir))).flatten().flatten();
+    let mut files: BTreeMap<_, _> = entries.map(|entry| (entry.file_name(), entry.path())).collect();
+    files.retain(|_, path| path.extension().is_some_and(|it| it == extension));
+    files.values().flat_map(|path| read_file(path)).collect()
+}
+
+fn read_file(path: &Path) -> Vec<Section> {
+    let bytes = fs::read(path).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let mut sections: Vec<Section> = Vec::new();
+    let mut key = "";
+    for line in text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim_start().starts_with(['#', ';'])) {
+        if let Some((name, _)) = line.trim_start().strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            sections.push(Section { name: name.into(), options: BTreeMap::new() });
+            continue;
+        }
+        let Some(Section { options, .. }) = sections.last_mut() else { continue };
+        if line.starts_with([' ', '\t'])
+            && let Some(value) = options.get_mut(key)
+        {
+            *value = format!("{value} {}", line.trim()).trim().to_owned();
+        } else if let Some((name, value)) = line.split_once('=') {
+            key = name.trim();
+            let value = value.trim();
+            let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+            options.insert(key.into(), unquoted.unwrap_or(value).into());
+        }
+    }
+    sections
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxy_and_sources_of_enabled_repositories_are_read_from_all_directories() {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in [
+            ("usr/share/dnf5/libdnf.conf.d/a.conf", "[main]\nproxy = http://example.org:3128\nproxy_username=joe"),
+            ("etc/dnf/dnf.conf", "[main]\nproxy_username=ann\nproxy_password='a@b'\n[x]\nproxy=_none_"),
+            ("etc/yum.repos.d/a.repo", "[a]\nbaseurl=http://a,\n http://b\ngpgkey=http://k\n http://l\nproxy = _none_"),
+            ("etc/yum.repos.d/a.repo.rpmsave", "[old]\nbaseurl=http://old"),
+            ("usr/share/dnf5/repos.d/c.repo", "[c]\nmetalink=http://c\n#proxy=\n[c-debug]\nbaseurl=http://d\nproxy="),
+            ("etc/dnf/repos.override.d/a.repo", "[*-debug]\nenabled=False"),
+        ] {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let settings = DnfSettings::read_under(root.path());
+        assert_eq!(settings.proxy().unwrap(), "http://ann:a%40b@example.org:3128");
+        assert_eq!(Vec::from_iter(settings.urls()), ["http://a", "http://b", "http://c"]);
+        assert_eq!(Vec::from_iter(settings.direct_urls()), ["http://a", "http://b"]);
+    }
+}
