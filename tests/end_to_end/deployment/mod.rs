@@ -1,6 +1,7 @@
 //! Tests imirror's own packages, the installation of a node, and its use with Squid.
 
 mod first_node;
+mod hardened_site;
 mod icp;
 mod install;
 pub(crate) mod packages;
