@@ -2,12 +2,39 @@
 # The steps of tests/real-mirrors that run in a container. Minimal images have little more than a shell and coreutils.
 #
 # Usage: client.sh describe|download TOOL
+#        client.sh prepare TOOL USER
 #
 # $NODE and $LOCAL_PROXY are the addresses of the node and the local proxy. The control has neither.
 set -eu
 
 # Every distribution has these two small packages, and no base image includes them.
 PACKAGES='bc tree'
+
+# Adds what an installed system has and an image lacks: sudo, a downloader, and a user who may use sudo.
+prepare() { # TOOL USER
+  missing=''
+  command -v sudo || missing=sudo
+  command -v curl || command -v wget || missing="$missing wget"
+  # shellcheck disable=SC2086
+  [ -z "$missing" ] || install_packages "$1" $missing
+  echo "$2:*:4242:4242::/tmp:/bin/sh" >>/etc/passwd
+  mkdir -p /etc/sudoers.d
+  printf '%s\n' "$2 ALL=(ALL) NOPASSWD: ALL" 'Defaults env_keep += "NODE http_proxy https_proxy no_proxy"' >"/etc/sudoers.d/$2"
+  chmod 440 "/etc/sudoers.d/$2"
+}
+
+# Installs packages, and deletes the metadata, so that the test has to download it again.
+install_packages() { # TOOL PACKAGE…
+  tool=$1
+  shift
+  case $tool in
+    apt) apt-get update && apt-get install --yes "$@" && rm -r /var/lib/apt/lists/* ;;
+    dnf) dnf install --assumeyes "$@" && dnf clean all ;;
+    zypper) zypper --non-interactive --gpg-auto-import-keys install "$@" && zypper clean --all ;;
+    pacman) pacman --sync --refresh --noconfirm "$@" && rm -r /var/lib/pacman/sync ;;
+    apk) apk add --no-cache "$@" ;;
+  esac
+}
 
 # Prints the system's name and the tool's version.
 describe() { # TOOL

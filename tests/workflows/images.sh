@@ -16,6 +16,30 @@ add_busybox() {
   mkdir layer/tmp
 }
 
+# Adds sudo to the next image. Its libraries go where they do not hide those of the image. The build must
+# set the setuid bit, which `COPY` drops.
+add_sudo() { # TARGET_DIRECTORY SECURE_PATH
+  install -D "$1/sudo/usr/bin/sudo" layer/usr/bin/sudo
+  install -D -t layer/usr/libexec/sudo "$1"/sudo/usr/libexec/sudo/{sudoers.so,libsudo_util.so.0} /usr/lib/*/security/pam_permit.so
+  ldd layer/usr/{bin/sudo,libexec/sudo/sudoers.so} | grep -o '=> /[^ ]*' | grep -v -e /libc.so -e libsudo | cut -c 4- |
+    sort -u | xargs install -t layer/usr/lib -D
+  printf '%s required /usr/libexec/sudo/pam_permit.so\n' auth account session | add_file etc/pam.d/sudo
+  printf 'Defaults !fqdn, secure_path=%s\n@includedir /etc/sudoers.d\n' "$2" | add_file etc/sudoers
+}
+
+# Adds BusyBox's wget without the option -T, which crashes Debian's build. Alpine's build supports it.
+add_wget() {
+  add_file usr/bin/wget <<'END'
+#!/bin/sh
+for word; do
+  shift
+  [ "$word" = -T ] || [ "$previous" = -T ] || set -- "$@" "$word"
+  previous=$word
+done
+exec busybox wget "$@"
+END
+}
+
 # Writes standard input to a file of the next image.
 add_file() { # PATH
   install -D /dev/stdin "layer/$1"
@@ -44,11 +68,13 @@ build_images() { # TARGET_DIRECTORY
   local system=$1/todays-system repository="[lab]\ngpgcheck=1\ngpgkey=file:///key.asc\n"
   import_system system -C "$system" --exclude=./{'dev/*',etc/{apt,dnf,zypp,pacman.conf}} .
   add_trust
-  build_image base system
+  add_sudo "$1" /usr/local/bin:/usr/sbin:/usr/bin
+  build_image base system 'chmod u+s /usr/bin/sudo'
 
   # Like Debian's image, this one has no curl, and uses plain HTTP.
   echo "deb [arch=all signed-by=/key.asc] http://${MIRROR#*//}/apt stable main" | add_file etc/apt/sources.list
   mkdir layer/etc/apt/{apt.conf,preferences}.d
+  add_wget
   build_image apt base 'rm /usr/bin/curl'
 
   printf '%b' "${repository}metalink=$MIRROR/metalink\n" | add_file etc/yum.repos.d/lab.repo
@@ -63,7 +89,9 @@ build_images() { # TARGET_DIRECTORY
   import_system dnf4-system -C / --exclude={perl,perl5,'perl-*'} --no-recursion --ignore-failed-read -T "$PWD/files"
   mv dnf-layer layer
   add_trust
-  build_image dnf4 dnf4-system 'ln -s mawk /usr/bin/awk'
+  # As on RHEL, sudo searches nothing under /usr/local.
+  add_sudo "$1" /usr/sbin:/usr/bin
+  build_image dnf4 dnf4-system 'ln -s mawk /usr/bin/awk; chmod u+s /usr/bin/sudo'
 
   printf '%b' "${repository}baseurl=$MIRROR/suse/x86_64\n" | add_file etc/zypp/repos.d/lab.repo
   build_image zypper base 'rm /usr/bin/find'
@@ -89,6 +117,10 @@ build_images() { # TARGET_DIRECTORY
 
   # Debian has no apk. This image has only BusyBox and a script that imitates apk. As on Alpine, imirror cannot run in it.
   add_busybox
+  add_sudo "$1" /usr/local/bin:/usr/sbin:/usr/bin
+  add_wget
+  echo PATH=/usr/local/bin:/usr/sbin:/usr/bin | add_file etc/profile
+  echo root:x:0:0::/:/bin/sh | add_file etc/passwd
   echo 'PRETTY_NAME=BusyBox' | add_file etc/os-release
   echo "http://${MIRROR#*//}/apk" | add_file etc/apk/repositories
   add_file usr/sbin/apk <<'END'
@@ -103,7 +135,7 @@ case $1 in
   fetch) wget -U libfetch/2.0 "$url/$2-1-r0.apk" "$url/$3-1-r0.apk" ;;
 esac
 END
-  build_image apk scratch
+  build_image apk scratch 'chmod u+s /usr/bin/sudo'
 }
 
 # The end-to-end tests build the node's image on a real Debian. This stand-in has only enough to run the binary, and has
