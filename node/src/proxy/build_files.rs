@@ -176,7 +176,7 @@ impl Proxy {
         };
         for recorded in RecordedStatus::ALL {
             let Some(url) = recorded.cache_url(&request.key) else { continue };
-            if current == Some(recorded) {
+            if current == Some(recorded) && recorded.is_safe_to_repeat(&request.key) {
                 self.store_record(url).await;
             } else if self.is_cached_in_site(&url).await {
                 let keys = BoundedVec::truncated([Key(url.key_hash().0)]);
@@ -206,7 +206,8 @@ impl Proxy {
         if self.is_cached_in_site(&request.key).await {
             return None;
         }
-        for recorded in RecordedStatus::ALL {
+        // Release 0.13.0 has recorded every 404.
+        for recorded in RecordedStatus::ALL.into_iter().filter(|it| it.is_safe_to_repeat(&request.key)) {
             let is_sufficient = recorded == RecordedStatus::Missing || request.method == Method::HEAD;
             if is_sufficient && self.is_cached_in_site(&recorded.cache_url(&request.key)?).await {
                 let outcome = Outcome::Stale;

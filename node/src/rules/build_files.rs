@@ -11,7 +11,7 @@ use percent_encoding::percent_decode_str;
 use super::access::Secret;
 use super::variant::vary_members;
 use crate::content::Url;
-use crate::family::{ContentClass, Family, UrlClassification, classify_url};
+use crate::family::{ContentClass, Family, UrlClassification, classify_url, has_maven_layout, is_released};
 
 const OWN_PARAMETER: &str = "imirror-entry=";
 
@@ -37,6 +37,11 @@ pub fn is_build_file(url: &Url, is_declared: bool) -> bool {
         Some(family) => matches!(family, Family::Maven | Family::Npm | Family::ReleaseAssets),
         None => is_declared && classification.class.is_repository_content(),
     }
+}
+
+/// Returns whether `url` is a file of one release or snapshot, and so is not a list of versions.
+pub fn belongs_to_one_version(url: &Url) -> bool {
+    is_released(url) || has_maven_layout(url)
 }
 
 /// Returns whether a server could read part of the path as `..`. The node forwards paths unchanged.
@@ -129,6 +134,14 @@ impl RecordedStatus {
         own_label(url).is_some_and(|label| Self::ALL.iter().any(|status| status.label() == label))
     }
 
+    /// Returns whether this status may replace an error for `url`. A deployment that gets 404 for a list of versions
+    /// uploads a new list, and so erases all other versions. Any path that is not recognised can be such a list.
+    pub fn is_safe_to_repeat(self, url: &Url) -> bool {
+        const DERIVED_SUFFIXES: [&str; 7] = ["/", ".md5", ".sha1", ".sha256", ".sha512", ".asc", ".sig"];
+        let is_derived = DERIVED_SUFFIXES.iter().any(|suffix| url.path().ends_with(suffix));
+        self == Self::Exists || is_derived || belongs_to_one_version(url)
+    }
+
     pub fn http_status(self) -> StatusCode {
         match self {
             Self::Missing => StatusCode::NOT_FOUND,
@@ -212,6 +225,23 @@ mod tests {
             assert_eq!(declared.class, class, "{path}");
             assert_eq!(declared.expected_content().may_change(), class != Other, "{path}");
             assert_eq!(classify(&url(path), false).class, Other, "{path}");
+        }
+    }
+
+    #[test]
+    fn missing_list_of_versions_is_never_repeated() {
+        for (path, expected) in [
+            ("org/lib/1.0/lib-1.0.module", true),
+            ("org/lib/2-SNAPSHOT/lib-2-SNAPSHOT.pom", true),
+            ("lib/-/lib-1.0.0.tgz", true),
+            ("org/lib/maven-metadata.xml", false),
+            ("org/lib/2-SNAPSHOT/maven-metadata.xml", false),
+            ("lib?imirror-entry=json", false),
+            ("charts/index.yaml", false),
+            ("tool.zip.sha256", true),
+            ("org/lib/", true),
+        ] {
+            assert_eq!(RecordedStatus::Missing.is_safe_to_repeat(&url(path)), expected, "{path}");
         }
     }
 

@@ -115,12 +115,14 @@ fn every_response_of_a_build_is_repeated_by_another_node_while_upstream_fails() 
         files.iter().for_each(|path| assert!(get_like_maven(node, path).body.ends_with(path.as_bytes()), "{path}"));
         assert_eq!(request(node, "HEAD", POM, "Accept: */*").status, 200);
         assert_eq!(request(node, "HEAD", JAR, "Accept: */*").status, 404);
-        assert_eq!(get_like_maven(node, METADATA).status, 404);
+        assert_eq!(get_like_maven(node, ASSET).status, 404);
     };
+    assert_eq!(get_like_maven(&site[0], METADATA).status, 404);
     build(&site[0]);
     wait_until_all_know_object_count(&site, 0, 6);
     origin.set_down(true);
     site.iter().for_each(build);
+    assert_eq!(get_like_maven(&site[0], METADATA).status, 502, "a 404 would make a deployment erase the versions");
     assert_eq!(get_like_maven(&site[1], POM).status, 502, "a HEAD request leaves no content");
     assert_eq!(get_like_maven(&site[1], TARBALL).status, 502, "an unknown file is not reported as missing");
     origin.set_down(false);
