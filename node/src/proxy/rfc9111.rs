@@ -1,12 +1,13 @@
 //! The shared HTTP cache for non-repository content, which `other = "rfc9111"` enables. It applies the decisions in
 //! `rules` to cached objects and running downloads.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, DATE, IF_MATCH, IF_UNMODIFIED_SINCE, VIA};
 use http::{HeaderMap, Method, StatusCode};
 use imirror_protocol::Key;
-use imirror_protocol::message::PurgeTarget;
+use imirror_protocol::message::{KEYS_PER_PURGE_MAX, PurgeTarget};
 use imirror_protocol::wire::BoundedVec;
 
 use super::{ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
@@ -16,6 +17,7 @@ use crate::fault::Fault;
 use crate::fetch::{CachingPolicy, Download, FetchRequest, Rfc9111FetchState, Rfc9111Outcome};
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
+use crate::rules::build_files::all_cache_urls;
 use crate::rules::cache_control::Directives;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{self, CacheDecision, FetchPurpose, FileVersion, RevalidationFailure, StoredResponse, Variants};
@@ -244,16 +246,32 @@ impl Proxy {
         if !invalidated.is_empty() {
             invalidated.push(key);
         }
+
+        let repos = &self.components().options.repos;
+        let mut purged = Vec::new();
         for url in invalidated.iter().map(cache_key_url) {
-            if !classify_url(&url).class.is_repository_content() {
-                self.fetcher.invalidate_url_variants(&url).await;
+            let key = repos.resolve(&url).key;
+            if classify_url(&url).class.is_repository_content() {
+                purged.extend(all_cache_urls(&key));
+            } else if repos.is_build_file(&key) {
+                // The site remembers few purges, and most of these requests are audits or new snapshots.
+                for entry in all_cache_urls(&key) {
+                    let is_on_peer = self.components().site.is_available_from_peers(&entry.key_hash());
+                    if is_on_peer || self.fetcher.lookup_after_commit(&entry).await.is_some() {
+                        purged.push(entry);
+                    }
+                }
             } else {
-                // Any client can send a request with an unsafe method, so treat the invalidation as an upstream
-                // deletion rather than an operator's purge. Files that a repository still lists are kept, because their
-                // digests prove them correct. Only the URL is purged, because other servers may have the same digest.
-                let key = Key(self.components().options.repos.resolve(&url).key.key_hash().0);
-                self.fetcher.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated([key]))).await;
+                self.fetcher.invalidate_url_variants(&url).await;
             }
+        }
+
+        // Any client can send a request with an unsafe method, so treat the invalidation as an upstream deletion rather
+        // than an operator's purge. Files that a repository still lists are kept, because their digests prove them
+        // correct. Only the URL is purged, because other servers may have the same digest.
+        let keys: BTreeSet<_> = purged.iter().map(|url| Key(url.key_hash().0)).collect();
+        for keys in Vec::from_iter(keys).chunks(KEYS_PER_PURGE_MAX) {
+            self.fetcher.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(keys.to_vec()))).await;
         }
         Ok(response)
     }

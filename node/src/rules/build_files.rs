@@ -159,7 +159,10 @@ impl RecordedStatus {
 
 /// Returns the URLs of all cache entries that `url` can have.
 pub fn all_cache_urls(url: &Url) -> Vec<Url> {
-    let files: Vec<Url> = Form::cache_urls(url).chain([url.clone()]).collect();
+    let mut files = vec![url.clone()];
+    if !classify_url(url).class.is_repository_content() {
+        files.extend(Form::cache_urls(url));
+    }
     let records = files.iter().flat_map(|file| RecordedStatus::ALL.map(|status| status.cache_url(file)));
     records.flatten().chain(files.iter().cloned()).collect()
 }

@@ -384,3 +384,15 @@ fn redirect_of_a_request_with_a_token_keeps_its_target() {
         assert_eq!(node.get_with_headers(&origin.url(&path), &[token]).header("location"), Some(sent));
     }
 }
+
+#[test]
+fn upload_removes_every_form_and_record_of_its_url_from_the_site() {
+    let paths = ["/lib", METADATA, JAR];
+    let (origin, site) = start_site(&paths[..2], "keep_fresh = \"1d\"");
+    let build = || paths.map(|path| request(&site[0], "GET", path, "Accept: application/json").status);
+    assert_eq!(build(), [200, 200, 404]);
+    wait_until_all_know_object_count(&site, 0, 3);
+    origin.set_handler(|request| Page::new(Vec::new()).with_status(if request.method == "PUT" { 201 } else { 500 }));
+    assert_eq!(paths.map(|path| request(&site[1], "PUT", path, "Content-Length: 0").status), [201; 3]);
+    site[0].wait_for(|| build() == [500; 3]);
+}
