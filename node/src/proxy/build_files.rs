@@ -178,6 +178,9 @@ impl Proxy {
             let Some(url) = recorded.cache_url(&request.key) else { continue };
             if current == Some(recorded) && recorded.is_safe_to_repeat(&request.key) {
                 self.store_record(url).await;
+            } else if recorded == RecordedStatus::Exists && status.is_success() && is_anonymous {
+                // The file replaces this node's record. A peer's record is still true.
+                let _ = self.components().store.remove(url.key_hash()).await;
             } else if self.is_cached_in_site(&url).await {
                 let keys = BoundedVec::truncated([Key(url.key_hash().0)]);
                 self.fetcher.purge_on_all_nodes(PurgeTarget::Keys(keys)).await;

@@ -103,6 +103,7 @@ fn head_response_has_a_checksum_only_for_a_cached_file() {
     assert_eq!(head().header("x-checksum-sha1"), None);
     assert_eq!(get_like_maven(&site[0], JAR).status, 200);
     site[0].wait_for(|| head().header("x-checksum-sha1") == Some("1"));
+    site[0].wait_for(|| site[0].cached_object_paths().len() == 1);
 }
 
 #[test]
