@@ -27,13 +27,23 @@ pub fn file_name_has_version(url: &Url) -> bool {
         return false;
     }
     let family_result = Family::ALL.iter().find_map(|family| family.rules().file_name_has_version(&url_path.name));
-    family_result.or(tag_result).unwrap_or_else(|| has_digit(&url_path.name))
+    family_result.or(tag_result).unwrap_or_else(|| contains_version(&url_path.name))
 }
 
 fn package_name_from_file_name(dir: &str, file: &str) -> Option<String> {
     let (name, arch) =
         Family::ALL.iter().find_map(|family| family.rules().distribution_rules()?.package_name_and_arch(dir, file))?;
     (!name.is_empty() && !arch.is_empty()).then(|| format!("{name}:{arch}"))
+}
+
+/// Returns whether `field` begins like `1.2`, `v1` or `r9`, and is not the name of an architecture.
+pub(super) fn is_version(field: &str) -> bool {
+    let is_architecture = matches!(field.trim_end_matches("bit").trim_end_matches('-'), "32" | "64" | "386" | "686");
+    begins_with_digit(field.strip_prefix(['v', 'r']).unwrap_or(field)) && !is_architecture
+}
+
+pub(super) fn contains_version(text: &str) -> bool {
+    text.split(['-', '_', '.']).any(is_version)
 }
 
 pub(super) fn has_digit(text: &str) -> bool {
@@ -59,6 +69,15 @@ mod tests {
             ("app_amd64.deb", false),
             ("chrome-stable_current_amd64.deb", false),
             ("app.deb", false),
+            ("tool_x86_64.deb", false),
+            ("tool_386.deb", false),
+            ("tool-el9-x86_64.rpm", false),
+            ("tool-el-9-x86_64.rpm", false),
+            ("tool-9-stable.x86_64.rpm", false),
+            ("tool-x86_64.pkg.tar.zst", false),
+            ("app-arm64-v8a-release.apk", false),
+            ("app-armeabi-v7a.apk", false),
+            ("releases/download/linux-x86_64/tool", false),
             ("a_1.deb", true),
             ("gh_2.4.0_linux_amd64.deb", true),
             ("tool_v3_all.deb", true),

@@ -1,8 +1,12 @@
 //! Decides from a path whether a package is a release, which `keep_fresh` serves without revalidation. A wrong "no" costs
 //! a conditional request, and a wrong "yes" hides an update, so every doubt means "no".
 
+use super::naming::is_version;
 use super::url_path::UrlPath;
-use super::{ContentClass, Family, classify_url, file_name_has_version, npm, release_assets};
+use super::{
+    ContentClass, Family, classify_url, file_name_has_version, npm, package_name_with_arch, release_assets,
+    signed_package,
+};
 use crate::content::Url;
 
 /// The words that mark a rolling build, or a forge's file from a branch, separated by spaces.
@@ -23,10 +27,16 @@ pub fn is_released(url: &Url) -> bool {
         // A tag such as `v1` usually follows the newest release of its series, and so does a directory such as `1.10`.
         (Some(tag), _) => count_version_numbers(tag) >= 2,
         (None, Some(Family::ReleaseAssets)) => count_version_numbers(&url_path.parent) >= 3,
-        (None, Some(Family::Maven)) => !url_path.parent.ends_with(".x"),
-        (None, _) => file_name_has_version(url),
+        (None, Some(Family::Maven)) => is_version(&url_path.parent) && !url_path.parent.ends_with(".x"),
+        (None, Some(Family::Python)) => file_name_has_version(url),
+        // In a name that lacks a field, such as `tool_22.04.deb`, the number can be the distribution's.
+        (None, _) => file_name_has_version(url) && has_all_name_fields(url),
     };
     has_version && !has_moving_word(&url_path.path())
+}
+
+fn has_all_name_fields(url: &Url) -> bool {
+    package_name_with_arch(signed_package(url).as_ref().unwrap_or(url)).is_some()
 }
 
 fn has_moving_word(text: &str) -> bool {
@@ -65,6 +75,10 @@ mod tests {
             ("bin/1.10/tool-1.10-linux.tar.gz", false),
             ("tool/-/archive/3.4.0/tool-3.4.0.tar.gz", false),
             ("pool/main/a_1_all.deb", true),
+            ("core/a-1-1-any.pkg.tar.zst.sig", true),
+            ("stable/tool_x86_64.deb", false),
+            ("stable/tool_22.04.deb", false),
+            ("stable/tool/arm64/tool-arm64.tar.gz", false),
             ("distributions/tool-1.2.3-bin.zip", false),
         ] {
             assert_eq!(is_released(&Url::parse(&format!("http://example.org/{path}")).unwrap()), expected, "{path}");

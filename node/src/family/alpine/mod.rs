@@ -6,7 +6,7 @@ mod version;
 
 use super::classify::{InstallerFile, PathClassification, is_alphanumeric_or_any_of, stem_before_suffix};
 use super::images::is_architecture_name;
-use super::naming::{has_digit, strip_last_hyphenated_parts};
+use super::naming::{begins_with_digit, is_version, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
 
@@ -37,7 +37,9 @@ impl FamilyRules for AlpineRules {
     }
 
     fn file_name_has_version(&self, file: &str) -> Option<bool> {
-        file.ends_with(".apk").then(|| has_digit(file))
+        let parts: Vec<&str> = file.strip_suffix(".apk")?.split('-').collect();
+        let is_release = |part: &str| part.strip_prefix('r').is_some_and(begins_with_digit);
+        Some(matches!(parts[..], [.., _, version, release] if is_version(version) && is_release(release)))
     }
 
     /// Returns the magic bytes of Alpine's files: those of gzip, or `ADB` in the apk 3 format.

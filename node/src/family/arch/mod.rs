@@ -6,7 +6,7 @@ mod version;
 
 use super::classify::{InstallerFile, PathClassification, stem_before_suffix};
 use super::images::is_architecture_name;
-use super::naming::{has_digit, strip_last_hyphenated_parts};
+use super::naming::{begins_with_digit, is_version, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
 use crate::content::Url;
@@ -59,7 +59,8 @@ impl FamilyRules for ArchRules {
     }
 
     fn file_name_has_version(&self, file: &str) -> Option<bool> {
-        file.contains(".pkg.tar").then(|| has_digit(file))
+        let parts: Vec<&str> = file.split_once(".pkg.tar")?.0.split('-').collect();
+        Some(matches!(parts[..], [.., _, version, release, _] if is_version(version) && begins_with_digit(release)))
     }
 
     fn magic_numbers(&self) -> &'static [MagicNumber] {

@@ -9,7 +9,7 @@ mod version;
 
 use super::classify::{InstallerFile, PathClassification, is_alphanumeric_or_any_of, stem_before_suffix};
 use super::images::is_architecture_name;
-use super::naming::{begins_with_digit, has_digit};
+use super::naming::is_version;
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
 use crate::content::{Algorithm, Digest};
@@ -50,9 +50,7 @@ impl FamilyRules for DebRules {
     }
 
     fn file_name_has_version(&self, file: &str) -> Option<bool> {
-        let parts: Vec<&str> = strip_package_extension(file)?.split('_').collect();
-        let has_arch = parts.len() > 2;
-        Some(parts.get(1).is_some_and(|part| begins_with_digit(part) || (has_arch && has_digit(part))))
+        Some(strip_package_extension(file)?.split('_').nth(1).is_some_and(is_version))
     }
 
     fn magic_numbers(&self) -> &'static [MagicNumber] {

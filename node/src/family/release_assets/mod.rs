@@ -1,7 +1,7 @@
 //! The files of a software release: the assets that a forge serves for a tag, and the archives of toolchains.
 
 use super::classify::{PathClassification, is_installer_or_checksum_file, stem_before_suffix};
-use super::naming::{begins_with_digit, has_digit};
+use super::naming::{begins_with_digit, contains_version};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
 
@@ -37,7 +37,7 @@ impl FamilyRules for ReleaseAssetRules {
 /// Returns whether the tag of a forge's asset is a version, or `None` for any other path. The assets of a tag such as
 /// `nightly` are replaced regularly.
 pub(super) fn tag_has_version(url_path: &UrlPath<'_>) -> Option<bool> {
-    release_tag(url_path).map(has_digit)
+    release_tag(url_path).map(contains_version)
 }
 
 /// Returns the tag in `releases/download/TAG/FILE`.

@@ -8,7 +8,7 @@ mod version;
 
 use super::classify::{InstallerFile, PathClassification, is_alphanumeric_or_any_of, stem_before_suffix};
 use super::images::is_architecture_name;
-use super::naming::{begins_with_digit, has_digit, strip_last_hyphenated_parts};
+use super::naming::{has_digit, is_version, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
 use crate::content::Digest;
@@ -66,8 +66,8 @@ impl FamilyRules for RpmRules {
         // the release.
         let parts: Vec<&str> = stem.rsplit_once('.').map_or(stem, |(stem, _)| stem).split('-').collect();
         Some(match parts[..] {
-            [.., _, version, _] => has_digit(version),
-            [_, version] => begins_with_digit(version),
+            [.., _, version, release] => is_version(version) && has_digit(release) && stem.contains('.'),
+            [_, version] => is_version(version),
             _ => false,
         })
     }
