@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::SET_COOKIE;
+use http::header::{LOCATION, SET_COOKIE};
 use http::{HeaderMap, Method, StatusCode};
 use imirror_protocol::Key;
 use imirror_protocol::download::timeouts;
@@ -22,12 +22,12 @@ use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
 use crate::rules::build_files::{
-    RecordedStatus, cache_url_for_request, has_custom_header, names_web_page, varies_by_custom_header,
+    RecordedStatus, cache_url_for_request, has_custom_header, may_be_alias, names_web_page, varies_by_custom_header,
 };
 use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
 use crate::store::NewObjectMetadata;
 use crate::telemetry::Outcome;
-use crate::upstream::Request;
+use crate::upstream::{Request, resolve_reference};
 
 /// How long upstream may be silent before a client gets a recorded status or a peer's headers. Gradle gives up after 30
 /// seconds.
@@ -73,12 +73,22 @@ impl Proxy {
             return self.repeat_recorded_status(request).await.map_or(result.map(|served| served.response), Ok);
         }
         let BuildResponse { mut response, is_anonymous } = result?;
+        if is_anonymous && status.is_success() && response.outcome != Outcome::Stale && may_be_alias(&request.key) {
+            // The shared request has followed any redirects. Only for the download of a file is that what the client needs.
+            let is_web_page = has_html_content_type(&response.headers);
+            if is_web_page && response.outcome == Outcome::Pass && !names_web_page(&request.key) {
+                drop(response);
+                response = self.pass_through(request.clone(), None).await?;
+            } else if is_web_page || request.method == Method::HEAD {
+                response = Box::pin(self.find_redirect_within_repository(request)).await.unwrap_or(response);
+            }
+        }
         // Gradle uses this header to verify a local copy, but a recorded status has no headers. Without the header,
         // Gradle requests the checksum file, which is then cached for an outage.
         if request.method == Method::HEAD && is_anonymous && response.outcome == Outcome::Pass {
             response.headers.remove("x-checksum-sha1");
         }
-        self.update_recorded_status(request, status, response.outcome, is_anonymous).await;
+        self.update_recorded_status(request, response.status, response.outcome, is_anonymous).await;
         Ok(response)
     }
 
@@ -118,6 +128,19 @@ impl Proxy {
             response.headers.remove(SET_COOKIE);
         }
         Ok(BuildResponse { response, is_anonymous: false })
+    }
+
+    /// Forwards the client's own request, and returns the response if it redirects within the repository. Gradle follows
+    /// the redirects of files and directory listings, and may have no route to another host.
+    async fn find_redirect_within_repository(&self, request: &ClientRequest) -> Option<ProxyResponse> {
+        if self.components().upstreams.known_outage_error(&request.url).is_some() {
+            return None;
+        }
+        let response = timeout(SILENCE_LIMIT, self.pass_through(request.clone(), None)).await.ok()?.ok()?;
+        let target = resolve_reference(&request.url, response.headers.get(LOCATION)?.to_str().ok()?)?;
+        let repos = &self.components().options.repos;
+        let is_within = repos.configured_name_for_url(&target) == repos.configured_name_for_url(&request.key);
+        (response.status.is_redirection() && is_within).then_some(response)
     }
 
     /// Returns whether all upstreams count as down. They are probed first, so that the first job after an outage sees new

@@ -54,6 +54,11 @@ pub fn names_web_page(url: &Url) -> bool {
     (url.path().ends_with('/') || url.path().ends_with(".html")) && !classify_url(url).class.is_repository_content()
 }
 
+/// Returns whether `url` can be an alias such as `releases/latest`, from whose redirect a script reads a version.
+pub fn may_be_alias(url: &Url) -> bool {
+    !classify_url(url).class.is_repository_content() && !has_maven_layout(url)
+}
+
 /// A representation of a URL that clients select with their request headers.
 #[derive(Debug, Clone, Copy)]
 pub struct Form {

@@ -1,5 +1,5 @@
-//! Translates upstream's redirects for clients that request `/NAME/PATH`. The node forwards a redirect if the request has a
-//! token, and the client would resolve a path in `Location` against the node's root.
+//! Translates upstream's redirects for clients that request `/NAME/PATH`. The node forwards a redirect for a token or an
+//! alias, and the client would resolve a path in `Location` against the node's root.
 
 use http::header::LOCATION;
 use http::{HeaderMap, HeaderValue};

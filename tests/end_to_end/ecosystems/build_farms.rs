@@ -397,3 +397,22 @@ fn upload_removes_every_form_and_record_of_its_url_from_the_site() {
     assert_eq!(paths.map(|path| request(&site[1], "PUT", path, "Content-Length: 0").status), [201; 3]);
     site[0].wait_for(|| build() == [500; 3]);
 }
+
+#[test]
+fn redirect_of_an_alias_reaches_the_client_unless_it_downloads_a_file() {
+    let (origin, site) = start_site(&[ASSET], "keep_fresh = \"1d\"");
+    let page = "/releases/tag/v1.0";
+    let download = "/releases/latest/download/tool";
+    origin.put(page, Page::new(b"<html>".into()).with_header("Content-Type: text/html"));
+    for (alias, target) in [("/releases/latest", page), ("/releases/latest/", page), (download, ASSET)] {
+        origin.put(alias, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origin.url(target))));
+        for method in ["HEAD", "GET", "HEAD"] {
+            let expected = if (method, alias) == ("GET", download) { None } else { Some(format!("/lab{target}")) };
+            let response = request(&site[0], method, alias, "Accept: */*");
+            assert_eq!(response.header("location"), expected.as_deref(), "{method} {alias}");
+        }
+    }
+    origin.set_down(true);
+    assert_eq!(get_like_maven(&site[0], download).body, ASSET.as_bytes());
+    assert_eq!(request(&site[0], "HEAD", "/releases/latest", "Accept: */*").status, 502);
+}
