@@ -1,9 +1,10 @@
 //! Verifies the CRCs in gzip files (RFC 1952) and ZIP archives, which include npm's tarballs, jars and wheels.
 
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 
 use flate2::CrcReader;
-use flate2::read::{DeflateDecoder, MultiGzDecoder};
+use flate2::bufread::GzDecoder;
+use flate2::read::DeflateDecoder;
 
 use crate::rules::copies::damage::Integrity;
 
@@ -31,9 +32,18 @@ pub(super) fn check_archive<R: Read>(length: u64, read_from: impl Fn(u64) -> R) 
     result.unwrap_or(Integrity::Damaged)
 }
 
+/// Checks each member. Like gzip, accepts zeros after the last one, with which bsdtar pads its output. Other data there,
+/// such as a signature, has no checksum.
 fn check_gzip(file: impl Read) -> io::Result<Integrity> {
-    let unpacked = io::copy(&mut MultiGzDecoder::new(file).take(UNPACKED_BYTES_MAX), &mut io::sink())?;
-    Ok(if unpacked < UNPACKED_BYTES_MAX { Integrity::Intact } else { Integrity::Unknown })
+    let mut file = BufReader::new(file);
+    let mut allowance = UNPACKED_BYTES_MAX;
+    while file.fill_buf()?.starts_with(&[0x1f]) {
+        allowance -= io::copy(&mut GzDecoder::new(&mut file).take(allowance), &mut io::sink())?;
+        if allowance == 0 {
+            return Ok(Integrity::Unknown);
+        }
+    }
+    Ok(if file.bytes().all(|byte| matches!(byte, Ok(0))) { Integrity::Intact } else { Integrity::Unknown })
 }
 
 /// Compares each member with its record in the central directory.
@@ -142,6 +152,20 @@ mod tests {
 
     fn check(file: &[u8]) -> Integrity {
         check_archive(file.len() as u64, |offset| file.get(usize::try_from(offset).unwrap()..).unwrap_or_default())
+    }
+
+    #[test]
+    fn data_after_an_archive_is_not_damage() {
+        let [gzip, zip] = [GZIP, ZIP].map(|encoded| BASE64_STANDARD.decode(encoded).unwrap());
+        for (archive, rest, expected) in [
+            (&gzip, &[0; 10_000][..], Integrity::Intact),
+            (&zip, &[0; 10_000][..], Integrity::Intact),
+            (&gzip, &b"signature"[..], Integrity::Unknown),
+            (&gzip, &gzip[..], Integrity::Intact),
+            (&gzip, &gzip[..20], Integrity::Damaged),
+        ] {
+            assert_eq!(check(&[&archive[..], rest].concat()), expected, "{}", rest.len());
+        }
     }
 
     #[test]
