@@ -18,7 +18,7 @@ use super::storing::{
     merge_updated_headers, refuse_caching_if,
 };
 use super::variant::vary_members;
-use super::version::add_etags;
+use super::version::{add_etags, not_modified_confirms_cached_response};
 use crate::content::Url;
 use crate::family::{self, ContentClass, ExpectedContent, RegistryPath};
 use crate::os::clock::Timestamp;
@@ -133,7 +133,10 @@ pub fn status_and_headers_to_cache(headers: &HeaderMap, received_at: Timestamp) 
 pub fn merge_not_modified_headers(head: &CachedResponseHead, headers: &HeaderMap) -> CachedResponseHead {
     let mut updated = head.clone();
     updated.headers.remove(AGE);
-    add_etags(&mut updated.headers, headers);
+    // The strong form of a cached weak tag belongs to the uncompressed bytes.
+    if !not_modified_confirms_cached_response(&head.headers, headers) {
+        add_etags(&mut updated.headers, headers);
+    }
     let mut updates = headers_to_store(headers);
     for name in [CONTENT_TYPE, DATE, ETAG] {
         updates.remove(name);
@@ -271,6 +274,12 @@ mod tests {
             let headers = header_map(&[("cache-control", "max-age=600"), ("age", age)]);
             assert_eq!(remaining_explicit_lifetime(&headers), Some(Duration::from_secs(remaining)));
         }
+    }
+
+    #[test]
+    fn not_modified_does_not_strengthen_a_weak_tag() {
+        let head = CachedResponseHead { status: StatusCode::OK, headers: header_map(&[("etag", "W/\"a\"")]) };
+        assert_eq!(merge_not_modified_headers(&head, &header_map(&[("etag", "\"a\"")])).headers, head.headers);
     }
 
     #[test]

@@ -126,6 +126,10 @@ pub fn ensure_date_header(headers: &mut HeaderMap, received_at: Timestamp) {
 pub fn headers_after_revalidation(stored: &HeaderMap, headers: &HeaderMap, times: RequestResponseTimes) -> HeaderMap {
     let mut updated = stored.clone();
     merge_updated_headers(&mut updated, &headers_for_caching(headers, times));
+    // A strong tag would let a client join a range of the compressed bytes to the uncompressed ones.
+    if let Some(weak) = stored.get(ETAG).filter(|tag| tag.as_bytes().starts_with(b"W/")) {
+        updated.insert(ETAG, weak.clone());
+    }
     updated
 }
 

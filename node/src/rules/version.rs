@@ -131,11 +131,10 @@ pub fn conditional_headers(headers: &HeaderMap) -> HeaderMap {
 /// must repeat the request without conditions.
 pub fn not_modified_confirms_cached_response(stored: &HeaderMap, headers: &HeaderMap) -> bool {
     match (headers.get(ETAG), headers.get(LAST_MODIFIED)) {
-        (Some(theirs), _) if theirs.as_bytes().starts_with(b"W/") => {
-            etags(stored).any(|ours| etags_match_weakly(ours.as_bytes(), theirs.as_bytes()))
+        // nginx weakens the tag of a response that it compresses, but not that of a 304. Some servers omit the quotes.
+        (Some(theirs), _) => {
+            etags(stored).any(|ours| ours == theirs || etags_match_weakly(ours.as_bytes(), theirs.as_bytes()))
         }
-        // Some servers omit the quotes that a strong comparison requires.
-        (Some(theirs), _) => etags(stored).any(|ours| ours == theirs),
         (None, Some(theirs)) => stored.get(LAST_MODIFIED).is_none_or(|ours| ours == theirs),
         (None, None) => true,
     }
@@ -265,7 +264,8 @@ mod tests {
             (&[("etag", "abc")], &[("etag", "abc")], true),
             (&[("etag", "\"a\"")], &[("etag", "W/\"a\"")], true),
             (&[("etag", "W/\"a\"")], &[("etag", "W/\"a\"")], true),
-            (&[("etag", "W/\"a\"")], &[("etag", "\"a\"")], false),
+            (&[("etag", "W/\"a\"")], &[("etag", "\"a\"")], true),
+            (&[("etag", "W/\"a\"")], &[("etag", "\"b\"")], false),
             (&[("last-modified", NOON_HTTP_DATE)], &[("etag", "\"a\"")], false),
             (&[("last-modified", NOON_HTTP_DATE)], &[("last-modified", NOON_HTTP_DATE)], true),
             (&[("last-modified", NOON_HTTP_DATE)], &[("last-modified", ELEVEN_AM_HTTP_DATE)], false),
