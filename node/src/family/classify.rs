@@ -137,7 +137,7 @@ impl ExpectedContent {
 
     /// Returns the expected size in bytes, if repository metadata provides it.
     pub fn size(&self) -> Option<u64> {
-        self.checksum()?.size
+        self.checksum()?.exact_size()
     }
 
     /// Returns whether the content at the URL can change, so that a cached copy may need revalidation with upstream.

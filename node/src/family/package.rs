@@ -24,6 +24,12 @@ pub struct ExpectedChecksum {
 }
 
 impl ExpectedChecksum {
+    /// Returns the size that every file with this digest has. An Alpine package that is signed again keeps its digest but
+    /// not its size, and apk still installs it.
+    pub fn exact_size(&self) -> Option<u64> {
+        if self.digest.identifies_exact_bytes() { self.size } else { None }
+    }
+
     /// Returns whether both checksums could describe the same file. If their algorithms differ, only the sizes count.
     pub fn agrees_with(&self, other: &Self) -> bool {
         if self.digest.algorithm() == other.digest.algorithm() {
@@ -53,10 +59,7 @@ pub struct Package {
 impl Package {
     /// Returns the expected checksum and size, or `None` if the package index has no digest for the file.
     pub fn checksum(&self) -> Option<ExpectedChecksum> {
-        let digest = self.digest.clone()?;
-        // An Alpine package that is signed again after indexing has another size, and apk still installs it.
-        let size = digest.identifies_exact_bytes().then_some(self.size);
-        Some(ExpectedChecksum { digest, size })
+        Some(ExpectedChecksum { digest: self.digest.clone()?, size: Some(self.size) })
     }
 }
 

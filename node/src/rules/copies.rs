@@ -141,10 +141,19 @@ pub fn judge_at<'a>(needed: &'a Requirement, copy: CopyFacts<'_>, requested_at: 
         return objection;
     }
     // Either a digest makes the content certain, or upstream decides.
-    if needed.expected.digest().is_some() {
+    if let Some(checksum) = needed.expected.checksum()
+        && (needed.is_guess || !has_other_signature(checksum, copy.version))
+    {
         return Verdict::Serve(Permit { is_stale: needed.is_guess });
     }
     judge_by_confirmation(needed, copy, requested_at)
+}
+
+/// Returns whether a copy with the listed digest has another size, like an Alpine package that was signed again.
+/// `apk fetch` relies on the listed size, and only upstream can show whether the copy or the index is outdated.
+fn has_other_signature(checksum: &ExpectedChecksum, copy: FileVersion<'_>) -> bool {
+    !checksum.digest.identifies_exact_bytes()
+        && copy.total.zip(checksum.size).is_some_and(|(actual, listed)| actual != listed)
 }
 
 /// Returns the checksum that the copy must match, if there is one.
@@ -166,7 +175,7 @@ fn objection_by_checksum<'a>(checksum: &'a ExpectedChecksum, copy: FileVersion<'
         return None;
     }
     let has_other_digest = copy.digest.is_some_and(|digest| digest.algorithm() == checksum.digest.algorithm());
-    let has_other_size = copy.total.zip(checksum.size).is_some_and(|(actual, listed)| actual != listed);
+    let has_other_size = copy.total.zip(checksum.exact_size()).is_some_and(|(actual, listed)| actual != listed);
     if has_other_digest || has_other_size { Some(Verdict::Refuse) } else { Some(Verdict::Verify(&checksum.digest)) }
 }
 

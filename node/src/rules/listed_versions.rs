@@ -49,7 +49,7 @@ impl ListedVersions {
             return self.current.as_ref();
         }
         let (listed, _) = self.retained.iter().find(|(listed, arrived_at)| {
-            listed.size.zip(copy.total).is_none_or(|(listed, actual)| listed == actual)
+            listed.exact_size().zip(copy.total).is_none_or(|(listed, actual)| listed == actual)
                 && date_header(copy.headers, LAST_MODIFIED).is_none_or(|date| date <= arrived_at.to_system_time())
         })?;
         Some(listed)

@@ -53,7 +53,7 @@ impl RepositorySnapshots {
         let store = &self.components().store;
         let algorithm = checksum.digest.algorithm();
         if algorithm == Algorithm::Sha256
-            || checksum.size != Some(imported.size)
+            || checksum.exact_size() != Some(imported.size)
             || store.lookup(url.key_hash()).await.is_ok_and(|cached| cached.is_some())
         {
             return;

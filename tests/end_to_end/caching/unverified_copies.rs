@@ -295,16 +295,20 @@ const APK_INDEX: &str = "/v3/main/x86_64/APKINDEX.tar.gz";
 
 /// Publishes an Alpine package, and an index that lists its identity.
 fn publish_apk(origin: &Origin) {
+    publish_signed_apk(origin, "signature");
+}
+
+fn publish_signed_apk(origin: &Origin, signature: &str) {
     const BUILD: &str = r#"
         section() { tar -b 1 --mtime=@0 -c "$1" | head -c -1024 | gzip; }
-        seq 30000 >numbers; section numbers >data; echo signature >.SIGN.RSA.key
+        seq 30000 >numbers; section numbers >data; echo "$signature" >.SIGN.RSA.key
         printf 'pkgname = a\ndatahash = %s\n' "$(sha256sum <data | cut -c 1-64)" >.PKGINFO
         section .PKGINFO >control; section .SIGN.RSA.key | cat - control data >package
         identity=$(sha1sum <control | perl -ne 'print pack "H40", $_' | base64)
         printf 'C:Q1%s\nP:a\nV:1-r0\nS:%s\n\n' "$identity" "$(wc -c <package)" >APKINDEX
     "#;
-    origin.put(APK, Page::new(output_of(&format!("{BUILD} cat package"))));
-    origin.put(APK_INDEX, Page::new(output_of(&format!("{BUILD} tar -cz APKINDEX"))));
+    origin.put(APK, Page::new(output_of(&format!("signature={signature} {BUILD} cat package"))));
+    origin.put(APK_INDEX, Page::new(output_of(&format!("signature={signature} {BUILD} tar -cz APKINDEX"))));
 }
 
 fn read_apk_index(node: &Node, origin: &Origin) {
@@ -370,5 +374,24 @@ fn alpine_package_that_was_signed_again_after_indexing_is_cached() {
     for _ in 0..2 {
         assert!(node.get(&origin.url(APK)).body == package);
     }
-    assert_eq!(origin.requests(APK).len(), 1);
+    assert_eq!(origin.body_bytes_sent(APK), package.len());
+}
+
+#[test]
+fn cached_alpine_package_is_replaced_when_the_index_lists_the_size_of_a_new_signature() {
+    for order in [[HOLDER, PEER], [PEER, HOLDER]] {
+        let Scenario { origin, site, .. } = Scenario::start();
+        let fetch = |node: usize| {
+            read_apk_index(&site[node], &origin);
+            assert!(site[node].get(&origin.url(APK)).body == *origin.page(APK).body, "{order:?} {node}");
+        };
+        publish_apk(&origin);
+        fetch(HOLDER);
+        wait_until_all_know_object_count(&site, HOLDER, 2);
+        publish_signed_apk(&origin, &sha256_hex(b"a longer signature"));
+        order.into_iter().for_each(fetch);
+        let requests = origin.requests(APK).len();
+        order.into_iter().for_each(fetch);
+        assert_eq!(origin.requests(APK).len(), requests);
+    }
 }
