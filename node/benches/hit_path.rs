@@ -74,6 +74,7 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
         metadata: FreshnessWindow::Revalidate,
         package: FreshnessWindow::Immutable,
         other: NonRepositoryContentPolicy::Pass,
+        always_serve_stale: false,
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let generations = Arc::default();

@@ -245,6 +245,7 @@ fn create_peer_service(dir: &Path, size: u64) -> PeerTransferService {
         metadata: FreshnessWindow::Revalidate,
         package: FreshnessWindow::Revalidate,
         other: NonRepositoryContentPolicy::Pass,
+        always_serve_stale: false,
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let options = fetch::FetchOptions {

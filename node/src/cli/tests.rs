@@ -346,6 +346,7 @@ rate_limit = "0"                        # default
 metadata = "revalidate"                 # default
 package = "revalidate"                  # default
 other = "pass"                          # default
+always_serve_stale = false              # default
 
 [replication]
 enabled = true                          # default

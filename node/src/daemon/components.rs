@@ -263,7 +263,7 @@ impl Components {
             public_address: self.config.public_address.clone(),
             clock: self.clock.clone(),
             recent_failures: Default::default(),
-            client_histories: Default::default(),
+            failover_records: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
             client_quota: Default::default(),

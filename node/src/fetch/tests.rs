@@ -35,6 +35,7 @@ pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedCompo
         metadata: FreshnessWindow::Revalidate,
         package: FreshnessWindow::Revalidate,
         other: NonRepositoryContentPolicy::Pass,
+        always_serve_stale: false,
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let options = FetchOptions {

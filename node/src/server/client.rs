@@ -107,7 +107,7 @@ pub struct ClientService {
     pub public_address: Option<config::HostPort>,
     pub clock: Clock,
     pub recent_failures: super::freshness::RecentFailures,
-    pub client_histories: super::stale_metadata::ClientHistories,
+    pub failover_records: super::stale_metadata::FailoverRecords,
     pub hosts: HostIsNodeCache,
     pub read_ahead: ReadAheadLimiter,
     /// Each open CONNECT tunnel holds one permit.

@@ -148,7 +148,7 @@ impl ClientService {
             self.recent_failures.waits.insert((client, url.key_hash()), Wait { is_reported: true, ..wait });
         }
         if outcome == Outcome::Stale {
-            self.client_histories.of(client).lock().record_hook_report(&url, self.clock.now());
+            self.failover_records.record_hook_report(client, &url, self.clock.now());
         }
         let (status, text) = match outcome {
             // Respond with 502 rather than 504, because wget retries a 504 for several minutes.

@@ -3,18 +3,15 @@
 use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Shared};
 use http::StatusCode;
-use http::header::{IF_MODIFIED_SINCE, LAST_MODIFIED, USER_AGENT};
-use parking_lot::Mutex;
+use http::header::USER_AGENT;
 use quick_cache::sync::Cache;
 
 use super::client::ClientService;
-use crate::content::is_same_origin;
+use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::package_manager_for_user_agent;
 use crate::os::clock::Timestamp;
 use crate::proxy::{ClientRequest, ProxyResponse};
@@ -22,11 +19,26 @@ use crate::repository::ResolvedUrl;
 use crate::repository::root;
 use crate::rules::access::Route;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::stale_metadata::{ClientHistory, Failover, MetadataRequest, StaleCopy, StaleVerdict};
-use crate::rules::version::date_header;
+use crate::rules::stale_metadata::{Failover, StaleRequest};
+use crate::snapshots::ClientConnection;
 use crate::telemetry::Outcome;
 
-const REMEMBERED_CLIENTS_MAX: usize = 1024;
+/// The limit for each table in [`FailoverRecords`]. A client whose record is missing gets the direct client's error.
+const RECORDS_MAX: usize = 4096;
+
+/// The maximum number of errors that are remembered for one connection.
+const ERRORS_PER_CONNECTION_MAX: usize = 32;
+
+/// How long after a hook's query its package manager can get the stale copy. The node cannot see the end of that run.
+const HOOK_REPORT_LIFETIME: Duration = Duration::from_secs(60);
+
+/// The headers that reveal a proxy. Administrators often switch one of them off.
+const PROXY_HEADERS: [&str; 3] = ["via", "forwarded", "x-forwarded-for"];
+
+const WITHHELD_COPY_MESSAGE: &str = "The mirror is failing, and the cached copy of its metadata could hide the updates \
+    on the client's other mirrors. To use that copy, run the setup command on the client \
+    (`curl -fsS --noproxy '*' --connect-timeout 5 http://NODE:3142/-/setup | sh`), or set \
+    `[freshness] always_serve_stale = true` on the nodes.";
 
 /// How long a request waits for its response before the uplink is probed in parallel. pacman gives up after ten seconds,
 /// which is too short to wait for a peer, the mirror and the probes one after another.
@@ -35,24 +47,52 @@ const WAIT_BEFORE_PROBING: Duration = Duration::from_secs(6);
 /// The user agents with which the hooks of all releases test a repository. The real programs add their full version.
 const HOOK_USER_AGENTS: [&str; 2] = ["pacman/7 libalpm/15", "ZYpp 17"];
 
-/// The histories of the addresses that have recently met stale metadata.
-pub struct ClientHistories(Cache<IpAddr, Arc<Mutex<ClientHistory>>>);
+/// The evidence that a client has tried all its mirrors.
+pub struct FailoverRecords {
+    /// The URLs that have got an error in place of a stale copy, since the connection last got current metadata.
+    errors: Cache<ClientConnection, Vec<KeyHash>>,
+    /// When a hook at this address last learned that metadata of this host is stale. Hooks test one repository per host.
+    hook_reports: Cache<(IpAddr, String), Timestamp>,
+}
 
-impl Default for ClientHistories {
+impl Default for FailoverRecords {
     fn default() -> Self {
-        Self(Cache::new(REMEMBERED_CLIENTS_MAX))
+        Self { errors: Cache::new(RECORDS_MAX), hook_reports: Cache::new(RECORDS_MAX) }
     }
 }
 
-impl ClientHistories {
-    pub(super) fn of(&self, client: IpAddr) -> Arc<Mutex<ClientHistory>> {
-        let Ok(history) = self.0.get_or_insert_with(&client, || Ok::<_, Infallible>(Arc::default()));
-        history
+impl FailoverRecords {
+    /// Records that a hook has been informed that the copy of `url` is stale.
+    pub(super) fn record_hook_report(&self, client: IpAddr, url: &Url, now: Timestamp) {
+        self.hook_reports.insert((client, url.authority().to_owned()), now);
+    }
+
+    fn has_hook_report(&self, client: IpAddr, url: &Url, now: Timestamp) -> bool {
+        let reported_at = self.hook_reports.get(&(client, url.authority().to_owned()));
+        reported_at.is_some_and(|at| now.since(at) < HOOK_REPORT_LIFETIME)
+    }
+
+    fn record_error(&self, connection: ClientConnection, url: &Url) {
+        let mut urls = self.errors.get(&connection).unwrap_or_default();
+        urls.insert(0, url.key_hash());
+        urls.truncate(ERRORS_PER_CONNECTION_MAX);
+        self.errors.insert(connection, urls);
+    }
+
+    fn remove_error(&self, connection: ClientConnection, url: &Url) {
+        if let Some(mut urls) = self.errors.get(&connection) {
+            urls.retain(|other| *other != url.key_hash());
+            self.errors.insert(connection, urls);
+        }
+    }
+
+    fn has_error(&self, connection: ClientConnection, url: &Url) -> bool {
+        self.errors.get(&connection).is_some_and(|urls| urls.contains(&url.key_hash()))
     }
 }
 
-/// Describes `request` for the rule, or returns `None` if it always gets a stale copy.
-fn describe(request: &ClientRequest, route: Route) -> Option<MetadataRequest> {
+/// Returns what the client of `request` does after an error, or `None` if it always gets a stale copy.
+fn failover_of(request: &ClientRequest, route: Route) -> Option<Failover> {
     let agent = request.headers.get(USER_AGENT)?;
     let failover = Failover::of_package_manager(package_manager_for_user_agent(agent.as_bytes())?.name)?;
     if !root::locate_top_level_metadata(&request.key)?.kind.lists_packages() {
@@ -68,12 +108,7 @@ fn describe(request: &ClientRequest, route: Route) -> Option<MetadataRequest> {
         Failover::StartsAgain => !directives.revalidate,
         Failover::EachMirrorOnce => HOOK_USER_AGENTS.iter().any(|hook| agent == hook),
     };
-    let is_addressed_to_node = route != Route::Proxy;
-    if is_addressed_to_node && looks_like_hook {
-        return None;
-    }
-    let connection = request.client?.number();
-    Some(MetadataRequest { url: request.url.clone(), failover, connection, is_addressed_to_node })
+    if route != Route::Proxy && looks_like_hook { None } else { Some(failover) }
 }
 
 /// Returns whether the client's mirror has responded to `request` with an older version than the cached one. That mirror
@@ -92,78 +127,66 @@ impl ClientService {
         route: Route,
         client: IpAddr,
     ) -> ProxyResponse {
-        match describe(&request, route) {
-            Some(metadata) => Box::pin(self.handle_metadata_request(metadata, request, client)).await,
-            None => self.handle_with_one_wait(request, client).await,
+        match failover_of(&request, route).zip(request.client) {
+            Some((failover, connection)) if !self.proxy.components().options.freshness.always_serve_stale => {
+                Box::pin(self.handle_metadata_request(request, route, failover, client, connection)).await
+            }
+            _ => self.handle_with_one_wait(request, client).await,
         }
     }
 
     async fn handle_metadata_request(
         &self,
-        request: MetadataRequest,
-        original: ClientRequest,
+        request: ClientRequest,
+        route: Route,
+        failover: Failover,
         client: IpAddr,
+        connection: ClientConnection,
     ) -> ProxyResponse {
-        let received_at = self.clock.now();
+        let records = &self.failover_records;
+        let url = &request.url;
+        let facts = StaleRequest {
+            failover,
+            is_forwarded: PROXY_HEADERS.iter().any(|name| request.headers.contains_key(*name)),
+            is_repeated: records.has_error(connection, url),
+            // A hook always gives its package manager a URL on the node.
+            is_chosen_by_hook: route != Route::Proxy && records.has_hook_report(client, url, self.clock.now()),
+        };
+
         // No probe is sent unless this future is awaited.
-        let is_uplink_down = self.is_uplink_down(&original).boxed().shared();
+        let is_uplink_down = self.is_uplink_down(&request).boxed().shared();
         let early_probe = is_uplink_down.clone();
         let probe_if_late = async move {
             tokio::time::sleep(WAIT_BEFORE_PROBING).await;
             early_probe.await;
             std::future::pending::<Infallible>().await
         };
-        let handling = Box::pin(self.handle_with_one_wait(original.clone(), client));
+        let handling = Box::pin(self.handle_with_one_wait(request.clone(), client));
         let response = tokio::select! {
             response = handling => response,
             never = probe_if_late => match never {},
         };
-        if response.outcome != Outcome::Stale || is_own_mirror_lagging(&original) {
-            if let Some(history) = self.client_histories.0.get(&client) {
-                match response.status.as_u16() {
-                    ..400 => history.lock().record_success(&request.url),
-                    _ => history.lock().record_failure(&request.url),
-                }
-            }
-            return response;
-        }
-        let history = self.client_histories.of(client);
-        if self.may_serve_stale(&history, &request, &original, received_at, is_uplink_down).await {
-            tracing::debug!(url = %request.url, "serving stale metadata, because no mirror of the client seems to work");
-            history.lock().record_served_copy(&request, self.clock.now());
-            return response;
-        }
-        tracing::debug!(url = %request.url, "withholding stale metadata, because the client may have a working mirror");
-        history.lock().record_withheld_copy(&request, self.clock.now());
-        let text = "Bad Gateway\n\nThe mirror is failing, and the cached copy of its metadata may be outdated. Try another \
-                    mirror, or repeat the command to use that copy.\n";
-        ProxyResponse::text(StatusCode::BAD_GATEWAY, text, Outcome::Error)
-    }
 
-    async fn may_serve_stale(
-        &self,
-        history: &Mutex<ClientHistory>,
-        request: &MetadataRequest,
-        ClientRequest { key, headers, requester, .. }: &ClientRequest,
-        received_at: Timestamp,
-        is_uplink_down: Shared<BoxFuture<'_, bool>>,
-    ) -> bool {
-        let components = self.proxy.components();
-        let entry = components.store.lookup(key.key_hash()).await.unwrap_or_default();
-        let date_of_copy = entry.as_ref().and_then(|entry| date_header(&entry.head.headers, LAST_MODIFIED));
-        let copy = StaleCopy {
-            confirmed_at: entry.map(|entry| entry.revalidated_at()).unwrap_or_default(),
-            is_older_than_clients: date_of_copy.is_some() && date_of_copy < date_header(headers, IF_MODIFIED_SINCE),
-        };
-        let verdict = history.lock().judge(request, copy, received_at);
-        match verdict {
-            StaleVerdict::Serve => true,
-            StaleVerdict::Withhold => false,
-            StaleVerdict::ServeIfStillFailing(mirrors) => {
-                components.upstreams.has_any_mirror_file(&mirrors, headers, requester).await != Some(true)
+        if response.outcome != Outcome::Stale || is_own_mirror_lagging(&request) {
+            // This may be the client's next mirror, so a further request for the first would not follow the last.
+            if response.status.as_u16() < 400 {
+                records.errors.remove(&connection);
             }
-            StaleVerdict::ServeIfUplinkIsDown => is_uplink_down.await,
+            return response;
         }
+        if facts.has_tried_all_mirrors() || is_uplink_down.await {
+            tracing::debug!(%url, ?facts, "serving stale metadata, because no mirror of the client works");
+            records.remove_error(connection, url);
+            return response;
+        }
+
+        tracing::info!(%url, "{WITHHELD_COPY_MESSAGE}");
+        records.record_error(connection, url);
+        ProxyResponse::text(
+            StatusCode::BAD_GATEWAY,
+            format!("Bad Gateway\n\n{WITHHELD_COPY_MESSAGE}\n"),
+            Outcome::Error,
+        )
     }
 
     async fn is_uplink_down(&self, request: &ClientRequest) -> bool {

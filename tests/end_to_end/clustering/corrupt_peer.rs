@@ -123,6 +123,7 @@ impl CorruptPeer {
                 metadata: FreshnessWindow::Revalidate,
                 package: FreshnessWindow::Revalidate,
                 other: NonRepositoryContentPolicy::Pass,
+                always_serve_stale: false,
             };
             let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
             let generations = Arc::default();

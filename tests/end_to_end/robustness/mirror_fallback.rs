@@ -182,19 +182,55 @@ fn database_on(mirror: &Origin) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn pacman_gets_a_stale_database_only_after_all_its_mirrors_have_failed() {
+fn pacman_without_a_hook_gets_a_stale_database_only_if_the_administrator_chooses_that() {
     let mirrors = [(); 2].map(|()| Origin::start());
     publish_arch_repository(&mirrors[0], 1, b"first build");
     publish_arch_repository(&mirrors[1], 2, b"second build");
-    let node = Node::start(&["127.0.0.1"], "");
+    let mut node = Node::start(&["127.0.0.1"], "");
     assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
     node.wait_for_objects(1);
     mirrors.iter().for_each(|mirror| mirror.set_down(true));
     assert_eq!(sync_database(&node, &mirrors), None);
     mirrors[1].set_down(false);
     (0..3).for_each(|_| assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[1])));
-    assert_eq!(sync_database(&node, &mirrors[..1]), None);
-    assert_eq!(sync_database(&node, &mirrors[..1]), database_on(&mirrors[0]));
+    for _ in 0..2 {
+        let error = node.get_with_headers(&mirrors[0].url(DATABASE_PATH), &[PACMAN]);
+        let text = String::from_utf8(error.body).unwrap();
+        assert!(error.status == 502 && text.contains("always_serve_stale") && text.contains("/-/setup"), "{text}");
+    }
+
+    node.stop();
+    let mut node = node.with_env_var("IMIRROR_FRESHNESS_ALWAYS_SERVE_STALE", "true");
+    node.run();
+    assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
+}
+
+#[test]
+fn dnf_gets_stale_metadata_only_if_it_repeats_its_request_on_its_own_connection() {
+    let [dead, working] = [(); 2].map(|()| Origin::start());
+    let path = "/repodata/repomd.xml";
+    let node = Node::start(&["127.0.0.1"], "");
+    for mirror in [&dead, &working] {
+        mirror.put(path, Page::new(b"<repomd></repomd>".into()));
+    }
+    assert_eq!(node.get(&dead.url(path)).status, 200);
+    node.wait_for_objects(1);
+    dead.put(path, dead.page(path).with_misbehaviour(Misbehaviour::Status(500)));
+
+    let statuses = |header: &str, mirrors: &[&Origin]| -> Vec<_> {
+        let mut connection = Connection::open(&node.address());
+        let request = |mirror: &&Origin| {
+            let headers = format!("Host: {}\r\nUser-Agent: libdnf\r\n{header}", mirror.address());
+            connection.send(&format!("GET {} HTTP/1.1\r\n{headers}\r\n", mirror.url(path)));
+            connection.read_response(false).unwrap().status
+        };
+        mirrors.iter().map(request).collect()
+    };
+    assert_eq!(statuses("", &[&dead, &dead]), [502, 200]);
+    assert_eq!(statuses("", &[&dead, &working, &dead]), [502, 200, 502]);
+    for header in ["Via: 1.1 proxy.example.org\r\n", "X-Forwarded-For: unknown\r\n"] {
+        assert_eq!(statuses(header, &[&dead, &dead]), [502, 502], "{header}");
+    }
 }
 
 #[test]

@@ -133,6 +133,7 @@ aliases = ["http://mirror3.example.org/fedora"]
 metadata = "60s"
 package = "immutable"
 other = "pass"
+always_serve_stale = true
 [replication]
 enabled = true
 max_copies = 3

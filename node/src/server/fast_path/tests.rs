@@ -86,7 +86,7 @@ impl TestNode {
             public_address: None,
             clock: clock.clone(),
             recent_failures: Default::default(),
-            client_histories: Default::default(),
+            failover_records: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
             client_quota: Default::default(),
