@@ -234,18 +234,15 @@ fn dnf_gets_stale_metadata_only_if_it_repeats_its_request_on_its_own_connection(
 }
 
 #[test]
-fn stale_database_is_served_at_the_first_attempt_after_a_restart_without_an_uplink() {
-    let mirrors = [(); 2].map(|()| Origin::start());
+fn stale_database_of_the_only_host_is_served_while_the_parent_proxy_accepts_no_connection() {
+    let mirrors = [Origin::start()];
     let mut node = Node::start(&["127.0.0.1"], "");
-    for (day, mirror) in (1..).zip(&mirrors) {
-        publish_arch_repository(mirror, day, &[day]);
-        assert_eq!(node.get(&mirror.url(DATABASE_PATH)).status, 200);
-    }
-    node.wait_for(|| node.status()["repos"].as_array().unwrap().len() == 2);
+    publish_arch_repository(&mirrors[0], 1, b"build");
+    assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
+    node.wait_for_objects(1);
     node.stop();
     let mut node = node.with_env_var("IMIRROR_UPSTREAM_PROXY", format!("http://{}", reserve_loopback_port()));
     node.run();
-    publish_arch_repository(&mirrors[1], 3, b"out of reach");
     assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
     assert_eq!(mirrors[0].requests(DATABASE_PATH).len(), 1);
 }

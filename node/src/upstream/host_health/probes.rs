@@ -14,6 +14,7 @@ use crate::fault::Cause;
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::access::{AccessRequest, Admitted, Route, is_private_address};
+use crate::upstream::connections::connect::ConnectDeadline;
 use crate::upstream::{NextHop, Request, Requester, UpstreamClient, host_and_port, package_manager_user_agent};
 
 /// The client has usually waited five seconds for its own mirror already, and pacman gives up after ten.
@@ -22,9 +23,28 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBED_SERVERS_MAX: usize = 8;
 
 impl UpstreamClient {
-    /// Returns whether neither the server of `failed` nor the other servers in `known` can be reached. Without another
-    /// server, the uplink is not known to be down. `requester` has requested `failed`.
+    /// Returns whether the uplink is down, after `requester` has requested `failed` in vain. `known` lists the other
+    /// repositories that the node has.
     pub async fn is_uplink_down(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> bool {
+        tokio::select! {
+            true = self.is_parent_proxy_down(failed) => true,
+            true = self.are_all_servers_down(failed, known, requester) => true,
+            else => false,
+        }
+    }
+
+    /// Returns whether requests for `url` depend on a parent proxy that accepts no connection.
+    async fn is_parent_proxy_down(&self, url: &Url) -> bool {
+        let connector = &self.0.connector;
+        let Some(parent) = connector.parent_proxy_for(url.host()) else { return false };
+        if !connector.has_uplink() || connector.detour_server(url.host(), url.port()).is_some() {
+            return false;
+        }
+        connector.dial_proxy(&parent.host, parent.port, ConnectDeadline::after(PROBE_TIMEOUT)).await.is_err()
+    }
+
+    /// Returns whether neither the server of `failed` nor any other in `known` can be reached, and there is another.
+    async fn are_all_servers_down(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> bool {
         let Ok(failed_admission) = requester.admission() else { return false };
         let mut servers = BTreeSet::from([host_and_port(failed)]);
         let mut others = Vec::new();
