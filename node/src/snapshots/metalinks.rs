@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
 use super::RepositorySnapshots;
@@ -22,8 +21,8 @@ const FIRST_MIRRORS: usize = 2;
 const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 impl RepositorySnapshots {
-    /// Fetches the newest valid version of `repomd.xml` that the site or the first mirrors have. A complete version
-    /// beats a newer one whose files are missing.
+    /// Fetches the newest valid version of `repomd.xml` that the site or the first mirrors have. The first mirror's
+    /// version beats another mirror's newer one whose files are missing.
     pub(super) async fn fetch_repomd_listed_in_metalink(
         &self,
         fetch: FetchRequest,
@@ -34,11 +33,6 @@ impl RepositorySnapshots {
         let Some(newest) = valid.first().map(|checksum| fetch.clone().with_checksum(checksum)) else {
             return FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"));
         };
-        let checks = valid.iter().map(|version| self.is_still_incomplete(&fetch, &version.digest));
-        let is_incomplete = join_all(checks).await;
-        if is_incomplete.contains(&true) {
-            return self.fetch_complete_repomd(fetch, valid, is_incomplete).await;
-        }
         let cached = self.find_newest_cached(&fetch, &valid).await;
         let is_on_peer = newest.plan.may_use_peers && self.components().site.is_available_from_peers(&newest.key);
         let (client_is_served, _serving) = oneshot::channel();
@@ -54,28 +48,6 @@ impl RepositorySnapshots {
             (Ok(found), Some((rank, entry))) if rank <= found.rank => self.use_cached_repomd(&fetch, &entry).await,
             (Ok(found), _) => self.use_found_repomd(fetch, &valid, found).await,
             (Err(fault), _) => outcome_of_failure(&fetch, fault),
-        }
-    }
-
-    /// Fetches the best of the `valid` versions on the first mirrors, with the incomplete ones last. A version that only
-    /// the cache still has is no alternative, because the mirrors may have deleted its files.
-    async fn fetch_complete_repomd(
-        &self,
-        fetch: FetchRequest,
-        valid: Vec<ExpectedChecksum>,
-        is_incomplete: Vec<bool>,
-    ) -> FetchOutcome {
-        let mut ranked: Vec<_> = is_incomplete.into_iter().zip(valid).collect();
-        ranked.sort_by_key(|(is_incomplete, _)| *is_incomplete);
-        let valid: Vec<_> = ranked.into_iter().map(|(_, version)| version).collect();
-        let mut search = VersionSearch::begin(&self.fetcher, &fetch, &valid, None, FIRST_MIRRORS);
-        let found = match search.find_without_delay().await {
-            Ok((first, better)) => better.unwrap_or(first),
-            Err(fault) => return outcome_of_failure(&fetch, fault),
-        };
-        match self.find_newest_cached(&fetch, &valid[found.rank..=found.rank]).await {
-            Some((_, entry)) => self.use_cached_repomd(&fetch, &entry).await,
-            None => self.use_found_repomd(fetch, &valid, found).await,
         }
     }
 

@@ -2,12 +2,11 @@
 //! middle of a sync can have the newest version before its files, while other mirrors have all of the previous one.
 
 use futures_util::future::join_all;
-use http::StatusCode;
 
 use super::RepositorySnapshots;
 use super::consistency::DOWNLOADED_INDEX_BYTES_MAX;
-use crate::content::{Digest, Url};
-use crate::fetch::{FetchOutcome, FetchRequest};
+use crate::content::Url;
+use crate::fetch::FetchRequest;
 use crate::os::tasks;
 use crate::repository::root::{self, TopLevelMetadataLocation};
 use crate::repository::{ListedFile, list, package_request_url};
@@ -16,37 +15,8 @@ use crate::repository::{ListedFile, list, package_request_url};
 const CHECKED_PACKAGES_MAX: usize = 8;
 
 impl RepositorySnapshots {
-    /// Notes that the current metadata may be incomplete, if it lists the file at `url` and `outcome` is a failure.
-    pub(super) async fn record_if_missing(&self, url: &Url, outcome: &FetchOutcome) {
-        let has_failed = match outcome {
-            FetchOutcome::SmallResponse(response) => {
-                matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE)
-            }
-            FetchOutcome::Failed(_) => true,
-            _ => false,
-        };
-        if has_failed
-            && let Some(top_level) = self.components().options.generations.top_level_url_for_file(url)
-            && let Ok(Some(entry)) = self.components().store.lookup(top_level.key_hash()).await
-            && let Some(version) = &entry.digest
-        {
-            self.state.missing_files.insert((top_level.key_hash(), version.clone()), url.clone());
-        }
-    }
-
-    /// Returns whether a file of this `version` of the metadata of `fetch` has been missing, and still is.
-    pub(super) async fn is_still_incomplete(&self, fetch: &FetchRequest, version: &Digest) -> bool {
-        let key = (fetch.url.key_hash(), version.clone());
-        let Some(file) = self.state.missing_files.get(&key) else { return false };
-        let is_missing = self.is_missing(fetch, &file).await;
-        if !is_missing {
-            self.state.missing_files.remove(&key);
-        }
-        is_missing
-    }
-
     /// Returns whether the mirrors lack the package index of the metadata `body`. If that index is small, also checks
-    /// some of its new packages. A large index would delay the refresh, so a client must find such a gap first.
+    /// some of its new packages. A large index would delay the refresh.
     pub(super) async fn is_found_incomplete(&self, fetch: &FetchRequest, body: &[u8]) -> bool {
         let Some(location) = root::locate_top_level_metadata(&fetch.url) else { return false };
         let Some(index) = smallest_index(&location, body) else { return false };

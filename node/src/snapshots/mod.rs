@@ -77,8 +77,6 @@ struct RepositorySnapshotsInner {
     switch_locks: Cache<KeyHash, Arc<Mutex<()>>>,
     /// When the mirrors were last searched in the background for the version of `repomd.xml` with this key.
     version_searches: Cache<KeyHash, Timestamp>,
-    /// A listed file that could not be fetched, by the key and the digest of its `repomd.xml`.
-    missing_files: Cache<(KeyHash, Digest), Url>,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
@@ -103,7 +101,6 @@ impl RepositorySnapshots {
             held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
             switch_locks: Cache::new(TRACKED_REPOSITORIES_MAX),
             version_searches: Cache::new(TRACKED_REPOSITORIES_MAX),
-            missing_files: Cache::new(TRACKED_REPOSITORIES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
             patching_slot: Semaphore::new(1),
@@ -127,10 +124,7 @@ impl RepositorySnapshots {
         if let Some(permitted) = repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
             return self.fetch_repomd_listed_in_metalink(fetch, &permitted).await;
         }
-        let url = fetch.url.clone();
-        let outcome = self.fetch_file_or_switch_metadata(fetch).await;
-        self.record_if_missing(&url, &outcome).await;
-        outcome
+        self.fetch_file_or_switch_metadata(fetch).await
     }
 
     /// Returns the repository of a `repomd.xml` that has a mirror list, with the list's refresher. A metalink names the

@@ -218,15 +218,13 @@ fn incomplete_version_on_the_second_mirror_does_not_replace_that_of_the_first() 
 }
 
 #[test]
-fn served_version_yields_to_a_complete_one_for_as_long_as_its_file_is_missing() {
+fn missing_file_does_not_withdraw_the_served_version() {
     for path in FILES_OF_SECOND_DAY {
         let (mirrors, node) = start_after_push([2, 1]);
         mirrors[0].remove(&format!("/r{path}"));
         assert_eq!(served_repomd(&node), repomd_of_day(2));
         node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
         assert!(FILES_OF_SECOND_DAY.iter().any(|path| get(&node, &format!("/lab{path}")).status == 404));
-        assert_eq!(served_repomd(&node), repomd_of_day(1), "{path}");
-        publish_day(&mirrors[0], 2);
         assert_eq!(served_repomd(&node), repomd_of_day(2), "{path}");
     }
 }
