@@ -42,7 +42,7 @@ impl Fetcher {
         }
         let is_sufficient = |other: FileVersion<'_>| match other.compare(offered, false) {
             VersionOrder::Same => !fetch.conditions.may_be_damaged,
-            VersionOrder::Older => fetch.conditions.is_top_level,
+            VersionOrder::Older => fetch.conditions.is_top_level && !fetch.overrides_date_of(mirror, other.headers),
             VersionOrder::Newer => false,
         };
 

@@ -22,7 +22,9 @@ use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
 use crate::rules::build_files::Form;
 use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::version::{FileVersion, VersionOrder, conditional_headers, not_modified_confirms_cached_response};
+use crate::rules::version::{
+    FileVersion, VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response,
+};
 use crate::rules::{RequestResponseTimes, cross_server, packages, resume};
 use crate::store::{CacheEntry, PartialObject, Store};
 use crate::upstream::{Request, UpstreamResponse};
@@ -232,8 +234,13 @@ impl Fetcher {
             .cached_entry_to_revalidate()
             .filter(|entry| fetch.has_reliable_validators(entry.version_identifiers()));
         let response = send(cached.map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default()).await?;
-        let confirms_cached =
-            cached.is_some_and(|entry| not_modified_confirms_cached_response(&entry.head.headers, &response.headers));
+        let confirms_cached = cached.is_some_and(|entry| {
+            let stored = &entry.head.headers;
+            // Without any validator, a 304 may only mean that this mirror's date is not later than another mirror's.
+            let identifies_version = stored.contains_key(ETAG) || has_validators(&response.headers);
+            not_modified_confirms_cached_response(stored, &response.headers)
+                && (identifies_version || !fetch.overrides_date_of(source, stored))
+        });
         if response.status != StatusCode::NOT_MODIFIED || confirms_cached {
             return Ok(to_mirror_response(None, response));
         }

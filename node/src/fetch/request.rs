@@ -14,6 +14,7 @@ use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
 use crate::rules::copies::Requirement;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::reading::ReaderDescription;
+use crate::rules::supplier::find_supplier;
 use crate::rules::version::has_reliable_etag;
 use crate::rules::{FetchConditions, FetchPlan, FetchPurpose, FileVersion};
 use crate::store::{CacheEntry, ObjectId};
@@ -41,7 +42,7 @@ pub(crate) struct FetchRequest {
     /// Whether `Last-Modified` alone is enough to revalidate the cached version. False if the client's request is
     /// unconditional, because without a cache that client would get the current file even if its date had not changed.
     pub(crate) trusts_dates: bool,
-    /// Whether the client has already got `cached` instead of an older version, and may have failed with it.
+    /// Whether `cached` has already been preferred to an older version, so that upstream's older version now counts.
     pub(crate) is_retry: bool,
     /// Whether a build tool has requested the file.
     pub(crate) is_for_build_tool: bool,
@@ -188,6 +189,19 @@ impl FetchRequest {
     /// Returns the client's mirror if the others must not speak for it. Pending work is then shared only within that mirror.
     pub(crate) fn deciding_mirror(&self) -> Option<&Url> {
         if self.can_mirrors_differ() { self.named_mirror.as_ref() } else { None }
+    }
+
+    /// Returns whether the version on `mirror` counts even if the date in the headers of `copy` is later. A date orders
+    /// only the versions of one mirror, because some mirrors date their files by their upload. It still keeps a mirror
+    /// that the client has not chosen from rolling a file back.
+    pub(crate) fn overrides_date_of(&self, mirror: &Url, copy: &HeaderMap) -> bool {
+        let is_unlisted = self.conditions.is_top_level || self.needed.listed.retained.is_empty();
+        self.can_mirrors_differ()
+            && self.needed.expected.may_change()
+            && is_unlisted
+            && self.prefetch.is_none()
+            && self.preferred_mirror.as_ref().or(self.sources.first()) == Some(mirror)
+            && find_supplier(copy, std::slice::from_ref(mirror)).is_none()
     }
 
     /// Returns the index of the source that is on the same mirror as `file`, another file of the same repository.

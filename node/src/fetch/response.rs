@@ -245,6 +245,9 @@ impl Fetcher {
         let is_same_server = fetch.is_from_only_server(source, &response.url) && !has_multiple_etags;
         let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
         let version = entry.version_identifiers().compare(their_version, is_same_server);
+        if version == VersionOrder::Older && fetch.overrides_date_of(source, &entry.head.headers) {
+            return Some(VersionOrder::Newer);
+        }
         if version == VersionOrder::Same && !fetch.has_reliable_validators(entry.version_identifiers()) {
             return Some(VersionOrder::Newer);
         }

@@ -25,6 +25,7 @@ use crate::os::tasks;
 use crate::repository::root;
 use crate::rules::version::VersionOrder;
 use crate::store::{CacheEntry, NewObjectMetadata};
+use crate::telemetry::status::MirrorWeakness;
 
 impl RepositorySnapshots {
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also decides
@@ -42,17 +43,37 @@ impl RepositorySnapshots {
         let mut others =
             fetch.supplier_of_cached_version().map_or_else(|| fetch.sources.clone(), |it| vec![it.clone()]);
         others.retain(|other| !matches!(&next.from, MetadataSource::Mirror(mirror) if mirror == other));
+        let has_own_mirror_responded =
+            matches!(&next.from, MetadataSource::Mirror(mirror) if fetch.sources.first() == Some(mirror));
         let outcome = self.switch_to_new_metadata(&fetch, *next).await;
         if !matches!(outcome, FetchOutcome::UpstreamOlder) || others.is_empty() {
             return outcome;
         }
+
         // A lagging mirror must not hide an update or a withdrawal at the mirror that supplied the cached version.
-        let mut retry = FetchRequest { sources: others, named_mirror: None, ..fetch.clone() };
+        // The retry accepts an earlier date, because the switch itself verifies a withdrawal.
+        let supplier = others[0].clone();
+        let mut retry = FetchRequest { sources: others, named_mirror: None, is_retry: true, ..fetch.clone() };
         retry.plan.may_use_peers = false;
-        match self.fetcher.fetch_from_sources(&mut retry).await {
+        let result = tokio::select! {
+            biased;
+            () = self.wait_until_given_up(&fetch, &supplier), if has_own_mirror_responded => return outcome,
+            result = self.fetcher.fetch_from_sources(&mut retry) => result,
+        };
+        match result {
             SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
             SourceOutcome::Final(FetchOutcome::Revalidated) => FetchOutcome::Revalidated,
             SourceOutcome::Final(_) => outcome,
+        }
+    }
+
+    /// Waits for as long as the client of `fetch` may wait for `mirror`, which is another client's.
+    async fn wait_until_given_up(&self, fetch: &FetchRequest, mirror: &Url) {
+        let upstreams = &self.components().upstreams;
+        if !upstreams.should_avoid_silent_mirror(mirror, &fetch.requester) {
+            let began_at = self.components().clock.now();
+            tokio::time::sleep(timeouts::DEADLINE).await;
+            upstreams.record_silence(mirror, began_at);
         }
     }
 
@@ -200,7 +221,7 @@ impl RepositorySnapshots {
         let Ok(lock) =
             self.state.switch_locks.get_or_insert_with(&url.key_hash(), || Ok::<_, Infallible>(Arc::default()));
         let _switching = lock.lock().await;
-        if let Some(served) = self.find_concurrent_switch(fetch, entry, listing.as_ref()).await {
+        if let Some(served) = self.find_concurrent_switch(fetch, from, entry, listing.as_ref()).await {
             return Ok(FetchOutcome::Replaced(served));
         }
 
@@ -211,6 +232,7 @@ impl RepositorySnapshots {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 if let MetadataSource::Mirror(mirror) = from {
                     fetch.requester.record_older_version(mirror);
+                    self.components().upstreams.record_weakness(mirror, MirrorWeakness::Lagging);
                 }
                 return Ok(FetchOutcome::UpstreamOlder);
             }
@@ -244,6 +266,7 @@ impl RepositorySnapshots {
     async fn find_concurrent_switch(
         &self,
         fetch: &FetchRequest,
+        from: &MetadataSource,
         entry: &CacheEntry,
         listing: Option<&MetadataListing>,
     ) -> Option<Arc<CacheEntry>> {
@@ -256,8 +279,11 @@ impl RepositorySnapshots {
             return None;
         }
         let generations = &self.components().options.generations;
-        let is_older = listing.is_some_and(|listing| generations.is_older_than_served_metadata(&fetch.url, listing))
-            || served.version_identifiers().compare(entry.version_identifiers(), false) == VersionOrder::Older;
+        let has_earlier_date = served.version_identifiers().compare(entry.version_identifiers(), false)
+            == VersionOrder::Older
+            && !matches!(from, MetadataSource::Mirror(mirror) if fetch.overrides_date_of(mirror, &served.head.headers));
+        let is_older = has_earlier_date
+            || listing.is_some_and(|listing| generations.is_older_than_served_metadata(&fetch.url, listing));
         if is_older || served.object == entry.object { Some(served) } else { None }
     }
 }

@@ -289,7 +289,20 @@ fn silent_mirror_does_not_hold_back_the_next_after_the_requested_one_has_failed(
 }
 
 #[test]
-fn client_of_a_lagging_mirror_gets_the_cached_database_while_its_supplier_is_silent() {
+fn client_of_a_lagging_mirror_gets_the_cached_release_file_while_its_supplier_is_silent() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    let [lagging, supplier] = &mirrors;
+    publish_deb_repository(supplier, 2, &[("tool", b"new build")]);
+    fetch_metadata(&node, supplier);
+    supplier.put(RELEASE_PATH, supplier.page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    let path = format!("/{}{RELEASE_PATH}", lagging.address());
+    assert_eq!(node.get(&path).body, *supplier.page(RELEASE_PATH).body);
+    assert_eq!(node.get(&format!("/-/freshness{path}")).status, 200);
+}
+
+#[test]
+fn client_gets_the_database_of_its_own_mirror_although_a_silent_mirror_gave_a_later_date() {
     let [supplier, lagging] = [(); 2].map(|()| Origin::start());
     publish_arch_repository(&supplier, 2, b"second build");
     publish_arch_repository(&lagging, 1, b"first build");
@@ -300,9 +313,8 @@ fn client_of_a_lagging_mirror_gets_the_cached_database_while_its_supplier_is_sil
     node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
     supplier.put(DATABASE_PATH, supplier.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
     assert_eq!(refresh(&supplier).status, 502, "a client of the silent mirror keeps its failover");
-    // The second request joins the revalidation that the first one has started.
     for _ in 0..2 {
-        assert_eq!(Some(refresh(&lagging).body), database_on(&supplier));
+        assert_eq!(Some(refresh(&lagging).body), database_on(&lagging));
     }
 }
 
@@ -416,15 +428,15 @@ fn missing_signature_of_a_database_is_not_requested_from_other_mirrors() {
 }
 
 #[test]
-fn late_update_from_a_lagging_mirror_does_not_replace_a_newer_one() {
+fn late_update_from_a_lagging_mirror_reaches_only_its_own_client() {
     let (node, [lagging, current]) = start_node_before_two_updates();
     let mut late = send_database_request(&node, &lagging);
     node.wait_for(|| !lagging.requests(DATABASE_PATH).is_empty());
     let url = current.url(DATABASE_PATH);
     assert_eq!(Some(node.get(&url).body), database_on(&current));
     lagging.release_stalled_responses();
-    assert!(late.read_response(false).is_some());
-    assert_eq!(Some(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).body), database_on(&current));
+    assert_eq!(late.read_response(false).map(|response| response.body), database_on(&lagging));
+    assert_eq!(Some(node.get(&url).body), database_on(&current));
 }
 
 #[test]
