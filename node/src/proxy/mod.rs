@@ -224,7 +224,10 @@ impl Proxy {
         let directives = RequestDirectives::from_headers(&request.headers);
         let deadline = request.requester.deadline();
         let waiting = WaitingRequest { client: request.client, named_mirror: request.named_mirror(), deadline };
-        let needed = snapshots.prepare_requirement(url, classification, waiting, directives).await;
+        let mut needed = snapshots.prepare_requirement(url, classification, waiting, directives).await;
+        if needed.has_metadata_period() {
+            needed = Box::pin(snapshots.requirement_for_own_mirror(self.fetch_for(request, &needed))).await;
+        }
 
         // The first attempt is skipped if a mismatch is already known.
         let mut failed_attempt = None;

@@ -187,7 +187,11 @@ fn judge_by_confirmation(needed: &Requirement, copy: CopyFacts<'_>, requested_at
     if copy.confirmed_at < needed.not_before {
         return Verdict::Revalidate;
     }
-    let is_fresh = copy.confirmed_at > requested_at || requested_at.since(copy.confirmed_at) < needed.max_age_of(copy);
+    let confirmed_at = match needed.confirmed_at_most {
+        Some(limit) if !copy.is_arriving && !copy.is_confirmed_during_request => copy.confirmed_at.min(limit),
+        _ => copy.confirmed_at,
+    };
+    let is_fresh = confirmed_at > requested_at || requested_at.since(confirmed_at) < needed.max_age_of(copy);
     if is_fresh {
         return Verdict::Serve(Permit { is_stale: false });
     }
@@ -233,6 +237,8 @@ pub struct Requirement {
     not_before: Timestamp,
     /// Without a digest, the confirmation must also be younger than this. `None` leaves the limit to upstream's headers.
     max_age: Option<Duration>,
+    /// A stored copy's confirmation counts as no later than this. See [`Self::confirmed_no_later_than`].
+    confirmed_at_most: Option<Timestamp>,
     /// Whether the digest is only the most likely one. See [`Self::fallback`].
     is_guess: bool,
     /// Whether validators must not confirm a stored copy. See [`Self::requiring_new_download`].
@@ -265,9 +271,21 @@ impl Requirement {
             requested_at: now,
             not_before,
             max_age,
+            confirmed_at_most: None,
             is_guess: false,
             suspects_damage: false,
         }
+    }
+
+    /// Returns whether the file can change, and is nevertheless served for a period after each confirmation.
+    pub fn has_metadata_period(&self) -> bool {
+        self.expected.may_change() && self.max_age.is_some_and(|period| !period.is_zero())
+    }
+
+    /// Returns this requirement for a client whose mirror last confirmed the file at `time`. Any later confirmation of
+    /// the stored copy is another mirror's.
+    pub fn confirmed_no_later_than(self, time: Timestamp) -> Self {
+        Self { confirmed_at_most: Some(time), ..self }
     }
 
     /// Returns whether a digest exposes any damage of a copy.

@@ -7,6 +7,7 @@
 
 mod checksums;
 mod client_roots;
+mod confirmations;
 mod consistency;
 mod fallback;
 mod imported;
@@ -68,6 +69,7 @@ pub struct RepositorySnapshots {
 struct RepositorySnapshotsInner {
     client_generations: ClientMetadataVersions,
     refreshes: MetadataRevalidationLimiter,
+    confirmations: confirmations::MirrorConfirmations,
     rechecks: rechecks::RecheckSchedule,
     index_load_attempts: index_loading::IndexLoadAttempts,
     unverified_requests: index_loading::UnverifiedRequests,
@@ -95,6 +97,7 @@ impl RepositorySnapshots {
         let state = Arc::new(RepositorySnapshotsInner {
             client_generations: ClientMetadataVersions::new(),
             refreshes: MetadataRevalidationLimiter::new(),
+            confirmations: confirmations::MirrorConfirmations::default(),
             rechecks: rechecks::RecheckSchedule::new(),
             index_load_attempts: index_loading::IndexLoadAttempts::default(),
             unverified_requests: index_loading::UnverifiedRequests::new(),
@@ -115,7 +118,12 @@ impl RepositorySnapshots {
         let request = fetch.clone();
         let work = async move { snapshots.fetch_without_collapsing(request).await }.boxed();
         // Boxing keeps the state of a miss out of the future of every request, which would have to be copied for hits.
-        async move { self.fetcher.share_fetch(&fetch, work).await }.boxed()
+        async move {
+            let (outcome, has_joined) = self.fetcher.share_fetch(&fetch, work).await;
+            self.record_confirmation(&fetch, &outcome);
+            (outcome, has_joined)
+        }
+        .boxed()
     }
 
     /// Fetches a file without joining a concurrent fetch of the same key.
@@ -148,6 +156,11 @@ impl RepositorySnapshots {
     ) -> bool {
         let needed =
             self.components().requirement_for(top_level, classify_url(top_level).expected_content(), directives);
+        let new_fetch = |needed| {
+            let resolved = self.components().options.repos.resolve(top_level);
+            self.components().new_fetch_for(resolved, needed, FetchPurpose::Node).for_client_of(requested)
+        };
+        let needed = self.requirement_for_own_mirror(new_fetch(needed)).await;
         let cached = match self.components().find_usable_copy(top_level, &needed).await {
             Some(UsableCopy { permit: Some(_), .. }) => return true,
             copy => copy.map(|copy| copy.entry),
@@ -155,11 +168,9 @@ impl RepositorySnapshots {
         if let Some((refresher, repo)) = self.mirror_list_of(top_level) {
             refresher.refresh_if_stale(&repo).await;
         }
-        let resolved = self.components().options.repos.resolve(top_level);
-        let fetch = self.components().new_fetch_for(resolved, needed, FetchPurpose::Node).for_client_of(requested);
         // Do not revalidate by date alone, because some repositories send the same `Last-Modified` date for every
         // version.
-        let fetch = FetchRequest { cached, trusts_dates: false, ..fetch };
+        let fetch = FetchRequest { cached, trusts_dates: false, ..new_fetch(needed) };
         let outcome = self.fetch(fetch).await.0;
         if let FetchOutcome::Downloading(download) = &outcome {
             // The caller may stop waiting, and must not take the old checksums for current then.

@@ -319,6 +319,24 @@ fn client_gets_the_database_of_its_own_mirror_although_a_silent_mirror_gave_a_la
 }
 
 #[test]
+fn period_for_metadata_counts_only_for_the_mirror_that_has_confirmed_it() {
+    let [lagging, current] = [(); 2].map(|()| Origin::start());
+    publish_arch_repository(&lagging, 1, b"first build");
+    publish_arch_repository(&current, 2, b"second build");
+    let urls = [lagging.url(""), current.url("")];
+    let config = format!("[freshness]\nmetadata = '1h'\n[repos.lab]\nupstreams = {urls:?}\n");
+    let node = Node::start(&["127.0.0.1"], &config);
+    for mirror in [&lagging, &current] {
+        let is_served_without_a_request = || {
+            let requests = mirror.requests(DATABASE_PATH).len();
+            assert_eq!(Some(node.get(&mirror.url(DATABASE_PATH)).body), database_on(mirror));
+            mirror.requests(DATABASE_PATH).len() == requests
+        };
+        node.wait_for(is_served_without_a_request);
+    }
+}
+
+#[test]
 fn metadata_from_a_peer_follows_the_rule_for_stale_copies_while_upstream_is_silent() {
     for (path, agent, status) in [(RELEASE_PATH, "User-Agent: Debian APT-HTTP/1.3", 200), (DATABASE_PATH, PACMAN, 502)]
     {
