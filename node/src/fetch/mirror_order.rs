@@ -30,7 +30,11 @@ impl SharedComponents {
     /// Returns the mirrors that are worth trying, with the most promising first.
     pub(super) fn order_by_health(&self, mut mirrors: Vec<Url>, fetch: &FetchRequest) -> Vec<Url> {
         mirrors.sort_by_cached_key(|mirror| self.drawbacks_of(mirror, fetch));
-        mirrors.truncate(MIRRORS_TRIED_MAX.max(self.options.repos.configured_upstream_count(&fetch.url)));
+
+        // A proxy with a list of allowed hosts refuses most mirrors at once, and those do not count.
+        let limit = MIRRORS_TRIED_MAX.max(self.options.repos.configured_upstream_count(&fetch.url));
+        let last = (0..mirrors.len()).filter(|index| !self.upstreams.may_proxy_refuse(&mirrors[*index])).nth(limit - 1);
+        mirrors.truncate(last.map_or(limit.max(fetch.sources.len()), |last| last + 1));
         mirrors
     }
 
@@ -51,7 +55,7 @@ impl SharedComponents {
     }
 
     /// Lists the reasons to try `mirror` later, with the most serious first.
-    fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 6] {
+    fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 7] {
         let upstreams = &self.upstreams;
         let digest = fetch.needed.expected.digest();
         // If nothing verifies the metadata, passing over the client's mirror could hide an update.
@@ -62,6 +66,7 @@ impl SharedComponents {
             upstreams.should_avoid_silent_mirror(mirror, &fetch.requester),
             // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
             !fetch.sources.contains(mirror),
+            digest.is_some() && upstreams.is_blocked_by_proxy(mirror),
             fetch.is_zchunk() && upstreams.has_weakness(mirror, SingleRange),
             fetch.preferred_mirror.as_ref().is_some_and(|preferred| preferred != mirror),
         ]

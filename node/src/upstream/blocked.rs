@@ -23,6 +23,16 @@ impl UpstreamClient {
         is_squid_denial(status, headers) || (is_refusal_page(status, headers) && is_forwarded())
     }
 
+    /// Returns whether requests for `url` pass a parent proxy through which its server has never responded.
+    pub fn may_proxy_refuse(&self, url: &Url) -> bool {
+        self.0.connector.parent_proxy_for(url.host()).is_some() && !self.has_responded(&host_and_port(url))
+    }
+
+    /// Returns whether a proxy appears to have blocked the last request to the server of `url`.
+    pub fn is_blocked_by_proxy(&self, url: &Url) -> bool {
+        self.0.records.unexpired_fault(&(HealthRecordScope::BlockPage, host_and_port(url))).is_some()
+    }
+
     /// Adds the cause and the remedy to a denial by the parent proxy. The setup and the hooks show this header's details.
     pub fn explain_proxy_denial(&self, response: &mut UpstreamResponse) {
         let host = response.url.host();

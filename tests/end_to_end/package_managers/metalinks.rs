@@ -83,6 +83,20 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
 }
 
 #[test]
+fn mirrors_that_the_parent_proxy_refuses_do_not_end_the_search() {
+    let proxy = Origin::start();
+    let mirrors: Vec<_> = (1..=8).map(|number| format!("http://mirror{number}.example.org/r")).collect();
+    proxy.set_handler(move |request| match request.headers["host"].as_str() {
+        "lists.example.org" => metalink_page(&mirrors),
+        "mirror8.example.org" => Page::new(b"<repomd></repomd>".into()),
+        _ => Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"),
+    });
+    let config = format!("proxy = '{}'\n[repos.lab]\nmetalink = 'http://lists.example.org/metalink'", proxy.address());
+    let node = Node::start(&["127.0.0.1"], &config);
+    assert_eq!(get(&node, "/lab/repodata/repomd.xml").body, b"<repomd></repomd>");
+}
+
+#[test]
 fn repository_without_a_mirror_list_is_reported() {
     let lists = Origin::start();
     lists.put(METALINK_PATH, Page::new(vec![b' '; 32 << 20]));
