@@ -92,13 +92,17 @@ check_repository() {
   use_network_settings
   # In a build step, builds/run.sh cleans the directories in this list afterwards.
   [ ! -w "$RUN/step-directories" ] || printf '%s\n' "$cachedir" >>"$RUN/step-directories"
+  # A saved result can name a later base URL, although the first one has recovered.
+  case $list:$upstream_urls in :*' '*) failover_urls=$upstream_urls at='' ;; esac
   if [ -n "$list" ] || [ -z "$at" ]; then
     if [ -n "$list" ]; then map_list || return; fi
     probe_repository || at=''
     save_result
   fi
   [ -n "$at" ] || return
+  probed_url=$at
   accept_node_metadata "repository $id" "$at" $REPOMD echo "$upstream_urls" || at=''
+  [ "${at:-$probed_url}" = "$probed_url" ] || save_result
   ! is_list_server_down || is_confirmed=''
   # Make the next run check again while the node's copy may be stale.
   [ -n "$is_confirmed" ] || rm -f "$cachedir/imirror-$id" 2>/dev/null

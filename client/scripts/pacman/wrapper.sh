@@ -155,9 +155,9 @@ add_next_server() {
 DATABASE_TIMEOUT=300
 
 chosen_mirrors=''
-# Chooses the mirror whose database pacman gets through the node: the one at URL, or else the first one that works.
-# Fails if that mirror works only without the node. A mirror's repositories usually fail together, so the choice is
-# reused for the other repositories that have the same first mirror.
+# Chooses the mirror whose database pacman gets through the node: the one at URL, or else the first one that works, or
+# else the one with the most recent copy. Fails if that mirror works only without the node. A mirror's repositories
+# usually fail together, so the choice is reused for the other repositories that have the same first mirror.
 # Reads $section, $is_signed. Sets $mirror, $at, $node, $chosen_mirrors, and $why if it fails.
 choose_mirror() { # URL
   may_request_from_node "$1" "$is_signed" || return
@@ -177,10 +177,13 @@ choose_mirror() { # URL
     mirror=$working_mirror
     [ "$mirror" != "$1" ] || is_upstream_slow "$1" || return
     may_request_from_node "$mirror" "$is_signed" && has_current_database $DATABASE_TIMEOUT || return
-  elif [ "$why" = "$STALE" ]; then
-    warn_of_stale_metadata "repository $section"
-  elif is_upstream_slow "$1"; then
-    has_current_database $DATABASE_TIMEOUT || [ "$why" != "$STALE" ] || warn_of_stale_metadata "repository $section"
+  else
+    # This machine may have no internet access of its own.
+    failover_urls=$(print_servers)
+    if choose_mirror_on_node "$at" "$section.db" || is_upstream_slow "$1"; then
+      ! has_current_database $DATABASE_TIMEOUT || why=''
+    fi
+    [ "$why" != "$STALE" ] || warn_of_stale_metadata "repository $section"
   fi
   chosen=$mirror/ chosen_mirrors="$chosen_mirrors $base=${chosen%/"$section"/*} "
   at_node "$mirror"

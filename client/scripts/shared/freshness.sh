@@ -3,18 +3,22 @@
 # its old copy. That would hide updates from a machine that can reach the repository itself, so upstream is tried first.
 
 STALE='the node has only an old copy of its metadata'
-stale_warnings='' is_confirmed=''
+stale_warnings='' is_confirmed='' failover_urls=''
 # Upstream works if it accepts a connection within two seconds and responds within this many. apt/freshness.pl
 # implements the same rule.
 UPSTREAM_TIMEOUT=5
 
-# Succeeds if a repository may use its metadata file PATH under NODE_URL: the node's copy is current, or upstream fails
-# too. COMMAND prints the repository's mirrors.
-# Reads $node, $IMIRROR_CHECK. Sets $is_confirmed, and $why if it fails. Appends to $stale_warnings if it accepts a
-# stale copy.
+# Succeeds if a repository may use its metadata file PATH from the node: the copy under NODE_URL or that of another of
+# the $failover_urls is current, or upstream fails too. COMMAND prints the repository's mirrors.
+# Reads $node, $IMIRROR_CHECK and the variables of `choose_mirror_on_node`. Sets $is_confirmed, $at if it chooses another
+# mirror, and $why if it fails. Appends to $stale_warnings if it accepts a stale copy.
 accept_node_metadata() { # NAME NODE_URL PATH COMMAND…
   url_of_file "$2" "$3"
   has_stale_metadata "$1" "$file_url" || return 0
+  if choose_mirror_on_node "$2" "$3" && [ "$at" != "$2" ]; then
+    url_of_file "$at" "$3"
+    has_stale_metadata "$1" "$file_url" || return 0
+  fi
   ! (shift 2 && print_working_mirror "$@") >/dev/null || { why=$STALE && return 1; }
   warn_of_stale_metadata "$1"
 }
@@ -39,6 +43,57 @@ has_stale_metadata() { # NAME NODE_URL
   case $code in '' | 409 | 502) is_confirmed='' ;; esac
   [ "$code" != 409 ] || warn_of_stale_metadata "$1" 'has an update that is not fully cached yet'
   [ "$code" = 502 ]
+}
+
+# The number of a repository's mirrors that are tried through the node. apt/mirror_lists.pl has the same limit.
+FAILOVER_URLS_MAX=8
+
+# Chooses among the $failover_urls after the mirror at NODE_URL has failed: the first from which the node gets the
+# current version of PATH, or else the one with the most recent copy. Fails if the repository has only one mirror, or the
+# node has no copy.
+# Reads $is_signed, $node. Sets $mirror, and $at to its URL on the node. Clears $failover_urls, so that it runs once.
+choose_mirror_on_node() { # NODE_URL PATH
+  candidates=$(printf '%s\n' "$failover_urls" | tr ' ' '\n' | sed ${FAILOVER_URLS_MAX}q)
+  failover_urls='' metadata_path=$2
+  case $candidates in *"$newline"*) ;; *) return 1 ;; esac
+  best_mirror=$(printf '%s\n' "$candidates" | print_current_mirror "$1") ||
+    best_mirror=$(printf '%s\n' "$candidates" | print_mirror_of_latest_copy)
+  [ -n "$best_mirror" ] && mirror=$best_mirror && at_node "$mirror"
+}
+
+# Succeeds if a mirror's metadata may be requested from the node.
+# Reads $metadata_path, $is_signed. Sets $at, and $file_url to the metadata's URL on the node.
+locate_metadata_on_node() { # BASE_URL
+  is_cacheable "$1" "${is_signed:-}" && node_resolves_alike "$1" && at_node "$1" && url_of_file "$at" "$metadata_path"
+}
+
+# Reads mirrors from standard input, and prints the first from which the node gets the current metadata, or fails. They
+# are tried one at a time, because a copy that no client uses must not become the most recent one. A silent mirror ends
+# the search, which would otherwise take too long during an outage.
+# Reads and sets the variables of `locate_metadata_on_node` and `has_stale_metadata`.
+print_current_mirror() { # FAILED_NODE_URL
+  while read -r candidate; do
+    if ! locate_metadata_on_node "$candidate" || [ "$at" = "$1" ]; then continue; fi
+    request $UPSTREAM_TIMEOUT "$file_url"
+    case $code:$answer in
+      :*) break ;;
+      *'<html'* | *'<HTML'*) ;;
+      200:*) has_stale_metadata "$candidate" "$file_url" || { printf '%s\n' "$candidate" && return; } ;;
+    esac
+  done
+  return 1
+}
+
+# Reads mirrors from standard input, and prints the one whose stale copy was revalidated most recently, if there is any.
+# Reads the variables of `locate_metadata_on_node`.
+print_mirror_of_latest_copy() {
+  position=0
+  while read -r candidate; do
+    position=$((position + 1))
+    locate_metadata_on_node "$candidate" && ! request 10 "http://$node/-/freshness${file_url#"http://$node"}" &&
+      revalidated_at=$(printf '%s\n' "$answer" | grep -i '^ *imirror-revalidated-at:') &&
+      printf '%s %s %s\n' "${revalidated_at##* }" $position "$candidate" &
+  done | sort -k 1,1nr -k 2,2n | sed -n '1s/^[0-9]* [0-9]* //p'
 }
 
 # Prints the first of the mirrors that COMMAND prints from which this machine can download PATH without a node, or

@@ -129,18 +129,31 @@ print_section() {
     url=$plain_url repository_name=$alias
     # If package signatures are off and metadata signatures are not explicitly required, the user may have accepted
     # unsigned metadata, so treat the repository as unsigned.
-    if ! is_on "${pkg_gpgcheck:-1}" && ! is_on "$repo_gpgcheck" && ! is_cacheable "$url" '' "${query%%=*}"; then
+    is_signed=yes
+    is_on "${pkg_gpgcheck:-1}" || is_on "$repo_gpgcheck" || is_signed=''
+    if [ -z "$is_signed" ] && ! is_cacheable "$url" '' "${query%%=*}"; then
       selected=${selected%%"$newline$alias$tab"*}$newline${selected#*"$newline$alias$tab$query$newline"}
       exclude_repository "$why"
       disable_dead_proxy
     else
       printf '%s' "$proxy_setting"
+      save_further_urls
       if [ -n "$has_type" ] || print_type; then print_base_urls; fi
     fi
   elif [ -n "$alias" ]; then
     case $newline$excluded in *"$newline$alias: "*) disable_dead_proxy ;; *) printf '%s' "$proxy_setting" ;; esac
   fi
   printf '%s' "${body#*"$newline"}"
+}
+
+# Passes the current repository's further base URLs to the URL resolver. They are not part of the `plugin:` URL, because
+# libzypp rebuilds its cache when that changes.
+# Reads $further_urls, $alias, $url, $is_signed, $work.
+save_further_urls() {
+  [ -n "$further_urls" ] || return 0
+  printf %s "$further_urls" | while IFS=$tab read -r owner further_url; do
+    [ "$owner" != "$alias" ] || printf '%s\t%s\t%s\n' "$url" "$further_url" "$is_signed"
+  done >>"$work/further-urls"
 }
 
 # Prints the line that disables zypper's proxy for a repository that cannot be cached, if that proxy is a node that is

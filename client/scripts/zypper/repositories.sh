@@ -56,9 +56,10 @@ load_listing() {
 
 # Sets $selected to one line per cacheable repository: its alias, a tab, and `url=URL` or `list=URL`. Sets $excluded
 # to the reasons why the other repositories are not cached, and $services to the aliases of the repository services.
+# $further_urls gets a line for each base URL after a repository's first: the alias, a tab, and the URL.
 # Reads $listing, $root, $HOME, $skips_signatures.
 select_repositories() {
-  selected=$newline excluded='' services=$newline alias='' bases='' credentials=''
+  selected=$newline excluded='' services=$newline further_urls='' alias='' bases='' credentials=''
   [ ! -f "$HERE/bases" ] || bases=$newline$(cat "$HERE/bases")$newline
   for file in "$root/etc/zypp/credentials.cat" "${HOME:-/root}/.zypp/credentials.cat"; do
     [ ! -f "$file" ] || credentials="$credentials $(sed -n 's/^[[:space:]]*\[\([^]?]*:[^]?]*\).*/\1/p' "$file")"
@@ -117,9 +118,8 @@ encode_parameter() { # TEXT
   case $1 in *[]%\&[]*) text=$(printf '%s\n' "$1" | sed 's/%/%25/g; s/&/%26/g; s/\[/%5B/g; s/]/%5D/g') ;; esac
 }
 
-# Checks one URL of the current repository. Only the first URL is requested through the node, but the repository
-# bypasses the cache if any of its URLs is not cacheable.
-# Reads $is_signed. Sets $repository_name, and $query or $alias and $excluded.
+# Checks one URL of the current repository. The repository bypasses the cache if any of its URLs is not cacheable.
+# Reads $is_signed. Sets $repository_name, and $query, $further_urls, or $alias and $excluded.
 check_url() { # url|list URL
   [ -n "$alias" ] || return 0
   repository_name=$alias
@@ -132,6 +132,8 @@ check_url() { # url|list URL
     exclude_repository 'its host requires a password, which is never sent to a node'
   elif [ -z "$query" ]; then
     query=$1=$2
+  elif [ "${query%%=*}" = url ]; then
+    further_urls=$further_urls$alias$tab$plain_url$newline
   fi
 }
 

@@ -17,7 +17,7 @@ while IFS= read -r line && [ -n "$line" ]; do
 done
 requested_url=$url$list
 split_proxy_query "$url"
-url=$plain_url
+url=$plain_url base_urls=''
 
 # Succeeds if the current zypper run has already resolved the same URL.
 # Reads $work, $requested_url. Sets $result, $why.
@@ -45,6 +45,15 @@ load_node() {
   return 1
 } 2>/dev/null
 
+# Sets $base_urls to the repository's base URLs, one on each line, if it has several. Also sets $is_signed.
+# Reads $work, $url.
+load_base_urls() {
+  [ -e "$work/further-urls" ] || return 0
+  while IFS=$tab read -r first_url further_url has_signatures; do
+    [ "$first_url" != "$url" ] || base_urls=${base_urls:-$url}$newline$further_url is_signed=$has_signatures
+  done <"$work/further-urls"
+}
+
 # Succeeds if the node serves the repository's repomd.xml, and that file does not hide updates. libzypp gives a
 # plugin only 30 seconds, so a slow download is left to its own timeout.
 # Reads $work, $node, $url, $list. Sets $at, and $why if it fails.
@@ -54,16 +63,20 @@ node_has_repository() {
   url_of_file "$at" $REPOMD
   # Wait only once in each run for a server that is silent.
   server_of "$url$list" && set -- "$server" "$work/silent-${server#*://}"
-  [ ! -e "$2" ] || return 0
-  node_serves "$url$list" "$file_url" 10 || is_upstream_slow "$url$list" || return
+  load_base_urls
+  failover_urls=$base_urls
+  [ ! -e "$2" ] || [ -n "$failover_urls" ] || return 0
+  node_serves "$url$list" "$file_url" 10 || choose_mirror_on_node "$at" $REPOMD ||
+    is_upstream_slow "$url$list" || return
   accept_node_metadata "$url$list" "$at" $REPOMD print_upstream_urls || return
   [ -z "$stale_warnings" ] || is_reachable "$1/" || true >"$2"
 }
 
-# Prints the repository's base URL, or the mirrors in its metalink or mirror list.
-# Reads $url, $list.
+# Prints the repository's base URLs, or the mirrors in its metalink or mirror list.
+# Reads $url, $base_urls, $list.
 print_upstream_urls() {
-  printf '%s\n' "${url:-$(print_mirrors "$(run_curl -fL -m 30 "$list" || run_wget 30 -q -O - "$list")")}"
+  set -- "${base_urls:-$url}"
+  printf '%s\n' "${1:-$(print_mirrors "$(run_curl -fL -m 30 "$list" || run_wget 30 -q -O - "$list")")}"
 } 2>/dev/null </dev/null
 
 # Appends `proxy=_none_` to the resolved URL, which makes libzypp bypass its proxy.

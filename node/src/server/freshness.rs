@@ -32,6 +32,10 @@ const SILENT_UPSTREAM_WAIT_MIN: Duration = Duration::from_secs(4);
 const WAIT_LIFETIME: Duration = Duration::from_secs(15);
 const REMEMBERED_FAILURES_MAX: usize = 4096;
 
+/// The header that states when upstream last confirmed a stale copy, in milliseconds since 1970. If all mirrors of a
+/// repository fail, a hook chooses the most recent copy.
+const REVALIDATED_AT_HEADER: &str = "imirror-revalidated-at";
+
 /// Remembers for which clients and URLs upstream has just failed. A hook both downloads a file and queries its
 /// freshness. It must get the same result for both, and should wait no longer than a client without a hook.
 pub struct RecentFailures {
@@ -121,7 +125,7 @@ impl ClientService {
         let cached = self.proxy.components().find_cached_entry(&key, &classification.expected_content()).await;
         let was_served_stale = self.recent_failures.stale_responses.remove(&(client, url.key_hash())).is_some();
         let may_be_stale = classification.class == ContentClass::MutableMetadata
-            && cached.is_some_and(|entry| {
+            && cached.as_ref().is_some_and(|entry| {
                 was_served_stale || self.clock.now().since(entry.revalidated_at()) > JUST_REVALIDATED_WINDOW
             });
         let request = ClientRequest {
@@ -162,6 +166,9 @@ impl ClientService {
         let mut response = ProxyResponse::text(status, text, Outcome::Own);
         let target = self.proxy.components().upstreams.release_redirect(&key);
         response.headers.extend(target.and_then(|url| url.as_str().parse().ok()).map(|url| (LOCATION, url)));
+        if let Some(entry) = cached.filter(|_| outcome == Outcome::Stale) {
+            response.headers.insert(REVALIDATED_AT_HEADER, entry.revalidated_at().0.into());
+        }
         Ok(response)
     }
 }

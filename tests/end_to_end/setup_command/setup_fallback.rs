@@ -101,6 +101,51 @@ fn pacman_uses_later_mirrors_through_the_node() {
     assert!(!output.contains(STALE_WARNING), "the node has no copy: {output}");
 }
 
+/// Returns metadata that passes the hooks' tests of its format, but with which no package manager can succeed.
+fn with_useless_content(metadata: &Page) -> Page {
+    Page::new(metadata.body[..metadata.body.len().min(100)].to_vec())
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn hooks_leave_a_dead_first_mirror_through_the_node_and_use_the_latest_copy_in_an_outage() {
+    let lab = HooksFixture::new("dash");
+    let second = lab.origin.url("");
+    let first = lab.origin.url("/first");
+    lab.client.sh(&format!(
+        "sed -i 's,^baseurl=,&{first}\\n ,' /etc/yum.repos.d/* /etc/zypp/repos.d/*
+         sed -i 's,^Server,Server = {first}\\n&,' /etc/pacman.conf"
+    ));
+
+    for (command, path) in &REFRESH_COMMANDS[1..4] {
+        let path_on_first = format!("/first{path}");
+        let page = lab.origin.page(path);
+        let wait_until_stale = |path: &str| {
+            lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::Status(500)));
+            lab.node.wait_for(|| lab.node.get(&format!("/-/freshness/{}{path}", lab.origin.address())).status == 502);
+        };
+        let refresh = || {
+            lab.client.sh(&format!(
+                "rm -rf /var/lib/apt/lists/* /var/cache/dnf/* /var/cache/zypp/* /var/lib/pacman/sync/*; {command} 2>&1"
+            ))
+        };
+        lab.origin.put(&path_on_first, with_useless_content(&page));
+        assert_eq!(lab.node.get(&lab.origin.url(&path_on_first)).status, 200);
+        wait_until_stale(&path_on_first);
+
+        let (_, direct) = request_counts(&lab, path);
+        let output = refresh();
+        assert!(!output.contains(STALE_WARNING), "{command}: {output}");
+        assert_eq!(request_counts(&lab, path).1, direct, "{command}: {output}");
+
+        wait_until_stale(path);
+        let output = refresh();
+        assert_eq!(output.matches(STALE_WARNING).count(), 1, "{command}: {output}");
+        lab.origin.put(path, page);
+    }
+    lab.client.sh("pacman -Si imirror-hello");
+}
+
 /// Returns how often the node and the client have requested `path` from the mirror.
 fn request_counts(lab: &HooksFixture, path: &str) -> (usize, usize) {
     let requests = lab.origin.requests(path);
