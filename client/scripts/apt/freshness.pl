@@ -32,7 +32,10 @@ sub handle_metadata {
     # apt requests Release files one at a time. Make the node wait for all the others at once.
     $revalidation_sockets{$_} //= send_request($node, freshness_path($_))
       for grep { is_mutable_metadata($pending{$_}) } keys %pending;
-    return try_upstream($request, $response);
+    return try_upstream($request, $response) if !has_better_mirror($request, $freshness);
+    debug("$uri: $STALE, so apt tries its next mirror");
+    unlink field($request, 'Filename');
+    return queue_message($apt, "400 URI Failure\nURI: $uri\nMessage: imirror: $node cannot revalidate this file\n");
   }
   debug("$uri: from $node");
   warn_of_stale_metadata($uri, 'has an update that is not fully cached yet') if $freshness =~ /\A\S+ 409/;
@@ -52,7 +55,7 @@ sub try_upstream {
   $trial_deadline = time + $UPSTREAM_TIMEOUT if !%held_responses;
   $held_responses{$uri} = $response;
   return release_response($uri) if $is_upstream_silent || !can_reach_upstream($uri);
-  return queue_message($trial_transport //= start_upstream_transport(), $request);
+  return queue_message($trial_transport //= start_upstream_transport($apt_scheme), $request);
 }
 
 # Forwards upstream's response to apt, or else the node's response if the request has failed upstream too.

@@ -170,12 +170,18 @@ sub classify_sources {
   return;
 }
 
-# Returns the path of Dir::Etc::NAME, resolved as apt does it. For a directory, returns the files in it.
+# Returns the path of Dir::SECTION::NAME, resolved as apt does it, or an empty string.
+sub configured_path {
+  my ($section, $name) = @_;
+  my $path = $setting{"dir::${section}::$name"} or return q{};
+  for my $parent (@setting{"dir::$section", 'dir'}) { $path = "$parent/$path" if $path !~ m{\A/} }
+  return ($setting{rootdir} // q{}) . $path;
+}
+
+# Returns the path of Dir::Etc::NAME. For a directory, returns the files in it.
 sub configured_files {
   my ($name) = @_;
-  my $path = $setting{"dir::etc::$name"} or return;
-  for my $parent (@setting{qw(dir::etc dir)}) { $path = "$parent/$path" if $path !~ m{\A/} }
-  $path = ($setting{rootdir} // q{}) . $path;
+  my $path = configured_path('etc', $name) or return;
   return $path if !-d $path;
   opendir my $directory, $path or return;
   return map { "$path/$_" } grep { !/\A[.]/ } readdir $directory;

@@ -94,11 +94,12 @@ sub stop_node_transport {
 }
 
 # Returns the upstream transport, and starts it if necessary.
-sub upstream { return $upstream_transport //= start_upstream_transport() }
+sub upstream { return $upstream_transport //= start_upstream_transport($apt_scheme) }
 
 sub start_upstream_transport {
-  my $transport = start_transport($apt_scheme);
-  receive_message($transport) // die "$TRANSPORTS/$apt_scheme did not start\n";
+  my ($scheme) = @_;
+  my $transport = start_transport($scheme);
+  receive_message($transport) // die "$TRANSPORTS/$scheme did not start\n";
   queue_message($transport, upstream_configuration() . upstream_timeout_settings());
   return $transport;
 }

@@ -114,10 +114,12 @@ fn hooks_leave_a_dead_first_mirror_through_the_node_and_use_the_latest_copy_in_a
     let first = lab.origin.url("/first");
     lab.client.sh(&format!(
         "sed -i 's,^baseurl=,&{first}\\n ,' /etc/yum.repos.d/* /etc/zypp/repos.d/*
-         sed -i 's,^Server,Server = {first}\\n&,' /etc/pacman.conf"
+         sed -i 's,^Server,Server = {first}\\n&,' /etc/pacman.conf
+         printf '%s\\tpriority:%s\\n' {first} 1 {second} 2 >/etc/apt/mirrors
+         sed -i 's,{second}/*,mirror+file:/etc/apt/mirrors,' /etc/apt/sources.list"
     ));
 
-    for (command, path) in &REFRESH_COMMANDS[1..4] {
+    for (command, path) in &REFRESH_COMMANDS[..4] {
         let path_on_first = format!("/first{path}");
         let page = lab.origin.page(path);
         let wait_until_stale = |path: &str| {
