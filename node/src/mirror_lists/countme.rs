@@ -84,10 +84,10 @@ impl CountmeReporter {
         let key = (client, list.key_hash());
         let week = week_number(self.clock.now());
         let previous_weeks = self.clients.lock().get(&key).copied();
-        if previous_weeks.is_some_and(|weeks| weeks.last >= week) {
+        if previous_weeks.is_some_and(|weeks| weeks.last == week) {
             return;
         }
-        let first = previous_weeks.map_or(week, |weeks| weeks.first);
+        let first = previous_weeks.map_or(week, |weeks| weeks.first.min(week));
         let Some(request) = countme_request(list, admitted, age_bucket(week.saturating_sub(first)), agent) else {
             return;
         };

@@ -240,6 +240,7 @@ impl MirrorListRefresher {
             return;
         };
         let configured = self.repos.repositories_with_mirror_lists();
+        let now = self.clock.now();
         for SavedMirrorList { name, text, at } in saved_lists {
             let (url, list) = parse_saved_mirror_list(&text);
             // Find the mirror list's repository by the file name first, because older imirror versions did not save the
@@ -248,9 +249,10 @@ impl MirrorListRefresher {
                 repo.mirror_list_url().is_some_and(|list| saved_list_file_name(list) == name)
             };
             let repo = configured.iter().find(matches_file_name).cloned();
-            if let Some(repo) = repo.or_else(|| self.repos.find_or_register_mirror_list(&url?, at).ok()) {
+            if let Some(repo) = repo.or_else(|| self.repos.find_or_register_mirror_list(&url?, at.min(now)).ok()) {
                 repo.set_mirror_list(list);
-                repo.attempts.lock().await.last = Some(at);
+                // A time in the future comes from a clock that has since been corrected, so the list's age is unknown.
+                repo.attempts.lock().await.last = if at <= now { Some(at) } else { None };
             }
         }
     }

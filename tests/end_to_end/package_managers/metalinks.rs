@@ -1,5 +1,7 @@
 //! Tests repositories whose mirrors are listed in a metalink.
 
+use std::time::Duration;
+
 use imirror_tests::http::{Response, request};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
@@ -94,6 +96,24 @@ fn mirrors_that_the_parent_proxy_refuses_do_not_end_the_search() {
     let config = format!("proxy = '{}'\n[repos.lab]\nmetalink = 'http://lists.example.org/metalink'", proxy.address());
     let node = Node::start(&["127.0.0.1"], &config);
     assert_eq!(get(&node, "/lab/repodata/repomd.xml").body, b"<repomd></repomd>");
+}
+
+#[test]
+fn saved_list_with_a_time_in_the_future_is_refreshed() {
+    let origin = Origin::start();
+    let mut node = Node::start(&[origin.address()], "");
+    let path = format!("/-/list/http/{}/metalink/-/", origin.address());
+    let lists = |node: &Node, mirror| String::from_utf8_lossy(&get(node, &path).body).contains(&origin.url(mirror));
+    origin.put("/metalink", metalink_page(&[origin.url("/first")]));
+    assert!(lists(&node, "/first"));
+    node.stop();
+
+    let saved = std::fs::read_dir(node.dir().join("state/metalinks")).unwrap().next().unwrap();
+    let file = std::fs::File::open(saved.unwrap().path()).unwrap();
+    file.set_modified(file.metadata().unwrap().modified().unwrap() + Duration::from_secs(86_400)).unwrap();
+    origin.put("/metalink", metalink_page(&[origin.url("/second")]));
+    node.run();
+    node.wait_for(|| lists(&node, "/second"));
 }
 
 #[test]
