@@ -172,6 +172,15 @@ async fn future_revalidation_time_is_reset() {
         confirmed_at.push(store.lookup(key_of_url(url)).await.unwrap().unwrap().revalidated_at());
     }
     assert_eq!(confirmed_at, [clock.now(), Timestamp(0)]);
+
+    store.set_observer(Arc::new(FakePeers(Vec::new())));
+    store.report_all_entries_to_observer().unwrap();
+    store.close();
+    drop(store);
+    let (store, clock) = open_store_in(&dir);
+    clock.advance(Duration::from_secs(11 * 365 * 24 * 3600));
+    let entry = store.lookup(key_of_url(URL_B)).await.unwrap().unwrap();
+    assert_eq!(entry.revalidated_at(), Timestamp(0), "the saved time does not count once the clock has reached it");
 }
 
 #[tokio::test]

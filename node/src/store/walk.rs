@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+use super::index::IndexChange;
 use super::{Blob, CacheEntry, Store, run_blocking};
 use crate::content::KeyHash;
 use crate::fault::Fault;
+use crate::os::clock::Timestamp;
 
 /// Number of entries read per transaction when iterating over the whole index.
 const ENTRIES_PER_READ_TRANSACTION: usize = 256;
@@ -41,10 +43,14 @@ impl Store {
         self.for_each_written_entry(|entry| {
             // The entry may have been removed since it was read from the index, so look it up again while holding the
             // lock that serialises changes to entries.
-            let _entry_guard = self.lock_entry_changes();
+            let entry_guard = self.lock_entry_changes();
             if self.0.index.look_up(&entry.key).is_ok_and(|indexed| indexed.is_some()) {
                 observer.on_stored(&entry);
                 self.0.large.track_if_large(&entry);
+                // A confirmation in the future is read as none. Unless that is saved, it counts once its time has come.
+                if entry.revalidated_at() == Timestamp::default() {
+                    self.queue_index_change(&entry_guard, IndexChange::Touch(entry.clone()));
+                }
             }
         })
     }
