@@ -21,8 +21,9 @@ is_any_newer_than() { # REFERENCE FILE…
   [ "$(printf '%s\n' "$file_times" | sort | sed '$!d')" != "${file_times%%"$newline"*}" ]
 }
 
-# Sets $age to the seconds since FILE was modified, and $current_time, which later calls reuse.
+# Sets $age to the seconds since FILE was modified, and $current_time, which later calls reuse. Fails if FILE is
+# dated in the future, because the clock has then been corrected. A minute allows for files that this run has written.
 read_age() { # FILE
   : "${current_time:=$(exec date +%s)}"
-  age=$(exec stat -c %Y "$1") && age=$((current_time - age))
+  age=$(exec stat -c %Y "$1") && age=$((current_time - age)) && [ "$age" -gt -60 ]
 } 2>/dev/null
