@@ -316,6 +316,7 @@ impl FetchRequest {
         Request {
             checksum,
             waits_for_clients,
+            is_repeated_after_error: self.is_for_build_tool,
             ..Request::new(method, url.clone(), self.request_headers(hops), requester)
         }
     }

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use http::header::{ALLOW, HeaderName, MAX_FORWARDS, RANGE, VIA};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
+use super::privacy::has_credentials;
 use super::response::{CACHE_STATUS, set_content_length};
 use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent};
 use crate::family::classify_url;
@@ -65,8 +66,15 @@ impl Proxy {
         let is_download = is_build_file || classify_url(&client_request.key).class.is_repository_content();
         let head = if is_download { Timeouts::LONGEST.head } else { PASS_THROUGH_TIMEOUT };
         let timeouts = Timeouts { head, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
-        let request =
-            Request { body, timeouts, ..Request::new(client_request.method, client_request.url, headers, requester) };
+        // `build_files.rs` can replace the error of such a request with a recorded status.
+        let is_repeated_after_error =
+            is_build_file && client_request.method.is_safe() && body.is_none() && !has_credentials(&headers);
+        let request = Request {
+            body,
+            timeouts,
+            is_repeated_after_error,
+            ..Request::new(client_request.method, client_request.url, headers, requester)
+        };
         Ok(self.pass_through_response(self.components().upstreams.send(request).await?))
     }
 

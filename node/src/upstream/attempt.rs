@@ -127,7 +127,7 @@ impl UpstreamClient {
         sender: Sender,
     ) -> Result<UpstreamResponse, Fault> {
         let access = request.settle_access()?;
-        let Request { method, url, mut headers, body, timeouts, waits_for_clients, requester, checksum } = request;
+        let Request { method, url, mut headers, body, timeouts, waits_for_clients, requester, checksum, .. } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }

@@ -20,6 +20,7 @@ mod http_versions;
 mod limits;
 mod redirect;
 mod registries;
+mod repetition;
 mod second_attempt;
 
 use std::net::IpAddr;
@@ -112,6 +113,8 @@ pub struct Request {
     pub timeouts: Timeouts,
     /// Whether the timeout for the response headers is extended for as long as a client waits for the request.
     pub waits_for_clients: bool,
+    /// Whether an error counts only if a second request fails too. The request must not have a body.
+    pub is_repeated_after_error: bool,
     pub requester: Requester,
     /// The digest and size of the requested file, if they are known. They allow the file to be pipelined.
     pub checksum: Option<ExpectedChecksum>,
@@ -121,7 +124,17 @@ impl Request {
     /// Creates a request with no body and the same timeouts as a package manager.
     pub fn new(method: Method, url: Url, headers: HeaderMap, requester: Requester) -> Self {
         let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
-        Self { method, url, headers, body: None, timeouts, waits_for_clients: false, requester, checksum: None }
+        Self {
+            method,
+            url,
+            headers,
+            body: None,
+            timeouts,
+            waits_for_clients: false,
+            is_repeated_after_error: false,
+            requester,
+            checksum: None,
+        }
     }
 
     /// Copies the request for another attempt. The body cannot be replayed and is omitted.
@@ -299,7 +312,11 @@ impl UpstreamClient {
         let headers = request.headers.clone();
         let access = request.settle_access()?;
         let sender = if is_own_request { Sender::Node } else { Sender::Client };
-        let result = self.send_and_validate_response(request, sender).await;
+        let result = if request.is_repeated_after_error {
+            self.send_with_repetition(request, sender).await
+        } else {
+            self.send_and_validate_response(request, sender).await
+        };
         match &result {
             Ok(response) if is_own_request || !is_overload_status(response.status) => {
                 self.record_host_response(&url, access.facts(), response)

@@ -4,6 +4,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use imirror_tests::http::Response;
 use imirror_tests::node::{Node, imirror_binary};
@@ -16,6 +17,7 @@ use crate::source_checks::read_source;
 const JAR: &str = "/org/lib/1.0/lib-1.0.jar";
 const POM: &str = "/org/lib/1.0/lib-1.0.pom";
 const METADATA: &str = "/org/lib/maven-metadata.xml";
+const SNAPSHOT: &str = "/org/lib/2-SNAPSHOT/lib-2-SNAPSHOT.jar";
 const TARBALL: &str = "/@lab/lib/-/lib-1.0.0.tgz";
 const ASSET: &str = "/lab/tool/releases/download/v1.0/tool";
 
@@ -40,8 +42,7 @@ fn get_like_maven(node: &Node, path: &str) -> Response {
 
 #[test]
 fn keep_fresh_spares_upstream_only_the_requests_for_released_files() {
-    let changing =
-        [METADATA, "/org/lib/2-SNAPSHOT/lib-2-SNAPSHOT.jar", "/@lab%2flib", "/a/releases/download/nightly/x64"];
+    let changing = [METADATA, SNAPSHOT, "/@lab%2flib", "/a/releases/download/nightly/x64"];
     let (origin, site) = start_site(&[&[JAR, TARBALL, "/signed?key=1"][..], &changing].concat(), "keep_fresh = \"1d\"");
     origin.put(ASSET, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origin.url("/signed?key=1"))));
     let released = [(JAR, JAR), (TARBALL, TARBALL), (ASSET, "/signed?key=1")];
@@ -108,7 +109,7 @@ fn head_response_has_a_checksum_only_for_a_cached_file() {
 
 #[test]
 fn every_response_of_a_build_is_repeated_by_another_node_while_upstream_fails() {
-    let files = ["/tool-bin.zip", "/org/lib/2-SNAPSHOT/lib-2-SNAPSHOT.jar", "/org/lib/"];
+    let files = ["/tool-bin.zip", SNAPSHOT, "/org/lib/"];
     let (origin, site) =
         start_site(&[&files[..], &[POM]].concat(), "keep_fresh = \"1d\"\n[clients]\nrepositories_only = true");
     origin.put("/org/lib/", Page::new(b"<html>/org/lib/".into()));
@@ -415,4 +416,23 @@ fn redirect_of_an_alias_reaches_the_client_unless_it_downloads_a_file() {
     origin.set_down(true);
     assert_eq!(get_like_maven(&site[0], download).body, ASSET.as_bytes());
     assert_eq!(request(&site[0], "HEAD", "/releases/latest", "Accept: */*").status, 502);
+}
+
+#[test]
+fn single_error_hides_neither_a_new_version_nor_a_new_file() {
+    let (origin, site) = start_site(&[METADATA, SNAPSHOT], "keep_fresh = \"1d\"");
+    assert_eq!([METADATA, SNAPSHOT, JAR, POM].map(|path| get_like_maven(&site[0], path).status), [200, 200, 404, 404]);
+    wait_until_all_know_object_count(&site, 0, 4);
+    let fails = AtomicBool::new(true);
+    origin.set_handler(move |_| {
+        if fails.fetch_not(Ordering::Relaxed) {
+            Page::new(Vec::new()).with_status(503).with_header("Retry-After: 60")
+        } else {
+            Page::new(b"new".into())
+        }
+    });
+    for (node, path) in [(0, METADATA), (1, SNAPSHOT), (0, JAR)] {
+        assert_eq!(get_like_maven(&site[node], path).body, b"new", "{path}");
+    }
+    assert_eq!(request(&site[0], "HEAD", POM, "Accept: */*").status, 200);
 }

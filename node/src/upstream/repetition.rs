@@ -1,0 +1,88 @@
+//! Repeats a request after its first error. A build tool would do that itself, but never sees the error if the node
+//! serves an old response instead.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use http::StatusCode;
+use imirror_protocol::download::timeouts::{DEADLINE, SILENT_MIRROR};
+use tokio::time::{Instant, sleep};
+
+use super::attempt::Sender;
+use super::host_health::outages::{HONOURED_RETRY_AFTER_MAX, parse_retry_after};
+use super::{Request, UpstreamClient, UpstreamResponse};
+use crate::fault::{Fault, is_temporary_failure};
+use crate::rules::build_files::belongs_to_one_version;
+
+impl UpstreamClient {
+    /// Sends a request without a body, and sends it once more after a temporary failure.
+    pub(super) fn send_with_repetition(
+        &self,
+        request: Request,
+        sender: Sender,
+    ) -> BoxFuture<'_, Result<UpstreamResponse, Fault>> {
+        async move {
+            let began_at = Instant::now();
+            let first = self.send_and_validate_response(request.clone_without_body(), sender).await;
+            // A second timeout would double the client's wait, and the time until a silent host counts as down.
+            if began_at.elapsed() >= SILENT_MIRROR {
+                return first;
+            }
+
+            let pause = match &first {
+                // Maven requests hundreds of these files one at a time, so pauses would add up during an outage.
+                Ok(response) if response.status.is_server_error() && belongs_to_one_version(&request.url) => {
+                    Some(Duration::ZERO)
+                }
+                Ok(response) => {
+                    let retry_after =
+                        parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX);
+                    pause_before_repetition(response.status, retry_after.unwrap_or_default())
+                }
+                Err(fault) => fault.is_upstream_unreachable().then_some(Duration::ZERO),
+            };
+            let Some(pause) = pause else { return first };
+            drop(first);
+
+            tracing::debug!(host = request.url.host(), ?pause, "repeating a build tool's request after an error");
+            sleep(pause).await;
+            request.requester.record_activity();
+            self.send_and_validate_response(request, sender).await
+        }
+        .boxed()
+    }
+}
+
+/// Returns `None` if a response with `status` is final.
+fn pause_before_repetition(status: StatusCode, retry_after: Duration) -> Option<Duration> {
+    if !is_temporary_failure(status) {
+        return None;
+    }
+    if retry_after <= DEADLINE {
+        return Some(retry_after);
+    }
+    // Further requests can prolong a block. After a server error, another server behind the same address may respond.
+    if status == StatusCode::TOO_MANY_REQUESTS { None } else { Some(Duration::ZERO) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporary_failure_is_repeated_unless_it_announces_a_block() {
+        for (status, retry_after, expected) in [
+            (404, 0, None),
+            (500, 0, Some(0)),
+            (503, 2, Some(2)),
+            (503, 60, Some(0)),
+            (429, 1, Some(1)),
+            (429, 60, None),
+        ] {
+            let pause =
+                pause_before_repetition(StatusCode::from_u16(status).unwrap(), Duration::from_secs(retry_after));
+            assert_eq!(pause, expected.map(Duration::from_secs), "{status} {retry_after}");
+        }
+    }
+}
