@@ -102,7 +102,6 @@ impl Fetcher {
         let result = self.unless_upstream_is_silent(fetch, has_joined, result).await;
         let result = result.unwrap_or_else(|fault| (FetchOutcome::Stale(fault), has_joined));
         if matches!(result.0, FetchOutcome::Stale(_))
-            && fetch.is_for_build_tool
             && let Some(download) = self.fetch_later_version_from_peers(fetch).await
         {
             return (FetchOutcome::Downloading(download), false);

@@ -15,6 +15,7 @@ mod integrity;
 mod joining;
 mod known_version;
 mod late_peers;
+mod latest_copy;
 mod metadata_mirror;
 mod mirror_order;
 mod mirror_race;

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName};
@@ -146,7 +145,7 @@ impl Fetcher {
             }
             tracing::debug!(url = %fetch.url, peer = %site.node_display_name(candidate.peer), "asking a peer");
             fetch.requester.record_source();
-            let response = search.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
+            let response = search.unless_reassigned(self.request_latest_copy(fetch, &mut candidate)).await;
             let Some((body, mut offer)) = response.flatten() else { continue };
             sources.advance_peer_stage(PeerStage::Offered);
 
@@ -248,47 +247,13 @@ impl Fetcher {
         self.start_download(download).ok().map(|download| FetchOutcome::Downloading(download).into())
     }
 
-    /// Starts to download the version of a mutable file that upstream has confirmed last, unless this node has that
-    /// version. While upstream fails, a build needs the metadata with which it has run through another node.
-    pub(super) fn fetch_later_version_from_peers<'a>(
-        &'a self,
-        fetch: &'a FetchRequest,
-    ) -> BoxFuture<'a, Option<Arc<Download>>> {
-        Box::pin(async move {
-            if !fetch.plan.trusts_peers || !fetch.needed.expected.may_change() {
-                return None;
-            }
-            let cached = fetch.cached.as_ref()?;
-            let site = &self.components().site;
-            let sources = self.sources_for(fetch);
-            let deadline = Instant::now() + timeouts::DEADLINE;
-            let mut confirmed_at = cached.revalidated_at();
-            let mut holder = None;
-            let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
-            while Instant::now() < deadline {
-                let Some(candidate) = search.next_peer().await else { break };
-                let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
-                if let Some(offer) = offer.and_then(|offer| self.accept_offer(fetch, &candidate.key, &offer))
-                    && offer.confirmed_at > confirmed_at
-                {
-                    confirmed_at = offer.confirmed_at;
-                    holder = if offer.object == Some(cached.object) { None } else { Some(candidate) };
-                }
-            }
-            let holder = holder?;
-            let started = self.download_from_candidate_peer(fetch, &sources, &holder).await;
-            // Another request may have started the download in the meantime.
-            started.or_else(|| self.find_download_to_join(fetch))
-        })
-    }
-
     /// Starts a download from a peer whose copy needs no revalidation. Returns `None` instead of going upstream.
     pub(crate) fn fetch_only_from_peers<'a>(&'a self, fetch: &'a FetchRequest) -> BoxFuture<'a, Option<Arc<Download>>> {
         Box::pin(async move {
             let sources = self.sources_for(fetch);
             let mut search = sources.search(&self.components().site, PeerScope::Anywhere, fetch.possible_cache_keys());
-            while let Some(candidate) = search.next_peer().await {
-                let response = self.request_file_from_peer(fetch, &candidate).await;
+            while let Some(mut candidate) = search.next_peer().await {
+                let response = self.request_latest_copy(fetch, &mut candidate).await;
                 let started = match response.filter(|(_, it)| judge(&fetch.needed, it.facts()).permit().is_some()) {
                     Some(response) => self.start_download_from_peer(fetch, &sources, &candidate, response).await,
                     None => None,
@@ -303,7 +268,7 @@ impl Fetcher {
         })
     }
 
-    /// Returns the first peer that has the content, and the headers, size and age of its copy, without transferring the
+    /// Returns a peer that has the content, and the headers, size and age of its copy, without transferring the
     /// body.
     pub(crate) fn fetch_headers_from_peers<'a>(
         &'a self,
@@ -320,7 +285,8 @@ impl Fetcher {
                 let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
                 let offer = offer.and_then(|offer| self.accept_offer(fetch, &candidate.key, &offer));
                 if let Some(offer) = offer.filter(|it| !it.must_verify_first && self.may_serve_unverified(fetch, it)) {
-                    return Some((candidate.peer, offer));
+                    let (holder, offer) = self.find_later_offer(fetch, &offer).await.unwrap_or((candidate, offer));
+                    return Some((holder.peer, offer));
                 }
             }
             None
@@ -377,13 +343,14 @@ impl Fetcher {
         sources: &Sources,
         candidate: &PeerCandidate,
     ) -> Option<Arc<Download>> {
-        let response = self.request_file_from_peer(fetch, candidate).await?;
-        self.start_download_from_peer(fetch, sources, candidate, response).await
+        let mut candidate = candidate.clone();
+        let response = self.request_latest_copy(fetch, &mut candidate).await?;
+        self.start_download_from_peer(fetch, sources, &candidate, response).await
     }
 
     /// Starts to download the copy that a peer offers. Returns `None` if the download cannot start, or if the copy
     /// turns out to be different content.
-    async fn start_download_from_peer(
+    pub(super) async fn start_download_from_peer(
         &self,
         fetch: &FetchRequest,
         sources: &Sources,
@@ -412,7 +379,7 @@ impl Fetcher {
         Some(download)
     }
 
-    async fn request_file_from_peer(
+    pub(super) async fn request_file_from_peer(
         &self,
         fetch: &FetchRequest,
         candidate: &PeerCandidate,

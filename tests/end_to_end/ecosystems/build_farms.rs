@@ -436,3 +436,23 @@ fn single_error_hides_neither_a_new_version_nor_a_new_file() {
     }
     assert_eq!(request(&site[0], "HEAD", POM, "Accept: */*").status, 200);
 }
+
+#[test]
+fn node_without_a_copy_serves_the_latest_version_in_the_site_while_upstream_fails() {
+    let origin = Origin::start();
+    let config = format!("[repos.lab]\nupstreams = [\"{}\"]\nkeep_fresh = \"1d\"", origin.url(""));
+    let site = start_site_with_config(3, &origin, &config);
+    let paths = [METADATA, "/org/other/maven-metadata.xml", SNAPSHOT, "/tool.zip"];
+    for (day, version) in ["old", "newer"].into_iter().enumerate() {
+        for (number, path) in paths.into_iter().enumerate() {
+            origin.put(path, Page::new(format!("{version} {number}").into()));
+            assert!(get_like_maven(&site[(number + day) % 2], path).body.starts_with(version.as_bytes()));
+        }
+        (0..2).for_each(|node| wait_until_all_know_object_count(&site, node, [2, 4][day]));
+    }
+    origin.set_down(true);
+    for path in paths {
+        assert_eq!(request(&site[2], "HEAD", path, "Accept: */*").header("content-length"), Some("7"), "{path}");
+        assert!(get_like_maven(&site[2], path).body.starts_with(b"newer"), "{path}");
+    }
+}
