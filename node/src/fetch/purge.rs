@@ -69,15 +69,20 @@ impl Fetcher {
         match target {
             PurgeTarget::Keys(keys) => {
                 let mut keys: Vec<_> = keys.iter().map(|key| KeyHash(key.0)).collect();
-                if cause == message::PurgeCause::Purged {
+                let store = &self.components().store;
+                let removed = if cause == message::PurgeCause::Purged {
                     // An operator's purge applies to the content under all its URLs. In contrast, a file that one
                     // mirror has deleted may still exist on another.
-                    keys = self.components().store.all_keys_of_same_objects(keys).await?.into_iter().collect();
+                    keys = store.all_keys_of_same_objects(keys).await?.into_iter().collect();
                     // Running downloads of the content must not be cached either. Their readers can still finish.
                     keys.iter().for_each(|key| self.components().downloads.stop_caching_download(key));
-                }
+                    store.remove_where(keys, should_remove).await?
+                } else {
+                    // A client is waiting for its response.
+                    store.remove_without_waiting(keys, should_remove).await?
+                };
                 // Count the object once, however many keys it had.
-                self.components().store.remove_where(keys, should_remove).await.map(|removed| removed.min(1))
+                Ok(removed.min(1))
             }
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };

@@ -24,8 +24,7 @@ impl Store {
     /// Removes a key from the cache. If the object is cached under both its URL and its digest, both keys are removed.
     /// Returns whether `key` existed.
     pub async fn remove(&self, key: KeyHash) -> Result<bool, Fault> {
-        let store = self.clone();
-        run_blocking("remove", move || Ok(store.remove_keys(&[key], |_| true)? > 0)).await
+        Ok(self.remove_without_waiting(vec![key], |_| true).await? > 0)
     }
 
     /// Removes those `keys` whose entries match `is_selected`, like [`Self::remove`], and returns their number. Waits
@@ -42,6 +41,16 @@ impl Store {
             Ok(removed)
         })
         .await
+    }
+
+    /// Like [`Self::remove_where`], but does not wait for the index, which may be unwritable.
+    pub async fn remove_without_waiting(
+        &self,
+        keys: Vec<KeyHash>,
+        is_selected: impl Fn(&CacheEntry) -> bool + Send + 'static,
+    ) -> Result<u64, Fault> {
+        let store = self.clone();
+        run_blocking("remove", move || store.remove_keys(&keys, is_selected)).await
     }
 
     /// Removes all entries that match `is_selected` and whose URL starts with `prefix`, and returns their number. Waits

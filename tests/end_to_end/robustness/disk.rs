@@ -281,9 +281,13 @@ fn node_starts_on_a_read_only_disk_serves_its_files_and_caches_again_after_the_r
         assert_eq!(origin.body_bytes_sent("/old_1.deb"), downloads * old.len(), "{damage}");
         assert_eq!(get_health_response(&node).0, 503);
 
+        origin.remove("/old_1.deb");
+        assert_eq!(node.get(&origin.url("/old_1.deb")).status, 404);
+        assert!(!node.log().contains("files that were just purged"), "the client has waited for the index");
+
         node.namespace().shell("mount -o remount,bind,rw \"$1\"", &cache);
         assert_complete_download(&origin, &node, "/new_1.deb", &new);
-        assert_complete_download(&origin, &node, "/old_1.deb", &old);
+        publish_and_download(&origin, &node, "/old_1.deb", &old);
         node.wait_for_objects(2);
         node.wait_for(|| get_health_response(&node).0 == 200);
     }
