@@ -65,7 +65,7 @@ impl Components {
         let mut alarms = self.failures_at_unproven_servers().alarms;
         let has_any_worked = self.has_any_upstream_worked();
         let dispensable = self.dispensable_mirrors();
-        let (_, outages): (Vec<_>, Vec<_>) = upstreams
+        let (skipped, outages): (Vec<_>, Vec<_>) = upstreams
             .outages(|server| {
                 !has_any_worked
                     || alarms.contains_key(server)
@@ -92,6 +92,7 @@ impl Components {
         Health {
             degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
             unreachable,
+            skipped_mirrors: describe(skipped, cause_and_details),
             checksum_mismatches: describe(upstreams.hosts_that_sent_wrong_content(), Fault::to_string),
         }
     }

@@ -69,7 +69,7 @@ hide! {
     TopLevelMetadataStatus { url }
     PrefetcherStatus { doing, current, missing }
     RecentFailure { what, why }
-    Health { degraded, unreachable, checksum_mismatches }
+    Health { degraded, unreachable, skipped_mirrors, checksum_mismatches }
     UrlLookupResult { url, key, download, flight, would, sources, said }
     ChecksumInRepositoryMetadata { root }
     PrefetchPackageStatus { url, error }
@@ -115,8 +115,12 @@ mod tests {
         status.errors.push(failure);
         status.repos[0].metalink = Some("x".into());
         (status.helper.current, status.helper.missing) = (Some(status.downloads[0].clone()), vec!["x".into()]);
-        let health =
-            Health { degraded: vec!["x".into()], unreachable: vec!["x".into()], checksum_mismatches: vec!["x".into()] };
+        let health = Health {
+            degraded: vec!["x".into()],
+            unreachable: vec!["x".into()],
+            skipped_mirrors: vec!["x".into()],
+            checksum_mismatches: vec!["x".into()],
+        };
         let outcome = crate::telemetry::Outcome::Hit;
         status.recent_requests.push(RecentRequest { at: status.node.started, url: "x".into(), outcome, bytes: 1 });
         status.site.nodes[0].report = Some(PeerStatusReport::from_status(status.clone(), health.clone()));

@@ -608,6 +608,9 @@ pub struct Health {
     /// has never worked appears in [`Status::client_notes`] instead, if other servers work and few clients
     /// request it.
     pub unreachable: Vec<String>,
+    /// The unreachable mirrors of repositories that have a working mirror too, in the same form.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped_mirrors: Vec<String>,
     /// The upstream hosts that recently sent content with a wrong checksum or signature, each with the details.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checksum_mismatches: Vec<String>,

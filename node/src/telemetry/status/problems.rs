@@ -41,6 +41,8 @@ pub enum ProblemKind {
     /// A node has met a clone, and they now have separate identities.
     Clone,
     OtherSite,
+    /// A mirror is unreachable, and the node uses another one.
+    Mirror,
 }
 
 impl ProblemKind {
@@ -59,6 +61,7 @@ impl ProblemKind {
             Self::Rules => "rules",
             Self::Restart => "restart",
             Self::Mismatch => "mismatch",
+            Self::Mirror => "mirror",
             Self::Settings => "settings",
             Self::Bypass => "bypass",
             Self::Client => "client",
@@ -234,6 +237,10 @@ fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> V
         let advice =
             format!("The node {node} now tries other mirrors first. If this continues, tell the host's operator");
         add(ProblemKind::Mismatch, format!("checksum mismatch at {server}"), reason, &advice);
+    }
+    for entry in &health.skipped_mirrors {
+        let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
+        add(ProblemKind::Mirror, format!("{node} uses other mirrors instead of {server}"), reason, "");
     }
     for problem in health.unreachable.iter().map(|entry| unreachable_problem(node, entry)) {
         // A wrong password is one problem, however many hosts it affects.

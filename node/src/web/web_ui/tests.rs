@@ -208,7 +208,12 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
         ..first
     });
     let entries = vec![format!("{0}: {0}", text())];
-    let health = Health { degraded: entries.clone(), unreachable: entries.clone(), checksum_mismatches: entries };
+    let health = Health {
+        degraded: entries.clone(),
+        unreachable: entries.clone(),
+        skipped_mirrors: entries.clone(),
+        checksum_mismatches: entries,
+    };
 
     let outcome = Some(Outcome::Miss);
     let from = Some(text());
