@@ -205,7 +205,10 @@ pub(super) fn node_install_command(token: &str, node: &str, binary_info: &Binary
         "set -f",
         r#"no() { echo "imirror: $*" >&2; exit 1; }"#,
         &format!("u={}", binary::install_script_url(node)),
-        r#"s=$(if command -v curl >/dev/null; then curl -fsS --noproxy "*" $u; else wget --proxy=off -qO- $u; fi) || no "cannot fetch $u""#,
+        // The script contains the `Host` of its request, from which wget2 omits the port.
+        &format!(
+            r#"s=$(if command -v curl >/dev/null; then curl -fsS --noproxy "*" $u; else no_proxy="*" wget --proxy=off --header "Host: {node}" -qO- $u; fi) || no "cannot fetch $u""#
+        ),
         &format!(
             r#"[ "$(printf "%s\n" "$s" | sha256sum)" = "{sha256:x}  -" ] || no "$u does not match the checksum in this command. Get a new command from imirror site show""#
         ),
@@ -321,14 +324,14 @@ pub(super) fn join_site(
 /// Returns instructions for restarting the node that uses this configuration.
 pub(super) fn node_restart_hint(loaded: &LoadedConfig) -> &'static str {
     if is_systemd_service_config(loaded) {
-        "systemctl restart imirror"
+        "sudo systemctl restart imirror"
     } else {
         "stop it with Ctrl-C and start it again"
     }
 }
 
 fn node_start_command(loaded: &LoadedConfig) -> &'static str {
-    if is_systemd_service_config(loaded) { "systemctl start imirror" } else { "imirror run" }
+    if is_systemd_service_config(loaded) { "sudo systemctl start imirror" } else { "imirror run" }
 }
 
 fn is_systemd_service_config(loaded: &LoadedConfig) -> bool {
