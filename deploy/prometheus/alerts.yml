@@ -43,14 +43,14 @@ groups:
           description: "The data was not served to clients. Repeated `corrupt` errors indicate a failing disk. `wrong-digest` indicates a mirror that is broken or being updated."
       - alert: ImirrorStoreTooSmall
         expr: >
-          rate(imirror_evicted_bytes_total[1d])
+          rate(imirror_evicted_in_use_bytes_total[1d])
           > on (instance, job) (0.5 * rate(imirror_source_bytes_total{source="upstream"}[1d]))
           and on (instance, job) imirror_cache_bytes > 0.9 * imirror_cache_limit_bytes
         for: 6h
         labels:
           severity: info
         annotations:
-          summary: "{{ $labels.instance }} evicts half as much data as it downloads"
+          summary: "{{ $labels.instance }} evicts files that clients are using"
           description: "The cache is too small. Increase `cache_size`, or add a node."
       - alert: ImirrorStrangers
         expr: increase(imirror_handshakes_refused_total[1h]) > 20

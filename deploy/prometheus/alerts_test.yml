@@ -52,3 +52,34 @@ tests:
             exp_annotations:
               summary: "lab2 detected corrupt data (corrupt)"
               description: "The data was not served to clients. Repeated `corrupt` errors indicate a failing disk. `wrong-digest` indicates a mirror that is broken or being updated."
+  # Both caches are full and evict as much as they download, but lab2 evicts only files that are no longer in use.
+  - interval: 5m
+    input_series:
+      - series: 'imirror_source_bytes_total{job="imirror", instance="lab1", source="upstream"}'
+        values: '0+9x90'
+      - series: 'imirror_evicted_bytes_total{job="imirror", instance="lab1"}'
+        values: '0+9x90'
+      - series: 'imirror_evicted_in_use_bytes_total{job="imirror", instance="lab1"}'
+        values: '0+9x90'
+      - series: 'imirror_cache_bytes{job="imirror", instance="lab1"}'
+        values: '99x90'
+      - series: 'imirror_cache_limit_bytes{job="imirror", instance="lab1"}'
+        values: '100x90'
+      - series: 'imirror_source_bytes_total{job="imirror", instance="lab2", source="upstream"}'
+        values: '0+9x90'
+      - series: 'imirror_evicted_bytes_total{job="imirror", instance="lab2"}'
+        values: '0+9x90'
+      - series: 'imirror_evicted_in_use_bytes_total{job="imirror", instance="lab2"}'
+        values: '0x90'
+      - series: 'imirror_cache_bytes{job="imirror", instance="lab2"}'
+        values: '99x90'
+      - series: 'imirror_cache_limit_bytes{job="imirror", instance="lab2"}'
+        values: '100x90'
+    alert_rule_test:
+      - alertname: ImirrorStoreTooSmall
+        eval_time: 7h
+        exp_alerts:
+          - exp_labels: {severity: info, job: imirror, instance: lab1}
+            exp_annotations:
+              summary: "lab1 evicts files that clients are using"
+              description: "The cache is too small. Increase `cache_size`, or add a node."

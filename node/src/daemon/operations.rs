@@ -83,6 +83,7 @@ impl NodeQueries for Components {
                 limit_bytes: usage.limit_bytes,
                 evictions: usage.evictions,
                 evicted_bytes: usage.evicted_bytes,
+                evicted_in_use_bytes: usage.evicted_in_use_bytes,
                 shares: shares.map(|(share, bytes)| (share.label().to_owned(), bytes)).collect(),
             },
             traffic,

@@ -19,7 +19,7 @@ use crate::content::KeyHash;
 use crate::family::ContentClass;
 use crate::os::load::CpuLoad;
 use crate::proxy::Proxy;
-use crate::repository::MetadataGenerations;
+use crate::repository::{MetadataGenerations, Standing};
 use crate::server::detour::serve_detour;
 use crate::server::peer::PeerTransferService;
 use crate::store::{CacheEntry, StoreObserver};
@@ -173,8 +173,18 @@ impl StoreObserver for StoreWatcher {
         self.site.is_own_copy_redundant(key)
     }
 
-    fn is_superseded(&self, entry: &CacheEntry) -> bool {
-        entry.class == ContentClass::Package && self.generations.is_package_superseded(&entry.url)
+    fn standing(&self, CacheEntry { url, class, digest, size, stored_at, .. }: &CacheEntry) -> Standing {
+        match class {
+            ContentClass::Package => match self.generations.standing_of_package(url, *stored_at) {
+                // No parsed index has ever listed this package, so it belongs to the unparsed one.
+                Standing::ProbablyReplaced if digest.is_none() => Standing::Unknown,
+                standing => standing,
+            },
+            ContentClass::ImmutableMetadata | ContentClass::MutableMetadata => {
+                self.generations.standing_of_index(url, digest.as_ref(), *size, *stored_at)
+            }
+            ContentClass::Other => Standing::Unknown,
+        }
     }
 }
 

@@ -118,6 +118,7 @@ mod tests {
             limit_bytes: 50 << 30,
             evictions: 0,
             evicted_bytes: 0,
+            evicted_in_use_bytes: 0,
             degraded: degraded.map(ToOwned::to_owned),
         }
     }

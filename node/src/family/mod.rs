@@ -279,6 +279,12 @@ pub trait MetadataFormat: Debug + Sync {
     /// Returns whether a machine with the CPU architecture `machine` would download the package index at `path`.
     fn is_index_used_by_arch(&self, machine: &str, path: &str) -> bool;
 
+    /// Returns the component, such as `main`, whose packages for `arch` the package index at `path` lists. Returns `None`
+    /// if the index is for other packages. A repository without components has one with an empty name.
+    fn component_of_index<'p>(&self, _arch: &str, _path: &'p str) -> Option<&'p str> {
+        Some("")
+    }
+
     /// Derives the name of the distribution release, such as `bookworm` or `41`, from the directory names in the URL of
     /// a repository's top-level metadata.
     fn release_name(&self, dirs: &[&str]) -> Option<String>;

@@ -5,7 +5,9 @@ use crate::config::NonRepositoryContentPolicy;
 use crate::content::{KeyHash, Url};
 use crate::family::package_name_with_arch;
 use crate::fault::Fault;
+use crate::os::clock::Timestamp;
 use crate::proxy::spelling::common_spellings;
+use crate::repository::Standing;
 use crate::rules::build_files::{Form, without_own_labels};
 use crate::store::CacheEntry;
 use crate::telemetry::redaction::RedactSecrets;
@@ -124,7 +126,8 @@ impl FileSearch {
             let generation = "superseded".into();
             let superseded =
                 status::ChecksumInRepositoryMetadata { root: String::new(), generation, digest: None, verified: None };
-            return self.components().options.generations.is_package_superseded(url).then_some(superseded);
+            let standing = self.components().options.generations.standing_of_package(url, Timestamp::default());
+            return (standing == Standing::Replaced).then_some(superseded);
         };
         let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
         Some(status::ChecksumInRepositoryMetadata {

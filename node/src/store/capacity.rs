@@ -18,6 +18,7 @@ use crate::config::CacheSize;
 use crate::content::KeyHash;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::{disk, entropy};
+use crate::repository::Standing;
 
 /// Number of index entries in the random sample from which objects are chosen for eviction.
 const EVICTION_SAMPLE_ENTRIES: usize = 64;
@@ -377,6 +378,7 @@ impl Store {
         let mut freed = 0;
         let mut evicted = 0;
         let mut evicted_bytes = 0;
+        let mut evicted_in_use_bytes = 0;
         while freed < needed && batch.len() < KEYS_PER_EVICTION_STEP_MAX {
             let victims = match select(needed - freed) {
                 Ok(victims) => victims,
@@ -390,6 +392,9 @@ impl Store {
             evicted += victims.len() as u64;
             evicted_bytes += victims.iter().map(|entry| entry.size).sum::<u64>();
             for entry in victims {
+                if self.describe_for_eviction(&entry).is_needed(self.0.clock.now()) {
+                    evicted_in_use_bytes += entry.size;
+                }
                 let keys = [Some(entry.key), self.digest_key_to_evict_with(&entry)];
                 let _entry_guard = self.lock_entry_changes();
                 for key in keys.into_iter().flatten() {
@@ -412,6 +417,7 @@ impl Store {
         }
         self.0.evictions.fetch_add(evicted, Ordering::Relaxed);
         self.0.evicted_bytes.fetch_add(evicted_bytes, Ordering::Relaxed);
+        self.0.evicted_in_use_bytes.fetch_add(evicted_in_use_bytes, Ordering::Relaxed);
         Ok(freed)
     }
 
@@ -470,7 +476,6 @@ impl Store {
     /// Draws a random sample of index entries, and returns the least valuable ones in `scope`.
     fn sample_eviction_candidates(&self, scope: EvictionScope) -> Result<Vec<Arc<CacheEntry>>, Fault> {
         let now = self.0.clock.now();
-        let observer = self.0.observer.get();
         let is_evictable = |entry: &Arc<CacheEntry>| self.is_evictable(entry);
         let from = KeyHash(entropy::random_bytes());
         let large = self.0.large.sample_keys(from, LARGE_OBJECTS_PER_EVICTION_SAMPLE);
@@ -483,21 +488,28 @@ impl Store {
             }
             sample.len() < drawn + EVICTION_SAMPLE_ENTRIES
         })?;
-        let candidate = |entry: Arc<CacheEntry>| {
-            // The index lags by up to a minute, and an object that has just been requested must not count as idle.
-            let recent_use = self.lock_unwritten_hit_stats().get(&entry.key).map(|recent| recent.last_used_at());
-            let candidate = EvictionCandidate {
-                class: entry.class,
-                size: entry.size,
-                uses: entry.use_count(),
-                stored_at: entry.stored_at,
-                used_at: entry.last_used_at().max(recent_use.unwrap_or_default()),
-                is_kept_by_peer: observer.is_some_and(|observer| observer.is_kept_by_peer(&entry.key)),
-                is_superseded: observer.is_some_and(|observer| observer.is_superseded(&entry)),
-            };
-            (candidate, entry)
-        };
-        Ok(eviction::select_least_valuable_objects(sample.into_iter().map(candidate), scope, now))
+        let candidates = sample.into_iter().map(|entry| (self.describe_for_eviction(&entry), entry));
+        Ok(eviction::select_least_valuable_objects(candidates, scope, now))
+    }
+
+    fn describe_for_eviction(&self, entry: &CacheEntry) -> EvictionCandidate {
+        let observer = self.0.observer.get();
+        // The index lags by up to a minute, and an object that has just been requested must not count as idle.
+        let recent_use = self.lock_unwritten_hit_stats().get(&entry.key).map(|recent| recent.last_used_at());
+        EvictionCandidate {
+            class: entry.class,
+            size: entry.size,
+            uses: entry.use_count(),
+            stored_at: entry.stored_at,
+            used_at: entry.last_used_at().max(recent_use.unwrap_or_default()),
+            is_kept_by_peer: observer.is_some_and(|observer| observer.is_kept_by_peer(&entry.key)),
+            standing: observer.map_or(Standing::Unknown, |observer| observer.standing(entry)),
+        }
+    }
+
+    /// Returns whether the file has been replaced or is long unused, so that any write may evict it.
+    pub fn is_dead(&self, entry: &CacheEntry) -> bool {
+        self.describe_for_eviction(entry).is_dead(self.0.clock.now())
     }
 
     pub(super) fn lock_eviction(&self) -> MutexGuard<'_, ()> {
@@ -534,9 +546,9 @@ mod tests {
         fn is_kept_by_peer(&self, _: &KeyHash) -> bool {
             false
         }
-        fn is_superseded(&self, _: &CacheEntry) -> bool {
+        fn standing(&self, _: &CacheEntry) -> Standing {
             self.0.fetch_add(1, Ordering::Relaxed);
-            false
+            Standing::Listed
         }
     }
 

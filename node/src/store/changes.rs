@@ -11,6 +11,7 @@ use super::index::{IndexChange, UnreferencedFiles};
 use super::{Blob, CacheEntry, ObjectId, Store, StoreInner, files};
 use crate::content::KeyHash;
 use crate::fault::Fault;
+use crate::repository::Standing;
 
 /// Maximum number of queued index changes that the index writer thread collects for one batch.
 pub(super) const INDEX_CHANGES_PER_BATCH_MAX: usize = 4096;
@@ -33,8 +34,10 @@ pub trait StoreObserver: Send + Sync {
     /// Returns whether another node holds this object and is responsible for keeping it. Of several holders, exactly one
     /// is responsible, so that they do not all treat their copies as spare.
     fn is_kept_by_peer(&self, key: &KeyHash) -> bool;
-    /// Returns whether the repository has a newer version of this file. Superseded objects are evicted first.
-    fn is_superseded(&self, entry: &CacheEntry) -> bool;
+    /// Returns whether a repository still lists this file, or has replaced it.
+    fn standing(&self, _: &CacheEntry) -> Standing {
+        Standing::Unknown
+    }
 }
 
 impl Store {

@@ -1,8 +1,9 @@
 //! The eviction policy.
 //!
-//! Superseded versions are evicted first, followed by objects that nobody has requested for a week. Within each tier, the
-//! policy is hyperbolic caching (Blankstein, Sen, Freedman, USENIX ATC 2017): an object's value is its number of uses
-//! divided by its age and size. A spare copy is worth less, so that the site caches more than a single node can.
+//! *Dead* files are evicted first: replaced versions, and files that no metadata lists and that nobody has requested for
+//! months. Objects that nobody has requested for a week follow. Within each tier, the policy is hyperbolic caching
+//! (Blankstein, Sen, Freedman, USENIX ATC 2017): an object's value is its number of uses divided by its age and size. A
+//! spare copy is worth less, so that the site caches more than a single node can.
 //!
 //! An object's value changes over time, so objects cannot be kept in a priority queue by value. Like Redis, the store
 //! instead draws a random sample and evicts its least valuable objects. The index is ordered by hash, so reading on
@@ -14,10 +15,14 @@ use std::time::Duration;
 use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
 use crate::os::disk::DiskSpace;
+use crate::repository::Standing;
 
 /// An object is idle once nobody has requested it for this long. The machines of a site install an update within about a
 /// week, and until then a large new package must not lose against small old ones.
 const TIME_UNTIL_IDLE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// A file that no metadata lists is dead once nobody has requested it for this long, which outlasts a summer break.
+const TIME_UNTIL_DEAD: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// The value of a spare copy, relative to a copy on which the site relies.
 const SPARE_COPY_WEIGHT: f64 = 0.25;
@@ -72,13 +77,13 @@ pub(super) struct EvictionCandidate {
     pub(super) used_at: Timestamp,
     /// Whether another node also holds the object and is responsible for keeping it.
     pub(super) is_kept_by_peer: bool,
-    /// Whether the repository has replaced this file with a newer version.
-    pub(super) is_superseded: bool,
+    pub(super) standing: Standing,
 }
 
-/// The objects that a write may evict. Each scope includes the earlier ones, and all include superseded versions.
+/// The objects that a write may evict. Each scope includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EvictionScope {
+    DeadFiles,
     IdleSpareCopies,
     SpareCopies,
     Everything,
@@ -87,15 +92,29 @@ pub(super) enum EvictionScope {
 /// The eviction priority of an object. All objects of an earlier tier are evicted before any of a later tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum EvictionTier {
-    Superseded,
+    Dead,
     Idle,
     InUse,
 }
 
 impl EvictionCandidate {
+    pub(super) fn is_dead(&self, now: Timestamp) -> bool {
+        match self.standing {
+            Standing::Listed => false,
+            Standing::Unknown => now.since(self.used_at) > TIME_UNTIL_DEAD,
+            Standing::ProbablyReplaced => now.since(self.used_at) > TIME_UNTIL_IDLE,
+            Standing::Replaced => true,
+        }
+    }
+
+    /// Returns whether evicting the object takes a file from the zone that clients are using.
+    pub(super) fn is_needed(&self, now: Timestamp) -> bool {
+        self.tier(now) == EvictionTier::InUse && !self.is_kept_by_peer
+    }
+
     fn tier(&self, now: Timestamp) -> EvictionTier {
-        if self.is_superseded {
-            EvictionTier::Superseded
+        if self.is_dead(now) {
+            EvictionTier::Dead
         } else if now.since(self.used_at) > TIME_UNTIL_IDLE {
             EvictionTier::Idle
         } else {
@@ -110,7 +129,8 @@ impl EvictionCandidate {
 
     fn narrowest_scope(&self, now: Timestamp) -> EvictionScope {
         match (self.tier(now), self.is_spare()) {
-            (EvictionTier::Superseded, _) | (EvictionTier::Idle, true) => EvictionScope::IdleSpareCopies,
+            (EvictionTier::Dead, _) => EvictionScope::DeadFiles,
+            (EvictionTier::Idle, true) => EvictionScope::IdleSpareCopies,
             (EvictionTier::InUse, true) => EvictionScope::SpareCopies,
             (_, false) => EvictionScope::Everything,
         }
@@ -215,7 +235,7 @@ mod tests {
             stored_at: Timestamp(0),
             used_at: Timestamp(900_000_000),
             is_kept_by_peer: false,
-            is_superseded: false,
+            standing: Standing::Listed,
         };
         let score = |c: EvictionCandidate| eviction_score(&c, now);
         assert!(score(EvictionCandidate { size: 2_000_000, ..base }) < score(base));
@@ -239,7 +259,7 @@ mod tests {
             stored_at: at,
             used_at: at,
             is_kept_by_peer,
-            is_superseded: false,
+            standing: Standing::Listed,
         }
     }
 
@@ -252,7 +272,7 @@ mod tests {
             (EvictionCandidate { uses: 5, ..spare }, sole),
             (package(0, true), sole),
             (EvictionCandidate { size: 500_000_000, ..package(6, true) }, package(8, false)),
-            (package(90, true), EvictionCandidate { is_superseded: true, ..sole }),
+            (package(90, true), EvictionCandidate { standing: Standing::Replaced, ..sole }),
         ] {
             let sample = [(kept, "kept"), (evicted, "evicted")];
             assert_eq!(
@@ -266,14 +286,28 @@ mod tests {
     #[test]
     fn only_the_widest_scope_includes_sole_copies_and_metadata() {
         for (candidate, scope) in [
-            (EvictionCandidate { is_superseded: true, ..package(0, false) }, EvictionScope::IdleSpareCopies),
+            (EvictionCandidate { standing: Standing::Replaced, ..package(0, false) }, EvictionScope::DeadFiles),
+            (EvictionCandidate { standing: Standing::Unknown, ..package(91, false) }, EvictionScope::DeadFiles),
+            (EvictionCandidate { standing: Standing::Unknown, ..package(89, false) }, EvictionScope::Everything),
+            (EvictionCandidate { standing: Standing::ProbablyReplaced, ..package(8, false) }, EvictionScope::DeadFiles),
+            (
+                EvictionCandidate { standing: Standing::ProbablyReplaced, ..package(6, false) },
+                EvictionScope::Everything,
+            ),
             (package(8, true), EvictionScope::IdleSpareCopies),
             (package(6, true), EvictionScope::SpareCopies),
-            (package(90, false), EvictionScope::Everything),
+            (package(99, false), EvictionScope::Everything),
             (EvictionCandidate { class: ContentClass::MutableMetadata, ..package(8, true) }, EvictionScope::Everything),
         ] {
             assert_eq!(candidate.narrowest_scope(NOW), scope, "{candidate:?}");
         }
+    }
+
+    #[test]
+    fn only_a_sole_copy_in_use_is_needed() {
+        let replaced = EvictionCandidate { standing: Standing::Replaced, ..package(0, false) };
+        let candidates = [package(6, false), package(8, false), package(0, true), replaced];
+        assert_eq!(candidates.map(|it| it.is_needed(NOW)), [true, false, false, false]);
     }
 
     /// Simulates several weeks of a small site and returns the hit ratio for packages. Packages with low numbers are

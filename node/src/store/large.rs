@@ -9,10 +9,14 @@ use parking_lot::Mutex;
 use super::CacheEntry;
 use super::index::IndexChange;
 use crate::content::KeyHash;
+use crate::family::ContentClass;
 
 /// Objects of at least this many bytes are tracked as large objects for eviction. Most packages are less than a tenth
 /// of this size.
 const LARGE_OBJECT_BYTES_MIN: u64 = 16 * 1024 * 1024;
+
+/// Package indexes are few too, and most of them are soon replaced, so they are tracked from a smaller size.
+const LARGE_INDEX_BYTES_MIN: u64 = 1024 * 1024;
 
 /// Maximum number of large objects whose keys are tracked. Further large objects are evicted only if they happen to be
 /// in the random sample of the whole index.
@@ -32,7 +36,11 @@ impl LargeObjects {
     }
 
     pub(super) fn track_if_large(&self, entry: &CacheEntry) {
-        if entry.size >= LARGE_OBJECT_BYTES_MIN {
+        let bytes_min = match entry.class {
+            ContentClass::ImmutableMetadata | ContentClass::MutableMetadata => LARGE_INDEX_BYTES_MIN,
+            ContentClass::Package | ContentClass::Other => LARGE_OBJECT_BYTES_MIN,
+        };
+        if entry.size >= bytes_min {
             let mut keys = self.0.lock();
             if keys.len() < TRACKED_LARGE_OBJECTS_MAX {
                 keys.insert(entry.key);

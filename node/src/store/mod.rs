@@ -160,6 +160,7 @@ struct StoreInner {
     disk_problem: Mutex<Option<String>>,
     evictions: AtomicU64,
     evicted_bytes: AtomicU64,
+    evicted_in_use_bytes: AtomicU64,
     /// Whether the index writer thread must write a batch, even an empty one, to make evictions durable.
     has_unsynced_evictions: AtomicBool,
     large: LargeObjects,
@@ -212,6 +213,8 @@ pub struct StoreUsage {
     pub evictions: u64,
     /// The total size of the objects evicted since the store was opened.
     pub evicted_bytes: u64,
+    /// The part of `evicted_bytes` that was requested in the week before its eviction, and was neither replaced nor spare.
+    pub evicted_in_use_bytes: u64,
     /// The reason why new files are not being cached, or why cached files may not be found.
     pub degraded: Option<String>,
 }
@@ -276,6 +279,7 @@ impl Store {
             disk_problem: Mutex::default(),
             evictions: AtomicU64::new(0),
             evicted_bytes: AtomicU64::new(0),
+            evicted_in_use_bytes: AtomicU64::new(0),
             has_unsynced_evictions: AtomicBool::new(false),
             large: LargeObjects::default(),
             needs_scan: AtomicBool::new(!clean || !had_index),
@@ -323,6 +327,7 @@ impl Store {
             limit_bytes: self.size_limit_bytes(),
             evictions: self.0.evictions.load(Ordering::Relaxed),
             evicted_bytes: self.0.evicted_bytes.load(Ordering::Relaxed),
+            evicted_in_use_bytes: self.0.evicted_in_use_bytes.load(Ordering::Relaxed),
             degraded: self
                 .lock_disk_problem()
                 .clone()

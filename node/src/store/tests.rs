@@ -639,9 +639,6 @@ impl StoreObserver for FakePeers {
     fn is_kept_by_peer(&self, key: &KeyHash) -> bool {
         self.0.contains(key)
     }
-    fn is_superseded(&self, _: &CacheEntry) -> bool {
-        false
-    }
 }
 
 #[tokio::test]

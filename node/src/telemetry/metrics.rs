@@ -82,6 +82,12 @@ fn write_node_status_metrics(page: &mut MetricsPage, status: &Status, health: &H
         "Bytes evicted to free disk space.",
         status.cache.evicted_bytes,
     );
+    page.write_unlabelled_metric(
+        "imirror_evicted_in_use_bytes_total",
+        "counter",
+        "Bytes evicted within a week of their last request, except replaced versions and spare copies.",
+        status.cache.evicted_in_use_bytes,
+    );
     page.write_unlabelled_metric("imirror_flights", "gauge", "Downloads in progress.", status.downloads.len());
     page.write_unlabelled_metric(
         "imirror_flight_readers",

@@ -406,6 +406,9 @@ pub struct CacheUsage {
     /// The total size of the objects evicted since the node started.
     #[serde(default)]
     pub evicted_bytes: u64,
+    /// The part of `evicted_bytes` that was requested in the week before its eviction, and was neither replaced nor spare.
+    #[serde(default)]
+    pub evicted_in_use_bytes: u64,
     /// The cached bytes by kind of content: `distributions`, `images`, `Python` or `OSTree`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shares: BTreeMap<String, u64>,

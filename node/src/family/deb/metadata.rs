@@ -123,6 +123,14 @@ impl MetadataFormat for DebRules {
         !is_for_other_arch && !name.starts_with("Sources") && !dir.contains("/debian-installer/")
     }
 
+    fn component_of_index<'p>(&self, arch: &str, path: &'p str) -> Option<&'p str> {
+        let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+        let (component, index_arch) = dir.rsplit_once("/binary-").unwrap_or(("", arch));
+        let lists_arch = index_arch == arch || self.is_arch_independent(arch);
+        let lists_debs = !name.starts_with("Sources") && !component.ends_with("debian-installer");
+        (lists_arch && lists_debs).then_some(component)
+    }
+
     /// Returns the suite name up to the first hyphen, such as `bookworm` for `dists/bookworm-updates`.
     fn release_name(&self, dirs: &[&str]) -> Option<String> {
         match dirs.iter().position(|dir| *dir == "dists") {

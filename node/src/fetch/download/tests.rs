@@ -280,9 +280,6 @@ impl StoreObserver for BusyDisk {
     fn is_kept_by_peer(&self, _: &KeyHash) -> bool {
         false
     }
-    fn is_superseded(&self, _: &CacheEntry) -> bool {
-        false
-    }
 }
 
 /// The number of threads that write small files to the cache must be bounded, because each thread uses 1 to 2 MiB.

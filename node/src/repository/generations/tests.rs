@@ -514,3 +514,68 @@ fn too_many_repositories_evict_the_least_used_and_their_files() {
     assert_eq!(top_levels.count(), generations.repository_statuses().len());
     assert_eq!(known(&MetadataGenerations::open(dir.path()).unwrap()), [true, false, true, true]);
 }
+
+/// Publishes version `day` of a package in a suite that also has indexes which no client uses. Returns the index.
+fn publish_version(generations: &Arc<MetadataGenerations>, day: u8) -> String {
+    let packages = format!(
+        "Package: a\nVersion: {day}\nArchitecture: amd64\nFilename: pool/main/a_{day}_amd64.deb\nSize: 1\nSHA256: {day:064x}\n\n"
+    );
+    let mut release = build_release_file(day, &packages);
+    for unused in [
+        "main/binary-arm64/Packages",
+        "main/binary-all/Packages",
+        "contrib/binary-amd64/Packages",
+        "main/source/Sources",
+    ] {
+        release += &format!(" {} 9 {unused}\n", sha256(unused.as_bytes()).hex());
+    }
+    parse_release_and_index(generations, RELEASE_URL, &release, &packages);
+    packages
+}
+
+#[test]
+fn package_is_replaced_only_if_later_metadata_lacks_it_and_no_unparsed_index_can_list_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    publish_version(&generations, 2);
+    let standing = |path: &str, stored_at| {
+        let url = parse_url(&format!("http://a.example.org/d/pool/{path}.deb"));
+        generations.standing_of_package(&url, Timestamp(stored_at))
+    };
+    let imported = parse_url("http://imported.invalid/pool/a_2_amd64.deb");
+    assert_eq!(generations.standing_of_package(&imported, Timestamp(0)), Standing::Listed);
+    assert_eq!(standing("main/a_2_amd64", 0), Standing::Listed);
+    assert_eq!(standing("main/a_1_amd64", 0), Standing::Replaced);
+    for (path, stored_at) in [("main/a_3_amd64", 2), ("main/a_1_arm64", 0), ("contrib/b_1_amd64", 0), ("b_1_amd64", 0)]
+    {
+        assert_eq!(standing(path, stored_at), Standing::Unknown, "{path}");
+    }
+
+    for (suite, unparsed_index, expected) in
+        [("empty", "", Standing::Replaced), ("next", "a", Standing::ProbablyReplaced)]
+    {
+        let url = parse_url(&format!("http://a.example.org/d/dists/{suite}/InRelease"));
+        let release = build_release_file(1, unparsed_index);
+        let job = generations.parse_job_for_cached_metadata(&url, *blake3::hash(release.as_bytes()).as_bytes(), None);
+        job.unwrap().run(release.as_bytes(), Timestamp(1)).unwrap();
+        assert_eq!(standing("main/a_1_amd64", 0), expected, "{suite}");
+    }
+}
+
+#[test]
+fn index_is_replaced_once_no_retained_generation_lists_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let [old, retained, ..] = [1, 2, 3, 4].map(|day| sha256(publish_version(&generations, day).as_bytes()));
+    for (suite, digest, stored_at, expected) in [
+        ("s", &old, 0, Standing::Replaced),
+        ("s", &retained, 0, Standing::Listed),
+        ("s", &old, 2, Standing::Unknown),
+        ("other", &old, 0, Standing::Unknown),
+    ] {
+        for name in ["Packages".to_owned(), format!("by-hash/SHA256/{}", digest.hex())] {
+            let url = parse_url(&format!("http://a.example.org/d/dists/{suite}/main/binary-amd64/{name}"));
+            assert_eq!(generations.standing_of_index(&url, Some(digest), 1, Timestamp(stored_at)), expected, "{url}");
+        }
+    }
+}

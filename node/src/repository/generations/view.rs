@@ -155,26 +155,6 @@ impl MetadataGenerations {
             top_level.requested_at.store(now.0, Ordering::Relaxed);
         }
     }
-
-    /// Returns whether a package, typically an old version, has been removed from a repository that still has packages
-    /// for its architecture. Metadata that this node has never seen may still list the package. That is harmless: no
-    /// client of this node uses such metadata, so no client will request the package.
-    pub fn is_package_superseded(&self, url: &Url) -> bool {
-        let Some(name_with_arch) = package_name_with_arch(url) else { return false };
-        if self.is_listed_in_retained_metadata(url) {
-            return false;
-        }
-        let arch = name_with_arch.rsplit_once(':').map_or("", |(_, arch)| arch);
-        let serves_arch = |top_level: &TopLevelMetadata| {
-            let current = top_level.generations.first()?;
-            current
-                .parsed_indexes
-                .values()
-                .any(|package_index| package_index.package_counts_by_arch().contains_key(arch))
-                .then_some(())
-        };
-        self.find_in_repositories(url, |_, top_level, _| serves_arch(top_level)).is_some()
-    }
 }
 
 /// Selects the package indexes that a machine with the architecture `arch` would use, each in its smallest compression
