@@ -41,7 +41,7 @@ pub(super) enum PrefetchCommand {
     ///
     /// Use this to fill the cache from installation media, a client's package cache or the cache of another proxy. The
     /// deb, RPM and pacman packages under the directory are copied, and each is served once a repository's metadata
-    /// lists its digest. Nothing is evicted to make space.
+    /// lists its digest. Only replaced and long unused files are evicted to make space.
     #[command(after_help = "Example:\n  imirror prefetch import /var/cache/apt/archives")]
     Import {
         /// The directory that contains the packages.

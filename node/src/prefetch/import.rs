@@ -1,7 +1,7 @@
 //! Imports packages from a directory, such as removable media or the cache of another proxy.
 //!
 //! An import needs no repository metadata. Each package is cached under its SHA-256 digest, so it is served only when a
-//! repository's metadata lists that digest. An import never evicts anything.
+//! repository's metadata lists that digest. An import evicts only dead files.
 //!
 //! 1. The command line hashes the packages and sends them over the control socket (`import/stream.rs`).
 //! 2. This module distributes the packages among four threads. `import/package.rs` caches each package under its digest

@@ -54,13 +54,13 @@ pub enum WritePurpose {
 }
 
 impl WritePurpose {
-    /// Returns the objects that the write may evict, or `None` if it may evict nothing.
-    pub(super) fn eviction_scope(self) -> Option<EvictionScope> {
+    /// Returns the objects that the write may evict.
+    pub(super) fn eviction_scope(self) -> EvictionScope {
         match self {
-            Self::Needed | Self::Staging => Some(EvictionScope::Everything),
-            Self::Handover => Some(EvictionScope::SpareCopies),
-            Self::Duplicate | Self::Temporary | Self::Replica => Some(EvictionScope::IdleSpareCopies),
-            Self::Import => None,
+            Self::Needed | Self::Staging => EvictionScope::Everything,
+            Self::Handover => EvictionScope::SpareCopies,
+            Self::Duplicate | Self::Temporary | Self::Replica => EvictionScope::IdleSpareCopies,
+            Self::Import => EvictionScope::DeadFiles,
         }
     }
 
@@ -109,8 +109,7 @@ impl Store {
             incoming = incoming.saturating_add(limit / 100 * CACHE_PERCENT_LEFT_FREE_BY_IMPORT);
         }
         let shortfall = usage()?.bytes_to_evict_for(incoming);
-        let scope = purpose.eviction_scope();
-        if shortfall == 0 || scope.is_some_and(|scope| self.evict_to_fit(incoming, scope, usage).is_ok()) {
+        if shortfall == 0 || self.evict_to_fit(incoming, purpose.eviction_scope(), usage).is_ok() {
             Ok(())
         } else {
             Err(Fault::new(Cause::TooLarge { limit: bytes.saturating_sub(shortfall) }))
@@ -215,7 +214,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{cache_content, example_metadata, open_store_in};
+    use crate::store::tests::{cache_content, example_metadata, open_store_in, wait_until_indexed};
 
     #[tokio::test]
     async fn concurrent_optional_writes_stay_within_the_limit_and_evict_no_sole_copy() {
@@ -301,6 +300,20 @@ mod tests {
             assert_eq!(store.lookup(key).await.unwrap().is_some(), is_kept && is_completed);
             assert_eq!(store.has_resumable_download(&key), is_kept && !is_completed);
             assert_eq!(store.usage().bytes > 0, is_kept);
+        }
+    }
+
+    #[tokio::test]
+    async fn every_optional_write_displaces_dead_files() {
+        for purpose in [WritePurpose::Duplicate, WritePurpose::Replica, WritePurpose::Handover, WritePurpose::Import] {
+            let dir = tempfile::tempdir().unwrap();
+            let (store, clock) = open_store_in(&dir);
+            store.set_bytes_used_by_other_modules(store.size_limit_bytes() - 2_100_000);
+            cache_content(&store, "http://example.org/dead", &vec![0; 2_000_000]).await;
+            wait_until_indexed(&store);
+            clock.advance(Duration::from_secs(100 * 86_400));
+            assert!(store.begin_download(example_metadata("http://example.org/new", Some(200_000)), purpose).is_ok());
+            assert_eq!((store.usage().evictions, store.usage().evicted_in_use_bytes), (1, 0), "{purpose:?}");
         }
     }
 }

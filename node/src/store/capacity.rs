@@ -347,10 +347,10 @@ impl Store {
         if !written.as_ref().is_err_and(is_full) {
             return written;
         }
-        let has_evicted = purpose.eviction_scope().is_some_and(|scope| {
+        let has_evicted = {
             let _guard = self.lock_eviction();
-            self.evict(BYTES_EVICTED_ON_DISK_FULL, scope).is_ok_and(|freed| freed > 0)
-        });
+            self.evict(BYTES_EVICTED_ON_DISK_FULL, purpose.eviction_scope()).is_ok_and(|freed| freed > 0)
+        };
         if has_evicted { write() } else { written }
     }
 
