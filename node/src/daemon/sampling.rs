@@ -1,4 +1,5 @@
-//! Samples the running node every two seconds, for the statistics and for the live updates of the web UI.
+//! Samples the running node every two seconds, for the statistics and for the live updates of the web UI. The same
+//! timer starts the search for unused repositories, so that an idle machine does not wake up more often.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use tokio::sync::watch;
 
 use super::Components;
 use crate::fault::{Cause, Fault};
+use crate::os::clock::Timestamp;
 use crate::web::api;
 use crate::web::backend::NodeQueries;
 
@@ -16,11 +18,14 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval on a workstation that has no traffic and no visitor. The history needs a sample every ten seconds.
 const IDLE_WORKSTATION_SAMPLE_INTERVAL: Duration = Duration::from_secs(8);
 
+const UNUSED_REPOSITORY_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+
 /// Updates the statistics, the web UI and the list of recent errors until the node stops.
 pub(super) async fn sample_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
     let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
     let mut index_losses = 0;
     let mut bytes_to_clients = 0;
+    let mut repositories_checked_at = Timestamp::default();
     for sample_count in 1.. {
         tokio::select! {
             _ = tick.tick() => {}
@@ -43,5 +48,9 @@ pub(super) async fn sample_periodically(components: Arc<Components>, mut stoppin
             components.telemetry.count_and_record_failure(components.clock.now(), "index.redb", &fault);
         }
         components.statistics.exchange_and_save_if_due(sample_count).await;
+        if components.clock.now().since(repositories_checked_at) >= UNUSED_REPOSITORY_CHECK_INTERVAL {
+            repositories_checked_at = components.clock.now();
+            components.proxy.fetcher.drop_unused_repositories().await;
+        }
     }
 }

@@ -4,6 +4,8 @@
 //! revalidated with upstream since then is kept. A file that upstream has deleted is also kept while a repository's
 //! metadata still lists it. A node that is down receives the message when it is up again. Until then, its peers refuse
 //! its copies of the purged files.
+//!
+//! The parsed metadata of a repository ends with its top-level metadata, whether that is purged, evicted or long unused.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -14,9 +16,13 @@ use super::Fetcher;
 use crate::cluster::site::PeerPurgeRequest;
 use crate::content::{Digest, KeyHash, Url};
 use crate::fault::Fault;
+use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::{IMPORTED_PACKAGES_BASE, RepositoryView};
-use crate::store::CacheEntry;
+use crate::store::{CacheEntry, TIME_UNTIL_DEAD};
+
+/// A repository keeps its parsed metadata for this long after a request, even if its top-level metadata is not cached.
+const UNCACHED_REPOSITORY_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl Fetcher {
     /// Applies a purge that another node has requested to this node's cache, and returns the number of objects removed.
@@ -76,13 +82,14 @@ impl Fetcher {
                     keys = store.all_keys_of_same_objects(keys).await?.into_iter().collect();
                     // Running downloads of the content must not be cached either. Their readers can still finish.
                     keys.iter().for_each(|key| self.components().downloads.stop_caching_download(key));
-                    store.remove_where(keys, should_remove).await?
+                    store.remove_where(keys.clone(), should_remove).await
                 } else {
                     // A client is waiting for its response.
-                    store.remove_without_waiting(keys, should_remove).await?
+                    store.remove_without_waiting(keys.clone(), should_remove).await
                 };
+                self.drop_purged_repositories(move |url| keys.contains(&url.key_hash())).await;
                 // Count the object once, however many keys it had.
-                Ok(removed.min(1))
+                removed.map(|removed| removed.min(1))
             }
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
@@ -104,10 +111,40 @@ impl Fetcher {
                     }
                 }
                 // The repository's files must stop being served even if the removal of imported packages was not saved.
-                let removed = store.remove_by_url_prefix(prefix.to_owned(), should_remove).await?;
-                imported.map(|count| count + removed)
+                let removed = store.remove_by_url_prefix(prefix.to_owned(), should_remove).await;
+                let prefix = prefix.to_owned();
+                self.drop_purged_repositories(move |url| url.as_str().starts_with(&prefix)).await;
+                Ok(removed? + imported?)
             }
         }
+    }
+
+    /// Frees the parsed metadata of the repositories that are no longer used. Their cached files are then listed nowhere,
+    /// and so become dead. If a client returns, the node parses the metadata again.
+    pub(crate) async fn drop_unused_repositories(&self) {
+        let now = self.components().clock.now();
+        let store = self.components().store.clone();
+        let has_ended = move |url: &Url, requested_at| {
+            let unused_for = now.since(requested_at);
+            unused_for > TIME_UNTIL_DEAD || (unused_for > UNCACHED_REPOSITORY_TTL && store.lacks(&url.key_hash()))
+        };
+        self.drop_repositories_where(has_ended).await;
+    }
+
+    /// Drops the repositories whose top-level metadata a purge has selected, unless that was too new to be purged.
+    async fn drop_purged_repositories(&self, is_selected: impl Fn(&Url) -> bool + Send + 'static) {
+        let store = self.components().store.clone();
+        self.drop_repositories_where(move |url, _| is_selected(url) && store.lacks(&url.key_hash())).await;
+    }
+
+    async fn drop_repositories_where(&self, has_ended: impl Fn(&Url, Timestamp) -> bool + Send + 'static) {
+        let store = self.components().store.clone();
+        let generations = self.components().options.generations.clone();
+        let dropping = tasks::run_blocking("drop repositories", move || {
+            generations.remove_repositories_where(has_ended);
+            store.set_bytes_used_by_other_modules(generations.disk_usage_bytes());
+        });
+        let _ = dropping.await;
     }
 }
 
@@ -125,4 +162,44 @@ fn digests_under(prefix: &str, views: &[RepositoryView]) -> HashSet<Digest> {
         }
     }
     digests
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::family::ContentClass;
+    use crate::fetch::tests::components_caching_in;
+    use crate::os::clock::Clock;
+    use crate::store::{CachedResponseHead, NewObjectMetadata, WritePurpose};
+
+    #[tokio::test]
+    async fn repository_is_dropped_once_its_top_level_metadata_is_evicted_or_long_unused() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = Clock::manual(Timestamp(1_000_000_000_000));
+        let fetcher = Fetcher::new(components_caching_in(&dir, &clock));
+        let store = &fetcher.components().store;
+        let mut entries = Vec::new();
+        for suite in ["used", "unused", "evicted"] {
+            let url = Url::parse(&format!("http://example.org/dists/{suite}/Release")).unwrap();
+            let release = format!("Suite: {suite}\nSHA256:\n {:064} 1 Packages\n", 0);
+            let size = release.len() as u64;
+            let head = CachedResponseHead { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
+            let metadata =
+                NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::MutableMetadata, head, Some(size));
+            let file = store.begin_download(metadata, WritePurpose::Needed).unwrap();
+            file.write_at(0, release.as_bytes()).unwrap();
+            let entry = file.finish_and_verify_hashes(size).and_then(|_| file.commit_to_cache()).unwrap();
+            fetcher.parse_metadata_if_new(&url, &entry).await;
+            entries.push(entry);
+        }
+        store.remove(entries[2].key).await.unwrap();
+
+        for (days, expected) in [(1, [true; 3]), (60, [true, true, false]), (60, [true, false, false])] {
+            clock.advance(Duration::from_secs(days * 86_400));
+            let generations = &fetcher.components().options.generations;
+            generations.record_metadata_request(&entries[0].url, clock.now());
+            fetcher.drop_unused_repositories().await;
+            assert_eq!([0, 1, 2].map(|at| generations.has_top_level_metadata(&entries[at].url)), expected);
+        }
+    }
 }

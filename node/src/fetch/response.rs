@@ -364,8 +364,11 @@ impl Fetcher {
                 return FetchOutcome::Stale(fault);
             }
         }
+        // The checksums from top-level metadata can outlast its cached copy.
+        let is_recorded =
+            fetch.cached.is_some() || self.components().options.generations.has_top_level_metadata(&fetch.url);
         // A mirror that has not responded may still have the file, and its clients need the copy during an outage.
-        if is_deleted_upstream && fetch.cached.is_some() && results.abandoned_count == 0 {
+        if is_deleted_upstream && is_recorded && results.abandoned_count == 0 {
             // Purge only the cache keys of this request. The same content may still exist under another mirror's URL.
             self.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(
                 fetch.possible_cache_keys().map(|key| Key(key.0)),

@@ -26,7 +26,7 @@ mod view;
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
@@ -72,6 +72,8 @@ pub struct MetadataGenerations {
     /// same time, and the catalogue that is attached last must not be the file that the other has replaced.
     attach_lock: Mutex<()>,
     checksum_changes: AtomicU64,
+    /// Whether a repository has been requested since the times of all requests were saved.
+    has_unsaved_request: AtomicBool,
     pages: IndexPageDigests,
     /// Signals that a metadata file has been parsed, which wakes the requests that are waiting for checksums from that
     /// file.
@@ -116,7 +118,7 @@ impl MetadataGenerations {
             dir.save_retained_versions(None, state.top_level_metadata_count(), || state.retained_versions_records());
             dir.delete_unneeded_and_temporary_files(&state.metadata_files_in_use())?;
         }
-        Ok(Self { dir: Some(dir), ..generations })
+        Ok(Self { dir: Some(dir), has_unsaved_request: false.into(), ..generations })
     }
 
     /// Returns a receiver that is notified whenever a metadata file has been parsed.

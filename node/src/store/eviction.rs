@@ -22,7 +22,7 @@ use crate::repository::Standing;
 const TIME_UNTIL_IDLE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// A file that no metadata lists is dead once nobody has requested it for this long, which outlasts a summer break.
-const TIME_UNTIL_DEAD: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+pub const TIME_UNTIL_DEAD: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// The value of a spare copy, relative to a copy on which the site relies.
 const SPARE_COPY_WEIGHT: f64 = 0.25;

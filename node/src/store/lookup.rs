@@ -44,6 +44,11 @@ impl Store {
         Ok(found)
     }
 
+    /// Returns whether `key` is certainly not cached. Unlike a lookup, this does not count as a use. Blocks on the disk.
+    pub fn lacks(&self, key: &KeyHash) -> bool {
+        matches!(self.0.index.look_up(key), Ok(None)) && !self.is_index_lost()
+    }
+
     /// Opens the object of an entry. If the object is missing or damaged, removes the entry and fails with `Corrupt`.
     pub async fn open_blob(&self, entry: &Arc<CacheEntry>) -> Result<Arc<Blob>, Fault> {
         if let Some(hot) = self.0.hot.get(&entry.key)

@@ -75,6 +75,7 @@ pub use admission::WritePurpose;
 pub use blob::{Blob, VerifiedBytesLocation};
 pub use blocks::BlockHashes;
 pub use changes::StoreObserver;
+pub use eviction::TIME_UNTIL_DEAD;
 pub(crate) use hashing::DigestHasher;
 pub use hot::HotObject;
 pub use index::DiskUsageCategory;

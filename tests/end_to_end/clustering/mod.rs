@@ -1,5 +1,6 @@
 //! Tests sites of several nodes: discovery, transfers between peers, zones and workstations.
 
+mod ageing;
 mod combined_failures;
 mod corrupt_peer;
 mod crowds;

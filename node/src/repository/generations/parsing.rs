@@ -292,6 +292,26 @@ impl MetadataGenerations {
         self.delete_unused_metadata_files();
     }
 
+    /// Drops the repositories that `has_ended` selects by the URL of their top-level metadata and the time of its last
+    /// request. Deletes the files of all dropped repositories, and saves the times of the others. This function blocks.
+    pub fn remove_repositories_where(&self, has_ended: impl Fn(&Url, Timestamp) -> bool) {
+        let _write_guard = self.write_lock.lock();
+        for (url, requested_at) in self.top_level_requests() {
+            if has_ended(&url, requested_at) {
+                tracing::debug!(%url, "dropping the parsed metadata of a repository");
+                self.remove_top_level_metadata(&url);
+            }
+        }
+        let has_removed = std::mem::take(&mut self.write_state().needs_full_rewrite);
+        let has_unsaved_request = self.has_unsaved_request.swap(false, Ordering::Relaxed);
+        if (has_removed || has_unsaved_request)
+            && let Some(dir) = &self.dir
+        {
+            dir.save_retained_versions(None, 0, || self.read_state().retained_versions_records());
+            self.delete_unused_metadata_files();
+        }
+    }
+
     fn delete_unused_metadata_files(&self) {
         let unneeded = std::mem::take(&mut self.write_state().unneeded_files);
         if let Some(dir) = &self.dir {

@@ -153,6 +153,7 @@ impl MetadataGenerations {
     pub fn record_metadata_request(&self, top_level: &Url, now: Timestamp) {
         if let Some(top_level) = self.read_state().top_level_metadata(top_level) {
             top_level.requested_at.store(now.0, Ordering::Relaxed);
+            self.has_unsaved_request.store(true, Ordering::Relaxed);
         }
     }
 }
