@@ -1,8 +1,10 @@
 //! Replicates popular objects. Nodes report their request counts (the demand) to the node that coordinates each key.
-//! That coordinator decides for the whole site, and places copies on nodes with free disk space and low load.
+//! That coordinator decides for the whole site, and prefers nodes with free disk space and low load. A full cache is
+//! normal, and only the receiver's store knows what a copy may displace there.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 use core::time::Duration;
 
 use crate::identity::{Key, NodeId};
@@ -30,9 +32,13 @@ const COPY_PROPAGATION_DELAY: Duration = Duration::from_secs(5);
 /// After a node refuses to copy an object, it is not asked to copy that object again for this long. The pause doubles
 /// with each further refusal.
 const REFUSED_COPY_PAUSE_MIN: Duration = Duration::from_secs(10);
-/// The longest pause before a node that has refused to copy an object is asked again. A refusal is also remembered for
-/// this long after its pause has ended.
+/// The longest pause before a node with free space that has refused to copy an object is asked again.
 const REFUSED_COPY_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The pause after a refusal by a full node, which would only refuse again. It outlasts the popularity of an update.
+const FULL_NODE_REFUSAL_PAUSE: Duration = Duration::from_secs(3600);
+/// Free space is compared in steps of this size (of 255), so that load decides between nodes with a similar amount. A
+/// node with less than one step counts as full.
+pub(crate) const FREE_SPACE_STEP: u8 = 32;
 /// The maximum number of popular objects that this node has asked other nodes to copy, and whose copying has not
 /// finished yet.
 const PENDING_COPIES_MAX: usize = 8;
@@ -69,8 +75,14 @@ pub(crate) struct Replication {
 /// The period during which a node that has refused to copy an object is not asked to copy that object again.
 #[derive(Clone, Copy, Debug)]
 struct CopyRefusal {
+    at: Instant,
     pause: Duration,
-    until: Instant,
+}
+
+impl CopyRefusal {
+    fn has_expired(&self, now: Instant, free_space: u8) -> bool {
+        now.since(self.at) >= if free_space < FREE_SPACE_STEP { FULL_NODE_REFUSAL_PAUSE } else { self.pause }
+    }
 }
 
 /// A node that has or could store a copy of an object.
@@ -185,7 +197,7 @@ impl Replication {
         candidates: impl Fn(Key) -> Vec<ReplicationCandidate>,
     ) -> Vec<(NodeId, Key, NodeId)> {
         self.pending_copies.retain(|_, (_, until)| now < *until);
-        self.refusals.retain(|_, refusal| now < refusal.until + REFUSED_COPY_PAUSE_MAX);
+        self.refusals.retain(|_, refusal| now < refusal.at + FULL_NODE_REFUSAL_PAUSE);
         let mut copies = Vec::new();
         let requesters = core::mem::take(&mut self.recent_requesters);
         for (key, demand) in self.site_wide.most_requested(now, OBJECTS_CHECKED_PER_ROUND_MAX) {
@@ -197,8 +209,8 @@ impl Replication {
             }
             let mut candidates = candidates(key);
             for candidate in &mut candidates {
-                candidate.accepts_copy &=
-                    self.refusals.get(&(key, candidate.node)).is_none_or(|refusal| refusal.until <= now);
+                let refusal = self.refusals.get(&(key, candidate.node));
+                candidate.accepts_copy &= refusal.is_none_or(|it| it.has_expired(now, candidate.free_space));
             }
             let is_involved = |it: &ReplicationCandidate| it.has_copy || requesters.contains(&(key, it.node));
             let involved: Vec<_> = candidates.iter().copied().filter(is_involved).collect();
@@ -223,7 +235,7 @@ impl Replication {
             self.pending_copies.remove(&key);
             let pause =
                 earlier.map_or(REFUSED_COPY_PAUSE_MIN, |refusal| (refusal.pause * 2).min(REFUSED_COPY_PAUSE_MAX));
-            self.refusals.insert((key, from), CopyRefusal { pause, until: now + pause });
+            self.refusals.insert((key, from), CopyRefusal { at: now, pause });
         }
     }
 
@@ -264,11 +276,8 @@ pub(crate) fn choose_copy_receiver_and_source(
         return None;
     }
     let from = holders.min_by_key(|candidate| (candidate.load, candidate.node))?;
-    // Compare free space in coarse steps, so that load decides between nodes with a similar amount.
-    let receivers =
-        candidates.iter().filter(|candidate| !candidate.has_copy && candidate.accepts_copy && candidate.free_space > 8);
-    let to =
-        receivers.min_by_key(|candidate| (255 - candidate.free_space / 32 * 32, candidate.load, candidate.node))?;
+    let receivers = candidates.iter().filter(|candidate| !candidate.has_copy && candidate.accepts_copy);
+    let to = receivers.min_by_key(|it| (Reverse(it.free_space / FREE_SPACE_STEP), it.load, it.node))?;
     Some((to.node, from.node))
 }
 
@@ -303,9 +312,9 @@ mod tests {
         assert_eq!(choose_copy_receiver_and_source(&candidates, 2), None);
         assert_eq!(choose_copy_receiver_and_source(&candidates[2..], 2), None, "no node has the object");
         assert_eq!(
-            choose_copy_receiver_and_source(&[copy_candidate(1, 0, 0, true), copy_candidate(2, 0, 5, false)], 2),
-            None,
-            "no node has enough free space"
+            choose_copy_receiver_and_source(&[copy_candidate(1, 0, 0, true), copy_candidate(2, 0, 0, false)], 2),
+            Some((node(2), node(1))),
+            "a full node decides itself whether the copy fits"
         );
     }
 
@@ -359,9 +368,14 @@ mod tests {
     }
 
     #[test]
-    fn refused_copy_is_requested_again_after_a_growing_pause() {
+    fn refused_copy_is_requested_again_after_a_growing_pause_unless_the_node_is_full() {
+        assert_eq!(seconds_of_refused_requests(100), [0, 10, 30, 70, 150, 310, 610, 910]);
+        assert_eq!(seconds_of_refused_requests(3), [0]);
+    }
+
+    fn seconds_of_refused_requests(free_space: u8) -> Vec<u64> {
         let mut replication = Replication::new(2);
-        let candidates = [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 100, false)];
+        let candidates = [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, free_space, false)];
         let mut requested_at = Vec::new();
         for second in 0..1000 {
             let now = instant_at(second * 1000);
@@ -376,9 +390,9 @@ mod tests {
                 replication.handle_copy_finished(now, to, key, false);
             }
         }
-        assert_eq!(requested_at, [0, 10, 30, 70, 150, 310, 610, 910]);
-        replication.plan_popular_object_copies(instant_at(2_000_000), node(1), |_| false, |_| Vec::new());
+        replication.plan_popular_object_copies(instant_at(5_000_000), node(1), |_| false, |_| Vec::new());
         assert!(replication.refusals.is_empty());
+        requested_at
     }
 
     #[test]

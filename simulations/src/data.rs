@@ -82,6 +82,12 @@ pub struct DataPlane {
     pub corrupt_transfers: u64,
     /// The keys of the objects that at least one node has evicted from its cache.
     evicted: BTreeSet<Key>,
+    /// Whether old versions, which any new file displaces, fill the rest of every cache.
+    are_caches_full: bool,
+    /// The nodes whose caches have nothing that a copy may displace.
+    pub refusing_nodes: BTreeSet<usize>,
+    /// The node and the key of each offer that one of `refusing_nodes` has received.
+    pub refused_copies: Vec<(usize, Key)>,
     next_load_report_at: Micros,
 }
 
@@ -186,6 +192,12 @@ impl World {
     pub fn put_in_cache(&mut self, node: usize, key: Key) {
         self.data.stored.entry(node).or_default().insert(key);
         self.handle_input(node, Input::Stored(key));
+    }
+
+    /// Fills all caches with old versions, so that no node reports any free space from now on.
+    pub fn fill_caches_with_old_versions(&mut self) {
+        self.data.are_caches_full = true;
+        self.report_node_loads(true);
     }
 
     /// Starts a site-wide purge of `key` on `node`, as an operator would.
@@ -317,6 +329,9 @@ impl World {
                 if self.data.has_cached(node, key) || self.data.downloads.contains_key(&(node, key)) {
                     let done = self.data.has_cached(node, key);
                     self.handle_input(node, Input::Copied { key, done });
+                } else if self.data.refusing_nodes.contains(&node) {
+                    self.data.refused_copies.push((node, key));
+                    self.handle_input(node, Input::Copied { key, done: false });
                 } else {
                     self.begin_download(node, key, DownloadCause::ReplicaOf(from));
                 }
@@ -560,6 +575,7 @@ impl World {
                 .filter_map(|key| self.data.sizes.get(&key))
                 .sum::<u64>()
                 .min(CACHE_CAPACITY_BYTES);
+            let bytes = if self.data.are_caches_full { CACHE_CAPACITY_BYTES } else { bytes };
             let load = if idle { 0 } else { (users * 8).min(255) as u8 };
             self.handle_input(
                 node,

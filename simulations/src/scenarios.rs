@@ -456,6 +456,7 @@ pub fn release_day_with_load(site: impl Into<SiteSize>, clients: usize, size: u6
 pub fn rolling_upgrade(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
     let site @ SiteSize { servers: nodes, .. } = site.into();
     let mut run = ScenarioRun::with_running_site("rolling upgrade", site, seed, NetworkModel::default());
+    run.world.fill_caches_with_old_versions();
     let keys: Vec<Key> = (0..10).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     let seeds = vec![node_address(0), node_address(nodes - 1)];

@@ -131,6 +131,7 @@ fn concurrent_freshness_queries_cause_one_revalidation() {
 #[test]
 fn popular_object_is_replicated_and_a_lost_copy_replaced() {
     let mut world = start_site(4, 6);
+    world.fill_caches_with_old_versions();
     world.add_upstream_object(OBJECT_KEY, MB);
     world.put_in_cache(0, OBJECT_KEY);
     world.run(seconds(2));
@@ -152,8 +153,31 @@ fn popular_object_is_replicated_and_a_lost_copy_replaced() {
 }
 
 #[test]
+fn each_full_peer_gets_one_offer_until_one_accepts() {
+    for (is_drain, accepting) in [false, true].into_iter().flat_map(|it| (0..6).map(move |node| (it, node))) {
+        let mut world = start_site(6, 7);
+        world.fill_caches_with_old_versions();
+        world.data.refusing_nodes = (1..6).filter(|node| *node != accepting).collect();
+        world.add_upstream_object(OBJECT_KEY, MB);
+        world.put_in_cache(0, OBJECT_KEY);
+        world.run(seconds(3));
+        if is_drain {
+            world.handle_input(0, Input::Drain(true));
+            world.handle_input(0, Input::Offer(OBJECT_KEY));
+        } else {
+            world.handle_input(0, Input::RequestedOften { key: OBJECT_KEY, times: 100 });
+        }
+        world.run(seconds(40));
+        assert!(world.data.nodes_with_object(OBJECT_KEY).contains(&accepting));
+        world.data.refused_copies.sort();
+        assert!(world.data.refused_copies.is_sorted_by(|a, b| a < b), "{:?}", world.data.refused_copies);
+    }
+}
+
+#[test]
 fn draining_node_hands_over_objects_that_no_other_node_has() {
     let mut world = start_site(3, 7);
+    world.fill_caches_with_old_versions();
     let keys: Vec<Key> = (0..20).map(key).collect();
     for key in &keys {
         world.add_upstream_object(*key, MB);

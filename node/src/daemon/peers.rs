@@ -87,8 +87,9 @@ impl SiteCallbacks for ClusterCallbacks {
     }
 
     fn load(&self) -> LoadAndCacheUsage {
-        let usage = self.proxy.components().store.usage();
-        let free = usage.limit_bytes.saturating_sub(usage.bytes) as f64 / usage.limit_bytes.max(1) as f64;
+        let store = &self.proxy.components().store;
+        let usage = store.usage();
+        let free = store.free_bytes() as f64 / usage.limit_bytes.max(1) as f64;
         LoadAndCacheUsage {
             load: scale_fraction_to_byte(self.cpu_load.current()),
             free_space: scale_fraction_to_byte(free),

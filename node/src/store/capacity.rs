@@ -228,6 +228,11 @@ impl Store {
         self.record_write_result(result.err().as_ref());
     }
 
+    /// Returns how many bytes can be written without an eviction.
+    pub fn free_bytes(&self) -> u64 {
+        self.usage_and_limits().map_or(0, |usage| usage.largest_download_that_fits().saturating_sub(usage.evictable))
+    }
+
     pub(super) fn usage_and_limits(&self) -> Result<UsageAndLimits, Fault> {
         Ok(UsageAndLimits {
             evictable: self.evictable_bytes(),

@@ -20,15 +20,14 @@ const CONCURRENT_OBJECT_COPIES_MAX: usize = 64;
 const CONCURRENT_HANDOVERS_MAX: usize = 64;
 /// An object that a draining node has offered to a peer is offered to another peer after this long without progress.
 const OBJECT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum number of attempts that a draining node makes to hand one object over to a peer.
-const HANDOVER_ATTEMPTS_MAX: u8 = 3;
 
 /// An unanswered request in which this node, which is draining, has asked a peer to copy one of its objects.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct PendingHandover {
     to: NodeId,
     until: Instant,
-    attempts_left: u8,
+    /// The peers that have had the offer, including `to`. None of them gets it again.
+    asked: Vec<NodeId>,
 }
 
 impl Cluster {
@@ -138,14 +137,14 @@ impl Cluster {
     /// Handles a peer's report of whether it has copied the object `key` into its cache, as this node requested.
     pub(super) fn handle_peer_copy_result(&mut self, from: NodeId, key: Key, done: bool) {
         self.replication.handle_copy_finished(self.now, from, key, done);
-        let Some(handover) = self.pending_handovers.get(&key).copied().filter(|handover| handover.to == from) else {
+        if self.pending_handovers.get(&key).is_none_or(|handover| handover.to != from) {
             return;
-        };
-        self.pending_handovers.remove(&key);
+        }
+        let Some(handover) = self.pending_handovers.remove(&key) else { return };
         if done {
             self.out.push(Output::HandedOver { key, to: Some(from) });
         } else {
-            self.offer_object_to_next_peer(key, handover.attempts_left, Some(from));
+            self.offer_object_to_next_peer(key, handover.asked);
         }
     }
 
@@ -168,12 +167,12 @@ impl Cluster {
             self.out.push(Output::HandedOver { key, to: None });
             return;
         }
-        self.offer_object_to_next_peer(key, HANDOVER_ATTEMPTS_MAX, None);
+        self.offer_object_to_next_peer(key, Vec::new());
     }
 
-    fn offer_object_to_next_peer(&mut self, key: Key, attempts_left: u8, excluded_peer: Option<NodeId>) {
+    fn offer_object_to_next_peer(&mut self, key: Key, mut asked: Vec<NodeId>) {
         let mut candidates = self.replication_candidates(key);
-        candidates.retain(|candidate| Some(candidate.node) != excluded_peer);
+        candidates.retain(|candidate| !asked.contains(&candidate.node));
         candidates.iter_mut().for_each(|candidate| {
             candidate.has_copy = candidate.node == self.own;
             candidate.accepts_copy &= candidate.node != self.own;
@@ -181,14 +180,13 @@ impl Cluster {
         match choose_copy_receiver_and_source(&self.candidates_in_own_zone(candidates.clone()), 2)
             .or_else(|| choose_copy_receiver_and_source(&candidates, 2))
         {
-            Some((to, from)) if attempts_left > 0 => {
-                self.pending_handovers.insert(
-                    key,
-                    PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, attempts_left: attempts_left - 1 },
-                );
+            Some((to, from)) => {
+                asked.push(to);
+                self.pending_handovers
+                    .insert(key, PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, asked });
                 self.send(to, Message::Copy(key, from));
             }
-            _ => self.out.push(Output::HandedOver { key, to: None }),
+            None => self.out.push(Output::HandedOver { key, to: None }),
         }
     }
 
@@ -208,11 +206,11 @@ impl Cluster {
             .pending_handovers
             .iter()
             .filter(|(_, handover)| handover.until <= now || !self.is_live_member(handover.to))
-            .map(|(key, handover)| (*key, *handover))
+            .map(|(key, handover)| (*key, handover.clone()))
             .collect();
         for (key, handover) in overdue {
             self.pending_handovers.remove(&key);
-            self.offer_object_to_next_peer(key, handover.attempts_left, Some(handover.to));
+            self.offer_object_to_next_peer(key, handover.asked);
         }
     }
 

@@ -1,5 +1,5 @@
 //! Replication scenarios: nodes that hand over their objects before leaving, and a node that is lost without a
-//! handover.
+//! handover. All caches are full from the start, as they are in a real site.
 
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ const HANDOVER_ROUNDS_MAX: usize = 5;
 pub fn drain(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
     let site @ SiteSize { servers: nodes, .. } = site.into();
     let mut run = ScenarioRun::with_running_site("drain", site, seed, NetworkModel::default());
+    run.world.fill_caches_with_old_versions();
     let draining_count = nodes.div_ceil(2).min(10);
     let keys: Vec<Key> = (0..8 * draining_count as u64).map(key_from_number).collect();
     for (number, key) in keys.iter().enumerate() {
@@ -71,6 +72,7 @@ pub fn drain(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
 pub fn node_loss_and_repair(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
     const LOST_NODE: usize = 0;
     let mut run = ScenarioRun::with_running_site("loss and repair", site.into(), seed, NetworkModel::default());
+    run.world.fill_caches_with_old_versions();
     let keys: Vec<Key> = (0..15).map(key_from_number).collect();
     let (popular, sole_copies) = keys.split_at(5);
     for key in &keys {
