@@ -143,8 +143,6 @@ pub(super) fn format_purge_result(purged: &PurgeSummary, repo: bool) -> String {
 }
 
 pub(super) fn format_drain_progress(report: &DrainProgress) -> String {
-    // Despite its name, `report.objects` counts cache keys (URLs and digests), and one stored object can have several
-    // keys. The text therefore says "files" rather than "objects".
     format!("{} of {} files, {} handed over", report.objects, report.objects_total, report.handed)
 }
 
@@ -152,6 +150,11 @@ pub(super) fn format_drain_result(report: &DrainProgress) -> String {
     let left = if report.failed {
         "the drain failed because the node cannot read its cache index. See the node's log, and run this command again"
             .to_owned()
+    } else if report.left == 0 && report.skipped > 0 {
+        format!(
+            "{} replaced or long unused files were skipped, because no peer has free space. This node can be stopped now",
+            report.skipped
+        )
     } else if report.left == 0 {
         "all files are also cached on other nodes, so this node can be stopped now".to_owned()
     } else {

@@ -227,7 +227,10 @@ a-longer-name  [2001:db8::7]:3142  draining  older    -     -       -          4
 
 #[test]
 fn drain_result_reports_copied_and_remaining_files() {
-    let report = DrainProgress { objects: 9, objects_total: 9, handed: 4, left: 0, finished: true, failed: false };
+    let report = DrainProgress { objects: 9, objects_total: 9, handed: 4, finished: true, ..DrainProgress::default() };
+    assert!(
+        screen::format_drain_result(&DrainProgress { skipped: 3, ..report }).contains("; 3 replaced or long unused")
+    );
     assert!(screen::format_drain_result(&DrainProgress { failed: true, ..report }).contains("the drain failed"));
     assert_eq!(
         screen::format_drain_result(&report),

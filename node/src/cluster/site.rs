@@ -417,6 +417,16 @@ impl Site {
         if self.has_no_peers() { 0 } else { self.0.lock_state().cluster.peer_copy_count(to_protocol_key(key)) }
     }
 
+    /// Returns one of the nodes that [`Self::copies_on_other_nodes`] counts.
+    pub fn find_peer_with_copy(&self, key: &KeyHash) -> Option<NodeId> {
+        self.0.lock_state().cluster.reliable_peers_with_object(to_protocol_key(key)).next()
+    }
+
+    /// See [`Cluster::find_peer_with_free_space`].
+    pub fn find_peer_with_free_space(&self, key: &KeyHash) -> Option<NodeId> {
+        self.0.lock_state().cluster.find_peer_with_free_space(to_protocol_key(key))
+    }
+
     /// Returns whether this node's copy of `key` is redundant. When several nodes of a zone (nodes with fast links
     /// between them) cache an object, one of them is chosen to keep it, and the copies on the others are redundant.
     pub fn is_own_copy_redundant(&self, key: &KeyHash) -> bool {
@@ -436,11 +446,12 @@ impl Site {
 
     /// Asks the other nodes to take over the object `key`, because this node is draining. Returns the node that took
     /// the object, or `None` if no node can take it or other copies already exist. At most 64 of these handovers can be
-    /// in progress at once.
-    pub async fn hand_object_to_peer(&self, key: &KeyHash) -> Option<NodeId> {
+    /// in progress at once. The peer `first` is asked first.
+    pub async fn hand_object_to_peer(&self, key: &KeyHash, first: Option<NodeId>) -> Option<NodeId> {
+        let key = to_protocol_key(key);
         let (sender, receiver) = oneshot::channel();
-        self.0.lock_state().pending_handovers.insert(to_protocol_key(key), sender);
-        self.0.feed_state_machine(Input::Offer(to_protocol_key(key)));
+        self.0.lock_state().pending_handovers.insert(key, sender);
+        self.0.feed_state_machine(first.map_or(Input::Offer(key), |peer| Input::OfferTo(key, peer)));
         receiver.await.ok().flatten()
     }
 

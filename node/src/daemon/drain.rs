@@ -1,6 +1,10 @@
 //! Drains a node. Objects that only this node has are copied to its peers, so that it can be stopped without the site
 //! losing cached content.
+//!
+//! The peers may be full, so the most recently used objects go first, and dead files go only into free space. All keys of
+//! an object go to one peer, one after the other, so that the object is transferred once.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,15 +24,16 @@ use crate::cluster::site::Site;
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::fetch::ActiveDownloads;
+use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::store::Store;
+use crate::store::{CacheEntry, Store};
 use crate::telemetry::status::{DownloadProgress, DrainProgress};
 
 /// The maximum number of cached objects that a draining node asks its peers to copy at the same time.
 const CONCURRENT_HANDOVERS_MAX: usize = 32;
 
-/// Objects that are cached after a drain has started are copied to peers too, but only up to this many.
-const OBJECTS_CACHED_DURING_DRAIN_MAX: usize = 256 * 1024;
+/// Objects that are cached after a drain has started are copied to peers too, and this many keys can wait for that.
+const QUEUED_KEYS_MAX: usize = 256 * 1024;
 
 /// The interval at which a draining node asks its peers how far their copies have got. It is also the timeout for that
 /// query.
@@ -48,10 +53,24 @@ pub(super) struct DrainState(Arc<Mutex<Option<ActiveDrain>>>);
 struct ActiveDrain {
     progress: DrainProgress,
     task: AbortHandle,
-    /// The objects that were cached after the drain started. They are queued separately, so the drain's scan of the
-    /// store skips them to avoid counting them twice.
-    new_keys: BTreeSet<KeyHash>,
-    new_key_sender: mpsc::UnboundedSender<KeyHash>,
+    new_key_sender: mpsc::Sender<CachedKey>,
+}
+
+/// One key of a cached object. A drain keeps all keys in memory, so this type is small.
+#[derive(Debug, Clone, Copy)]
+struct CachedKey {
+    /// The start of the object's hash.
+    object: [u8; 8],
+    key: KeyHash,
+    used_at: Timestamp,
+    is_dead: bool,
+}
+
+impl CachedKey {
+    fn new(entry: &CacheEntry, is_dead: bool) -> Self {
+        let object = std::array::from_fn(|at| entry.object.0[at]);
+        Self { object, key: entry.key, used_at: entry.last_used_at(), is_dead }
+    }
 }
 
 impl DrainState {
@@ -67,10 +86,17 @@ impl DrainState {
         }
         site.set_draining(true);
         let progress = DrainProgress { objects_total: store.usage().objects, ..DrainProgress::default() };
-        let (new_key_sender, new_key_receiver) = mpsc::unbounded_channel();
-        let task = self.clone().hand_over_all_objects(store.clone(), downloads.clone(), site.clone(), new_key_receiver);
+        let (new_key_sender, new_key_receiver) = mpsc::channel(QUEUED_KEYS_MAX);
+        let handovers = Handovers {
+            drain: self.clone(),
+            store: store.clone(),
+            site: site.clone(),
+            holders: Mutex::default(),
+            live_keys: Mutex::default(),
+        };
+        let task = handovers.run(downloads.clone(), new_key_receiver);
         let task = tasks::spawn("drain", task).abort_handle();
-        *state = Some(ActiveDrain { progress, task, new_keys: BTreeSet::new(), new_key_sender });
+        *state = Some(ActiveDrain { progress, task, new_key_sender });
         progress
     }
 
@@ -88,115 +114,12 @@ impl DrainState {
     }
 
     /// If the node is draining, queues a newly cached object to be copied to a peer.
-    pub(super) fn queue_new_object(&self, key: KeyHash) {
+    pub(super) fn queue_new_entry(&self, entry: &CacheEntry) {
         if let Some(drain) = &mut *self.lock_state()
-            && drain.new_keys.len() < OBJECTS_CACHED_DURING_DRAIN_MAX
-            && drain.new_keys.insert(key)
+            && drain.new_key_sender.try_send(CachedKey::new(entry, false)).is_err()
         {
-            drain.progress.objects_total += 1;
-            // Ignore a send error, which only means that the task that copies objects to peers has ended.
-            let _ = drain.new_key_sender.send(key);
+            drain.progress.left += 1;
         }
-    }
-
-    fn was_cached_during_drain(&self, key: &KeyHash) -> bool {
-        self.lock_state().as_ref().is_some_and(|drain| drain.new_keys.contains(key))
-    }
-
-    /// Asks peers to copy each object that only this node has cached, including the objects that are still being
-    /// downloaded. The drain is then reported as finished, but this task keeps running and also has peers copy objects
-    /// that are cached later.
-    async fn hand_over_all_objects(
-        self,
-        store: Store,
-        downloads: ActiveDownloads,
-        site: Site,
-        mut new_key_receiver: mpsc::UnboundedReceiver<KeyHash>,
-    ) {
-        let (mut cached_keys, scan) = self.stream_cached_keys(store.clone());
-        let mut scan = pin!(scan);
-        let mut progress_checks = pin!(report_progress_of_peers(&site));
-        let mut has_read_all = false;
-        let mut have_downloads_finished = false;
-        let mut downloads_finished = pin!(async { downloads.wait_for_running_downloads().await });
-        let mut handovers = FuturesUnordered::new();
-        let mut recount = pin!(self.recount_sole_copies(&store, &site));
-        let mut has_recounted = false;
-        loop {
-            let is_idle = have_downloads_finished && handovers.is_empty() && new_key_receiver.is_empty();
-            if is_idle && has_recounted {
-                self.mark_finished();
-            }
-            let has_capacity = handovers.len() < CONCURRENT_HANDOVERS_MAX;
-            tokio::select! {
-                key = cached_keys.recv(), if has_capacity && !has_read_all => match key {
-                    Some(key) => handovers.push(hand_over_if_sole_copy(&site, key)),
-                    None => {
-                        has_read_all = true;
-                        self.record_scan_result(scan.as_mut().await);
-                    }
-                },
-                key = new_key_receiver.recv(), if has_capacity => match key {
-                    Some(key) => handovers.push(hand_over_if_sole_copy(&site, key)),
-                    None => return,
-                },
-                () = &mut downloads_finished, if has_read_all && !have_downloads_finished => have_downloads_finished = true,
-                () = &mut recount, if is_idle && !has_recounted => has_recounted = true,
-                () = &mut progress_checks, if !handovers.is_empty() => {}
-                Some(outcome) = handovers.next() => self.record_handover_outcome(outcome),
-            }
-        }
-    }
-
-    /// Counts the objects that no peer has after all handovers. A peer may have evicted its copy or stopped since the
-    /// object was checked.
-    async fn recount_sole_copies(&self, store: &Store, site: &Site) {
-        let Some(refused) = self.progress().map(|progress| progress.left) else { return };
-        // The recount covers the objects that have been cached so far, but not those that arrive while it runs.
-        if let Some(drain) = &mut *self.lock_state() {
-            drain.new_keys.clear();
-        }
-        let count = || async {
-            let (mut keys, scan) = self.stream_cached_keys(store.clone());
-            let mut count = 0;
-            while let Some(key) = keys.recv().await {
-                count += u64::from(site.copies_on_other_nodes(&key) == 0);
-            }
-            self.record_scan_result(scan.await);
-            count
-        };
-        let sole_copies = count_until_settled(refused, count).await;
-        if let Some(drain) = &mut *self.lock_state() {
-            drain.progress.left = drain.progress.left.max(sole_copies);
-        }
-    }
-
-    /// Streams the cache keys of all cached packages and repository metadata through a bounded channel. The returned
-    /// future reports whether the whole index was read.
-    fn stream_cached_keys(
-        &self,
-        store: Store,
-    ) -> (mpsc::Receiver<KeyHash>, impl Future<Output = Result<(), Fault>> + use<>) {
-        let (key_sender, keys) = mpsc::channel(CONCURRENT_HANDOVERS_MAX);
-        let drain = self.clone();
-        let scan = tasks::run_blocking("list the files to drain", move || {
-            store.wait_until_index_is_complete();
-            let replacements = store.index_replacement_count();
-            store.for_each_entry(|entry| {
-                if is_shared_with_peers(&entry) && !drain.was_cached_during_drain(&entry.key) {
-                    // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not
-                    // take long.
-                    let _ = key_sender.blocking_send(entry.key);
-                }
-            })?;
-            // The store replaces a damaged index with an empty one, so the scan can end early without an error.
-            if store.index_replacement_count() == replacements {
-                Ok(())
-            } else {
-                Err(Fault::internal("the cache index was damaged and is being rebuilt"))
-            }
-        });
-        (keys, async { scan.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string()))) })
     }
 
     fn record_scan_result(&self, result: Result<(), Fault>) {
@@ -222,10 +145,10 @@ impl DrainState {
         if let Some(drain) = &mut *self.lock_state() {
             let progress = &mut drain.progress;
             progress.objects += 1;
-            // The initial total counts each object once, but progress is counted per cache key, and an object can have
-            // several keys. Raise the total if the progress exceeds it.
+            // The initial total lacks the objects that are cached during the drain.
             progress.objects_total = progress.objects_total.max(progress.objects);
             progress.handed += u64::from(outcome == HandoverOutcome::Copied);
+            progress.skipped += u64::from(outcome == HandoverOutcome::Skipped);
             progress.left += u64::from(outcome == HandoverOutcome::NotCopied);
         }
     }
@@ -237,23 +160,158 @@ impl DrainState {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HandoverOutcome {
-    /// A peer already has a copy of the object.
+    /// A peer already has a copy of the object, or this node no longer has it.
     NotNeeded,
     Copied,
     NotCopied,
+    /// No peer has free space for this dead file.
+    Skipped,
 }
 
-async fn hand_over_if_sole_copy(site: &Site, key: KeyHash) -> HandoverOutcome {
-    if site.copies_on_other_nodes(&key) > 0 {
-        return HandoverOutcome::NotNeeded;
+/// The task of one drain.
+struct Handovers {
+    drain: DrainState,
+    store: Store,
+    site: Site,
+    /// The objects that have been checked, each with the peer that has it, if any.
+    holders: Mutex<BTreeMap<[u8; 8], Option<NodeId>>>,
+    /// The keys that have been checked, and that a peer must have at the end.
+    live_keys: Mutex<Vec<CachedKey>>,
+}
+
+impl Handovers {
+    /// Asks peers to copy each object that only this node has cached, including the objects that are still being
+    /// downloaded. The drain is then reported as finished, but this task keeps running and also has peers copy objects
+    /// that are cached later.
+    async fn run(self, downloads: ActiveDownloads, mut new_keys: mpsc::Receiver<CachedKey>) {
+        self.hand_over_all(self.list_cached_keys().await).await;
+
+        let mut recount = pin!(async {
+            downloads.wait_for_running_downloads().await;
+            self.recount_sole_copies().await;
+        });
+        let mut has_recounted = false;
+        loop {
+            if has_recounted && new_keys.is_empty() {
+                self.drain.mark_finished();
+            }
+            let mut keys = Vec::new();
+            tokio::select! {
+                biased;
+                1.. = new_keys.recv_many(&mut keys, QUEUED_KEYS_MAX) => self.hand_over_all(keys).await,
+                () = &mut recount, if !has_recounted => has_recounted = true,
+                else => return,
+            }
+        }
     }
-    match site.hand_object_to_peer(&key).await {
-        Some(_) => HandoverOutcome::Copied,
-        // No peer accepted the request to copy the object, but a peer may have cached the object independently in the
-        // meantime.
-        None if site.copies_on_other_nodes(&key) > 0 => HandoverOutcome::NotNeeded,
-        None => HandoverOutcome::NotCopied,
+
+    /// Returns the keys of all cached packages and repository metadata, as far as the cache index can be read.
+    async fn list_cached_keys(&self) -> Vec<CachedKey> {
+        let store = self.store.clone();
+        let scan = tasks::run_blocking("list the files to drain", move || {
+            store.wait_until_index_is_complete();
+            let replacements = store.index_replacement_count();
+            let mut keys = Vec::new();
+            let result = store.for_each_entry(|entry| {
+                if is_shared_with_peers(&entry) {
+                    keys.push(CachedKey::new(&entry, store.is_dead(&entry)));
+                }
+            });
+            // The store replaces a damaged index with an empty one, so the scan can end early without an error.
+            if store.index_replacement_count() != replacements {
+                return (keys, Err(Fault::internal("the cache index was damaged and is being rebuilt")));
+            }
+            (keys, result)
+        });
+        let (keys, result) = scan.await.unwrap_or_else(|panic| (Vec::new(), Err(Fault::internal(panic.to_string()))));
+        self.drain.record_scan_result(result);
+        keys
     }
+
+    async fn hand_over_all(&self, mut keys: Vec<CachedKey>) {
+        let handovers = async {
+            let mut running = FuturesUnordered::new();
+            for object in objects_by_priority(&mut keys) {
+                running.push(self.hand_over_object(object));
+                if running.len() == CONCURRENT_HANDOVERS_MAX {
+                    running.next().await;
+                }
+            }
+            while running.next().await.is_some() {}
+        };
+        tokio::select! {
+            () = handovers => {}
+            () = report_progress_of_peers(&self.site) => {}
+        }
+        self.live_keys.lock().extend(keys.into_iter().filter(|key| !key.is_dead));
+    }
+
+    /// Hands over the `keys` of one object, and counts the object unless it has been checked under other keys.
+    async fn hand_over_object(&self, keys: &[CachedKey]) {
+        let Some(first) = keys.first() else { return };
+        let site = &self.site;
+        let is_dead = keys.iter().all(|key| key.is_dead);
+        let mut holder = self.holders.lock().get(&first.object).copied().flatten();
+        holder = holder.or_else(|| keys.iter().find_map(|it| site.find_peer_with_copy(&it.key)));
+
+        let mut outcome = HandoverOutcome::NotNeeded;
+        for CachedKey { key, .. } in keys {
+            if site.copies_on_other_nodes(key) > 0 {
+                continue;
+            }
+            let receiver = if is_dead { holder.or_else(|| site.find_peer_with_free_space(key)) } else { holder };
+            if is_dead && receiver.is_none() {
+                outcome = HandoverOutcome::Skipped;
+                break;
+            }
+            if let Some(peer) = site.hand_object_to_peer(key, receiver).await {
+                holder = Some(peer);
+                outcome = HandoverOutcome::Copied;
+            } else if self.is_still_sole_copy(key).await {
+                outcome = if is_dead { HandoverOutcome::Skipped } else { HandoverOutcome::NotCopied };
+                break;
+            }
+        }
+
+        let is_new = self.holders.lock().insert(first.object, holder).is_none();
+        if is_new {
+            self.drain.record_handover_outcome(outcome);
+        }
+    }
+
+    /// Returns false if a peer has cached the file independently, or if this node has evicted or purged it.
+    async fn is_still_sole_copy(&self, key: &KeyHash) -> bool {
+        self.site.copies_on_other_nodes(key) == 0 && !matches!(self.store.lookup(*key).await, Ok(None))
+    }
+
+    /// Counts the objects that no peer has after all handovers. A peer may have evicted its copy or stopped since the
+    /// object was checked.
+    async fn recount_sole_copies(&self) {
+        let Some(refused) = self.drain.progress().map(|progress| progress.left) else { return };
+        let keys = std::mem::take(&mut *self.live_keys.lock());
+        let count = || async {
+            let mut objects = BTreeSet::new();
+            for CachedKey { object, key, .. } in &keys {
+                if self.site.copies_on_other_nodes(key) == 0 && self.site.advertises_key_as_cached(key) {
+                    objects.insert(*object);
+                }
+                tokio::task::coop::consume_budget().await;
+            }
+            objects.len() as u64
+        };
+        let sole_copies = count_until_settled(refused, count).await;
+        if let Some(drain) = &mut *self.drain.lock_state() {
+            drain.progress.left = drain.progress.left.max(sole_copies);
+        }
+    }
+}
+
+/// Groups `keys` by their objects. The most recently used objects come first, and dead files last.
+fn objects_by_priority(keys: &mut [CachedKey]) -> Vec<&[CachedKey]> {
+    keys.sort_unstable_by_key(|key| key.object);
+    let mut objects: Vec<_> = keys.chunk_by(|a, b| a.object == b.object).collect();
+    objects.sort_unstable_by_key(|keys| keys.iter().map(|key| (key.is_dead, Reverse(key.used_at))).min());
+    objects
 }
 
 /// Repeats `count` until its result is at most `expected` or has stopped falling, and returns the last result. A peer
@@ -343,12 +401,25 @@ mod tests {
     #[tokio::test]
     async fn drain_that_cannot_read_the_index_finishes_as_failed() {
         let drain = DrainState::default();
-        let (new_key_sender, _keys) = mpsc::unbounded_channel();
+        let (new_key_sender, _keys) = mpsc::channel(1);
         let progress = DrainProgress::default();
         let task = tasks::spawn("test", async {}).abort_handle();
-        *drain.lock_state() = Some(ActiveDrain { progress, task, new_keys: BTreeSet::new(), new_key_sender });
+        *drain.lock_state() = Some(ActiveDrain { progress, task, new_key_sender });
         drain.record_scan_result(Err(Fault::internal("unreadable")));
         drain.mark_finished();
         assert!(drain.progress().is_some_and(|it| it.finished && it.failed && !it.is_complete()));
+    }
+
+    #[test]
+    fn recently_used_objects_go_first_and_dead_files_last() {
+        let key = |(object, used_at, is_dead)| CachedKey {
+            object: [object; 8],
+            key: KeyHash([0; 16]),
+            used_at: Timestamp(used_at),
+            is_dead,
+        };
+        let mut keys = [(3, 1, true), (1, 9, true), (2, 5, false), (3, 7, false)].map(key);
+        let order: Vec<_> = objects_by_priority(&mut keys).iter().map(|keys| (keys[0].object[0], keys.len())).collect();
+        assert_eq!(order, [(3, 2), (2, 1), (1, 1)]);
     }
 }

@@ -161,7 +161,7 @@ impl StoreObserver for StoreWatcher {
             let is_new = self.drain.progress().is_some() && !self.site.advertises_key_as_cached(&entry.key);
             self.site.set_key_cached(&entry.key, true);
             if is_new {
-                self.drain.queue_new_object(entry.key);
+                self.drain.queue_new_entry(entry);
             }
         }
     }

@@ -328,6 +328,14 @@ impl Fetcher {
         let sources = self.sources_for(&fetch);
         let candidate = PeerCandidate::new(from, key);
         let parameters = self.peer_download_parameters(&fetch, &sources, &candidate, (source, offer));
+        let store = &self.components().store;
+        if let Some(object) = parameters.object
+            && let Some(entry) = store.add_entry_if_object_is_cached(object, parameters.metadata.clone()).await
+        {
+            self.parse_metadata_if_new(&entry.url, &entry).await;
+            return true;
+        }
+
         let is_drain = self.components().site.is_peer_draining(from);
         let destination = Destination::Cache(if is_drain { WritePurpose::Handover } else { WritePurpose::Replica });
         match self.start_download(DownloadParameters { destination, ..parameters }) {

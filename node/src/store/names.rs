@@ -35,14 +35,48 @@ impl Store {
         key: KeyHash,
         url: Url,
     ) -> Result<Option<Arc<CacheEntry>>, Fault> {
-        self.wait_for_index_writer();
-        let now = self.0.clock.now();
         let mut metadata = entry.to_object_metadata();
         metadata.head = cross_server::head_for_url(&entry.head, &entry.url, &url).into_owned();
         metadata.key = key;
         metadata.url = url;
-        let linked = Arc::new(CacheEntry::new(&metadata, entry.object, entry.size, now));
-        linked.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
+        metadata.confirmed_at = Some(entry.revalidated_at());
+        self.add_entry_for_object_of(entry, &metadata)
+    }
+
+    /// Caches `object` as `metadata` describes it, without a download. Returns `None` unless the object is already
+    /// cached under another key and has the digest in `metadata`.
+    pub async fn add_entry_if_object_is_cached(
+        &self,
+        object: ObjectId,
+        metadata: NewObjectMetadata,
+    ) -> Option<Arc<CacheEntry>> {
+        let store = self.clone();
+        let add = move || {
+            let mut entries =
+                store.keys_of_object(&object)?.into_iter().filter_map(|key| store.0.index.look_up(&key).ok()?);
+            let Some(entry) = entries.find(|entry| entry.object == object) else { return Ok(None) };
+            let blob = Blob::open(&store.0.files, &entry, &store.0.clock)?;
+            if let Some(digest) = &metadata.digest
+                && entry.digest.as_ref() != Some(digest)
+                && compute_digest(&blob, digest.algorithm())? != *digest
+            {
+                return Ok(None);
+            }
+            store.add_entry_for_object_of(&entry, &metadata)
+        };
+        run_blocking("add an entry to an object", add).await.unwrap_or_default()
+    }
+
+    fn add_entry_for_object_of(
+        &self,
+        entry: &CacheEntry,
+        metadata: &NewObjectMetadata,
+    ) -> Result<Option<Arc<CacheEntry>>, Fault> {
+        self.wait_for_index_writer();
+        let now = self.0.clock.now();
+        let key = metadata.key;
+        let linked = Arc::new(CacheEntry::new(metadata, entry.object, entry.size, now));
+        linked.confirmed_at.store(metadata.confirmed_at.unwrap_or(now).0, Ordering::Relaxed);
         let files = &self.0.files;
         let path = files.entry_file_path(&entry.object, &key);
         let error = |e: std::io::Error| Fault::from_disk_error(path.display(), &e);

@@ -807,3 +807,21 @@ async fn walk_includes_an_entry_that_is_still_waiting_for_the_disk() {
     store.for_each_entry(|entry| keys.push(entry.key)).unwrap();
     assert_eq!(keys, [key_of_url(URL_A)]);
 }
+
+#[tokio::test]
+async fn cached_object_gets_another_entry_only_with_its_true_digest() {
+    use crate::content::{Algorithm, Digest};
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open_store_in(&dir);
+    let entry = cache_content(&store, URL_A, b"a").await;
+    for (object, digest, is_added) in [
+        (ObjectId([0; 32]), None, false),
+        (entry.object, Digest::new(Algorithm::Sha256, &[0; 32]), false),
+        (entry.object, store.digest_of(&entry, Algorithm::Sha256).await.ok(), true),
+    ] {
+        store
+            .add_entry_if_object_is_cached(object, NewObjectMetadata { digest, ..example_metadata(URL_B, Some(1)) })
+            .await;
+        assert_eq!(!store.lacks(&key_of_url(URL_B)), is_added);
+    }
+}

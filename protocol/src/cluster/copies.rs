@@ -11,7 +11,7 @@ use crate::identity::{Key, NodeId};
 use crate::message::Message;
 use crate::output::{Output, PeerFault};
 use crate::rendezvous::coordinator_for_key;
-use crate::replication::{ReplicationCandidate, choose_copy_receiver_and_source};
+use crate::replication::{FREE_SPACE_STEP, ReplicationCandidate, choose_copy_receiver_and_source};
 use crate::time::Instant;
 
 /// The maximum number of objects that this node copies from peers at the same time.
@@ -159,7 +159,14 @@ impl Cluster {
         }
     }
 
-    pub(super) fn start_object_handover(&mut self, key: Key) {
+    /// Returns a peer that accepts a copy of `key` and reports free space, if possible in this zone.
+    pub fn find_peer_with_free_space(&self, key: Key) -> Option<NodeId> {
+        let mut peers = self.replication_candidates(key);
+        peers.retain(|it| it.node != self.own && it.accepts_copy && it.free_space >= FREE_SPACE_STEP);
+        peers.iter().max_by_key(|it| (!self.is_in_other_zone(it.node), it.free_space)).map(|it| it.node)
+    }
+
+    pub(super) fn start_object_handover(&mut self, key: Key, first_peer: Option<NodeId>) {
         if self.pending_handovers.contains_key(&key) {
             return;
         }
@@ -167,10 +174,19 @@ impl Cluster {
             self.out.push(Output::HandedOver { key, to: None });
             return;
         }
-        self.offer_object_to_next_peer(key, Vec::new());
+        match first_peer {
+            Some(peer) => self.offer_object(key, peer, Vec::new()),
+            None => self.offer_object_to_next_peer(key, Vec::new()),
+        }
     }
 
-    fn offer_object_to_next_peer(&mut self, key: Key, mut asked: Vec<NodeId>) {
+    fn offer_object(&mut self, key: Key, to: NodeId, mut asked: Vec<NodeId>) {
+        asked.push(to);
+        self.pending_handovers.insert(key, PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, asked });
+        self.send(to, Message::Copy(key, self.own));
+    }
+
+    fn offer_object_to_next_peer(&mut self, key: Key, asked: Vec<NodeId>) {
         let mut candidates = self.replication_candidates(key);
         candidates.retain(|candidate| !asked.contains(&candidate.node));
         candidates.iter_mut().for_each(|candidate| {
@@ -180,12 +196,7 @@ impl Cluster {
         match choose_copy_receiver_and_source(&self.candidates_in_own_zone(candidates.clone()), 2)
             .or_else(|| choose_copy_receiver_and_source(&candidates, 2))
         {
-            Some((to, from)) => {
-                asked.push(to);
-                self.pending_handovers
-                    .insert(key, PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, asked });
-                self.send(to, Message::Copy(key, from));
-            }
+            Some((to, _)) => self.offer_object(key, to, asked),
             None => self.out.push(Output::HandedOver { key, to: None }),
         }
     }

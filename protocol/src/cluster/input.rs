@@ -255,6 +255,8 @@ pub enum Input {
     /// Asks the other nodes to take over a cached object, because this node is draining. [`crate::Output::HandedOver`]
     /// follows once another node has the object or no node will take it. At most 64 objects can be on offer at once.
     Offer(Key),
+    /// Like [`Self::Offer`], but asks this peer first, for example because it has the same object under another key.
+    OfferTo(Key, NodeId),
     /// This node has a new private key, and therefore this new ID. It closes all connections and joins the site again,
     /// without announcing a shutdown, because another node continues under the former ID.
     NewIdentity(NodeId),

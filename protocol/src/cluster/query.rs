@@ -148,7 +148,8 @@ impl Cluster {
             .any(|peer| !self.is_in_other_zone(peer) && (rendezvous_hash(peer, key), peer) > own)
     }
 
-    fn reliable_peers_with_object(&self, key: Key) -> impl Iterator<Item = NodeId> {
+    /// Returns the peers that [`Self::peer_copy_count`] counts.
+    pub fn reliable_peers_with_object(&self, key: Key) -> impl Iterator<Item = NodeId> {
         self.replicas
             .peers_probably_with_key(key.short_hash())
             .filter(|peer| self.is_live_member(*peer))

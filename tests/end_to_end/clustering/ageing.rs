@@ -1,10 +1,13 @@
 //! Tests a site that has aged: its caches are full, and repositories and servers have been removed.
 
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
+use imirror_tests::pseudo_random_bytes;
 
-use super::site::start_site;
-use crate::caching::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, publish_deb_repository};
+use super::site::{configure_site_node, live_node_count, start_site};
+use crate::caching::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+
+const PACKAGE_BYTES: usize = 500_000;
 
 fn succeed(node: &Node, arguments: &[&str]) {
     let output = node.command(arguments).output().unwrap();
@@ -49,4 +52,48 @@ fn purged_repository_gives_back_all_its_space() {
     for node in &site {
         node.wait_for(|| node.status()["cache"]["bytes"] == 0 && !has_parsed_index(node));
     }
+}
+
+#[test]
+fn full_peer_takes_a_replica_and_each_current_file_of_a_drain_once() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let addresses = [(); 2].map(|()| reserve_loopback_port());
+    let [mut leaving, mut peer] = [0, 1].map(|index| {
+        configure_site_node(index, &addresses, &["127.0.0.1"], "").with_env_var("IMIRROR_CACHE_SIZE", "8MiB")
+    });
+    leaving.run();
+    peer.run();
+    leaving.wait_for(|| live_node_count(&leaving) == 2);
+    let files: Vec<_> = (0..36).map(|it| (format!("p{it}"), pseudo_random_bytes(it, PACKAGE_BYTES))).collect();
+    let packages: Vec<_> = files.iter().map(|(name, body)| (&**name, &**body)).collect();
+    let (old, current) = packages.split_at(32);
+    let publish = |day, packages: &[(&str, &[u8])]| {
+        for mirror in &mirrors {
+            publish_deb_repository(mirror, day, packages);
+            for node in [&leaving, &peer] {
+                fetch_metadata(node, mirror);
+            }
+        }
+    };
+    let download = |node: &Node, mirror: &Origin, packages: &[(&str, &[u8])]| {
+        for (name, body) in packages {
+            assert!(node.get(&mirror.url(&pool_path(name))).body == *body, "{name}");
+        }
+    };
+    publish(1, old);
+    download(&peer, &mirrors[0], &old[..16]);
+    download(&leaving, &mirrors[0], &old[16..]);
+    (2..6).for_each(|day| publish(day, current));
+    mirrors.iter().for_each(|mirror| download(&leaving, mirror, current));
+
+    let received = || peer.status()["history"]["total"]["bytes_from_peers"].as_u64().unwrap() as usize / PACKAGE_BYTES;
+    peer.wait_for(|| {
+        download(&leaving, &mirrors[0], &current[..1]);
+        received() == 1
+    });
+    succeed(&leaving, &["drain"]);
+    leaving.stop();
+    assert_eq!(received(), current.len());
+    mirrors.iter().for_each(|mirror| mirror.set_down(true));
+    mirrors.iter().for_each(|mirror| download(&peer, mirror, current));
 }

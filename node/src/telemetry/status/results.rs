@@ -105,6 +105,9 @@ pub struct DrainProgress {
     pub handed: u64,
     /// The number of objects that only this node has and that no peer accepted.
     pub left: u64,
+    /// The number of replaced or long unused objects for which no peer had free space. They are not part of `left`.
+    #[serde(default)]
+    pub skipped: u64,
     pub finished: bool,
     /// Whether the cache index could not be read, so that some objects were not checked. The reason is in the node's
     /// log.
@@ -113,7 +116,7 @@ pub struct DrainProgress {
 }
 
 impl DrainProgress {
-    /// Returns whether the drain has finished and every object is also cached on another node.
+    /// Returns whether the drain has finished and every object, except the skipped ones, is also on another node.
     pub fn is_complete(&self) -> bool {
         self.finished && self.left == 0 && !self.failed
     }
