@@ -3,6 +3,9 @@
 //! Each node's totals are a grow-only counter. Two tables are merged by taking the maximum of each value, so merges can
 //! happen in any order and can be repeated. This module does no I/O: the daemon saves the table and exchanges it with
 //! peers.
+//!
+//! When the table is full, the nodes that have been absent longest are added up in one row. The traffic of such a node
+//! counts twice if the node returns.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -17,6 +20,12 @@ use crate::telemetry::status::DailyAndAllTimeTraffic;
 /// The maximum number of nodes whose traffic totals are kept. The limit protects against a peer that reports totals for
 /// nonexistent nodes.
 const TRACKED_NODES_MAX: usize = 1024;
+
+/// The row with the sum of all nodes whose last day began at or before the row's `midnight`.
+const DEPARTED_NODES_ROW: &str = "departed";
+
+/// A node whose last day began less than this long ago may still be running, and so keeps its own row.
+const DEPARTURE_AGE_MIN: Duration = Duration::from_secs(3 * 24 * 3600);
 
 /// Two nodes' daily totals count as the same day if the nodes' local midnights are less than this far apart. The
 /// tolerance is needed because nodes can be in different time zones.
@@ -99,7 +108,10 @@ impl SiteTrafficTotals {
 
     /// Merges reported traffic totals into the entry for `node`. The report can come from that node or from any other.
     pub fn merge_node_totals(&mut self, node: &str, reported: DailyAndAllTimeTraffic, now: Timestamp) {
-        if !self.nodes.contains_key(node) && self.nodes.len() >= TRACKED_NODES_MAX {
+        if node == DEPARTED_NODES_ROW {
+            if now.since(reported.midnight) >= DEPARTURE_AGE_MIN {
+                self.add_up_nodes_until(reported.midnight).merge(&reported);
+            }
             return;
         }
         let reported = reported.with_missing_fields_filled_in(now);
@@ -111,7 +123,33 @@ impl SiteTrafficTotals {
         } else {
             reported
         };
+        if !self.nodes.contains_key(node) {
+            self.make_space(now);
+            let is_counted = self.nodes.get(DEPARTED_NODES_ROW).is_some_and(|row| reported.midnight <= row.midnight);
+            if is_counted || self.nodes.len() >= TRACKED_NODES_MAX {
+                return;
+            }
+        }
         self.nodes.entry(node.to_owned()).or_default().merge(&reported);
+    }
+
+    fn make_space(&mut self, now: Timestamp) {
+        while self.nodes.len() >= TRACKED_NODES_MAX {
+            let others = self.nodes.iter().filter(|(node, _)| **node != self.own && *node != DEPARTED_NODES_ROW);
+            let oldest = others.map(|(_, totals)| totals.midnight).min();
+            let Some(midnight) = oldest.filter(|it| now.since(*it) >= DEPARTURE_AGE_MIN) else { return };
+            self.add_up_nodes_until(midnight);
+        }
+    }
+
+    /// Moves the other nodes whose last day began at or before `midnight` to [`DEPARTED_NODES_ROW`], and returns that row.
+    fn add_up_nodes_until(&mut self, midnight: Timestamp) -> &mut DailyAndAllTimeTraffic {
+        let mut row = self.nodes.remove(DEPARTED_NODES_ROW).unwrap_or_default();
+        row.midnight = row.midnight.max(midnight);
+        for (_, totals) in self.nodes.extract_if(.., |node, totals| *node != self.own && totals.midnight <= midnight) {
+            row.total = row.total.plus(&totals.total);
+        }
+        self.nodes.entry(DEPARTED_NODES_ROW.to_owned()).or_insert(row)
     }
 
     /// Returns the totals of all known nodes, to be sent to peers.
@@ -351,5 +389,29 @@ mod tests {
         (0..2 * TRACKED_NODES_MAX)
             .for_each(|i| known.merge_node_totals(&i.to_string(), DailyAndAllTimeTraffic::default(), START_TIME));
         assert_eq!(known.totals_by_node().len(), TRACKED_NODES_MAX);
+    }
+
+    #[test]
+    fn totals_stay_exact_and_bounded_while_identities_come_and_go() {
+        let mut nodes =
+            ["server", "often off", "new"].map(|id| SimulatedNode { id: id.into(), ..SimulatedNode::default() });
+        nodes.iter_mut().for_each(|node| node.start(START_TIME));
+        for day in 1..=60 {
+            let now = Timestamp(START_TIME.0 + day * 24 * HOUR_MILLIS);
+            let midnight = now.start_of_local_day();
+            let totals = DailyAndAllTimeTraffic {
+                midnight,
+                total: totals_with_bytes_saved(1),
+                ..DailyAndAllTimeTraffic::default()
+            };
+            nodes[0].merge_peer_totals(&(0..35).map(|machine| (format!("{machine:x}-{day}"), totals)).collect(), now);
+            for (peer, interval) in [(0, 1), (1, 10), (2, 60)] {
+                if day % interval == 0 {
+                    exchange_totals(&mut nodes, peer, 0, now);
+                    assert_eq!(nodes[peer].known.site_totals(midnight).total.bytes_saved, 35 * day);
+                    assert!(nodes[peer].known.totals_by_node().len() <= TRACKED_NODES_MAX);
+                }
+            }
+        }
     }
 }
