@@ -379,6 +379,8 @@ impl Cluster {
                 }
                 self.schedule_dial_check();
             }
+            Input::ExpectServers(expected) => self.expect_servers(expected),
+            Input::ServerRemoved(node, addresses) => self.dialler.remove_peer(node, &addresses),
             Input::Addresses(addresses) => self.advertise_new_addresses(addresses),
             Input::Connected { peer, connection, address, dialled } => {
                 self.handle_peer_connected(peer, connection, address, dialled);

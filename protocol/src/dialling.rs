@@ -36,8 +36,8 @@ const NEXT_ADDRESS_DIAL_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of addresses that are remembered as this node's own, because dialling them reached this node
 /// itself.
 const OWN_ADDRESSES_MAX: usize = 64;
-/// A peer address is forgotten if neither discovery nor a member has reported it for this long and the peer is not
-/// connected.
+/// A peer address is forgotten if neither discovery nor a member has reported it for this long and the peer is neither
+/// connected nor one of the [`ExpectedServers`].
 const PEER_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 /// When two nodes discover each other, the node with the higher ID waits this long before dialling. The other node
 /// usually connects first, so most pairs of nodes make only one connection.
@@ -55,6 +55,15 @@ const WORKSTATION_DIAL_BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// A workstation's replacement for [`PEER_ADDRESS_TTL`]. A laptop must find its site again after days elsewhere.
 const WORKSTATION_PEER_ADDRESS_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
+/// The servers that this node dials for as long as they are unreachable.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExpectedServers {
+    /// The servers whose addresses do not expire.
+    pub nodes: BTreeSet<NodeId>,
+    /// Saved addresses at which an absent server may be, with the server's ID if that is known.
+    pub addresses: BTreeMap<SocketAddr, Option<NodeId>>,
+}
+
 /// The known peer addresses, and when to dial each of them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dialler {
@@ -69,6 +78,7 @@ pub(crate) struct Dialler {
     /// The dials that are in progress, each with the time at which it counts as failed.
     in_progress: BTreeMap<SocketAddr, Instant>,
     own: BTreeSet<SocketAddr>,
+    expected: ExpectedServers,
     is_workstation: bool,
     /// When a workstation can start another batch of dials, however many are in progress.
     next_batch_at: Instant,
@@ -145,6 +155,25 @@ impl Dialler {
             address,
             Some(DialCandidate { peer: Some(peer), verified: true, last_reported_at: now, ..candidate }),
         );
+    }
+
+    /// Replaces the expected servers, without disturbing the delays between the dials of known addresses.
+    pub(crate) fn expect_servers(&mut self, now: Instant, own: NodeId, expected: ExpectedServers) {
+        for (address, peer) in &expected.addresses {
+            if !self.candidates.contains_key(address) {
+                self.add_discovered_address(now, own, *address, *peer);
+            }
+        }
+        self.expected = expected;
+    }
+
+    /// Drops the addresses of `peer`, and those of `saved` at which no node is known. Seeds stay.
+    pub(crate) fn remove_peer(&mut self, peer: NodeId, saved: &[SocketAddr]) {
+        for address in self.addresses_of(peer).chain(saved.iter().copied()).collect::<Vec<_>>() {
+            if self.candidates.get(&address).is_some_and(|it| !it.seed && it.peer.is_none_or(|known| known == peer)) {
+                self.set_dial_candidate(address, None);
+            }
+        }
     }
 
     /// Records a successful dial to `peer` at `address`.
@@ -236,13 +265,16 @@ impl Dialler {
     }
 
     /// Drops the addresses that have not been reported for `PEER_ADDRESS_TTL`, except seeds and those of
-    /// connected peers. Calling this occasionally is enough.
+    /// connected peers and expected servers. Calling this occasionally is enough.
     pub(crate) fn expire_stale_addresses(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
         let ttl = if self.is_workstation { WORKSTATION_PEER_ADDRESS_TTL } else { PEER_ADDRESS_TTL };
-        let stale = |candidate: &DialCandidate| {
-            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.last_reported_at) >= ttl
+        let is_kept = |address: &SocketAddr, candidate: &DialCandidate| {
+            candidate.seed
+                || candidate.peer.is_some_and(|peer| connected(peer) || self.expected.nodes.contains(&peer))
+                || self.expected.addresses.contains_key(address)
+                || now.since(candidate.last_reported_at) < ttl
         };
-        let stale = self.candidates.iter().filter(|(_, candidate)| stale(candidate)).map(|(address, _)| *address);
+        let stale = self.candidates.iter().filter(|(address, it)| !is_kept(address, it)).map(|(address, _)| *address);
         stale.collect::<Vec<_>>().into_iter().for_each(|address| self.set_dial_candidate(address, None));
     }
 
@@ -484,5 +516,20 @@ mod tests {
         assert_eq!(second.len(), 1, "the second address is tried in case the first is dead");
         dialler.record_successful_dial(instant_at(260), peer, second[0]);
         assert_eq!(dialler.start_due_dials(instant_at(500), |_| true), []);
+    }
+
+    #[test]
+    fn expected_server_is_dialled_after_any_outage_until_it_is_removed() {
+        let mut dialler = Dialler::default();
+        let [server, other] = [1, 2].map(|peer| NodeId([peer; 16]));
+        dialler.record_successful_dial(instant_at(0), server, address(1));
+        dialler.record_successful_dial(instant_at(0), other, address(2));
+        let expected = ExpectedServers { nodes: [server].into(), addresses: [(address(3), None)].into() };
+        dialler.expect_servers(instant_at(0), OWN_NODE_ID, expected);
+        let later = instant_at(0) + PEER_ADDRESS_TTL * 10_000;
+        dialler.expire_stale_addresses(later, |_| false);
+        assert_eq!(dialler.start_due_dials(later, |_| false), [address(1), address(3)]);
+        dialler.remove_peer(server, &[address(3)]);
+        assert_eq!(dialler.start_due_dials(later + DIAL_TIMEOUT, |_| false), []);
     }
 }

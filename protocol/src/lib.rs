@@ -45,6 +45,7 @@ pub mod wire;
 mod zones;
 
 pub use cluster::{Cluster, Config, ConnectionId, Input, MemberStatus, NodeNetworkInfo, Status};
+pub use dialling::ExpectedServers;
 pub use health::{PeerDownloadPlan, PeerRequestOutcome, SourcePeer};
 pub use identity::{Incarnation, Key, NodeId, ObjectVersion};
 pub use label::SanitisedText;

@@ -5,10 +5,12 @@
 //! Nodes save their rosters and exchange them. Merging is independent of order, so all rosters converge. This module
 //! does no I/O.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use imirror_protocol::NodeId;
+use imirror_protocol::{ExpectedServers, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::os::clock::Timestamp;
@@ -25,6 +27,10 @@ const LISTED_AS_GONE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 /// A workstation is dropped from the roster after it has been absent for this long.
 const ABSENT_WORKSTATION_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// Of the servers that are down, only this many of the most recently seen are dialled indefinitely. One connection is
+/// enough to rejoin two parts of a site.
+const DIALLED_ABSENT_SERVERS_MAX: usize = 32;
 
 /// The last known state of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +75,8 @@ pub(crate) struct Roster {
     members: BTreeSet<NodeId>,
     connected: BTreeSet<NodeId>,
     connected_since_start: BTreeSet<NodeId>,
+    /// The removed nodes that `take_removed_servers` need not report.
+    reported_removals: BTreeSet<NodeId>,
     has_unsaved_change: bool,
 }
 
@@ -81,8 +89,9 @@ impl RosterEntry {
 impl Roster {
     /// Restores the list of known nodes (the roster) from the entries that were saved before the last restart.
     pub(crate) fn from_records(records: Vec<RosterEntry>) -> Self {
+        let reported_removals = records.iter().filter(|it| it.is_removed()).map(|it| it.node).collect();
         let records = records.into_iter().take(ROSTER_ENTRIES_MAX).map(|record| (record.node, record)).collect();
-        Self { records, ..Self::default() }
+        Self { records, reported_removals, ..Self::default() }
     }
 
     /// Returns the entries of all known nodes if there are unsaved changes, and marks the changes as saved. Newer
@@ -184,6 +193,35 @@ impl Roster {
         if let Some(known) = self.records.get(&node) {
             self.insert_entry(RosterEntry { revision: known.revision | 1, ..known.clone() });
         }
+    }
+
+    /// Returns the servers that belong to the site, and the addresses of those that are down.
+    pub(crate) fn expected_servers(&self) -> ExpectedServers {
+        let servers = self.records.values().filter(|it| !it.profile.is_workstation && !it.is_removed());
+        let (present, mut absent): (Vec<_>, Vec<_>) = servers.partition(|it| self.members.contains(&it.node));
+        absent.sort_by_key(|it| Reverse(it.last_seen));
+        absent.truncate(DIALLED_ABSENT_SERVERS_MAX);
+        ExpectedServers {
+            nodes: present.iter().chain(&absent).map(|it| it.node).collect(),
+            addresses: absent.iter().filter_map(|it| Some((it.profile.address.parse().ok()?, Some(it.node)))).collect(),
+        }
+    }
+
+    /// Returns whether this node knows another server of its site, even a removed one.
+    pub(crate) fn has_other_servers(&self) -> bool {
+        self.records.values().filter(|it| !it.profile.is_workstation).count() > 1
+    }
+
+    /// Returns each server once after it has been removed and has stopped, with its address unless another node uses it.
+    pub(crate) fn take_removed_servers(&mut self) -> Vec<(NodeId, Option<SocketAddr>)> {
+        let removed = self.records.values().filter(|it| it.is_removed() && !self.members.contains(&it.node));
+        let reported = std::mem::replace(&mut self.reported_removals, removed.clone().map(|it| it.node).collect());
+        let unused_address = |address: &str| {
+            let is_used = self.records.values().any(|it| !it.is_removed() && it.profile.address == address);
+            if is_used { None } else { address.parse().ok() }
+        };
+        let new = removed.filter(|it| !it.profile.is_workstation && !reported.contains(&it.node));
+        new.map(|it| (it.node, unused_address(&it.profile.address))).collect()
     }
 
     /// Returns the servers that are down, sorted by name. Their traffic fields are left empty, because this module has
@@ -343,5 +381,19 @@ mod tests {
             observe_connected_nodes(&mut roster, nodes, minute);
             assert_eq!(roster.take_entries_to_save(false).is_some(), is_saved, "minute {minute}");
         }
+    }
+
+    #[test]
+    fn absent_server_is_expected_across_a_restart_until_it_is_removed_or_reinstalled() {
+        let mut roster = Roster::default();
+        observe_connected_nodes(&mut roster, &[(1, 1), (2, 2), (3, 3)], 100);
+        let mut roster = Roster::from_records(roster.take_entries_to_save(false).unwrap());
+        observe_connected_nodes(&mut roster, &[(1, 1), (4, 3)], 1_000_000);
+        let absent = NodeId([2; 16]);
+        let address = SocketAddr::from(([192, 0, 2, 2], 3142));
+        assert_eq!(roster.expected_servers().addresses, [(address, Some(absent))].into());
+        roster.remove(absent);
+        assert_eq!(roster.take_removed_servers(), [(absent, Some(address)), (NodeId([3; 16]), None)]);
+        assert!(roster.take_removed_servers().is_empty() && !roster.expected_servers().nodes.contains(&absent));
     }
 }

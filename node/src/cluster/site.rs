@@ -32,7 +32,10 @@ use parking_lot::{Mutex, MutexGuard};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
-use super::discovery::{Discovery, DiscoveryOptions, MdnsAnnouncement, OtherSiteNode, addresses_to_advertise};
+use super::discovery::{
+    Discovery, DiscoveryOptions, MdnsAnnouncement, OtherSiteNode, addresses_to_advertise,
+    read_addresses_of_running_nodes,
+};
 use super::endpoint;
 use super::identity::Identity;
 use super::links::{PeerLink, PeerStream, StreamKind};
@@ -133,6 +136,8 @@ struct SiteInner {
     /// The address at which each peer was last connected. A thread that needs both this lock and the `state` lock must
     /// take this one first.
     last_peer_addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
+    /// The addresses that the join command or an earlier run has saved, except those of nodes that had shut down.
+    saved_addresses: Mutex<Vec<SocketAddr>>,
     warnings: Mutex<BTreeMap<PeerWarning, tokio::time::Instant>>,
     counters: AtomicTrafficCounters,
     packet_filter: Arc<PacketFilter>,
@@ -245,6 +250,7 @@ impl Site {
             next_connection_id: AtomicU64::new(0),
             handshakes: Arc::new(Semaphore::new(CONCURRENT_HANDSHAKES_MAX)),
             last_peer_addresses: Mutex::default(),
+            saved_addresses: Mutex::default(),
             warnings: Mutex::default(),
             counters: AtomicTrafficCounters::default(),
             packet_filter,
@@ -263,6 +269,7 @@ impl Site {
         let _ = self.0.callbacks.set(callbacks.clone());
         tasks::spawn("cluster state machine", self.clone().run_state_machine(jobs, callbacks.clone()));
         if let Some(endpoint) = self.0.endpoint() {
+            *self.0.saved_addresses.lock() = read_addresses_of_running_nodes(&options.remembered_file);
             let (discovery, mut candidates) = Discovery::start(self.0.announcement.clone(), options);
             // Report the saved addresses now, because a download does not wait for peers while no address is known.
             while let Ok(saved) = candidates.try_recv() {

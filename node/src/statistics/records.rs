@@ -83,6 +83,7 @@ impl SiteStatistics {
         for node in roster.drop_long_absent_workstations(self.clock.now()) {
             self.records.statistics.lock().remove(&node);
         }
+        self.site.dial_servers_of(&mut roster);
     }
 
     /// Exchanges the list of known nodes (the roster) and the traffic statistics with up to `peers_max` randomly chosen

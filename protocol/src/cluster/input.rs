@@ -6,6 +6,7 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use crate::chains::ChainInput;
+use crate::dialling::ExpectedServers;
 use crate::health::PeerRequestOutcome;
 use crate::identity::{Key, NodeId, ObjectVersion};
 use crate::link::NetworkInterface;
@@ -34,6 +35,11 @@ pub enum Input {
         /// need not be dialled.
         peer: Option<NodeId>,
     },
+    /// Replaces the servers that belong to the site, whether or not they are reachable. A workstation ignores this
+    /// input, because it stays silent while it is idle.
+    ExpectServers(ExpectedServers),
+    /// The server with this ID and these saved addresses has been removed from the site and is no longer dialled.
+    ServerRemoved(NodeId, Vec<SocketAddr>),
     /// This node's current addresses, best first. Only the first four are sent, and peers ignore link-local addresses.
     Addresses(Vec<SocketAddr>),
     /// A connection is established, and the peer's certificate has identified the peer. If there are several

@@ -9,6 +9,7 @@ use super::peers::ConnectionDecision;
 use super::profile::AdvertisedProfile;
 use super::zones::is_failure_report_credible;
 use super::{Cluster, ConnectionId, PEER_SCAN_BATCH_DELAY, PEER_SCAN_INTERVAL_MIN};
+use crate::dialling::ExpectedServers;
 use crate::identity::{Incarnation, NodeId};
 use crate::membership::{MemberLiveness, MembershipEvent, SwimIdentity};
 use crate::message::{
@@ -66,6 +67,16 @@ impl Cluster {
                 }
                 self.send_hello(peer);
             }
+        }
+    }
+
+    pub(super) fn expect_servers(&mut self, mut expected: ExpectedServers) {
+        if !self.config.is_workstation {
+            expected.addresses.retain(|address, _| !self.config.addresses.contains(address));
+            if !expected.addresses.is_empty() {
+                self.schedule_dial_check();
+            }
+            self.dialler.expect_servers(self.now, self.own, expected);
         }
     }
 

@@ -468,3 +468,16 @@ fn new_address_is_not_reported_as_a_rejoin() {
     assert!(!take_outputs(&mut cluster).iter().any(|output| matches!(output, Output::Rejoined(_))));
     assert_eq!(cluster.status().incarnation, Incarnation(6));
 }
+
+#[test]
+fn only_a_server_dials_an_absent_server() {
+    let address = "192.0.2.9:3142".parse().unwrap();
+    for is_workstation in [false, true] {
+        let config = Config { is_workstation, ..Config::default() };
+        let mut cluster = Cluster::new(config, NodeId([1; 16]), Incarnation(5), 1, instant_at(0));
+        let expected = crate::ExpectedServers { nodes: [PEER].into(), addresses: [(address, Some(PEER))].into() };
+        cluster.handle(instant_at(1), Input::ExpectServers(expected));
+        cluster.handle(instant_at(60_000), Input::Tick);
+        assert_eq!(take_outputs(&mut cluster).contains(&Output::Dial(address)), !is_workstation);
+    }
+}

@@ -97,3 +97,24 @@ fn full_peer_takes_a_replica_and_each_current_file_of_a_drain_once() {
     mirrors.iter().for_each(|mirror| mirror.set_down(true));
     mirrors.iter().for_each(|mirror| download(&peer, mirror, current));
 }
+
+#[test]
+fn known_server_is_dialled_until_it_is_removed() {
+    let mut site = start_site(2, &Origin::start());
+    site.iter_mut().for_each(Node::stop);
+    let restart_without_addresses = |node: Node| {
+        let _ = std::fs::remove_file(node.dir().join("state/peers"));
+        let mut node = node.with_env_var("IMIRROR_SITE_SEEDS", reserve_loopback_port().to_string());
+        node.run();
+        node
+    };
+    let mut site: Vec<_> = site.into_iter().map(restart_without_addresses).collect();
+    let file = site[0].dir().join("state/peers");
+    let address = site[1].address();
+    let is_saved = || std::fs::read_to_string(&file).unwrap_or_default().contains(&address);
+    site[0].wait_for(is_saved);
+
+    site[1].stop();
+    site[0].wait_for(|| site[0].command(&["nodes", "remove", "lab2"]).output().unwrap().status.success());
+    site[0].wait_for(|| !is_saved());
+}

@@ -27,6 +27,7 @@ use crate::os::tasks;
 
 pub use interfaces::{addresses_to_advertise, describe_interface, is_on_link, lan_interfaces};
 use remembered::MemberAddresses;
+pub(super) use remembered::read_addresses_of_running_nodes;
 
 /// The capacity of the queue of discovered addresses. When the queue is full, the discovery tasks wait, so no address
 /// is lost.
@@ -184,7 +185,12 @@ impl Discovery {
     /// Saves the addresses of the other nodes, so that this node can reconnect to them after a restart. `connected` has
     /// the addresses of connected members, and `left` has those of members that announced their shutdown.
     pub fn save_member_addresses(&self, connected: Vec<SocketAddr>, left: Vec<SocketAddr>) {
-        self.member_addresses.send_replace(MemberAddresses { connected, left });
+        self.member_addresses.send_modify(|members| members.update(connected, left));
+    }
+
+    /// Deletes the saved addresses of a node that has been removed from the site.
+    pub fn remove_saved_addresses(&self, addresses: &[SocketAddr]) {
+        self.member_addresses.send_modify(|members| members.remove(addresses));
     }
 
     /// Returns a watch on the addresses at which other nodes can reach this node, best first, without link-local ones.

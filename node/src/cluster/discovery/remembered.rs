@@ -22,7 +22,22 @@ pub(super) struct MemberAddresses {
     /// The addresses of connected members.
     pub(super) connected: Vec<SocketAddr>,
     /// The addresses of members that announced their shutdown.
-    pub(super) left: Vec<SocketAddr>,
+    left: Vec<SocketAddr>,
+    /// The addresses of nodes that have been removed from the site, newest first.
+    removed: Vec<SocketAddr>,
+}
+
+impl MemberAddresses {
+    pub(super) fn update(&mut self, connected: Vec<SocketAddr>, left: Vec<SocketAddr>) {
+        self.removed.retain(|address| !connected.contains(address));
+        self.connected = connected;
+        self.left = left;
+    }
+
+    pub(super) fn remove(&mut self, addresses: &[SocketAddr]) {
+        self.connected.retain(|address| !addresses.contains(address));
+        self.removed = addresses.iter().chain(&self.removed).copied().take(SAVED_PEER_ADDRESSES_MAX).collect();
+    }
 }
 
 /// The maximum number of peer addresses that are saved for the next start.
@@ -69,13 +84,14 @@ type SavedAddress = (SocketAddr, bool);
 /// Returns the address list to save: the addresses of connected members first, then the older addresses, up to
 /// `SAVED_PEER_ADDRESSES_MAX` in total. The order is left unchanged if no address is new.
 fn merge_with_saved_addresses(
-    MemberAddresses { connected, left }: &MemberAddresses,
+    MemberAddresses { connected, left, removed }: &MemberAddresses,
     saved: &[SavedAddress],
 ) -> Vec<SavedAddress> {
     let connected = &connected[..connected.len().min(SAVED_PEER_ADDRESSES_MAX)];
     let has_left =
         |address: &SocketAddr, before: bool| !connected.contains(address) && (before || left.contains(address));
-    let before = saved.iter().map(|(address, before)| (*address, has_left(address, *before)));
+    let kept = saved.iter().filter(|(address, _)| !removed.contains(address));
+    let before = kept.map(|(address, before)| (*address, has_left(address, *before)));
     if connected.iter().all(|address| saved.iter().any(|(saved, _)| saved == address)) {
         return before.collect();
     }
@@ -86,6 +102,11 @@ fn merge_with_saved_addresses(
         }
     }
     merged
+}
+
+/// Returns the addresses in `file` that are not marked as shut down.
+pub(in crate::cluster) fn read_addresses_of_running_nodes(file: &Path) -> Vec<SocketAddr> {
+    read_address_file(file).into_iter().filter(|(_, has_left)| !has_left).map(|(address, _)| address).collect()
 }
 
 /// Reads the saved peer addresses from `file`. A missing file yields no addresses, and invalid lines are skipped.
@@ -127,7 +148,10 @@ mod tests {
     #[test]
     fn newest_addresses_come_first_and_the_oldest_are_dropped() {
         let merge = |connected: &[SocketAddr], saved: &[SavedAddress]| {
-            merge_with_saved_addresses(&MemberAddresses { connected: connected.into(), left: vec![] }, saved)
+            merge_with_saved_addresses(
+                &MemberAddresses { connected: connected.into(), ..MemberAddresses::default() },
+                saved,
+            )
         };
         assert_eq!(
             merge(&example_addresses(3..5), &example_saved_addresses(1..4)),
@@ -149,6 +173,7 @@ mod tests {
         let members = |connected: &[SocketAddr], left: &[SocketAddr]| MemberAddresses {
             connected: connected.into(),
             left: left.into(),
+            removed: vec![],
         };
         let mut merged = merge_with_saved_addresses(&members(&connected, &left), &example_saved_addresses(1..3));
         assert_eq!(merged, [(connected[0], false), (left[0], true)]);
@@ -170,7 +195,7 @@ mod tests {
         let connected = [&example_addresses(1..3)[..], &[scoped]].concat();
         let (sender, receiver) = watch::channel(MemberAddresses::default());
         let (discovered, _discovered_receiver) = mpsc::channel(1);
-        sender.send_replace(MemberAddresses { connected: connected.clone(), left: vec![] });
+        sender.send_replace(MemberAddresses { connected: connected.clone(), ..MemberAddresses::default() });
         let task = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, discovered));
         // Dropping the sender ends the `load_and_save_addresses` task, which first saves the latest addresses.
         drop(sender);

@@ -15,6 +15,7 @@ use super::{LoadAndCacheUsage, Site, SiteCallbacks, SiteState, reports, zones};
 use crate::cluster::discovery::DiscoveredAddress;
 use crate::cluster::endpoint::unmap_ipv4_address;
 use crate::cluster::links::{self, LinkEvent, NewConnection, PeerLink, StreamKind};
+use crate::cluster::roster::Roster;
 use crate::os::tasks;
 
 /// The maximum number of concurrent incoming handshakes. Further peers are refused and retry later.
@@ -33,6 +34,28 @@ const REMEMBERED_PEER_ADDRESSES_MAX: usize = 1024;
 pub(super) const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Site {
+    /// Keeps dialling the servers that `roster` lists, and drops the addresses of those that have been removed.
+    pub(crate) fn dial_servers_of(&self, roster: &mut Roster) {
+        for (node, address) in roster.take_removed_servers() {
+            let last_address = self.0.last_peer_addresses.lock().remove(&node);
+            let addresses: Vec<_> = address.into_iter().chain(last_address).collect();
+            self.0.saved_addresses.lock().retain(|saved| !addresses.contains(saved));
+            if let Some(discovery) = self.0.lock_discovery().as_ref() {
+                discovery.remove_saved_addresses(&addresses);
+            }
+            self.0.feed_state_machine(Input::ServerRemoved(node, addresses));
+        }
+
+        let mut expected = roster.expected_servers();
+        // A server behind NAT is reachable only at the address from the join command, and not at the one in the roster.
+        if !expected.addresses.is_empty() || !roster.has_other_servers() {
+            for address in self.0.saved_addresses.lock().iter() {
+                expected.addresses.entry(*address).or_default();
+            }
+        }
+        self.0.feed_state_machine(Input::ExpectServers(expected));
+    }
+
     pub(super) async fn connect_to_peer(&self, address: SocketAddr) {
         let own = self.own_node_id();
         let Some(endpoint) = self.0.endpoint() else { return self.0.feed_state_machine(Input::DialFailed(address)) };
@@ -43,6 +66,7 @@ impl Site {
                 tracing::debug!(%address, "cannot connect to a node of this site at this address: {error:#}");
                 self.0.feed_state_machine(Input::DialFailed(address));
                 if links::is_wrong_site_error(&error) {
+                    self.0.saved_addresses.lock().retain(|saved| *saved != address);
                     self.0.warn_rate_limited(PeerWarning::OtherSite, || {
                         tracing::warn!(
                             "{address} belongs to another site, because its site token differs from this node's. To \
