@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::future::{Either, FutureExt, ready, select_ok};
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, StatusCode, Uri};
+use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 
 use super::connections::connect::{ConnectDeadline, NextHop, address_health_key};
@@ -53,6 +54,7 @@ pub(super) struct OutgoingRequest<'a> {
     waits_for_clients: bool,
     pub(super) requester: &'a Requester,
     pub(super) checksum: Option<&'a ExpectedChecksum>,
+    avoided_servers: &'a [NodeId],
     access: &'a Admitted,
     sender: Sender,
     /// The server's address on the request's latest connection, if that is a direct one.
@@ -127,7 +129,18 @@ impl UpstreamClient {
         sender: Sender,
     ) -> Result<UpstreamResponse, Fault> {
         let access = request.settle_access()?;
-        let Request { method, url, mut headers, body, timeouts, waits_for_clients, requester, checksum, .. } = request;
+        let Request {
+            method,
+            url,
+            mut headers,
+            body,
+            timeouts,
+            waits_for_clients,
+            requester,
+            checksum,
+            avoided_servers,
+            ..
+        } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
@@ -152,6 +165,7 @@ impl UpstreamClient {
             waits_for_clients,
             requester: &requester,
             checksum: checksum.as_ref(),
+            avoided_servers: &avoided_servers,
             access: &access,
             sender,
             dialled: Mutex::default(),
@@ -326,7 +340,7 @@ impl UpstreamClient {
             NextHop::Peer(server)
                 if blocked::is_squid_denial(exchange.response.status(), exchange.response.headers()) =>
             {
-                let reason = format!("the parent proxy of {server} denies the request");
+                let reason = format!("the parent proxy of {} denies the request", server.name);
                 Err(DetourFailure::Declined(DeclinedDetour { refusal: Some(reason), outage: None }))
             }
             _ => Ok(Box::new(exchange)),
@@ -366,6 +380,7 @@ impl UpstreamClient {
             access: access.facts(),
             requester,
             timeout: timeouts.connect,
+            avoided_servers: request.avoided_servers,
         })
     }
 

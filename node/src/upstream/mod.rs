@@ -32,6 +32,7 @@ use futures_util::FutureExt;
 use futures_util::future::ready;
 use http::header::LOCATION;
 use http::{HeaderMap, Method, StatusCode};
+use imirror_protocol::NodeId;
 
 pub use body::UpstreamBody;
 pub use byteranges::RangesReader;
@@ -118,6 +119,8 @@ pub struct Request {
     pub requester: Requester,
     /// The digest and size of the requested file, if they are known. They allow the file to be pipelined.
     pub checksum: Option<ExpectedChecksum>,
+    /// The servers through which a detour leads only if all others decline it.
+    pub avoided_servers: Vec<NodeId>,
 }
 
 impl Request {
@@ -134,6 +137,7 @@ impl Request {
             is_repeated_after_error: false,
             requester,
             checksum: None,
+            avoided_servers: Vec::new(),
         }
     }
 
@@ -144,7 +148,16 @@ impl Request {
         let headers = self.headers.clone();
         let requester = self.requester.clone();
         let checksum = self.checksum.clone();
-        Self { method, url, headers, body: None, requester, checksum, ..*self }
+        Self {
+            method,
+            url,
+            headers,
+            body: None,
+            requester,
+            checksum,
+            avoided_servers: self.avoided_servers.clone(),
+            ..*self
+        }
     }
 }
 
@@ -345,8 +358,23 @@ impl UpstreamClient {
     /// The same as for [`Self::fetch`].
     pub async fn fetch_with_redirect_policy(
         &self,
+        request: Request,
+        is_verified_by_digest: bool,
+    ) -> Result<UpstreamResponse, Fault> {
+        let mut server = None;
+        let result = self.follow_redirects(request.clone_without_body(), is_verified_by_digest, &mut server).await;
+        match server {
+            Some(server) => Box::pin(self.repeat_if_intercepted(request, is_verified_by_digest, server, result)).await,
+            None => result,
+        }
+    }
+
+    /// Sets `detour_server` if the first response arrives through another server.
+    async fn follow_redirects(
+        &self,
         mut request: Request,
         is_verified_by_digest: bool,
+        detour_server: &mut Option<NodeId>,
     ) -> Result<UpstreamResponse, Fault> {
         let target = if is_verified_by_digest { redirect::parse_location } else { redirect::safe_redirect_target };
         if self.0.records.fault_if_host_down(&(HealthRecordScope::Host, host_and_port(&request.url))).is_some() {
@@ -367,6 +395,9 @@ impl UpstreamClient {
                 }
                 (Err(fault), _) => return Err(fault),
             };
+            if let (NextHop::Peer(server), [_]) = (&response.via, &visited[..]) {
+                *detour_server = Some(server.node);
+            }
             let is_redirect = redirect::is_followed_redirect(response.status);
             let location = if is_redirect { response.headers.get(LOCATION) } else { None };
             let host: Arc<str> = request.url.host().into();
@@ -405,7 +436,15 @@ impl UpstreamClient {
         let requester = &UnadmittedRequester::for_node().admitted_as(admitted.clone());
         let dial = &DialProgress::default();
         let own = self.open_own_tunnel(requester, host, port, loop_headers, dial, timeout).boxed();
-        let detour = Some(Detour { host, port, purpose: DetourPurpose::Tunnel, access, requester, timeout });
+        let detour = Some(Detour {
+            avoided_servers: &[],
+            host,
+            port,
+            purpose: DetourPurpose::Tunnel,
+            access,
+            requester,
+            timeout,
+        });
         let opened =
             self.0.connector.own_route_or_detour(detour, dial, own, |it| ready(Ok(it)).boxed(), |_| Usability::Usable);
         let Connection { stream, hop } = opened.await?.into_inner();

@@ -217,6 +217,25 @@ fn server_without_an_uplink_uses_the_peer_that_works_and_raises_an_alarm_if_none
 }
 
 #[test]
+fn server_without_an_uplink_leaves_a_peer_whose_proxy_leads_to_a_login_page() {
+    let proxies = [(); 2].map(|()| Origin::start());
+    let site = start_branch_and_peers(proxies.each_ref().map(|proxy| format!("proxy = '{}'", proxy.address())));
+    let origin = Origin::start();
+    let labelled_as_html = |body: &[u8]| Page::new(body.to_vec()).with_header("Content-Type: text/html");
+    let package = labelled_as_html(b"!<arch>\n");
+    let login = labelled_as_html(b"<html>Log in</html>");
+    let [redirect, broken] = ["/login", "portal://login"]
+        .map(|it| Page::new(Vec::new()).with_status(302).with_header(&format!("Location: {it}")));
+    proxies.iter().for_each(|proxy| proxy.put(&origin.url("/login"), login.clone()));
+    for (round, failure) in [&login, &login, &redirect, &redirect, &broken, &broken].into_iter().enumerate() {
+        let url = origin.url(&format!("/p{round}_1_all.deb"));
+        proxies[round % 2].put(&url, failure.clone());
+        proxies[1 - round % 2].put(&url, package.clone());
+        assert_eq!(site[0].get(&url).body, *package.body, "{url}");
+    }
+}
+
+#[test]
 fn error_of_the_mirror_itself_is_not_repeated_through_another_peer() {
     let origin = Origin::start();
     origin.put("/a_1_all.deb", Page::new(Vec::new()).with_status(503));

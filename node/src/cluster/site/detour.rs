@@ -83,7 +83,11 @@ pub enum DetourPurpose {
 
 impl Site {
     pub fn has_other_servers(&self) -> bool {
-        !self.0.lock_state().cluster.detour_servers(None).is_empty()
+        self.has_servers_besides(&[])
+    }
+
+    pub fn has_servers_besides(&self, known: &[NodeId]) -> bool {
+        self.0.lock_state().cluster.detour_servers(None).iter().any(|server| !known.contains(server))
     }
 
     /// Returns the address to which this node's `[clients] allow` applies when `peer` makes a request for `client`.
@@ -98,19 +102,19 @@ impl Site {
         }
     }
 
-    /// Returns a stream through the first server that accepts `request` and is not `excluded`. The caller must apply a
-    /// timeout.
+    /// Returns a stream through the first server that accepts `request` and is not `excluded`. The `preferred` server is
+    /// asked first. The caller must apply a timeout.
     ///
     /// # Errors
     /// If all servers decline, returns their reasons.
     pub async fn open_detour(
         &self,
         request: &DetourRequest,
-        last_used: Option<NodeId>,
+        preferred: Option<NodeId>,
         excluded: &[NodeId],
     ) -> Result<AcceptedDetour, DeclinedDetour> {
         let ask = |server| self.request_detour(server, request).boxed();
-        let mut servers = self.0.lock_state().cluster.detour_servers(last_used);
+        let mut servers = self.0.lock_state().cluster.detour_servers(preferred);
         servers.retain(|server| !excluded.contains(server));
         let mut attempts = HedgedAttempts::new(NEXT_SERVER_DELAY, servers.into_iter().take(SERVERS_ASKED_MAX).map(ask));
         let mut declined = DeclinedDetour::default();

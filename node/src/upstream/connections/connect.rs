@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::HeaderMap;
+use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
@@ -31,14 +32,21 @@ use crate::upstream::host_health::records::{HealthRecordKey, HealthRecordScope, 
 pub enum NextHop {
     Direct(SocketAddr),
     Parent(String),
-    Peer(String),
+    Peer(DetourServer),
+}
+
+/// The other server through which a request has passed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DetourServer {
+    pub(in crate::upstream) node: NodeId,
+    pub(in crate::upstream) name: String,
 }
 
 impl std::fmt::Display for NextHop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Direct(address) => write!(f, "HIER_DIRECT/{}", address.ip()),
-            Self::Parent(proxy) | Self::Peer(proxy) => write!(f, "FIRSTUP_PARENT/{proxy}"),
+            Self::Parent(proxy) | Self::Peer(DetourServer { name: proxy, .. }) => write!(f, "FIRSTUP_PARENT/{proxy}"),
         }
     }
 }

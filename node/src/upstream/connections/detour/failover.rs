@@ -25,7 +25,7 @@ pub(in crate::upstream) const ERROR_FROM_HOST: &str = "imirror-error-from-host";
 const RESPONSE_HEAD_START: Duration = Duration::from_secs(3);
 
 /// Limits how often one request can reach its host.
-const FURTHER_SERVERS_MAX: usize = 7;
+pub(super) const FURTHER_SERVERS_MAX: usize = 7;
 
 impl Usability {
     pub(in crate::upstream) fn of_response(status: StatusCode, headers: &HeaderMap) -> Self {

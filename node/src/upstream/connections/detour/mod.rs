@@ -10,9 +10,11 @@
 //! 1. If a connection to a mirror or the parent proxy fails or is late, this module asks the other servers for a stream
 //!    (`cluster/site/detour.rs`). `race.rs` keeps this node's own attempt running until the response is usable.
 //! 2. On the first server that can connect, `server/detour.rs` checks that server's rules, and forwards one request.
-//! 3. If that server's route fails, `failover.rs` repeats the request through the next server.
+//! 3. If that server's route fails, `failover.rs` repeats the request through the next server. `interception.rs`
+//!    does so if the route leads to a login page.
 
 mod failover;
+mod interception;
 mod race;
 mod slots;
 
@@ -28,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::connect::{ConnectDeadline, Connector, NextHop};
+use super::connect::{ConnectDeadline, Connector, DetourServer, NextHop};
 use super::pool::Connection;
 use crate::cluster::site::{AcceptedDetour, DeclinedDetour, DetourPurpose, DetourRequest, Site};
 use crate::config::ThroughPeers;
@@ -68,6 +70,8 @@ pub(in crate::upstream) struct Detours {
 #[derive(Clone)]
 struct BlockedHop {
     server: NodeId,
+    /// The server that has last delivered a usable response.
+    preferred: Option<NodeId>,
     used_at: Instant,
     /// Why the last probe has failed. Until there is a result, this node's connection may just have been slow.
     fault: Option<Fault>,
@@ -82,6 +86,7 @@ pub(in crate::upstream) struct Detour<'a> {
     pub(in crate::upstream) access: &'a AccessRequest,
     pub(in crate::upstream) requester: &'a Requester,
     pub(in crate::upstream) timeout: Duration,
+    pub(in crate::upstream) avoided_servers: &'a [NodeId],
 }
 
 impl Connector {
@@ -134,6 +139,9 @@ impl Connector {
             Ok(Either::Left(connection)) => Ok(Either::Left(connection)),
             Ok(Either::Right((server, result, _))) => {
                 self.record_detour(detours, detour, server);
+                if usability(&result) == Usability::Usable {
+                    self.prefer_server(detour.host, detour.port, server);
+                }
                 Ok(Either::Right(result))
             }
             Err(RaceFailure::Own(fault) | RaceFailure::Both(_, DetourFailure::Failed(fault))) => Err(fault),
@@ -187,8 +195,17 @@ impl Connector {
             needs_public_address: self.access_rules.needs_public_address(host),
         };
         loop {
-            let preferred = self.detour_server(host, port);
-            let opened = timeout_at(deadline, detours.site.open_detour(&request, preferred, &excluded)).await;
+            let preferred = self.blocked_hop(host, port).and_then(|hop| hop.preferred);
+            let opening = async {
+                let skipped = [&excluded[..], detour.avoided_servers].concat();
+                let opened = detours.site.open_detour(&request, preferred, &skipped).await;
+                // A request without any detour would make the host count as down.
+                if opened.is_err() && excluded.is_empty() && !skipped.is_empty() {
+                    return detours.site.open_detour(&request, preferred, &[]).await;
+                }
+                opened
+            };
+            let opened = timeout_at(deadline, opening).await;
             let AcceptedDetour { server, stream, is_within_stream_limit } =
                 opened.unwrap_or(Err(DeclinedDetour::default())).map_err(DetourFailure::Declined)?;
             if is_within_stream_limit {
@@ -196,7 +213,7 @@ impl Connector {
             }
             if !is_within_stream_limit || slot.limited_stream.is_some() {
                 requester.record_activity();
-                let hop = NextHop::Peer(detours.site.node_display_name(server));
+                let hop = NextHop::Peer(DetourServer { node: server, name: detours.site.node_display_name(server) });
                 return Ok((server, Connection { stream: UpstreamStream::detour(stream, slot), hop }));
             }
             drop(stream);
@@ -222,10 +239,18 @@ impl Connector {
             hop.server = server;
             hop.used_at = used_at;
         } else if blocked.len() < BLOCKED_HOPS_MAX && !names_private_host {
-            blocked.insert(name, BlockedHop { server, used_at, fault: None });
+            blocked.insert(name, BlockedHop { server, preferred: None, used_at, fault: None });
             if self.has_uplink() {
                 tasks::spawn("probe a blocked route", self.clone().probe_own_route(host.into(), port));
             }
+        }
+    }
+
+    fn prefer_server(&self, host: &str, port: u16, server: NodeId) {
+        if let Some(detours) = self.detours.get()
+            && let Some(hop) = detours.blocked.lock().get_mut(&self.first_hop_name(host, port))
+        {
+            hop.preferred = Some(server);
         }
     }
 
