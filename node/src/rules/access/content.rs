@@ -94,6 +94,25 @@ impl Secret {
             Self::Nothing
         }
     }
+
+    /// Like [`Self::of`], but a name such as `RedHatEnterpriseServer` does not count as a token. The URL of a named
+    /// repository can still contain a real one.
+    pub(super) fn in_named_repository(url: &Url, headers: &HeaderMap) -> Self {
+        let secret = Self::of(url, headers);
+        if secret != Self::InUrl || url.query().is_some() {
+            return secret;
+        }
+        let lower_name = |it: &str| if consists_of_words(it) { it.to_ascii_lowercase() } else { it.to_owned() };
+        let lowered: String = url.as_str().split_inclusive(['/', '-', '_', '.']).map(lower_name).collect();
+        if matches!(redact_secrets_in_urls(&lowered), Cow::Owned(_)) { secret } else { Self::Nothing }
+    }
+}
+
+/// Returns whether `name` has only words of at least three letters, and perhaps a number or a separator at its end.
+fn consists_of_words(name: &str) -> bool {
+    let letters = name.trim_end_matches(|c: char| !c.is_ascii_alphabetic());
+    let mut word_endings = letters.split(|c: char| c.is_ascii_uppercase()).skip(1);
+    letters.bytes().all(|byte| byte.is_ascii_alphabetic()) && word_endings.all(|ending| ending.len() >= 2)
 }
 
 fn looks_like_signing_key(url: &Url) -> bool {

@@ -100,7 +100,11 @@ impl AccessRequest {
     /// Adds the secrets in the request that goes upstream.
     #[must_use]
     pub fn sent_as(self, url: &Url, headers: &HeaderMap) -> Self {
-        Self { secret: self.secret.max(Secret::of(url, headers)), ..self }
+        let secret = match self.route {
+            Route::NamedRepository | Route::Node => Secret::in_named_repository(url, headers),
+            _ => Secret::of(url, headers),
+        };
+        Self { secret: self.secret.max(secret), ..self }
     }
 
     /// Returns whether the request's server must not appear in an alarm.

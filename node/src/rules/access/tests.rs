@@ -96,3 +96,18 @@ fn own_work_is_judged_by_the_host_of_its_cache_key() {
     assert!(rules.admit(AccessRequest::for_node(&listing, &listing)).is_ok());
     assert!(rules.admit_for_peer(AccessRequest::for_node(&mirror, &mirror)).is_ok(), "version 0.12 names the mirror");
 }
+
+#[test]
+fn words_in_the_url_of_a_named_repository_are_not_a_token() {
+    for (directory, expected) in [
+        ("RedHatEnterpriseServer", Secret::Nothing),
+        ("AmazonLinux2023/OracleLinux_ServerEdition", Secret::Nothing),
+        ("priv/RedHatEnterpriseServer", Secret::InUrl),
+        ("RedHatEnterpriseServer/q7XbT2mKp9LwZr4d", Secret::InUrl),
+        ("qhXbTamKpeLwZrud", Secret::InUrl),
+    ] {
+        let url = Url::parse(&format!("https://example.org/{directory}/repodata/repomd.xml")).unwrap();
+        let request = AccessRequest::new(None, Route::NamedRepository, &Method::GET, &url, &url);
+        assert_eq!(request.sent_as(&url, &HeaderMap::new()).secret, expected, "{directory}");
+    }
+}
