@@ -110,6 +110,14 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
 pub(super) fn create_site(loaded: &LoadedConfig, force: bool) -> anyhow::Result<SiteInfo> {
     let token = identity::generate_site_token()?;
     save_token(loaded, &token, force)?;
+    if loaded.config.site.token.is_some() {
+        let _ = writeln!(
+            io::stderr(),
+            "imirror: the site key changes with the token. After restarting the nodes, run the setup command again in \
+             your disk images, and update the key in your installation recipes. Otherwise, new machines will bypass \
+             the cache once the current servers have been replaced."
+        );
+    }
     if control::request_without_timeout(&loaded.config.socket, "GET", Endpoint::Status.path()).is_ok() {
         let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", node_restart_hint(loaded));
     }

@@ -118,3 +118,10 @@ fn known_server_is_dialled_until_it_is_removed() {
     site[0].wait_for(|| site[0].command(&["nodes", "remove", "lab2"]).output().unwrap().status.success());
     site[0].wait_for(|| !is_saved());
 }
+
+#[test]
+fn change_of_the_token_reminds_of_disk_images() {
+    let node = Node::new(reserve_loopback_port(), &[], "");
+    let advice = [(); 2].map(|()| node.command(&["site", "new", "--force"]).output().unwrap().stderr);
+    assert_eq!(advice.map(|text| String::from_utf8_lossy(&text).contains("disk images")), [false, true]);
+}
