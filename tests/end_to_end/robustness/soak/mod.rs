@@ -52,7 +52,7 @@ fn overlapping_faults_cause_no_wrong_bytes_unexplained_failures_or_leaks() {
         total.add(round.play(&mut site, &upstream, &mut random));
         rounds += 1;
         println!("round {rounds}: {total}; {}", site.highest_usage());
-        // The first quarter of the run fills the caches and the nodes' bounded tables.
+        // The first quarter of the run fills the nodes' bounded tables.
         if level.is_none() && total.requests >= requests / 4 {
             wait_until_idle(&site);
             level = Some(site.highest_usage());

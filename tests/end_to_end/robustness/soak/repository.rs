@@ -22,6 +22,9 @@ const PACKAGES_PER_GENERATION: usize = 4;
 const DIRECTORY_COUNT: usize = 10;
 const POPULAR_PACKAGE_COUNT: usize = 40;
 
+/// The size of each of the unlisted packages with which the caches are filled at the start.
+const OLD_VERSION_BYTES: u64 = 1 << 19;
+
 pub(super) struct PublishedFile {
     pub(super) path: String,
     pub(super) page: Page,
@@ -173,6 +176,19 @@ impl Upstream {
             repository.add_package(1_100_000 + random.below(2_000_000), random);
         }
         repository.publish(PACKAGES_PER_GENERATION, random);
+    }
+
+    /// Adds `mebibytes` of packages that no index lists, and returns their URLs. They count as replaced once a node
+    /// gets the index.
+    pub(super) fn add_old_versions(&self, mebibytes: u64) -> Vec<String> {
+        let mut repository = self.repository.lock().unwrap();
+        let add = |_| {
+            let path = format!("/d/pool/old/p{}_0_amd64.deb", repository.files.len());
+            let mut body = vec![0; OLD_VERSION_BYTES as usize];
+            body[..path.len()].copy_from_slice(path.as_bytes());
+            self.mirrors[0].url(&repository.add_file(path, body, false).path)
+        };
+        (0..(mebibytes << 20) / OLD_VERSION_BYTES).map(add).collect()
     }
 
     pub(super) fn set_fault(&self, mirror: usize, fault: Option<MirrorFault>) {

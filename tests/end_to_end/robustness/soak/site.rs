@@ -22,7 +22,7 @@ pub(super) struct Machine {
 }
 
 /// While the only server of the annex is down, the workstations there share their downloads among themselves. The listed
-/// packages take about 17 MiB, so the small caches evict them all the time. The others fill up with old versions.
+/// packages take about 17 MiB, so the small caches evict them all the time. All caches start full of old versions.
 pub(super) const MACHINES: [Machine; 7] = [
     Machine { role: "server", zone: "main", cache_mib: 8 },
     Machine { role: "workstation", zone: "annex", cache_mib: 24 },
@@ -54,7 +54,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Starts the mirrors, and runs `binary` on each of `machines`.
+    /// Starts the mirrors, and runs `binary` with a full cache on each of `machines`.
     pub(super) fn start(machines: &[Machine], binary: &Path, random: &mut Random) -> (Self, Upstream) {
         let lan = Lan::new(machines.len());
         let upstream = Upstream::start(lan.internet_host(), random);
@@ -76,6 +76,11 @@ impl Site {
         };
         let site = Self { nodes: machines.iter().enumerate().map(start).collect(), lan };
         site.settle();
+        for (node, machine) in site.nodes.iter().zip(machines) {
+            for url in upstream.add_old_versions(machine.cache_mib) {
+                assert_eq!(node.get(&url).status, 200);
+            }
+        }
         site.wait_for_newest_metadata(&upstream);
         (site, upstream)
     }
