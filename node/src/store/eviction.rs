@@ -1,9 +1,10 @@
 //! The eviction policy.
 //!
 //! *Dead* files are evicted first: replaced versions, and files that no metadata lists and that nobody has requested for
-//! months. Objects that nobody has requested for a week follow. Within each tier, the policy is hyperbolic caching
-//! (Blankstein, Sen, Freedman, USENIX ATC 2017): an object's value is its number of uses divided by its age and size. A
-//! spare copy is worth less, so that the site caches more than a single node can.
+//! months. *Idle* objects, which nobody has requested for a week, follow: spare copies first, and then the least recently
+//! used. For the rest, the policy is hyperbolic caching (Blankstein, Sen, Freedman, USENIX ATC 2017): an object's value is
+//! its number of uses divided by its age and size. A spare copy is worth less, so that the site caches more than a single
+//! node can.
 //!
 //! An object's value changes over time, so objects cannot be kept in a priority queue by value. Like Redis, the store
 //! instead draws a random sample and evicts its least valuable objects. The index is ordered by hash, so reading on
@@ -93,6 +94,7 @@ pub(super) enum EvictionScope {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum EvictionTier {
     Dead,
+    IdleSpare,
     Idle,
     InUse,
 }
@@ -115,10 +117,12 @@ impl EvictionCandidate {
     fn tier(&self, now: Timestamp) -> EvictionTier {
         if self.is_dead(now) {
             EvictionTier::Dead
-        } else if now.since(self.used_at) > TIME_UNTIL_IDLE {
-            EvictionTier::Idle
-        } else {
+        } else if now.since(self.used_at) <= TIME_UNTIL_IDLE {
             EvictionTier::InUse
+        } else if self.is_spare() {
+            EvictionTier::IdleSpare
+        } else {
+            EvictionTier::Idle
         }
     }
 
@@ -128,11 +132,11 @@ impl EvictionCandidate {
     }
 
     fn narrowest_scope(&self, now: Timestamp) -> EvictionScope {
-        match (self.tier(now), self.is_spare()) {
-            (EvictionTier::Dead, _) => EvictionScope::DeadFiles,
-            (EvictionTier::Idle, true) => EvictionScope::IdleSpareCopies,
-            (EvictionTier::InUse, true) => EvictionScope::SpareCopies,
-            (_, false) => EvictionScope::Everything,
+        match self.tier(now) {
+            EvictionTier::Dead => EvictionScope::DeadFiles,
+            EvictionTier::IdleSpare => EvictionScope::IdleSpareCopies,
+            EvictionTier::InUse if self.is_spare() => EvictionScope::SpareCopies,
+            EvictionTier::Idle | EvictionTier::InUse => EvictionScope::Everything,
         }
     }
 }
@@ -153,8 +157,8 @@ pub(super) fn select_least_valuable_objects<T>(
     sample.into_iter().map(|(.., entry)| entry).collect()
 }
 
-/// Returns how valuable an object is to keep: its uses per second of age and per byte, weighted by content class.
-/// Objects with lower values are evicted first.
+/// Returns how valuable an object is to keep, compared with others of its tier. Objects
+/// with lower values are evicted first.
 fn eviction_score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
     let weight = match candidate.class {
         ContentClass::MutableMetadata | ContentClass::ImmutableMetadata => 8.0,
@@ -164,6 +168,10 @@ fn eviction_score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
     let weight = if candidate.is_spare() { weight * SPARE_COPY_WEIGHT } else { weight };
     let age = now.since(candidate.stored_at).as_secs_f64() + 1.0;
     let idle = now.since(candidate.used_at).as_secs_f64() + 1.0;
+    if candidate.tier(now) == EvictionTier::Idle {
+        // Sizes and past uses would let the previous release's small or popular packages outlast the current release.
+        return weight / idle;
+    }
     // The time since the last use also lowers the score, so that objects that were popular long ago are eventually
     // evicted.
     weight * candidate.uses.max(1) as f64 / (age.max(1.0) * idle.sqrt() * candidate.size.max(4096) as f64)
@@ -240,7 +248,7 @@ mod tests {
         let score = |c: EvictionCandidate| eviction_score(&c, now);
         assert!(score(EvictionCandidate { size: 2_000_000, ..base }) < score(base));
         assert!(score(EvictionCandidate { uses: 1, ..base }) < score(base));
-        assert!(score(EvictionCandidate { used_at: Timestamp(1000), ..base }) < score(base));
+        assert!(score(EvictionCandidate { used_at: Timestamp(500_000_000), ..base }) < score(base));
         assert!(score(EvictionCandidate { class: ContentClass::Other, ..base }) < score(base));
         assert!(score(EvictionCandidate { class: ContentClass::MutableMetadata, ..base }) > score(base));
         assert!(score(EvictionCandidate { uses: 0, size: 0, stored_at: now, used_at: now, ..base }).is_finite());
@@ -264,11 +272,16 @@ mod tests {
     }
 
     #[test]
-    fn demand_outweighs_being_the_sole_copy() {
+    fn only_current_demand_outweighs_being_the_sole_copy() {
         let sole = package(2, false);
         let spare = package(2, true);
         for (kept, evicted) in [
             (sole, spare),
+            (package(60, false), EvictionCandidate { uses: 50, ..package(8, true) }),
+            (
+                EvictionCandidate { size: 5_000_000, ..package(9, false) },
+                EvictionCandidate { uses: 50, ..package(60, false) },
+            ),
             (EvictionCandidate { uses: 5, ..spare }, sole),
             (package(0, true), sole),
             (EvictionCandidate { size: 500_000_000, ..package(6, true) }, package(8, false)),
