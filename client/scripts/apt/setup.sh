@@ -86,8 +86,6 @@ END
   fi
   sed -n 's|^imirror: \(https\{0,1\}://.*/\(In\)\{0,1\}Release: \)|\1|p' "$work/apt/output" \
     >"$work/apt/files"
-  user_agent=$(apt-config dump Acquire::http::User-Agent --format '%v')
-  user_agent=${user_agent:-Debian APT-HTTP/1.3}
   while IFS= read -r line; do
     apt_report_source "${line%%Release: *}Release" "${line#*Release: }"
   done <"$work/apt/files"
@@ -107,7 +105,7 @@ apt_plain_url() { # URL
 }
 
 # Reports whether a source is cached, given the transport's message about its Release file.
-# Reads $work, $alive, $user_agent. Sets $node, $why.
+# Reads $work, $alive. Sets $node, $why, $user_agent.
 apt_report_source() { # URL MESSAGE
   # If apt has fallen back from InRelease to Release, only the second result counts.
   case $1 in */InRelease) ! grep -qF "${1%InRelease}Release: " "$work/apt/files" || return 0 ;; esac
@@ -117,7 +115,7 @@ apt_report_source() { # URL MESSAGE
   if apt_plain_url "${source_name%% *}"; then
     leave "[$source_name]: this URL works only through a cache. Replace it with $plain_url" 'No fallback'
   elif apt_has_skipped_mirror "$source_name"; then
-    note "apt uses another mirror instead of ${host##*@}, which does not work."
+    note "The mirror ${host##*@} does not work, so apt uses the next one in its list."
   elif ! apt_node_stores "$1"; then
     report_uncached_repository "$source_name" "$why"
   elif [ "${2%% *}" = only ]; then
@@ -136,10 +134,18 @@ apt_has_skipped_mirror() { # "URL SUITE"
 }
 
 # Succeeds if the node stores the files of a source, on the route that the transport's message in $why describes.
-# Reads $work, $alive, $user_agent. Sets $node, and $why if it fails.
+# Reads $work, $alive, $host. Sets $node, $user_agent, and $why if it fails.
 apt_node_stores() { # RELEASE_URL
+  user_agent='Debian APT-HTTP/1.3'
+  for scope in http "http::${host%:*}" "${1%%:*}" "${1%%:*}::${host%:*}"; do
+    eval "$(apt-config shell user_agent "Acquire::$scope::User-Agent")"
+  done
   case $why in
-    'from '*) node=${why#from } && at_node "$1" ;;
+    'from '*)
+      # apt does not show the headers, so its own result has to suffice in an image without curl and wget.
+      command -v curl >/dev/null || command -v wget >/dev/null || return 0
+      node=${why#from } && at_node "$1"
+      ;;
     'only HTTPS protects this source'*) node=$alive && apt_by_digest "$1" ;;
     *:[0-9]*': '*)
       # apt reports only the status code, so repeat the request to get the node's reason.

@@ -4,7 +4,7 @@
 # lines with each verdict leaves this machine. node/src/telemetry/status/bypass.rs describes the reasons.
 
 INTENDED_REASONS='excluded private unsupported'
-UNINTENDED_REASONS='proxy refused upstream unsigned hosts settings hook incomplete'
+UNINTENDED_REASONS='proxy refused upstream unstored unsigned hosts settings hook incomplete'
 
 # Records the verdict for one repository or tool. A repeated TEXT counts once.
 # Reads $family.
@@ -38,6 +38,7 @@ print_bypass_reason() { # EXPLANATION
     'unsupported URL'* | 'the URL '* | 'the repository has no URL') say unsupported ;;
     'only HTTPS protects this file'*) say unsupported ;;
     "$UNSIGNED"*) say unsigned ;;
+    *'without storing it'*) say unstored ;;
     '/etc/hosts has'*) say hosts ;;
     'the proxy '* | *'from a proxy or firewall'*) say proxy ;;
     *': not permitted: '*) say refused ;;

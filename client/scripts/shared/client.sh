@@ -84,15 +84,15 @@ request() { # SECONDS URL
   return 1
 }
 
-# The test for every repository that is reported as cached: succeeds if the node serves the file and stores it.
+# The one test for the repositories of all package managers: succeeds if the node serves the file and stores it.
 # Reads and sets the variables of `request`.
 node_stores() { # URL
   request 20 "$1" || return
   # The node's own entry is the last one in the headers.
   case $(printf '%s\n' "$answer" | sed '/^ *$/,$d' | grep -i '^ *cache-status:' | sed '$!d;s/.*,//') in
     *fwd=bypass*)
-      why="$node forwards its metadata without storing it. The repository forbids caching, or the node cannot write \
-to its cache"
+      why="$node forwards the repository's metadata without storing it. The mirror forbids caching, or the node cannot \
+write to its cache"
       return 1
       ;;
   esac

@@ -89,6 +89,8 @@ fn repository_counts_as_cached_if_the_node_stores_it_for_the_package_managers_us
         client.sh(&format!("echo 'deb {} /' > /etc/apt/sources.list", origin.url("/old")));
         let output = run_setup_script(&client, &node, "apt");
         assert!(output.contains("apt: cached by") && !output.contains("Not cached"), "without InRelease: {output}");
+        client.sh("rm -f /usr/bin/curl /usr/bin/wget");
+        assert!(client.sh("imirror-setup --family apt").contains("apt: cached by"), "without a downloader");
     }
 }
 

@@ -19,7 +19,7 @@ pub struct BypassReason {
 }
 
 /// All reasons for an unintended bypass.
-pub static BYPASS_REASONS: [BypassReason; 8] = [
+pub static BYPASS_REASONS: [BypassReason; 9] = [
     BypassReason {
         name: "proxy",
         description: "a proxy or firewall blocks the requests to the node",
@@ -32,8 +32,13 @@ pub static BYPASS_REASONS: [BypassReason; 8] = [
     },
     BypassReason {
         name: "upstream",
-        description: "the node cannot download or store the repository",
+        description: "the node cannot download the repository",
         remedy: "Check the repository's URL, and run `sudo imirror doctor` on the node",
+    },
+    BypassReason {
+        name: "unstored",
+        description: "the node does not store the repository's metadata",
+        remedy: "Run `sudo imirror doctor` on the node. If it is healthy, choose a mirror that allows caching",
     },
     BypassReason {
         name: "unsigned",
