@@ -225,6 +225,14 @@ impl UpstreamClient {
         if let NextHop::Peer(_) = response.via {
             // The first hop may have counted as down before a peer was available. It now counts as blocked instead.
             records.remove(&(HealthRecordScope::Host, self.0.connector.first_hop_name(url.host(), url.port())));
+        } else {
+            // The node's own route works again, so a failure of the detours no longer matters.
+            let key = (HealthRecordScope::BlockPage, host_and_port(url));
+            if records.unexpired_fault(&key).is_some_and(|fault| {
+                matches!(fault.cause, Cause::NoConnection { .. } | Cause::DestinationForbidden { .. })
+            }) {
+                records.remove(&key);
+            }
         }
         for host in self.health_record_keys_for(url) {
             // A proxy's refusal ends an outage, but does not show that any server works.
