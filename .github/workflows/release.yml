@@ -1,5 +1,5 @@
 # A tag creates an unsigned draft release and a container image. A manual start on a branch publishes nothing.
-# The signing key stays with the owner; see docs/publish.md.
+# The signing key stays with the owner; see PUBLISHING.md.
 name: Release
 on:
   push:

@@ -264,6 +264,7 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
         "README.md",
         "CHANGELOG.md",
         "CONTRIBUTING.md",
+        "PUBLISHING.md",
         "ARCHITECTURE.md",
         "client/README.md",
         "simulations/README.md",

@@ -78,7 +78,7 @@ fn assert_third_party_licences(text: &str) {
 
 /// Returns the commands in the guides to installing, publishing, joining and maintaining, grouped by heading.
 fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
-    let pages = ["docs/install.md", "docs/publish.md", "docs/add-a-node.md", "docs/maintenance.md"];
+    let pages = ["docs/install.md", "PUBLISHING.md", "docs/add-a-node.md", "docs/maintenance.md"];
     let text = pages.map(|page| std::fs::read_to_string(source_tree_path(page)).unwrap()).concat();
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for line in text.lines() {
