@@ -267,6 +267,8 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
         "PUBLISHING.md",
         "ARCHITECTURE.md",
         "client/README.md",
+        "client/BEHAVIOUR.md",
+        "node/README.md",
         "simulations/README.md",
         "tests/README.md",
     ] {
