@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::attempt::Sender;
 use super::host_health::outages::{HONOURED_RETRY_AFTER_MAX, parse_retry_after};
-use super::{Request, UpstreamClient, UpstreamResponse};
+use super::host_health::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
+use super::{Request, UpstreamClient, UpstreamResponse, host_and_port};
 use crate::fault::{Fault, is_temporary_failure};
 use crate::rules::build_files::belongs_to_one_version;
 
@@ -25,20 +26,31 @@ impl UpstreamClient {
         async move {
             let began_at = Instant::now();
             let first = self.send_and_validate_response(request.clone_without_body(), sender).await;
+
+            // Only the file that has failed ends the record, because an outage can affect only part of a server.
+            let key = (HealthRecordScope::FutilePause, host_and_port(&request.url));
+            let futile_pause = self.0.records.get(&key).map(|record| record.health);
+            if matches!(&futile_pause, Some(ServerHealth::StillFailing(url)) if *url == request.url)
+                && !has_failed(&first)
+            {
+                self.0.records.remove(&key);
+            }
+
             // A second timeout would double the client's wait, and the time until a silent host counts as down.
             if began_at.elapsed() >= SILENT_MIRROR {
                 return first;
             }
 
             let pause = match &first {
-                // Maven requests hundreds of these files one at a time, so pauses would add up during an outage.
+                // Maven requests hundreds of these files one at a time, and none of them lists a new version.
                 Ok(response) if response.status.is_server_error() && belongs_to_one_version(&request.url) => {
                     Some(Duration::ZERO)
                 }
                 Ok(response) => {
                     let retry_after =
                         parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX);
-                    pause_before_repetition(response.status, retry_after.unwrap_or_default())
+                    let pause_max = if futile_pause.is_some() { Duration::ZERO } else { DEADLINE };
+                    pause_before_repetition(response.status, retry_after.unwrap_or_default(), pause_max)
                 }
                 Err(fault) => fault.is_upstream_unreachable().then_some(Duration::ZERO),
             };
@@ -48,18 +60,30 @@ impl UpstreamClient {
             tracing::debug!(host = request.url.host(), ?pause, "repeating a build tool's request after an error");
             sleep(pause).await;
             request.requester.record_activity();
-            self.send_and_validate_response(request, sender).await
+            let url = request.url.clone();
+            let second = self.send_and_validate_response(request, sender).await;
+            if !pause.is_zero() && has_failed(&second) {
+                self.0.records.insert(key, ServerHealth::StillFailing(url), HEALTH_RECORD_TTL);
+            }
+            second
         }
         .boxed()
     }
 }
 
+fn has_failed(result: &Result<UpstreamResponse, Fault>) -> bool {
+    match result {
+        Ok(response) => is_temporary_failure(response.status),
+        Err(_) => true,
+    }
+}
+
 /// Returns `None` if a response with `status` is final.
-fn pause_before_repetition(status: StatusCode, retry_after: Duration) -> Option<Duration> {
+fn pause_before_repetition(status: StatusCode, retry_after: Duration, pause_max: Duration) -> Option<Duration> {
     if !is_temporary_failure(status) {
         return None;
     }
-    if retry_after <= DEADLINE {
+    if retry_after <= pause_max {
         return Some(retry_after);
     }
     // Further requests can prolong a block. After a server error, another server behind the same address may respond.
@@ -80,8 +104,11 @@ mod tests {
             (429, 1, Some(1)),
             (429, 60, None),
         ] {
-            let pause =
-                pause_before_repetition(StatusCode::from_u16(status).unwrap(), Duration::from_secs(retry_after));
+            let pause = pause_before_repetition(
+                StatusCode::from_u16(status).unwrap(),
+                Duration::from_secs(retry_after),
+                DEADLINE,
+            );
             assert_eq!(pause, expected.map(Duration::from_secs), "{status} {retry_after}");
         }
     }

@@ -37,6 +37,8 @@ pub(in crate::upstream) enum HealthRecordScope {
     WrongContent,
     /// A server for which a proxy returned its own block page instead of a package, or for which all detours fail.
     BlockPage,
+    /// A server that has failed again after its own `Retry-After`. Requests are still sent, but do not wait for it again.
+    FutilePause,
 }
 
 #[derive(Debug, Clone)]
@@ -46,6 +48,8 @@ pub(in crate::upstream) enum ServerHealth {
     /// The server accepts connections, but a request for this URL timed out. The server does not count as down yet,
     /// because only this URL may be slow.
     Unresponsive(Url),
+    /// A request for this URL has failed both before and after a pause.
+    StillFailing(Url),
     Fault(Fault),
 }
 

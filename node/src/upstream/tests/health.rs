@@ -133,3 +133,25 @@ async fn concurrent_reachability_checks_share_one_probe() {
     }
     assert!(origin.accepted_connection_count() <= 1);
 }
+
+#[tokio::test]
+async fn futile_pause_is_not_repeated_until_its_file_works_again() {
+    let refusal = "HTTP/1.1 429 Too Many Requests\r\nRetry-After: 1\r\nConnection: close\r\n\r\n";
+    let success = "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n";
+    // A 429 is retried only after its pause, so the number of requests shows whether there was one.
+    let steps = [
+        ("/a", vec![refusal, refusal]),
+        ("/b", vec![success]),
+        ("/c", vec![refusal]),
+        ("/a", vec![success]),
+        ("/c", vec![refusal, success]),
+    ];
+    let scripts = steps.iter().flat_map(|(_, responses)| responses.clone()).map(|response| vec![Respond(response)]);
+    let origin = ScriptedServer::start(scripts.collect()).await;
+    let client = client();
+    for (path, responses) in steps {
+        let before = origin.received_requests().len();
+        client.send(Request { is_repeated_after_error: true, ..get_request(origin.url(path)) }).await.unwrap();
+        assert_eq!(origin.received_requests().len() - before, responses.len(), "{path}");
+    }
+}
