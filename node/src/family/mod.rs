@@ -26,6 +26,7 @@ pub mod relation;
 mod release_assets;
 mod released;
 mod rpm;
+mod single_version;
 pub(crate) mod tar;
 mod url_path;
 mod version;
@@ -55,6 +56,7 @@ pub use ostree::is_libostree;
 pub use package::{ExpectedChecksum, Package, UnparsedRelations};
 use relation::{Dependency, Requirement, VersionOperator};
 pub use released::is_released;
+pub use single_version::belongs_to_one_version;
 use url_path::UrlPath;
 
 use crate::os::clock::Timestamp;

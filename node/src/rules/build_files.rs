@@ -11,7 +11,7 @@ use percent_encoding::percent_decode_str;
 use super::access::Secret;
 use super::variant::vary_members;
 use crate::content::Url;
-use crate::family::{ContentClass, Family, UrlClassification, classify_url, has_maven_layout, is_released};
+use crate::family::{ContentClass, Family, UrlClassification, belongs_to_one_version, classify_url, has_maven_layout};
 
 const OWN_PARAMETER: &str = "imirror-entry=";
 
@@ -37,11 +37,6 @@ pub fn is_build_file(url: &Url, is_declared: bool) -> bool {
         Some(family) => matches!(family, Family::Maven | Family::Npm | Family::ReleaseAssets),
         None => is_declared && classification.class.is_repository_content(),
     }
-}
-
-/// Returns whether `url` is a file of one release or snapshot, and so is not a list of versions.
-pub fn belongs_to_one_version(url: &Url) -> bool {
-    is_released(url) || has_maven_layout(url)
 }
 
 /// Returns whether a server could read part of the path as `..`. The node forwards paths unchanged.
@@ -246,6 +241,20 @@ mod tests {
             ("org/lib/2-SNAPSHOT/maven-metadata.xml", false),
             ("lib?imirror-entry=json", false),
             ("charts/index.yaml", false),
+            ("charts/1.0/index.yaml", false),
+            ("a/releases/download/charts/index.yaml", false),
+            ("a/releases/download/v1/versions.json", false),
+            ("updates/1.0/content.jar", false),
+            ("01-index.tar.gz", false),
+            ("specs.4.8.gz", false),
+            ("org/lib/1.0/ivy-1.0.xml", true),
+            ("org/lib/1.0/ivys/ivy.xml", true),
+            ("org/lib/1.0/jars/lib.jar", true),
+            ("org/plugin_2.12_1.0/1.1/plugin-1.1.pom", true),
+            ("a/releases/download/v1.2-rc1/tool", true),
+            ("a/releases/download/nightly/tool.zip", true),
+            ("lib/-/lib-1.0.0-canary.1.tgz", true),
+            ("tool-9.3.1-bin.zip", true),
             ("tool.zip.sha256", true),
             ("org/lib/", true),
         ] {

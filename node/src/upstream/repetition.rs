@@ -13,8 +13,8 @@ use super::attempt::Sender;
 use super::host_health::outages::{HONOURED_RETRY_AFTER_MAX, parse_retry_after};
 use super::host_health::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
 use super::{Request, UpstreamClient, UpstreamResponse, host_and_port};
+use crate::family::belongs_to_one_version;
 use crate::fault::{Fault, is_temporary_failure};
-use crate::rules::build_files::belongs_to_one_version;
 
 impl UpstreamClient {
     /// Sends a request without a body, and sends it once more after a temporary failure.

@@ -8,7 +8,7 @@ use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
 #[derive(Debug)]
 pub(super) struct ReleaseAssetRules;
 
-const ARCHIVE_EXTENSIONS: [&str; 6] = [".tar.gz", ".tgz", ".tar.xz", ".tar.bz2", ".tar.zst", ".zip"];
+pub(super) const ARCHIVE_EXTENSIONS: [&str; 6] = [".tar.gz", ".tgz", ".tar.xz", ".tar.bz2", ".tar.zst", ".zip"];
 
 impl FamilyRules for ReleaseAssetRules {
     fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
