@@ -138,8 +138,7 @@ impl Proxy {
         }
         let response = timeout(SILENCE_LIMIT, self.pass_through(request.clone(), None)).await.ok()?.ok()?;
         let target = resolve_reference(&request.url, response.headers.get(LOCATION)?.to_str().ok()?)?;
-        let repos = &self.components().options.repos;
-        let is_within = repos.configured_name_for_url(&target) == repos.configured_name_for_url(&request.key);
+        let is_within = self.components().options.repos.path_on_node(&target, &request.url).is_some();
         (response.status.is_redirection() && is_within).then_some(response)
     }
 

@@ -303,6 +303,14 @@ impl KnownRepositories {
         repo.map_or(0, |(_, repo, _)| repo.read_mirror_state(|mirrors| mirrors.bases.len()))
     }
 
+    /// Returns `/NAME/PATH` for the `target` of a redirect, if it is under the first upstream of `requested`'s repository.
+    pub fn path_on_node(&self, target: &Url, requested: &Url) -> Option<String> {
+        let name = self.configured_name_for_url(requested)?;
+        let mirrors = self.mirrors(name);
+        let rest = target.as_str().strip_prefix(mirrors.first()?.as_str().trim_end_matches('/'))?;
+        rest.starts_with('/').then(|| format!("/{name}{rest}"))
+    }
+
     /// Returns the name of the configured repository that contains `url`.
     pub fn configured_name_for_url(&self, url: &Url) -> Option<&str> {
         let base = format!("{}/", url.as_str().trim_end_matches('/'));

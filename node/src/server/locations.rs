@@ -13,7 +13,7 @@ use crate::upstream::resolve_reference;
 pub(super) fn translate_location(headers: &mut HeaderMap, requested: &Url, repos: &KnownRepositories) {
     let Some(location) = headers.get(LOCATION).and_then(|value| value.to_str().ok()) else { return };
     let Some(target) = resolve_reference(requested, location) else { return };
-    let translated = match path_on_node(&target, requested, repos) {
+    let translated = match repos.path_on_node(&target, requested) {
         Some(path) => path,
         None if location.starts_with('/') => target.as_str().to_owned(),
         None => return,
@@ -21,11 +21,4 @@ pub(super) fn translate_location(headers: &mut HeaderMap, requested: &Url, repos
     if let Ok(value) = HeaderValue::try_from(translated) {
         headers.insert(LOCATION, value);
     }
-}
-
-fn path_on_node(target: &Url, requested: &Url, repos: &KnownRepositories) -> Option<String> {
-    let name = repos.configured_name_for_url(requested)?;
-    let mirrors = repos.mirrors(name);
-    let rest = target.as_str().strip_prefix(mirrors.first()?.as_str().trim_end_matches('/'))?;
-    rest.starts_with('/').then(|| format!("/{name}{rest}"))
 }

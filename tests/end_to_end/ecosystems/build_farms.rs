@@ -456,3 +456,14 @@ fn node_without_a_copy_serves_the_latest_version_in_the_site_while_upstream_fail
         assert!(get_like_maven(&site[2], path).body.starts_with(b"newer"), "{path}");
     }
 }
+
+#[test]
+fn redirect_to_the_second_upstream_is_followed_by_the_node() {
+    let origins = [(); 2].map(|()| Origin::start());
+    let urls = origins.each_ref().map(|origin| origin.url(""));
+    let node = Node::start(&["127.0.0.1"], &format!("[repos.lab]\nupstreams = {urls:?}\nkeep_fresh = \"1d\""));
+    let path = "/tool.zip";
+    origins[0].put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origins[1].url(path))));
+    origins[1].put(path, Page::new(b"PK".into()));
+    assert_eq!(request(&node, "HEAD", path, "Accept: */*").status, 200);
+}
