@@ -173,6 +173,9 @@ pub struct CompleteObjectInfo {
     pub stored_age: u64,
     /// The time since the object was last revalidated with upstream, in milliseconds.
     pub confirmed_age: u64,
+    /// The time between the arrival of the request and the measurement of the ages, in milliseconds. Versions up to
+    /// 0.13 omit it.
+    pub lookup_time: OptionalTrailingField<u64>,
 }
 
 /// The metadata of an object that is still being downloaded.

@@ -31,7 +31,8 @@ pub struct PeerObjectInfo {
     pub total: Option<u64>,
     /// The object's content hash. It is not known while the peer is still downloading the object.
     pub object: Option<ObjectId>,
-    /// The time since the object was last revalidated with upstream.
+    /// The time since the object was last revalidated with upstream. It includes the time that the request and the
+    /// response were in transit, so that no delay can make a copy look younger than it is.
     pub confirmed_age: Duration,
 }
 
@@ -155,11 +156,12 @@ impl Site {
         let (mut tracked_request, response) = self.send_request(peer, request, first_byte_timeout).await?;
         let (peer_transfer, info) = match response {
             PeerResponse::Finished(complete) => {
-                let info = describe_complete_object(key, complete.object_info());
+                let info =
+                    describe_complete_object(key, complete.object_info(), tracked_request.requested_at.elapsed());
                 (PeerTransfer::Finished(complete), info)
             }
             PeerResponse::Partial(partial) => {
-                let info = describe_partial_object(key, partial.object_info());
+                let info = describe_partial_object(key, partial.object_info(), tracked_request.requested_at.elapsed());
                 (PeerTransfer::Partial(partial), info)
             }
             _ => {
@@ -190,8 +192,12 @@ impl Site {
         };
         let (mut tracked_request, response) = self.send_request(peer, request, first_byte_timeout).await?;
         let info = match response {
-            PeerResponse::Head(finished) => describe_complete_object(key, &finished),
-            PeerResponse::PartialHead(partial) => describe_partial_object(key, &partial),
+            PeerResponse::Head(finished) => {
+                describe_complete_object(key, &finished, tracked_request.requested_at.elapsed())
+            }
+            PeerResponse::PartialHead(partial) => {
+                describe_partial_object(key, &partial, tracked_request.requested_at.elapsed())
+            }
             _ => {
                 tracked_request.outcome = Some(PeerRequestOutcome::NotHere);
                 return None;
@@ -311,17 +317,30 @@ impl PeerDownload {
     }
 }
 
-fn describe_complete_object(key: &KeyHash, finished: &CompleteObjectInfo) -> Option<PeerObjectInfo> {
+fn describe_complete_object(
+    key: &KeyHash,
+    finished: &CompleteObjectInfo,
+    response_time: Duration,
+) -> Option<PeerObjectInfo> {
+    let transit_time = response_time.saturating_sub(Duration::from_millis(finished.lookup_time.0));
     Some(PeerObjectInfo {
         metadata: decode_object_metadata(key, &finished.description)?,
         total: Some(finished.size),
         object: Some(ObjectId(finished.object)),
-        confirmed_age: Duration::from_millis(finished.confirmed_age),
+        confirmed_age: Duration::from_millis(finished.confirmed_age).saturating_add(transit_time),
     })
 }
 
-fn describe_partial_object(key: &KeyHash, partial: &PartialObjectInfo) -> Option<PeerObjectInfo> {
+fn describe_partial_object(
+    key: &KeyHash,
+    partial: &PartialObjectInfo,
+    response_time: Duration,
+) -> Option<PeerObjectInfo> {
     let metadata = decode_object_metadata(key, &partial.description)?;
-    let confirmed_age = Duration::from_millis(partial.confirmed_age.0);
+    let confirmed_age = match partial.confirmed_age.0 {
+        // The content is arriving from upstream.
+        0 => Duration::ZERO,
+        millis => Duration::from_millis(millis).saturating_add(response_time),
+    };
     Some(PeerObjectInfo { metadata, total: partial.total, object: None, confirmed_age })
 }

@@ -194,6 +194,7 @@ impl PeerTransferService {
         stream: &mut PeerRequestStream<'_, S>,
         request: &GetRequest,
     ) -> io::Result<TransferOutcome> {
+        let received_at = Instant::now();
         let key = KeyHash(request.key.0);
         let is_workstation = self.0.fetcher.components().site.is_workstation(peer);
         let client = match &request.delegation.0 {
@@ -228,7 +229,9 @@ impl PeerTransferService {
             stream.send(&data_frame_header(0)).await?;
         };
         match content {
-            Ok(ContentForPeer::Stored(entry, blob)) => self.send_cached_object(stream, request, &entry, &blob).await,
+            Ok(ContentForPeer::Stored(entry, blob)) => {
+                self.send_cached_object(stream, request, received_at, &entry, &blob).await
+            }
             Ok(ContentForPeer::Partial(reader)) => self.send_running_download(stream, request, reader).await,
             Ok(ContentForPeer::Nothing) | Err(_) => stream.send_object_not_found().await,
         }
@@ -238,6 +241,7 @@ impl PeerTransferService {
         &self,
         stream: &mut PeerRequestStream<'_, S>,
         request: &GetRequest,
+        received_at: Instant,
         entry: &CacheEntry,
         blob: &Arc<Blob>,
     ) -> io::Result<TransferOutcome> {
@@ -253,6 +257,7 @@ impl PeerTransferService {
                     size: entry.size,
                     stored_age: duration_to_millis(now.since(entry.stored_at)),
                     confirmed_age: duration_to_millis(now.since(entry.revalidated_at())),
+                    lookup_time: OptionalTrailingField(duration_to_millis(received_at.elapsed())),
                 })
             });
         let frame = response.and_then(|response| response.encode().ok());

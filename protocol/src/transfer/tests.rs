@@ -49,6 +49,7 @@ fn example_responses() -> Vec<ResponseFrame> {
         size: 70_000,
         stored_age: 5,
         confirmed_age: 4,
+        lookup_time: OptionalTrailingField(3),
     };
     vec![
         ResponseFrame::Finished(finished),
@@ -95,7 +96,7 @@ fn encoding_matches_the_golden_bytes() {
         Ok(Some(example_request()))
     );
     let golden = [
-        format!("023c{described}{eights}f0a2040504"),
+        format!("023d{described}{eights}f0a204050403"),
         format!("031c{described}01f0a20404"),
         "0400".into(),
         "0500".into(),

@@ -33,6 +33,7 @@ fn complete_object_info(content: &[u8]) -> CompleteObjectInfo {
         size: content.len() as u64,
         stored_age: 1,
         confirmed_age: 0,
+        lookup_time: OptionalTrailingField(0),
     }
 }
 

@@ -28,6 +28,8 @@ pub(super) enum LinkFault {
     DownAfter(usize),
     /// The node can send only this many bytes per second.
     Slow(usize),
+    /// The node's packets arrive this much later.
+    Late(Duration),
 }
 
 #[derive(Debug, Default, Clone)]
@@ -65,17 +67,20 @@ impl Lan {
         let mut links = self.0.lock();
         let link = links.get_mut(&from).unwrap();
         let mut rate = BYTES_PER_SECOND;
+        let mut delay = Duration::ZERO;
         match &mut link.fault {
             Some(LinkFault::DownAfter(0)) => return,
             Some(LinkFault::DownAfter(bytes)) => *bytes = bytes.saturating_sub(payload.len()),
             Some(LinkFault::Slow(limit)) => rate = *limit,
+            Some(LinkFault::Late(time)) => delay = *time,
             None => {}
         }
 
         let now = Instant::now();
         if link.busy_until <= now + QUEUE_TIME_MAX {
             link.busy_until = link.busy_until.max(now) + transfer_time(payload.len(), rate);
-            let _ = link.outgoing.send(Packet { from, to, arrives_at: link.busy_until, payload: payload.to_vec() });
+            let _ =
+                link.outgoing.send(Packet { from, to, arrives_at: link.busy_until + delay, payload: payload.to_vec() });
         }
     }
 

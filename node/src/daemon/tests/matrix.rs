@@ -60,6 +60,7 @@ pub(super) const SLOW_UPSTREAM: &[&str] = &[
 pub(super) const CHANGING_FILES: &[&str] = &[
     "change,bare_change/half_body,closed,trickle/release,unlisted/url/server",
     "change/half_body/unlisted/url/2_servers",
+    "outdated_holder/late/release,unlisted/url/2_servers",
 ];
 
 pub(super) const TRICKLE: MirrorFault = MirrorFault::Slow(5_000);
@@ -94,6 +95,7 @@ fn scenario(name: &str) -> Scenario {
         "index" => faulty_index,
         "relay" => faulty_relay,
         "holder" => faulty_holder,
+        "outdated_holder" => outdated_holder,
         "coordinator" => faulty_coordinators,
         "crowd" => crowd,
         "crowd_mixed" => crowd_with_two_mirrors,
@@ -174,6 +176,18 @@ fn faulty_holder(cell: &mut Scenario, client: Client, fault: &str) {
     let starts_at = Duration::from_secs(4);
     cell.schedule(starts_at, Event::BreakLink(1, parse_link_fault(fault)));
     cell.clients = vec![client.predecessor(1, Own), Client { starts_at, ..client }];
+}
+
+/// A peer revalidates its copy just before the file changes. The peer's offer is then in transit for longer than the age
+/// that it states.
+fn outdated_holder(cell: &mut Scenario, client: Client, fault: &str) {
+    let [revalidated_at, changed_at, starts_at] = [15_000, 15_150, 15_200].map(Duration::from_millis);
+    cell.repository.has_large_metadata = false;
+    cell.schedule(changed_at, Event::Publish(Own));
+    cell.schedule(changed_at, Event::BreakLink(1, parse_link_fault(fault)));
+    let holder = client.predecessor(1, Own);
+    cell.clients = vec![holder, Client { starts_at: revalidated_at, ..holder }, Client { starts_at, ..client }];
+    cell.known_metadata = &[];
 }
 
 /// The links of all peers fail. The clients request several files, so that a peer coordinates some of them.
@@ -340,6 +354,7 @@ fn parse_link_fault(word: &str) -> LinkFault {
     match word {
         "down" => LinkFault::DownAfter(0),
         "half_body" => LinkFault::DownAfter(200_000),
+        "late" => LinkFault::Late(Duration::from_millis(400)),
         "trickle" => LinkFault::Slow(15_000),
         _ => panic!("unknown fault of a link: {word}"),
     }
