@@ -329,18 +329,16 @@ impl RepositorySnapshots {
                 });
             }
             ServedMetadata::Partial(download) if !download.could_not_be_cached() => {
-                record_version(None);
-                // Record which version the client received, identified by its hash, once the download is cached. The
-                // hash is known before the client has received the last byte.
+                let record = self.state.client_generations.record_arriving(client, url, download.clone(), now);
                 let snapshots = self.clone();
                 let download = download.clone();
                 let top_level = url.clone();
                 let replacement = self.components().options.generations.begin_replacement(url);
                 tasks::spawn("record served metadata", async move {
                     let _replacement = replacement;
-                    if let Some(entry) = download.wait_until_stored().await {
-                        snapshots.state.client_generations.record(client, &top_level, Some(entry.object.0), now);
-                    } else if download.could_not_be_cached() {
+                    download.wait_for_completion().await;
+                    record.settle();
+                    if download.could_not_be_cached() {
                         snapshots.components().options.generations.remove_top_level_metadata(&top_level);
                     }
                 });

@@ -14,6 +14,7 @@ use tokio::sync::Mutex;
 
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
+use crate::fetch::Download;
 use crate::os::clock::Timestamp;
 use crate::repository::{ClientGeneration, ContentId};
 use crate::upstream::run_of_user_agent;
@@ -77,9 +78,36 @@ impl ClientConnection {
     }
 }
 
+/// The version of top-level metadata in one response.
+enum ServedVersion {
+    /// `None` means that the node has not cached the response.
+    Settled(Option<ContentId>),
+    /// The download has its hash before the client gets the last byte, and so before the client's next request.
+    Arriving(Arc<Download>),
+}
+
+/// Shares a [`ServedVersion`] between the records of a connection and of its address.
+#[derive(Clone)]
+pub(super) struct VersionRecord(Arc<parking_lot::Mutex<ServedVersion>>);
+
+impl VersionRecord {
+    /// Releases a download that has ended. The record of a later response to the same client is not affected.
+    pub(super) fn settle(&self) {
+        let object = self.object();
+        *self.0.lock() = ServedVersion::Settled(object);
+    }
+
+    fn object(&self) -> Option<ContentId> {
+        match &*self.0.lock() {
+            ServedVersion::Settled(object) => *object,
+            ServedVersion::Arriving(download) => download.committed_cache_entry().map(|entry| entry.object.0),
+        }
+    }
+}
+
 /// The version of top-level metadata that each client last received. The version is recorded by the client's IP address
 /// and also by connection, because package managers request related files on one connection.
-pub(super) struct ClientMetadataVersions(Cache<(ClientConnection, KeyHash), (Option<ContentId>, Timestamp)>);
+pub(super) struct ClientMetadataVersions(Cache<(ClientConnection, KeyHash), (VersionRecord, Timestamp)>);
 
 impl ClientMetadataVersions {
     pub(super) fn new() -> Self {
@@ -87,11 +115,34 @@ impl ClientMetadataVersions {
     }
 
     /// Records that `client` received this version of the top-level metadata. `None` means that the version is not
-    /// known yet.
+    /// known.
     pub(super) fn record(&self, client: ClientConnection, top_level: &Url, object: Option<ContentId>, now: Timestamp) {
+        self.insert(client, top_level, ServedVersion::Settled(object), now);
+    }
+
+    /// Records that `client` is receiving `download`. The caller must settle the record when the download has ended.
+    pub(super) fn record_arriving(
+        &self,
+        client: ClientConnection,
+        top_level: &Url,
+        download: Arc<Download>,
+        now: Timestamp,
+    ) -> VersionRecord {
+        self.insert(client, top_level, ServedVersion::Arriving(download), now)
+    }
+
+    fn insert(
+        &self,
+        client: ClientConnection,
+        top_level: &Url,
+        version: ServedVersion,
+        now: Timestamp,
+    ) -> VersionRecord {
+        let record = VersionRecord(Arc::new(parking_lot::Mutex::new(version)));
         for client in [client, client.without_connection()] {
-            self.0.insert((client, top_level.key_hash()), (object, now));
+            self.0.insert((client, top_level.key_hash()), (record.clone(), now));
         }
+        record
     }
 
     /// Returns whether the client has received the top-level metadata with the key `top_level` on this connection.
@@ -145,7 +196,7 @@ impl ClientMetadataVersions {
     /// from its IP address.
     pub(super) fn get(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
         let key = top_level.key_hash();
-        self.0.get(&(client, key)).or_else(|| self.0.get(&(client.without_connection(), key)))?.0
+        self.0.get(&(client, key)).or_else(|| self.0.get(&(client.without_connection(), key)))?.0.object()
     }
 }
 
