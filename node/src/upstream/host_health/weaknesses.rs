@@ -20,7 +20,23 @@ pub(in crate::upstream) struct MirrorRecords(Mutex<BTreeMap<String, BTreeMap<Mir
 
 impl MirrorRecords {
     fn insert(&self, mirror: String, weakness: MirrorWeakness, now: Timestamp) {
+        self.insert_unless(mirror, weakness, now, || false);
+    }
+
+    /// Calls `is_refuted` under the lock, so that [`Self::end_silence`] cannot run between the check and the insertion.
+    fn insert_unless(
+        &self,
+        mirror: String,
+        weakness: MirrorWeakness,
+        now: Timestamp,
+        is_refuted: impl FnOnce() -> bool,
+    ) {
         let mut records = self.0.lock();
+        if is_refuted() {
+            return;
+        }
+
+        tracing::debug!(%mirror, ?weakness, "a mirror has shown a weakness");
         records.retain(|_, record| record.values().any(|expires_at| now < *expires_at));
         if records.len() < WEAK_MIRRORS_MAX || records.contains_key(&mirror) {
             records.entry(mirror).or_default().insert(weakness, now + HEALTH_RECORD_TTL);
@@ -31,6 +47,7 @@ impl MirrorRecords {
         self.0.lock().get(mirror).and_then(|record| record.get(&weakness)).is_some_and(|expires_at| now < *expires_at)
     }
 
+    /// Call this after the response has been entered in the host's health record.
     pub(in crate::upstream) fn end_silence(&self, mirror: &str) {
         self.0.lock().get_mut(mirror).and_then(|record| record.remove(&MirrorWeakness::Silent));
     }
@@ -48,17 +65,22 @@ impl MirrorRecords {
 impl UpstreamClient {
     /// Records a weakness of the server of `url`, for all its paths.
     pub fn record_weakness(&self, url: &Url, weakness: MirrorWeakness) {
-        tracing::debug!(%url, ?weakness, "a mirror has shown a weakness");
         self.0.mirror_records.insert(host_and_port(url), weakness, self.0.clock.now());
     }
 
     /// Records that a request for `url` has got no response since `asked_at`, unless its server has responded to another
     /// request meanwhile. The server's next response ends the silence.
     pub fn record_silence(&self, url: &Url, asked_at: Timestamp) {
-        let last = self.0.records.get(&(HealthRecordScope::Host, host_and_port(url)));
-        if !last.is_some_and(|last| matches!(last.health, ServerHealth::Responding) && last.since > asked_at) {
-            self.record_weakness(url, MirrorWeakness::Silent);
-        }
+        let has_responded = || {
+            let last = self.0.records.get(&(HealthRecordScope::Host, host_and_port(url)));
+            last.is_some_and(|last| matches!(last.health, ServerHealth::Responding) && last.since > asked_at)
+        };
+        self.0.mirror_records.insert_unless(
+            host_and_port(url),
+            MirrorWeakness::Silent,
+            self.0.clock.now(),
+            has_responded,
+        );
     }
 
     /// Returns whether the server of `url` has recently shown `weakness`.
@@ -90,6 +112,18 @@ mod tests {
     use MirrorWeakness::{Lagging, Silent};
 
     use super::*;
+
+    #[test]
+    fn response_cannot_come_between_the_check_and_the_record_of_a_silence() {
+        let records = MirrorRecords::default();
+        for has_responded in [true, false] {
+            records.insert_unless("a:80".into(), Silent, Timestamp(0), || {
+                assert!(records.0.is_locked());
+                has_responded
+            });
+            assert_eq!(records.contains("a:80", Silent, Timestamp(0)), !has_responded);
+        }
+    }
 
     #[test]
     fn each_weakness_expires_on_its_own_and_a_response_ends_only_the_silence() {
