@@ -32,7 +32,11 @@ sub handle_metadata {
     # apt requests Release files one at a time. Make the node wait for all the others at once.
     $revalidation_sockets{$_} //= send_request($node, freshness_path($_))
       for grep { is_mutable_metadata($pending{$_}) } keys %pending;
-    return try_upstream($request, $response) if !has_better_mirror($request, $freshness);
+    my $probes_began_at = time;
+    my $should_skip_mirror = has_better_mirror($request, $freshness);
+    # Upstream's responses for other files are not read during the probes.
+    $trial_deadline += time - $probes_began_at if $trial_deadline;
+    return try_upstream($request, $response) if !$should_skip_mirror;
     debug("$uri: $STALE, so apt tries its next mirror");
     unlink field($request, 'Filename');
     return queue_message($apt, "400 URI Failure\nURI: $uri\nMessage: imirror: $node cannot revalidate this file\n");

@@ -8,13 +8,15 @@ my $OTHER_MIRRORS_MAX = 7;
 # The routes on which a probe has timed out in this run: `node`, or the URL of a server.
 my %is_route_silent;
 
-# Returns whether another mirror of the request's source works, or has a more recent copy on the node. $freshness is the
-# node's response about the requested mirror's copy. The mirrors are tried one at a time, because a copy that no client
-# uses must not become the most recent one.
+# Returns whether the requested mirror fails for this machine too, and another mirror of its source works or has a more
+# recent copy on the node. $freshness is the node's response about the requested mirror's copy. The mirrors are tried one
+# at a time, because a copy that no client uses must not become the most recent one.
 sub has_better_mirror {
   my ($request, $freshness) = @_;
   my @others = urls_on_other_mirrors($request);
   splice @others, $OTHER_MIRRORS_MAX if @others > $OTHER_MIRRORS_MAX;
+  # If only the node is cut off, each mirror would otherwise yield to another, and apt would be left with none.
+  return 0 if !@others || works_without_node(field($request, 'URI'), $request);
   for my $uri (@others) {
     return 1 if is_better_on_node($uri, $request, $freshness) || works_without_node($uri, $request);
   }

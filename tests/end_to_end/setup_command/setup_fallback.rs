@@ -143,6 +143,15 @@ fn hooks_leave_a_dead_first_mirror_through_the_node_and_use_the_latest_copy_in_a
         wait_until_stale(path);
         let output = refresh();
         assert_eq!(output.matches(STALE_WARNING).count(), 1, "{command}: {output}");
+
+        if command.starts_with("apt") {
+            for path in [path_on_first.as_str(), *path] {
+                lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::FailsForNodes));
+            }
+            let output = refresh();
+            assert!(!output.contains("imirror: "), "only the node is cut off: {output}");
+            lab.client.sh("ls /var/lib/apt/lists/*InRelease");
+        }
         lab.origin.put(path, page);
     }
     lab.client.sh("pacman -Si imirror-hello");
