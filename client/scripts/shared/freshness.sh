@@ -3,7 +3,7 @@
 # its old copy. That would hide updates from a machine that can reach the repository itself, so upstream is tried first.
 
 STALE='the node has only an old copy of its metadata'
-stale_warnings='' is_confirmed='' failover_urls=''
+stale_warnings='' is_confirmed='' failover_urls='' has_failover=''
 # Upstream works if it accepts a connection within two seconds and responds within this many. apt/freshness.pl
 # implements the same rule.
 UPSTREAM_TIMEOUT=5
@@ -19,8 +19,14 @@ accept_node_metadata() { # NAME NODE_URL PATH COMMAND…
     url_of_file "$at" "$3"
     has_stale_metadata "$1" "$file_url" || return 0
   fi
-  ! (shift 2 && print_working_mirror "$@") >/dev/null || { why=$STALE && return 1; }
-  warn_of_stale_metadata "$1"
+  if ! working_mirror=$(shift 2 && print_working_mirror "$@"); then
+    warn_of_stale_metadata "$1"
+    return 0
+  fi
+  # A silent mirror may have ended the search through the node before the working one.
+  why=$STALE
+  [ -n "$has_failover" ] && printf '%s\n' "$working_mirror" | (print_current_mirror "$2") >/dev/null &&
+    at_node "$working_mirror"
 }
 
 # Reads $node, $IMIRROR_CHECK. Appends a warning to $stale_warnings.
@@ -51,11 +57,12 @@ FAILOVER_URLS_MAX=8
 # Chooses among the $failover_urls after the mirror at NODE_URL has failed: the first from which the node gets the
 # current version of PATH, or else the one with the most recent copy. Fails if the repository has only one mirror, or the
 # node has no copy.
-# Reads $is_signed, $node. Sets $mirror, and $at to its URL on the node. Clears $failover_urls, so that it runs once.
+# Reads $is_signed, $node. Sets $has_failover, $mirror, and $at to its URL on the node. Clears $failover_urls, so that
+# it runs once.
 choose_mirror_on_node() { # NODE_URL PATH
   candidates=$(printf '%s\n' "$failover_urls" | tr ' ' '\n' | sed ${FAILOVER_URLS_MAX}q)
   failover_urls='' metadata_path=$2
-  case $candidates in *"$newline"*) ;; *) return 1 ;; esac
+  case $candidates in *"$newline"*) has_failover=yes ;; *) return 1 ;; esac
   best_mirror=$(printf '%s\n' "$candidates" | print_current_mirror "$1") ||
     best_mirror=$(printf '%s\n' "$candidates" | print_mirror_of_latest_copy)
   [ -n "$best_mirror" ] && mirror=$best_mirror && at_node "$mirror"

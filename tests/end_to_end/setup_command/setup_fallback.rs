@@ -157,6 +157,25 @@ fn hooks_leave_a_dead_first_mirror_through_the_node_and_use_the_latest_copy_in_a
     lab.client.sh("pacman -Si imirror-hello");
 }
 
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf_uses_a_base_url_after_a_silent_one_through_the_node() {
+    let lab = HooksFixture::new("dash");
+    let (command, path) = REFRESH_COMMANDS[1];
+    let [dead, silent] = ["dead", "silent"].map(|directory| format!("/{directory}{path}"));
+    let page = lab.origin.page(path);
+    lab.origin.put(&dead, page.clone());
+    assert_eq!(lab.node.get(&lab.origin.url(&dead)).status, 200);
+    lab.origin.put(&dead, page.clone().with_misbehaviour(Misbehaviour::Status(500)));
+    lab.origin.put(&silent, page.with_misbehaviour(Misbehaviour::NoResponse));
+    lab.node.wait_for(|| lab.node.get(&format!("/-/freshness/{}{dead}", lab.origin.address())).status == 502);
+
+    lab.client.sh(&format!("sed -i 's,^baseurl=,&{0}/dead {0}/silent ,' /etc/yum.repos.d/*", lab.origin.url("")));
+    let output = lab.client.sh(&format!("{command} 2>&1"));
+    assert!(!output.contains(STALE_WARNING), "{output}");
+    assert!(lab.origin.requests(path).last().unwrap().headers.contains_key("via"), "{output}");
+}
+
 /// Returns how often the node and the client have requested `path` from the mirror.
 fn request_counts(lab: &HooksFixture, path: &str) -> (usize, usize) {
     let requests = lab.origin.requests(path);
