@@ -69,7 +69,7 @@ node_has_repository() {
   node_serves "$url$list" "$file_url" 10 || choose_mirror_on_node "$at" $REPOMD ||
     is_upstream_slow "$url$list" || return
   accept_node_metadata "$url$list" "$at" $REPOMD print_upstream_urls || return
-  [ -z "$stale_warnings" ] || is_reachable "$1/" || true >"$2"
+  [ -z "$stale_warnings" ] || [ -n "$base_urls" ] || is_reachable "$1/" || true >"$2"
 }
 
 # Prints the repository's base URLs, or the mirrors in its metalink or mirror list.
@@ -93,8 +93,9 @@ use_upstream() {
 }
 
 # If libzypp has started this resolver, wait for the probes that the wrapper is still running in the background.
+# Starting them again would take longer, so this may use nearly all of a plugin's 30 seconds.
 case $ZYPP_CONF in
-  /proc/*) [ ! -e "$work/resolving" ] || load_result || flock -s -w 20 "$work/resolving" true 2>/dev/null ;;
+  /proc/*) [ ! -e "$work/resolving" ] || load_result || flock -s -w 27 "$work/resolving" true 2>/dev/null ;;
 esac
 if ! load_node; then
   use_zypper_proxy
