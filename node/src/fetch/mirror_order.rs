@@ -32,10 +32,15 @@ impl SharedComponents {
         mirrors.sort_by_cached_key(|mirror| self.drawbacks_of(mirror, fetch));
 
         // A proxy with a list of allowed hosts refuses most mirrors at once, and those do not count.
-        let limit = MIRRORS_TRIED_MAX.max(self.options.repos.configured_upstream_count(&fetch.url));
+        let limit = self.mirror_limit(fetch);
         let last = (0..mirrors.len()).filter(|index| !self.upstreams.may_proxy_refuse(&mirrors[*index])).nth(limit - 1);
         mirrors.truncate(last.map_or(limit.max(fetch.sources.len()), |last| last + 1));
         mirrors
+    }
+
+    /// Returns how many mirrors `fetch` tries, apart from those that a parent proxy refuses.
+    pub(super) fn mirror_limit(&self, fetch: &FetchRequest) -> usize {
+        MIRRORS_TRIED_MAX.max(self.options.repos.configured_upstream_count(&fetch.url))
     }
 
     /// Returns whether there is no reason to try `mirror` after another.

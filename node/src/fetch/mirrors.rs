@@ -55,6 +55,8 @@ pub(super) type ResumablePartial = Option<Arc<PartialObject>>;
 /// The result of the first request to one candidate.
 enum Attempt<'a> {
     Mirror(&'a Url, Result<Box<MirrorResponse>, Fault>),
+    /// The mirror got no request, because enough others lack the file.
+    Skipped(&'a Url),
     OtherZone(Option<Arc<Download>>),
 }
 
@@ -74,9 +76,18 @@ impl Fetcher {
 
             let partial = find_resumable_download(&self.components().store, fetch).await;
             let has_reached_upstream = AtomicBool::new(false);
+            // Behind a parent proxy, the list can be longer than the limit, in case the proxy refuses most mirrors.
+            let limit = self.components().mirror_limit(fetch);
+            let is_missing = &AtomicBool::new(false);
             let request_from = |mirror: &'a Url| {
-                let response = self.fetch_until_first_byte(fetch, mirror, partial.clone());
-                response.map(|response| Attempt::Mirror(mirror, response.map(Box::new))).boxed()
+                let partial = partial.clone();
+                async move {
+                    if is_missing.load(Ordering::Relaxed) {
+                        return Attempt::Skipped(mirror);
+                    }
+                    Attempt::Mirror(mirror, self.fetch_until_first_byte(fetch, mirror, partial).await.map(Box::new))
+                }
+                .boxed()
             };
             let mut candidates: Vec<_> = sources.mirrors().iter().map(request_from).collect();
             if let Some(index) = place_of_other_zone {
@@ -118,6 +129,10 @@ impl Fetcher {
                         race.record_result(mirror, None);
                         results.record_failure(fault);
                     }
+                    Attempt::Skipped(mirror) => {
+                        race.record_result(mirror, None);
+                        results.skipped_count += 1;
+                    }
                     Attempt::OtherZone(Some(download)) => {
                         download.adopt_lease(sources.take_lease());
                         return FetchOutcome::Downloading(download).into();
@@ -126,6 +141,7 @@ impl Fetcher {
                 }
 
                 race.review_pending_mirrors().await;
+                is_missing.store(results.not_found_count >= limit, Ordering::Relaxed);
                 has_reached_upstream.store(!results.is_upstream_unreachable(), Ordering::Relaxed);
             }
             self.outcome_after_all_mirrors(fetch, sources, results).await

@@ -31,7 +31,7 @@ use crate::upstream::UpstreamResponse;
 #[derive(Default)]
 pub(super) struct MirrorResults {
     /// The number of mirrors that responded with 404 or 410.
-    not_found_count: usize,
+    pub(super) not_found_count: usize,
     /// The error response (403, 404, …) to forward if no mirror has the content. The response from the mirror that the
     /// client named is preferred; otherwise the first response received is kept.
     error_response: Option<BufferedResponse>,
@@ -54,6 +54,8 @@ pub(super) struct MirrorResults {
     older_count: usize,
     /// The number of mirrors that were no longer awaited after the client's own had refused the request.
     abandoned_count: usize,
+    /// The number of mirrors that got no request, because enough others lack the file.
+    pub(super) skipped_count: usize,
 }
 
 impl MirrorResults {
@@ -322,7 +324,7 @@ impl Fetcher {
         mut results: MirrorResults,
     ) -> SourceOutcome {
         let Some((older, source)) = results.older_response.take() else {
-            let mirrors_tried = sources.mirrors().len() - results.abandoned_count;
+            let mirrors_tried = sources.mirrors().len() - results.abandoned_count - results.skipped_count;
             return self.outcome_without_content(fetch, mirrors_tried, results).await.into();
         };
         let all_mirrors_are_older = results.reason_to_serve_stale().is_none() && results.error_response.is_none();

@@ -99,6 +99,20 @@ fn mirrors_that_the_parent_proxy_refuses_do_not_end_the_search() {
 }
 
 #[test]
+fn missing_file_is_not_requested_from_every_mirror_behind_a_parent_proxy() {
+    let proxy = Origin::start();
+    let mirrors: Vec<_> = (1..=20).map(|number| format!("http://mirror{number}.example.org/r")).collect();
+    proxy.set_handler(move |request| match request.headers["host"].as_str() {
+        "lists.example.org" => metalink_page(&mirrors),
+        "mirror20.example.org" => Page::new(b"beyond the limit".into()),
+        _ => Page::new(Vec::new()).with_status(404),
+    });
+    let config = format!("proxy = '{}'\n[repos.lab]\nmetalink = 'http://lists.example.org/metalink'", proxy.address());
+    let node = Node::start(&["127.0.0.1"], &config);
+    assert_eq!(get(&node, "/lab/repodata/repomd.xml.asc").status, 404);
+}
+
+#[test]
 fn saved_list_with_a_time_in_the_future_is_refreshed() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
