@@ -19,6 +19,12 @@ const REFRESH_COMMANDS: [(&str, &str); 5] = [
 
 const STALE_WARNING: &str = "Updates may be missing";
 
+/// Returns how often the client has downloaded `path` without the node. A hook's probe of one byte does not count.
+fn direct_downloads(lab: &HooksFixture, path: &str) -> usize {
+    let requests = lab.origin.requests(path);
+    requests.iter().filter(|seen| ["via", "range"].iter().all(|name| !seen.headers.contains_key(*name))).count()
+}
+
 /// Returns a newer version of a Release file whose package indexes the mirror does not have yet.
 fn with_unpublished_indexes(metadata: &Page) -> Page {
     let words = str::from_utf8(&metadata.body).unwrap().split_inclusive(' ');
@@ -41,10 +47,7 @@ fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_i
                 .request("GET", &format!("{prefix}/{}{path}", lab.origin.address()), &lab.node.address(), &[])
                 .status
         };
-        let direct_downloads = || {
-            let requests = lab.origin.requests(path);
-            requests.iter().filter(|seen| ["via", "range"].iter().all(|name| !seen.headers.contains_key(*name))).count()
-        };
+        let direct_downloads = || direct_downloads(&lab, path);
         let page = lab.origin.page(path);
         let before = direct_downloads();
         let output = refresh();
@@ -135,10 +138,10 @@ fn hooks_leave_a_dead_first_mirror_through_the_node_and_use_the_latest_copy_in_a
         assert_eq!(lab.node.get(&lab.origin.url(&path_on_first)).status, 200);
         wait_until_stale(&path_on_first);
 
-        let (_, direct) = request_counts(&lab, path);
+        let direct = direct_downloads(&lab, path);
         let output = refresh();
         assert!(!output.contains(STALE_WARNING), "{command}: {output}");
-        assert_eq!(request_counts(&lab, path).1, direct, "{command}: {output}");
+        assert_eq!(direct_downloads(&lab, path), direct, "{command}: {output}");
 
         wait_until_stale(path);
         let output = refresh();
