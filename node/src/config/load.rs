@@ -97,7 +97,7 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
         if is_workstation { WORKSTATION_CACHE_DISK_PERCENT_MAX } else { DEFAULT_CACHE_DISK_PERCENT_MAX },
     );
     environment::apply_proxy_variables(&mut raw, process_env);
-    no_proxy::report_mistaken_entries(&mut raw);
+    raw.warnings.extend(no_proxy::mistaken_entries(&raw).iter().map(ToString::to_string));
     let (token, token_problem) = match read_token(&mut raw) {
         Ok(token) => (token, None),
         Err(problem) => (None, Some(problem)),

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use super::raw::{ConfigProblem, RawSettings, SettingOrigin};
 use super::units::{parse_host_pattern, parse_network};
+use super::{CommandLineOverrides, ConfigError};
 
 pub const KEY: &str = "upstream.no_proxy";
 
@@ -31,19 +32,27 @@ pub fn is_mistaken_for_domain(entry: &str) -> bool {
     is_domain && (is_address_pattern || entry == "-" || entry.eq_ignore_ascii_case(PRIVATE_KEYWORD))
 }
 
-/// Reports each entry that [`is_mistaken_for_domain`]. That is an error only on the command line, because a node must
-/// still start with the files and variables that an earlier version accepted.
-pub(super) fn report_mistaken_entries(raw: &mut RawSettings) {
-    let Some(setting) = raw.settings.get(KEY) else { return };
-    for entry in setting.value.texts().iter().filter(|entry| is_mistaken_for_domain(entry)) {
-        let message = format!("the entry {entry:?} in `{KEY}` matches no address: expected {EXPECTED_ENTRY}");
-        let problem = ConfigProblem { origin: setting.origin.clone(), message };
-        if matches!(setting.origin, SettingOrigin::Flag(_)) {
-            raw.problems.push(problem);
-        } else {
-            raw.warnings.push(problem.to_string());
-        }
+/// Describes each entry that [`is_mistaken_for_domain`]. A node starts despite them, because earlier versions did.
+pub(super) fn mistaken_entries(raw: &RawSettings) -> Vec<ConfigProblem> {
+    let Some(setting) = raw.settings.get(KEY) else { return Vec::new() };
+    let describe = |entry: &String| ConfigProblem {
+        origin: setting.origin.clone(),
+        message: format!("the entry {entry:?} in `{KEY}` matches no address: expected {EXPECTED_ENTRY}"),
+    };
+    setting.value.texts().iter().filter(|entry| is_mistaken_for_domain(entry)).map(describe).collect()
+}
+
+/// Checks the exceptions in `flags` before they are saved.
+///
+/// # Errors
+/// Fails if an entry [`is_mistaken_for_domain`].
+pub fn reject_mistaken_entries(flags: &CommandLineOverrides) -> Result<(), ConfigError> {
+    let mut raw = RawSettings::default();
+    for (flag, key, value) in &flags.settings {
+        raw.read_flag_or_variable(key, value, SettingOrigin::Flag(flag.clone()));
     }
+    let problems = mistaken_entries(&raw);
+    if problems.is_empty() { Ok(()) } else { Err(ConfigError(problems)) }
 }
 
 /// Validates one exception, and returns it in the form that [`bypasses_parent`] requires.

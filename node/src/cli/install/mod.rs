@@ -26,7 +26,7 @@ use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
 use super::{control, doctor, readers, request_node_api, site, site_settings};
-use crate::config::{CommandLineOverrides, Config, LoadedConfig, SettingsCopy};
+use crate::config::{CommandLineOverrides, Config, LoadedConfig, SettingsCopy, no_proxy};
 use crate::telemetry::status::Status;
 use crate::telemetry::text::quote_for_shell;
 use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
@@ -175,6 +175,7 @@ pub(super) fn install(command: &Command, options: &InstallArgs, flags: CommandLi
         return convert_apt_cacher_ng();
     }
     let flags = CommandLineOverrides { file: None, socket: None, ..flags };
+    no_proxy::reject_mistaken_entries(&flags)?;
     let summary = match &options.root {
         Some(root) => install_under_root(root, command, options, &flags)?,
         None => install_service(command, options, &flags)?,

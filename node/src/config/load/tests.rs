@@ -530,14 +530,15 @@ fn exceptions_can_have_any_common_separator() {
 }
 
 #[test]
-fn exception_that_matches_no_address_is_an_error_in_a_flag_and_a_warning_in_a_file() {
+fn exception_that_matches_no_address_loads_with_a_warning_but_cannot_be_installed() {
     for entry in ["private", "10.10.0.1-10.10.0.9", "10.x.x.x"] {
         let list = format!(".private 163.example.org 10.0.0.1 {entry}");
         let warnings = load_from_text(&format!("upstream.no_proxy = '{list}'")).unwrap().warnings;
         assert!(warnings.len() == 1 && warnings[0].contains(entry), "{warnings:?}");
         let settings = vec![("--set".into(), no_proxy::KEY.into(), list)];
         let flags = CommandLineOverrides { settings, ..CommandLineOverrides::default() };
-        assert!(load(&flags, &Machine::new().environment(true, &[])).unwrap_err().to_string().contains(entry));
+        assert!(load(&flags, &Machine::new().environment(true, &[])).unwrap().warnings.concat().contains(entry));
+        assert!(no_proxy::reject_mistaken_entries(&flags).unwrap_err().to_string().contains(entry));
     }
 }
 
