@@ -141,11 +141,7 @@ apt_node_stores() { # RELEASE_URL
     eval "$(apt-config shell user_agent "Acquire::$scope::User-Agent")"
   done
   case $why in
-    'from '*)
-      # apt does not show the headers, so its own result has to suffice in an image without curl and wget.
-      command -v curl >/dev/null || command -v wget >/dev/null || return 0
-      node=${why#from } && at_node "$1"
-      ;;
+    'from '*) node=${why#from } && at_node "$1" ;;
     'only HTTPS protects this source'*) node=$alive && apt_by_digest "$1" ;;
     *:[0-9]*': '*)
       # apt reports only the status code, so repeat the request to get the node's reason.

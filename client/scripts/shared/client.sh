@@ -33,6 +33,19 @@ run_wget() { # SECONDS ARGUMENT…
   HOME=/nonexistent WGETRC='' timeout "$wget_timeout" wget "$@"
 }
 
+# Prints the response headers for URL with apt's own transport, because Debian's images have neither curl nor wget.
+# Reads $user_agent.
+print_headers_with_apt() ( # SECONDS URL
+  download_directory=$(mktemp -d) || exit
+  # apt downloads as this user, but only if that user can write the file.
+  chown _apt "$download_directory"
+  timeout "$1" /usr/lib/apt/apt-helper -qq -o Dir::Bin::Methods::http=/usr/lib/apt/methods/http \
+    -o Debug::Acquire::http=1 -o Acquire::http::Proxy=DIRECT -o Acquire::http::AllowRedirect=0 -o Acquire::Retries=0 \
+    -o "Acquire::http::User-Agent=$user_agent" download-file "$2" "$download_directory/file" 2>&1 |
+    sed '1,/^Answer for/d'
+  rm -rf "$download_directory"
+)
+
 # Makes curl and wget connect to URL directly. `no_proxy` is needed because /etc/wgetrc can also set a proxy.
 # Sets the proxy variables in the environment, so call it in a subshell.
 bypass_proxy() { # URL
@@ -59,6 +72,8 @@ request() { # SECONDS URL
     bypass_proxy "$2"
     if command -v curl >/dev/null; then
       run_curl -i -m "$1" "$2"
+    elif ! command -v wget >/dev/null; then
+      print_headers_with_apt "$@"
     elif wget --version | grep -q Wget2; then
       # wget2 ignores -S if the file goes to standard output.
       run_wget "$1" -q --save-headers --content-on-error -U "$user_agent" -O - "$2"

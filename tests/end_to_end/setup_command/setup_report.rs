@@ -91,6 +91,9 @@ fn repository_counts_as_cached_if_the_node_stores_it_for_the_package_managers_us
         assert!(output.contains("apt: cached by") && !output.contains("Not cached"), "without InRelease: {output}");
         client.sh("rm -f /usr/bin/curl /usr/bin/wget");
         assert!(client.sh("imirror-setup --family apt").contains("apt: cached by"), "without a downloader");
+        origin.put("/private/Release", origin.page("/old/Release").with_header("Cache-Control: private"));
+        let output = client.sh("sed -i s,/old,/private, /etc/apt/sources.list; imirror-setup --family apt");
+        assert!(output.contains("without storing it"), "without a downloader: {output}");
     }
 }
 
