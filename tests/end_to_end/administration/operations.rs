@@ -292,6 +292,21 @@ fn unresponsive_configured_upstream_is_reported_as_unreachable_but_a_mistyped_ho
 }
 
 #[test]
+fn dead_mirrors_raise_no_alarm_while_the_last_one_works() {
+    let origin = Origin::start();
+    let mut mirrors = Vec::from_iter((0..4).map(|_| format!("http://{}/", reserve_loopback_port())));
+    mirrors.push(origin.url("/"));
+    let node = Node::start(&["127.0.0.1"], &format!("[repos.own]\nupstreams = {mirrors:?}\n"));
+    let download = |path| node.request("GET", path, &node.address(), &[]).status;
+    let has_alarm = || output_of(&node, &["status"]).contains("UNREACHABLE");
+    origin.put("/p_1.deb", Page::new(pseudo_random_bytes(1, 2048)));
+    assert_eq!(download("/own/p_1.deb"), 200);
+    let report = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
+    assert!(report.contains(&format!("the node reaches {}", origin.address())), "{report}");
+    assert!(!has_alarm());
+}
+
+#[test]
 fn client_list_shows_the_setting_that_permits_a_refused_client() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");

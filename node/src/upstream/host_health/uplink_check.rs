@@ -25,7 +25,9 @@ const TESTED_SERVERS_MAX: usize = 4;
 impl UpstreamClient {
     /// Tests the parent proxy, and requests the headers of one of `urls` in the same way as a download.
     pub async fn check_uplink(&self, config: &config::Upstream, urls: &[Url]) -> UplinkCheck {
-        let allowed: Vec<Url> = urls.iter().filter(|url| self.admit_check_of(url).is_ok()).cloned().collect();
+        let mut allowed: Vec<Url> = urls.iter().filter(|url| self.admit_check_of(url).is_ok()).cloned().collect();
+        // Only a few servers are tested, and a list can begin with more dead or blocked mirrors than that.
+        allowed.sort_by_cached_key(|url| !self.has_responded(&host_and_port(url)));
         // An internal mirror that works must not hide a proxy that refuses all other repositories.
         let proxied = self.urls_behind_parent(&allowed);
         let urls = if proxied.is_empty() { &allowed } else { &proxied };
