@@ -270,6 +270,34 @@ fn later_clients_mirror_sends_the_rest_only_once() {
 }
 
 #[test]
+fn failed_rest_is_requested_again_only_for_a_new_client() {
+    let comparison = &mut SourceComparison::new(0);
+    let search = SourceSearch::new(Key([0; 16]), ChainPlace::Outside);
+    let mut scheduler = Scheduler::new(Bench::new(MB, []).properties, search, Some(Source::Mirror(0)), Some(0..MB));
+    scheduler.add_mirror(Key([0; 16]), MirrorRole::Own);
+    scheduler.add_mirror(Key([1; 16]), MirrorRole::OtherClients);
+    let mut now = Instant::default();
+    scheduler.adopt(now, Body::Upstream, false);
+    let awaited = Circumstances { is_awaited: true, ..Default::default() };
+    scheduler.poll(now, &awaited, comparison);
+
+    for has_new_client in [true, false, true, false] {
+        if has_new_client {
+            scheduler.record_new_client_of(1);
+        }
+        now = now + timeouts::DEADLINE;
+        let mut requests = 0;
+        for action in scheduler.poll(now, &awaited, comparison) {
+            if let Action::Open { transfer, purpose: Purpose::VerifiedRest, .. } = action {
+                requests += 1;
+                scheduler.handle(now, Event::Failed(transfer, Failure::INTERRUPTED), comparison);
+            }
+        }
+        assert_eq!(requests, u32::from(has_new_client));
+    }
+}
+
+#[test]
 fn each_mirror_gets_one_attempt_if_all_send_wrong_content() {
     let outcome = Bench::new(MB, [const { Server { lies: true, ..mirror(MB) } }; 3]).run();
     assert!(!outcome.is_complete && outcome.sent == [MB; 3], "{outcome:?}");

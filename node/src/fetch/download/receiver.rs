@@ -21,10 +21,11 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::connect::{OpenResponse, RangeSource, VersionCheck};
 use super::rates::origin_key;
 use super::reader_requests::ReaderRequest;
-use super::rests::{RestProgress, RestTransfer};
+use super::rests::{RestProgress, RestState, RestTransfer};
 use super::sources::{Mirror, SiteResponse};
 use super::transfer::{BodyEvent, Chunk, Transfer, TransferOptions};
 use super::{Download, DownloadSource, Sources};
+use crate::content::Url;
 use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
 use crate::rules::resume;
 use crate::upstream::Requester;
@@ -430,12 +431,7 @@ impl Receiver {
             (Report::Body(_) | Report::Response(_) | Report::Rest(_), _) => {}
             (Report::Site(response), _) => self.handle_site_response(response),
             (Report::ReaderRequest(ReaderRequest::Range(range)), _) => self.report(Event::Wanted(range)),
-            (Report::ReaderRequest(ReaderRequest::Mirror(url)), _) => {
-                let mirror = Mirror { url, role: MirrorRole::OtherClients, sent_original_response: false };
-                if self.mirrors.len() < MIRRORS_MAX && !self.mirrors.contains(&mirror) {
-                    self.add_mirror(mirror);
-                }
-            }
+            (Report::ReaderRequest(ReaderRequest::Mirror(url)), _) => self.record_client_of(url),
         }
         Ok(None)
     }
@@ -513,6 +509,21 @@ impl Receiver {
     fn read_body(&mut self, id: TransferId, purpose: Purpose, response: OpenResponse) {
         let transfer = Transfer::new(self.download.clone(), response, purpose, self.options);
         self.add_job(Job::Transfer(id, purpose), transfer.into_events().map(Report::Body));
+    }
+
+    /// Records a new reader whose client has named `url`, which is not among the download's own mirrors.
+    fn record_client_of(&mut self, url: Url) {
+        let has_own_stream = matches!(self.download.rests.lock().get(&url.key_hash()), Some(RestState::Unshareable));
+        if has_own_stream {
+            return;
+        }
+
+        let mirror = Mirror { url, role: MirrorRole::OtherClients, sent_original_response: false };
+        if let Some(index) = self.mirrors.iter().position(|known| *known == mirror) {
+            self.scheduler.record_new_client_of(index);
+        } else if self.mirrors.len() < MIRRORS_MAX {
+            self.add_mirror(mirror);
+        }
     }
 
     fn add_mirror(&mut self, mirror: Mirror) {

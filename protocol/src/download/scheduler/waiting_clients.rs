@@ -26,6 +26,12 @@ pub(super) struct RestRace {
 }
 
 impl Scheduler {
+    /// Records that a further request has named the later client's mirror with this index. That mirror may send the rest
+    /// even if it has failed before, because the request would also reach it without a node.
+    pub fn record_new_client_of(&mut self, mirror: usize) {
+        self.not_for_parallel_use.remove(&Source::Mirror(mirror));
+    }
+
     /// Turns to the clients' own mirrors if the front has not advanced for too long.
     pub(super) fn help_waiting_clients(
         &mut self,
