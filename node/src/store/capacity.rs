@@ -23,6 +23,10 @@ use crate::repository::Standing;
 /// Number of index entries in the random sample from which objects are chosen for eviction.
 const EVICTION_SAMPLE_ENTRIES: usize = 64;
 
+/// The size of the sample if objects are evicted by their last use. That order does not prefer large objects, so one
+/// download can displace many small ones, and would use up the old objects of a smaller sample.
+const LRU_EVICTION_SAMPLE_ENTRIES: usize = 256;
+
 /// Number of large objects that are added to each random sample of eviction candidates.
 const LARGE_OBJECTS_PER_EVICTION_SAMPLE: usize = 16;
 
@@ -453,9 +457,14 @@ impl Store {
     /// Selects the least valuable objects in `scope` from a random sample of the index, until their sizes add up to
     /// `needed` bytes.
     fn eviction_candidates(&self, needed: u64, scope: EvictionScope) -> Result<Vec<Arc<CacheEntry>>, Fault> {
+        let now = self.0.clock.now();
         let mut found = Vec::new();
         for _ in 0..EVICTION_SAMPLES_MAX {
-            found = self.sample_eviction_candidates(scope)?;
+            let from = KeyHash(entropy::random_bytes());
+            found = self.sample_eviction_candidates(scope, from, EVICTION_SAMPLE_ENTRIES)?;
+            if found.first().is_some_and(|entry| self.describe_for_eviction(entry).is_ranked_by_last_use(now)) {
+                found = self.sample_eviction_candidates(scope, from, LRU_EVICTION_SAMPLE_ENTRIES)?;
+            }
             if !found.is_empty() {
                 break;
             }
@@ -478,11 +487,15 @@ impl Store {
         !(in_use || is_unwritten || self.is_digest_alias_of_url(entry))
     }
 
-    /// Draws a random sample of index entries, and returns the least valuable ones in `scope`.
-    fn sample_eviction_candidates(&self, scope: EvictionScope) -> Result<Vec<Arc<CacheEntry>>, Fault> {
+    /// Samples `count` index entries, starting at the key `from`, and returns the least valuable ones in `scope`.
+    fn sample_eviction_candidates(
+        &self,
+        scope: EvictionScope,
+        from: KeyHash,
+        count: usize,
+    ) -> Result<Vec<Arc<CacheEntry>>, Fault> {
         let now = self.0.clock.now();
         let is_evictable = |entry: &Arc<CacheEntry>| self.is_evictable(entry);
-        let from = KeyHash(entropy::random_bytes());
         let large = self.0.large.sample_keys(from, LARGE_OBJECTS_PER_EVICTION_SAMPLE);
         let large = large.iter().filter_map(|key| self.0.index.look_up(key).ok()?).filter(&is_evictable);
         let mut sample: Vec<_> = large.collect();
@@ -491,7 +504,7 @@ impl Store {
             if is_evictable(&entry) && sample[..drawn].iter().all(|large| large.key != entry.key) {
                 sample.push(entry);
             }
-            sample.len() < drawn + EVICTION_SAMPLE_ENTRIES
+            sample.len() < drawn + count
         })?;
         let candidates = sample.into_iter().map(|entry| (self.describe_for_eviction(&entry), entry));
         Ok(eviction::select_least_valuable_objects(candidates, scope, now))
@@ -576,6 +589,25 @@ mod tests {
         assert!(store.begin_download(replica, WritePurpose::Replica).is_err());
         assert!(!store.has_disk_problem());
         assert_eq!(candidates.0.load(Ordering::Relaxed), EVICTION_SAMPLES_MAX);
+    }
+
+    #[tokio::test]
+    async fn download_that_displaces_many_idle_files_evicts_the_least_recently_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, clock) = open_store_in(&dir);
+        let mut entries = Vec::new();
+        for number in 0..100_u8 {
+            entries.push(cache_content(&store, &format!("http://example.org/{number}"), &[number]).await);
+            clock.advance(Duration::from_secs(3600));
+        }
+        wait_until_indexed(&store);
+        clock.advance(Duration::from_secs(8 * 86_400));
+
+        let oldest = &entries[..20];
+        let needed = oldest.iter().map(|entry| entry.disk_usage()).sum();
+        let victims = store.eviction_candidates(needed, EvictionScope::Everything).unwrap();
+        let urls = |entries: &[Arc<CacheEntry>]| entries.iter().map(|entry| entry.url.clone()).collect::<Vec<_>>();
+        assert_eq!(urls(&victims), urls(oldest));
     }
 
     #[tokio::test]

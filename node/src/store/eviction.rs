@@ -114,6 +114,11 @@ impl EvictionCandidate {
         self.tier(now) == EvictionTier::InUse && !self.is_kept_by_peer
     }
 
+    /// Returns whether the object is ranked by its last use, regardless of its size.
+    pub(super) fn is_ranked_by_last_use(&self, now: Timestamp) -> bool {
+        self.tier(now) == EvictionTier::Idle
+    }
+
     fn tier(&self, now: Timestamp) -> EvictionTier {
         if self.is_dead(now) {
             EvictionTier::Dead
@@ -168,7 +173,7 @@ fn eviction_score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
     let weight = if candidate.is_spare() { weight * SPARE_COPY_WEIGHT } else { weight };
     let age = now.since(candidate.stored_at).as_secs_f64() + 1.0;
     let idle = now.since(candidate.used_at).as_secs_f64() + 1.0;
-    if candidate.tier(now) == EvictionTier::Idle {
+    if candidate.is_ranked_by_last_use(now) {
         // Sizes and past uses would let the previous release's small or popular packages outlast the current release.
         return weight / idle;
     }
