@@ -23,7 +23,7 @@
 //! | `bypass.rs` | returns the readers of a shared source to the chain if that is faster |
 //! | `relays.rs` | what the tracker remembers about each node from file to file |
 //! | `turns.rs` | lets one follower at a time try sources outside the chain |
-//! | `rooms.rs` | finds an order that rarely crosses the cables between switches |
+//! | `rooms.rs` | finds out which nodes are behind the same cable |
 
 use core::time::Duration;
 

@@ -174,6 +174,30 @@ fn file_crosses_the_cable_between_two_rooms_about_once() {
     }
 }
 
+fn start_with(crowd: &mut Crowd<'_>, leader: usize) {
+    crowd.machines.iter_mut().for_each(|machine| machine.delay = 6 * machine.delay + 20 * MILLISECOND);
+    crowd.machines[leader].delay = 0;
+}
+
+#[test]
+fn place_of_the_leader_in_its_room_hardly_changes_the_time() {
+    let setting = Setting { nodes: 18, room_of: |node| node / 6, ..OFFICE };
+    for leader in 4..12 {
+        let outcome = setting.run_in(&mut setting.start(leader as u64), |crowd| start_with(crowd, leader));
+        assert!(outcome.time < 1.3 && outcome.uplink < 1.05, "{leader}: {outcome:.2?}");
+    }
+}
+
+#[test]
+fn chain_enters_a_known_room_once_whichever_node_leads() {
+    let setting = Setting { room_of: |node| usize::from(node >= 5), ..OFFICE };
+    let mut world = setting.start(0);
+    setting.run_in(&mut world, |crowd| start_with(crowd, 7));
+    world.run(Duration::from_secs(6));
+    let outcome = setting.run_in(&mut world, |crowd| start_with(crowd, 10));
+    assert!(outcome.busiest_cable < 1.08, "{outcome:.2?}");
+}
+
 /// One of the nodes is the leader, one the tracker, and one the coordinator of the download lease.
 #[test]
 fn any_node_can_lose_power() {

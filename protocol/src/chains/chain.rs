@@ -253,14 +253,16 @@ impl Chain {
     /// Adds `new` at the end, and moves it forward to its place on the ring for as long as no node would have to wait
     /// for it for longer than `wait`. Returns its index.
     fn insert(&mut self, new: Member, wait: Duration, relays: &Relays) -> usize {
-        let start = self.members.first().map_or(0, |first| relays.get(first.node).position);
-        let distance = |member: &Member| relays.get(member.node).position.wrapping_sub(start);
+        let start = self.members.first().map(|first| relays.get(first.node).place).unwrap_or_default();
+        let distance = |member: &Member| relays.get(member.node).place.distance_from(start);
         let standing = new.standing(relays);
         let own_distance = distance(&new);
         let stays_ahead = |member: &Member| match member.standing(relays).cmp(&standing) {
             Ordering::Less => true,
             Ordering::Equal => distance(member) <= own_distance || member.is_ahead_by(wait, &new, relays),
-            Ordering::Greater => distance(member) == 0 && member.leads() && self.keeps_lead(member, &new, relays),
+            Ordering::Greater => {
+                relays.get(member.node).place == start && member.leads() && self.keeps_lead(member, &new, relays)
+            }
         };
         let index = self.members.iter().rposition(stays_ahead).map_or(0, |index| index + 1);
         self.members.insert(index, new);

@@ -26,8 +26,7 @@ const RELAYS_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Relay {
     pub(super) link: Link,
-    /// The node's place on the ring along which all chains run. It starts as the node's address.
-    pub(super) position: u128,
+    pub(super) place: Place,
     /// The hash of the origin of its client's mirror.
     pub(super) mirror: Option<Key>,
     /// When the node began to download without a pause.
@@ -55,6 +54,23 @@ pub(super) struct Relay {
     pub(super) compares_until: Instant,
 }
 
+/// Where a node is in the network.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Place {
+    /// The position on the ring along which all chains run. It starts as the node's address.
+    position: u128,
+    /// The number of the room in which a survey has last found the node. All nodes without one count as one room.
+    room: Option<u64>,
+}
+
+impl Place {
+    /// Returns the sort key of this place in a chain that starts at `leader`. The leader's room comes first, because
+    /// the ring alone would return to that room at its end.
+    pub(super) fn distance_from(self, leader: Self) -> impl Ord + use<> {
+        (self.room != leader.room, self.position.wrapping_sub(leader.position))
+    }
+}
+
 /// The reason why a node is at the end of the chains.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Demotion {
@@ -78,6 +94,8 @@ impl Demotion {
 #[derive(Debug, Default)]
 pub(super) struct Relays {
     nodes: BTreeMap<NodeId, Relay>,
+    /// The number of rooms that surveys have found so far.
+    rooms_found: u64,
     /// Until this time, a node has recently been demoted by mistake.
     doubts_readers_until: Instant,
 }
@@ -106,7 +124,8 @@ impl Relays {
         if self.nodes.len() >= RELAYS_MAX && !self.nodes.contains_key(&node) {
             return;
         }
-        let relay = self.nodes.entry(node).or_insert(Relay { position: address, ..Relay::default() });
+        let place = Place { position: address, room: None };
+        let relay = self.nodes.entry(node).or_insert(Relay { place, ..Relay::default() });
         relay.expire(now);
         relay.link = link;
         relay.active_until = now + SILENCE_TIMEOUT;
@@ -179,11 +198,25 @@ impl Relays {
         source.demotion.is_some() || may_have_slowed_reader
     }
 
-    /// Redistributes the positions of the nodes in `order`, so that they follow each other on the ring in that order.
-    pub(super) fn adopt_order(&mut self, order: &[NodeId]) {
-        let mut positions: Vec<u128> = order.iter().map(|node| self.get(*node).position).collect();
-        positions.sort_unstable();
-        order.iter().zip(positions).for_each(|(node, position)| self.update(*node, |relay| relay.position = position));
+    /// Redistributes the positions of the nodes in `rooms`, so that the ring runs from their first node through one room
+    /// after the other.
+    pub(super) fn adopt_rooms(&mut self, mut rooms: Vec<Vec<NodeId>>) {
+        let Some(leader) = rooms.iter().flatten().next().map(|node| self.get(*node).place) else { return };
+        let mut positions: Vec<u128> = rooms.iter().flatten().map(|node| self.get(*node).place.position).collect();
+        positions.sort_unstable_by_key(|position| position.wrapping_sub(leader.position));
+        let crowd = positions.len();
+
+        let mut positions = positions.into_iter();
+        for nodes in &mut rooms {
+            nodes.sort_by_key(|node| self.get(*node).place.distance_from(leader));
+            self.rooms_found += 1;
+            // All rooms whose cables have no queue look like a single one, so a group with more than half of the
+            // nodes keeps its earlier room numbers.
+            let room = (2 * nodes.len() <= crowd).then_some(self.rooms_found);
+            for (node, position) in nodes.iter().zip(&mut positions) {
+                self.update(*node, |relay| relay.place = Place { position, room: room.or(relay.place.room) });
+            }
+        }
     }
 
     /// Gives the nodes the demotions that they had `before` a repair.
@@ -194,24 +227,10 @@ impl Relays {
         }
     }
 
-    /// Gives the nodes the positions that they had `before` a repair.
-    pub(super) fn restore_positions(&mut self, before: &BTreeMap<NodeId, Relay>) {
-        for (node, earlier) in before {
-            self.update(*node, |relay| relay.position = earlier.position);
-        }
-    }
-
-    /// Returns the median of the downloading nodes' rates.
-    pub(super) fn median_rate(&self, now: Instant) -> u64 {
-        let mut rates: Vec<u64> = self.active(now).filter_map(|node| self.get(node).rate).collect();
-        rates.sort_unstable();
-        rates.get(rates.len() / 2).copied().unwrap_or(0)
-    }
-
     pub(super) fn swap_positions(&mut self, one: NodeId, other: NodeId) {
-        let positions = (self.get(one).position, self.get(other).position);
-        self.update(one, |relay| relay.position = positions.1);
-        self.update(other, |relay| relay.position = positions.0);
+        let positions = (self.get(one).place.position, self.get(other).place.position);
+        self.update(one, |relay| relay.place.position = positions.1);
+        self.update(other, |relay| relay.place.position = positions.0);
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
@@ -235,8 +254,7 @@ impl Relay {
             self.active_since = now;
         }
         if now.since(self.active_until) >= RATE_TTL {
-            *self =
-                Self { position: self.position, active_since: now, active_until: self.active_until, ..Self::default() };
+            *self = Self { place: self.place, active_since: now, active_until: self.active_until, ..Self::default() };
         }
     }
 }

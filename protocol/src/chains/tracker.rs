@@ -4,13 +4,13 @@
 //! behind it are just as slow, but have no backlog. The tracker makes one change at a time, and then waits for new
 //! rates:
 //!
-//! 1. It surveys the round-trip times, and adopts an order that crosses congested cables less often.
-//! 2. If there is no such order, it moves the reader of the slow hop back in all chains, and perhaps its source too. A
+//! 1. It surveys the round-trip times to find the rooms, so that every chain can enter each room once.
+//! 2. If the chains already do, it moves the reader of the slow hop back in all chains, and perhaps its source too. A
 //!    node returns once a measurement clears it.
 //! 3. A slow leader looks like a thin uplink, so the first two nodes of a long download change places once, and again
 //!    if the rate falls. If the former leader is slow, it then shows as a slow hop.
 //!
-//! [`Repairs`] judges all three kinds by the same rule.
+//! [`Repairs`] judges the last two kinds by the same rule. Rooms are measurements, which only a later survey corrects.
 //!
 //! A node is compared only with its own source. False reports can attract readers, but those return to the chain if they
 //! are slow, and the second slow reader there gets the liar demoted.
@@ -60,7 +60,6 @@ pub(crate) struct Tracker {
     next_survey_at: Instant,
     survey_interval: Duration,
     next_repair_at: Instant,
-    reorderings: Repairs,
     demotions: Repairs,
     leader_swaps: Repairs,
     turns: Turns,
@@ -247,10 +246,6 @@ impl Tracker {
     fn undo_failed_repairs(&mut self, now: Instant) {
         // The two leaders have proved equal, and a change back would only repeat more bytes on the uplink.
         self.leader_swaps.review(now, &self.relays);
-        if let Some(before) = self.reorderings.review(now, &self.relays) {
-            self.relays.restore_positions(&before);
-            self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
-        }
         if let Some(before) = self.demotions.review(now, &self.relays) {
             self.relays.restore_demotions(now, &before);
             self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
@@ -264,7 +259,10 @@ impl Tracker {
             match survey.conclude(self.healthy_nodes_in_order(now), rate) {
                 SurveyResult::Unchanged => {}
                 SurveyResult::Unconfirmed(next) => self.start_survey(now, next),
-                SurveyResult::Better(order) => return self.adopt_order(now, &order),
+                SurveyResult::Rooms(rooms) => {
+                    self.relays.adopt_rooms(rooms);
+                    return self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
+                }
             }
         }
         if self.survey.is_some() || self.start_survey_if_due(now) {
@@ -279,14 +277,6 @@ impl Tracker {
         {
             self.invite_second_node_to_lead(now, key);
         }
-    }
-
-    fn adopt_order(&mut self, now: Instant, order: &[NodeId]) {
-        let median = self.relays.median_rate(now);
-        let slower_half = order.iter().copied().filter(|node| self.relays.get(*node).rate <= Some(median));
-        self.reorderings.record(now, median, slower_half, order.iter().copied(), &self.relays);
-        self.relays.adopt_order(order);
-        self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
     }
 
     /// Returns the source and the reader of the slow hop with the fastest source. The hops behind it may be slow only
@@ -337,10 +327,10 @@ impl Tracker {
     fn healthy_nodes_in_order(&self, now: Instant) -> Vec<NodeId> {
         let work = |chain: &&Chain| chain.members.iter().map(|it| u128::from(it.remaining_bytes())).sum::<u128>();
         let Some(chain) = self.chains.values().max_by_key(work) else { return Vec::new() };
-        let start = chain.members.first().map_or(0, |first| self.relays.get(first.node).position);
+        let leader = chain.members.first().map(|first| self.relays.get(first.node).place).unwrap_or_default();
         let mut nodes: Vec<_> = self.relays.active(now).filter(|it| self.relays.get(*it).demotion.is_none()).collect();
         nodes.sort_by_cached_key(|node| {
-            (chain.index_of(*node).unwrap_or(usize::MAX), self.relays.get(*node).position.wrapping_sub(start))
+            (chain.index_of(*node).unwrap_or(usize::MAX), self.relays.get(*node).place.distance_from(leader))
         });
         nodes
     }
@@ -349,7 +339,7 @@ impl Tracker {
         // Two nodes have only one order, and downloads that are too short to have a rate need no better one.
         let is_loaded =
             |chain: &Chain| chain.members.len() > 2 && self.relays.get(chain.members[0].node).rate.is_some();
-        let is_due = now >= self.next_survey_at && self.reorderings.are_allowed(now);
+        let is_due = now >= self.next_survey_at;
         if !is_due || !self.chains.values().any(is_loaded) {
             return false;
         }

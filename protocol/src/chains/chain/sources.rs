@@ -121,7 +121,7 @@ impl Chain {
             |node: NodeId| is_healthy(node) && rate_of(node) >= reader.link.send_rate.min(best_rate.unwrap_or(0));
         let finished = || {
             let usable = self.finished.iter().copied().filter(|node| member.accepts_source(*node) && is_good(*node));
-            usable.min_by_key(|node| reader.position.wrapping_sub(relays.get(*node).position))
+            usable.min_by_key(|node| reader.place.distance_from(relays.get(*node).place))
         };
         let running = predecessors.iter().rfind(|source| member.can_follow(source, relays)).map(|source| source.node);
         running
