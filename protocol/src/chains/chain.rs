@@ -25,6 +25,10 @@ pub(super) const IN_FLIGHT_BYTES: u64 = 128 * 1024;
 /// file.
 const OUTPACING_LEAD_DIVISOR: u64 = 8;
 
+/// A leader that sends slowly may be busy with its clients, and its successor just as busy. It is replaced without a
+/// trial only if that repeats at most one part in this many of the file.
+const SLOW_SENDER_LEAD_DIVISOR: u64 = 64;
+
 /// How long a chain outlasts its last download. Machines that install the same packages request each of them at
 /// slightly different times, and should still pass it on from one to the next.
 const IDLE_CHAIN_TTL: Duration = Duration::from_secs(5);
@@ -100,7 +104,13 @@ impl Member {
             let rate = relay.rate.unwrap_or(0) / relay.downloads.max(1);
             member.progress.received.saturating_add(bytes_in(latest.since(member.reported_at), rate))
         });
-        let divisor = if self.holds_back(other, relays) { OUTPACING_LEAD_DIVISOR } else { TRIAL_SHARE_DIVISOR };
+        let divisor = if self.holds_back(other, relays) {
+            OUTPACING_LEAD_DIVISOR
+        } else if relays.get(self.node).demotion.is_some_and(|demotion| demotion.is_for_sending()) {
+            SLOW_SENDER_LEAD_DIVISOR
+        } else {
+            TRIAL_SHARE_DIVISOR
+        };
         own.saturating_sub(others) <= IN_FLIGHT_BYTES.max(self.progress.size / divisor)
     }
 

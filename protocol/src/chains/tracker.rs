@@ -27,7 +27,7 @@ use super::repairs::Repairs;
 use super::rooms::{Survey, SurveyResult};
 use super::turns::{TIME_BEFORE_TURN, Turns};
 use super::{REPORT_INTERVAL, SURVEY_PING_TIMEOUT};
-use crate::comparison::{REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster};
+use crate::comparison::{REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster, is_much_faster};
 use crate::download::timeouts;
 use crate::identity::{Key, NodeId};
 use crate::link::Link;
@@ -45,6 +45,10 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 /// The interval between surveys starts at the first value, and doubles up to the second while the crowd lasts.
 const SURVEY_INTERVALS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(60));
+
+/// A new leader is not replaced for this long, unless its rate collapses. The change itself lowers the rate at first,
+/// and each further change would repeat more bytes on the uplink.
+const NEW_LEADER_TIME_MIN: Duration = Duration::from_secs(8);
 
 /// The number of files for which one node gives up the lead at the same rate. One small file may show no difference.
 const LEADER_SWAPS_MAX: u8 = 3;
@@ -360,9 +364,10 @@ impl Tracker {
             let leader = self.relays.get(first.node);
             let successor = self.relays.get(second.node);
             let Some(rate) = leader.rate.filter(|rate| *rate > 0) else { return false };
+            let has_collapsed = leader.rate_at_leader_swap.is_some_and(|earlier| is_much_faster(earlier, rate));
             first.leads()
                 && first.progress.source.is_some()
-                && now >= leader.keeps_lead_until
+                && (now >= leader.keeps_lead_until || has_collapsed)
                 && leader.rate_at_leader_swap.is_none_or(|earlier| is_clearly_faster(earlier, rate))
                 && first.remaining_bytes() > bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, rate / leader.downloads.max(1))
                 && successor.demotion.is_none()
@@ -384,7 +389,10 @@ impl Tracker {
     fn invite_second_node_to_lead(&mut self, now: Instant, key: Key) {
         let Some([first, second, ..]) = self.chains.get(&key).map(|chain| &chain.members[..]) else { return };
         let rate = self.relays.get(first.node).rate;
-        self.relays.update(second.node, |relay| relay.rate_at_leader_swap = rate);
+        self.relays.update(second.node, |relay| {
+            relay.rate_at_leader_swap = rate;
+            relay.keeps_lead_until = now + NEW_LEADER_TIME_MIN;
+        });
         self.relays.update(first.node, |relay| {
             relay.leader_swaps = relay.leader_swaps.saturating_add(1);
             relay.rate_at_leader_swap = if relay.leader_swaps >= LEADER_SWAPS_MAX { rate } else { None };
