@@ -132,7 +132,9 @@ impl Components {
         let single = bases.filter(|base| self.repos.configured_name_for_url(base).is_none()).map(|base| vec![base]);
         let repositories =
             named.chain(listed).chain(single).map(|mirrors| mirrors.iter().map(host_and_port).collect()).collect();
-        dispensable_servers(repositories, |server| !failed.contains(server) && upstreams.has_responded(server))
+        dispensable_servers(repositories, |server| {
+            !failed.contains(server) && upstreams.has_responded_without_error(server)
+        })
     }
 
     /// Returns whether any upstream server has worked, in this run or an earlier one.

@@ -330,6 +330,9 @@ impl UpstreamClient {
         } else {
             self.send_and_validate_response(request, sender).await
         };
+        if is_own_request && let Ok(response) = &result {
+            self.record_download_status(&url, response);
+        }
         match &result {
             Ok(response) if is_own_request || !is_overload_status(response.status) => {
                 self.record_host_response(&url, access.facts(), response)

@@ -304,6 +304,15 @@ fn dead_mirrors_raise_no_alarm_while_the_last_one_works() {
     let report = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(report.contains(&format!("the node reaches {}", origin.address())), "{report}");
     assert!(!has_alarm());
+
+    origin.put("/p_2.deb", Page::new(Vec::new()).with_status(500));
+    assert!(download("/own/p_2.deb") >= 500);
+    node.wait_for(has_alarm);
+    let report = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
+    assert!(report.contains("lab1 cannot reach") && has_alarm(), "{report}");
+    origin.put("/p_3.deb", Page::new(pseudo_random_bytes(3, 2048)));
+    assert_eq!(download("/own/p_3.deb"), 200);
+    node.wait_for(|| !has_alarm());
 }
 
 #[test]

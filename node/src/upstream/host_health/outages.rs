@@ -150,14 +150,16 @@ impl UpstreamClient {
     /// reason. An unreachable or blocked server (`HOST:PORT`) is listed only if it is public and satisfies
     /// `is_relevant`. A single address of a server is never listed, because the node uses the server's other addresses.
     pub fn outages(&self, is_relevant: impl Fn(&str) -> bool) -> Vec<(String, Fault)> {
-        use HealthRecordScope::{Address, BlockPage, Host, WrongContent};
+        use HealthRecordScope::{Address, BlockPage, Host, ServerError, WrongContent};
         let mut outages = self.0.records.list_unexpired_faults(|scope| matches!(scope, Host | BlockPage));
         outages.retain(|(host, _)| {
             host.starts_with(PARENT_PROXY_KEY_PREFIX)
                 || (self.0.public_servers.0.contains_key(host) && is_relevant(host))
         });
         outages.extend(
-            self.0.records.list_unexpired_faults(|scope| !matches!(scope, Host | BlockPage | Address | WrongContent)),
+            self.0.records.list_unexpired_faults(|scope| {
+                !matches!(scope, Host | BlockPage | Address | ServerError | WrongContent)
+            }),
         );
         outages
     }
@@ -165,6 +167,22 @@ impl UpstreamClient {
     /// Returns whether `server` (`HOST:PORT`) has responded since the node started.
     pub fn has_responded(&self, server: &str) -> bool {
         self.0.records.has_responded(server)
+    }
+
+    /// Returns whether `server` (`HOST:PORT`) has responded, and its latest download did not fail with a 5xx status.
+    pub fn has_responded_without_error(&self, server: &str) -> bool {
+        self.has_responded(server) && self.0.records.get(&(HealthRecordScope::ServerError, server.into())).is_none()
+    }
+
+    /// Records whether a download has failed with a 5xx status. A 4xx status does not show that downloads work again.
+    pub(in crate::upstream) fn record_download_status(&self, url: &Url, response: &UpstreamResponse) {
+        let key = (HealthRecordScope::ServerError, host_and_port(url));
+        if response.status.is_server_error() {
+            let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
+            self.0.records.insert(key, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
+        } else if !response.status.is_client_error() {
+            self.0.records.remove(&key);
+        }
     }
 
     /// Returns whether any server has responded since the node started.

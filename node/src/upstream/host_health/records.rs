@@ -39,6 +39,8 @@ pub(in crate::upstream) enum HealthRecordScope {
     BlockPage,
     /// A server that has failed again after its own `Retry-After`. Requests are still sent, but do not wait for it again.
     FutilePause,
+    /// A server whose latest download failed with a 5xx status. Only the health report reads this record.
+    ServerError,
 }
 
 #[derive(Debug, Clone)]
