@@ -23,9 +23,17 @@ accept_node_metadata() { # NAME NODE_URL PATH COMMAND…
     warn_of_stale_metadata "$1"
     return 0
   fi
-  # A silent mirror may have ended the search through the node before the working one.
   why=$STALE
-  [ -n "$has_failover" ] && printf '%s\n' "$working_mirror" | (print_current_mirror "$2") >/dev/null &&
+  use_working_mirror_on_node "$2" || return
+  url_of_file "$at" "$3"
+  ! has_stale_metadata "$1" "$file_url" || { why=$STALE && return 1; }
+}
+
+# Succeeds if the node gets the current metadata from a mirror that works for this machine. A silent mirror can end the
+# search of `choose_mirror_on_node` before it reaches the working mirror.
+# Reads $working_mirror, $has_failover and the variables of `print_current_mirror`. Sets $at.
+use_working_mirror_on_node() { # FAILED_NODE_URL
+  [ -n "$has_failover" ] && printf '%s\n' "$working_mirror" | (print_current_mirror "$1") >/dev/null &&
     at_node "$working_mirror"
 }
 

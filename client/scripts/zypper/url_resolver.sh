@@ -66,10 +66,18 @@ node_has_repository() {
   load_base_urls
   failover_urls=$base_urls
   [ ! -e "$2" ] || [ -n "$failover_urls" ] || return 0
-  node_serves "$url$list" "$file_url" 10 || choose_mirror_on_node "$at" $REPOMD ||
+  node_serves "$url$list" "$file_url" 10 || choose_mirror_on_node "$at" $REPOMD || choose_working_base_url ||
     is_upstream_slow "$url$list" || return
   accept_node_metadata "$url$list" "$at" $REPOMD print_upstream_urls || return
   [ -z "$stale_warnings" ] || [ -n "$base_urls" ] || is_reachable "$1/" || true >"$2"
+}
+
+# Chooses the first base URL that works for this machine, provided that it also works through the node. Fails at once if
+# the request for the first base URL has timed out, because further probes could exceed libzypp's plugin timeout.
+# Reads $at, $code, $has_failover and the variables of `print_upstream_urls`. Sets $working_mirror, $at.
+choose_working_base_url() {
+  [ -n "${code:-}" ] && [ -n "$has_failover" ] &&
+    working_mirror=$(print_working_mirror $REPOMD print_upstream_urls) && use_working_mirror_on_node "$at"
 }
 
 # Prints the repository's base URLs, or the mirrors in its metalink or mirror list.
@@ -93,7 +101,7 @@ use_upstream() {
 }
 
 # If libzypp has started this resolver, wait for the probes that the wrapper is still running in the background.
-# Starting them again would take longer, so this may use nearly all of a plugin's 30 seconds.
+# Repeating the probes would take longer, so the wait can last almost as long as libzypp's 30-second plugin timeout.
 case $ZYPP_CONF in
   /proc/*) [ ! -e "$work/resolving" ] || load_result || flock -s -w 27 "$work/resolving" true 2>/dev/null ;;
 esac

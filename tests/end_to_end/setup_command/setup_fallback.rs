@@ -177,6 +177,7 @@ fn dnf_uses_a_base_url_after_a_silent_one_through_the_node() {
     let output = lab.client.sh(&format!("{command} 2>&1"));
     assert!(!output.contains(STALE_WARNING), "{output}");
     assert!(lab.origin.requests(path).last().unwrap().headers.contains_key("via"), "{output}");
+    assert_eq!(lab.client.sh("find /var/cache -name 'imirror-*.unconfirmed'").trim(), "");
 }
 
 /// Returns how often the node and the client have requested `path` from the mirror.
