@@ -18,14 +18,15 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval on a workstation that has no traffic and no visitor. The history needs a sample every ten seconds.
 const IDLE_WORKSTATION_SAMPLE_INTERVAL: Duration = Duration::from_secs(8);
 
-const UNUSED_REPOSITORY_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// The interval at which unused repositories and prepared responses are dropped.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Updates the statistics, the web UI and the list of recent errors until the node stops.
 pub(super) async fn sample_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
     let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
     let mut index_losses = 0;
     let mut bytes_to_clients = 0;
-    let mut repositories_checked_at = Timestamp::default();
+    let mut cleaned_up_at = Timestamp::default();
     for sample_count in 1.. {
         tokio::select! {
             _ = tick.tick() => {}
@@ -48,9 +49,10 @@ pub(super) async fn sample_periodically(components: Arc<Components>, mut stoppin
             components.telemetry.count_and_record_failure(components.clock.now(), "index.redb", &fault);
         }
         components.statistics.exchange_and_save_if_due(sample_count).await;
-        if components.clock.now().since(repositories_checked_at) >= UNUSED_REPOSITORY_CHECK_INTERVAL {
-            repositories_checked_at = components.clock.now();
+        if components.clock.now().since(cleaned_up_at) >= CLEANUP_INTERVAL {
+            cleaned_up_at = components.clock.now();
             components.proxy.fetcher.drop_unused_repositories().await;
+            components.proxy.drop_unusable_fast_path_entries();
         }
     }
 }

@@ -253,6 +253,12 @@ impl Proxy {
         self.components().site.count_client_request(&entry.request_counter);
     }
 
+    /// Drops the prepared responses whose file the store has closed or removed. They cannot be served again, and the limit
+    /// on their number would keep those of replaced packages for years.
+    pub fn drop_unusable_fast_path_entries(&self) {
+        self.fast_path_entries.retain(|_, entry| entry.hot.strong_count() > 0);
+    }
+
     /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
     pub(super) fn cache_fast_path_entry(
         &self,

@@ -238,3 +238,32 @@ async fn client_with_newer_or_partial_copy_gets_no_outdated_bytes() {
         assert_eq!(lab.request_with_header(RELEASE_PATH, RANGE, range).await, (200, Some(1)), "{range}");
     }
 }
+
+#[tokio::test]
+async fn prepared_response_is_dropped_once_its_file_has_left_the_cache() {
+    let lab = ProxyWithUpstream::new().await;
+    let paths = ["kept", "removed"].map(|name| {
+        let digest: String = sha2::Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect();
+        let path = format!("/d/dists/s/main/binary-amd64/by-hash/SHA256/{digest}");
+        lab.files.lock().insert(path.clone(), (1, name.to_owned()));
+        path
+    });
+    for path in &paths {
+        lab.modification_day_served(path).await;
+        let line = RequestLineRef::from_parts("GET", path, [("Host", &b"lab1:3142"[..])]);
+        // The first hit opens the file, and the second prepares the response.
+        for _ in 0..2 {
+            let line = line.map(RequestLineRef::to_owned_request_line);
+            lab.proxy.handle(ClientRequest { line, ..lab.client_request(path, HeaderMap::new()) }, None).await;
+        }
+    }
+    assert_eq!(lab.proxy.fast_path_entries.len(), 2);
+
+    let url = lab.client_request(&paths[1], HeaderMap::new()).key;
+    let key = classify_url(&url).expected_content().cache_lookup_key(&url);
+    assert!(lab.proxy.components().store.remove(key).await.unwrap());
+    lab.proxy.drop_unusable_fast_path_entries();
+
+    let remaining: Vec<_> = lab.proxy.fast_path_entries.iter().map(|(_, entry)| entry.url.path().to_owned()).collect();
+    assert_eq!(remaining, paths[..1]);
+}
