@@ -56,9 +56,9 @@ pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Res
     let directives = Directives::from_headers(headers);
     refuse_caching_if(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotCachedReason::Status)?;
     // Ignore `private` for content that is addressed by digest. Some storage services mark every response as private,
-    // although the node requests this content without credentials.
+    // although the node requests this content without credentials. An OSTree delta is named after a commit's digest.
     let is_public = RegistryPath::parse(url.path()).is_some_and(|registry_path| registry_path.digest().is_some())
-        || family::classify_url(url).family == Some(family::Family::ByDigest);
+        || matches!(family::classify_url(url).family, Some(family::Family::ByDigest | family::Family::Ostree));
     refuse_caching_if(directives.has("private") && !is_public, NotCachedReason::Private)?;
     refuse_caching_if(directives.has("no-store"), NotCachedReason::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
@@ -224,6 +224,17 @@ mod tests {
         };
         assert_eq!(check(&format!("blobs/sha256:{}", "ab".repeat(32))), Ok(()));
         assert_eq!(check("manifests/latest"), Err(NotCachedReason::Private));
+    }
+
+    #[test]
+    fn private_ostree_object_is_cached_but_private_summary_is_not() {
+        let check = |path: &str| {
+            let url = Url::parse(&format!("https://example.org/repo/{path}")).unwrap();
+            check_storable(&url, StatusCode::OK, &header_map(&[("cache-control", "private, max-age=0")]))
+        };
+        assert_eq!(check(&format!("objects/ab/{}.filez", "ab".repeat(31))), Ok(()));
+        assert_eq!(check("deltas/ab/cdef/0"), Ok(()));
+        assert_eq!(check("summary"), Err(NotCachedReason::Private));
     }
 
     #[test]
