@@ -43,6 +43,12 @@ impl TestRequest {
         let names: Vec<&str> = self.sources.iter().map(|(name, _)| name.as_str()).collect();
         format!("{}{}", self.prefix, names.join(", "))
     }
+
+    /// Removes the sources with the selected hosts, and returns their name if there are any.
+    pub(super) fn remove_hosts(&mut self, is_selected: impl Fn(&str) -> bool) -> Option<String> {
+        let sources: Vec<_> = self.sources.extract_if(.., |(_, host)| is_selected(host)).collect();
+        if sources.is_empty() { None } else { Some(Self { sources, ..self.clone() }.name()) }
+    }
 }
 
 /// The files that the setup writes and edits to point one tool, such as podman, at the local proxy, and the requests

@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 
+use super::exclusions::EXCLUDED_REASON;
 use super::host::RunningProxy;
 use super::journal::FileChange;
 use super::machine::Machine;
@@ -65,6 +66,7 @@ impl<'a> ProxyUnderTest<'a> {
         };
         for request in &plan.test_requests {
             let Some(request) = self.without_redirected_hosts(tool, request, report)? else { continue };
+            let Some(request) = self.without_forbidden_hosts(tool, request, report)? else { continue };
             let Some(request) = self.without_unreachable_registries(tool, request, report)? else { continue };
             let response = get(&request.path)?;
             let check_path = format!("/-/check{}", request.path);
@@ -122,12 +124,42 @@ impl<'a> ProxyUnderTest<'a> {
         Ok((!sources.is_empty()).then(|| TestRequest { sources, ..request.clone() }))
     }
 
+    /// Reports the sources whose hosts are excluded on this machine or refused by the node, and returns the request for
+    /// the others, if there are any.
+    fn without_forbidden_hosts(
+        &self,
+        tool: &dyn Tool,
+        mut request: TestRequest,
+        report: &mut SetupReport,
+    ) -> Result<Option<TestRequest>> {
+        if let Some(name) = request.remove_hosts(|host| self.machine.exclusions.covers("", host)) {
+            report.add(tool.name(), ReportLineKind::Skipped, format!("{name}: {EXCLUDED_REASON}"));
+        }
+
+        // A host in the request's path is skipped, because that request tests it.
+        let hosts = request.sources.iter().map(|(_, host)| host.as_str());
+        let untested = Vec::from_iter(hosts.filter(|host| !request.path.contains(&format!("/{host}/")))).join(",");
+        if !untested.is_empty() {
+            let check = self.machine.host.get(&format!("http://{}/-/check/refused/{untested}", self.proxy.address))?;
+            let refused: Vec<&str> = check.body.lines().collect();
+            if let Some(name) = request.remove_hosts(|host| refused.contains(&host)) {
+                let line = format!(
+                    "{name}: the node refuses requests for {}. Add the hosts that you need to `[upstream] hosts` on \
+                     the nodes, and exclude the others with `imirror-setup --exclude`",
+                    refused.join(", ")
+                );
+                report.add_bypass(tool.name(), BypassReason::Refused, line);
+            }
+        }
+        Ok((!request.sources.is_empty()).then_some(request))
+    }
+
     /// Reports the registries from which no image can be pulled, because tags are resolved at the registry itself.
     /// Returns the request for the other sources, if there are any.
     fn without_unreachable_registries(
         &self,
         tool: &dyn Tool,
-        request: TestRequest,
+        mut request: TestRequest,
         report: &mut SetupReport,
     ) -> Result<Option<TestRequest>> {
         if request.path != "/v2/" {
@@ -136,18 +168,15 @@ impl<'a> ProxyUnderTest<'a> {
         let hosts = Vec::from_iter(request.sources.iter().map(|(_, host)| host.as_str())).join(",");
         let check = self.machine.host.get(&format!("http://{}/-/check/registries/{hosts}", self.proxy.address))?;
         let (registries, hosts): (Vec<_>, Vec<_>) = check.body.lines().filter_map(|line| line.split_once(' ')).unzip();
-        let (unreachable, sources): (Vec<_>, Vec<_>) =
-            request.sources.iter().cloned().partition(|(_, host)| registries.contains(&host.as_str()));
-        if !unreachable.is_empty() {
+        if let Some(name) = request.remove_hosts(|host| registries.contains(&host)) {
             let line = format!(
-                "{}: this machine cannot reach {}, and the node refuses a tunnel. Add the hosts that you need to \
+                "{name}: this machine cannot reach {}, and the node refuses a tunnel. Add the hosts that you need to \
                  `[clients] connect_hosts` on the nodes",
-                TestRequest { sources: unreachable, ..request.clone() }.name(),
                 hosts.join(", ")
             );
             report.add_bypass(tool.name(), BypassReason::Refused, line);
         }
-        Ok((!sources.is_empty()).then_some(TestRequest { sources, ..request }))
+        Ok((!request.sources.is_empty()).then_some(request))
     }
 
     /// Returns whether the proxy under test is systemd's service, and a proxy in this process gets `path` from a node.

@@ -2,7 +2,8 @@
 //!
 //! `/-/health` returns the local proxy's name and version. `/-/check/PATH` reports whether the chosen node serves
 //! `/PATH`, without forwarding the content, and `/-/check/hosts/HOST` whether it confirms the entry in `/etc/hosts`.
-//! `/-/check/registries/HOST,…` lists the registries at which this machine cannot resolve an image's tag.
+//! `/-/check/registries/HOST,…` lists the registries at which this machine cannot resolve an image's tag, and
+//! `/-/check/refused/HOST,…` the hosts whose files the node refuses to serve.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use futures_util::future::join_all;
 use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::by_digest::DigestRequest;
+use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::privacy::is_private_url;
 use imirror_common::registry::token_host_of_registry;
 use imirror_common::url::Url;
@@ -23,8 +25,9 @@ use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, ERROR_HEADER, Response, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
-const CHECKED_REGISTRIES_MAX: usize = 32;
+const CHECKED_HOSTS_MAX: usize = 32;
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
+const ONLY_IF_CACHED: HeaderValue = HeaderValue::from_static("only-if-cached");
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
     role: ListenerRole::Main,
@@ -41,10 +44,18 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         return response::ok_with_body(HeaderValue::from_static("text/plain"), text.into());
     };
     if let Some(registries) = path.strip_prefix("/registries/") {
-        let lines = registries.split(',').take(CHECKED_REGISTRIES_MAX).flat_map(|registry| {
+        let lines = registries.split(',').take(CHECKED_HOSTS_MAX).flat_map(|registry| {
             let proxy = &proxy;
             let hosts = [registry].into_iter().chain(token_host_of_registry(registry));
             hosts.map(move |host| async move { is_cut_off(proxy, host).await.then(|| format!("{registry} {host}\n")) })
+        });
+        let text: String = join_all(lines.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        return response::ok_with_body(HeaderValue::from_static("text/plain"), text.into());
+    }
+    if let Some(hosts) = path.strip_prefix("/refused/") {
+        let lines = hosts.split(',').take(CHECKED_HOSTS_MAX).map(|host| {
+            let proxy = &proxy;
+            async move { is_refused(proxy, host).await.then(|| format!("{host}\n")) }
         });
         let text: String = join_all(lines.collect::<Vec<_>>()).await.into_iter().flatten().collect();
         return response::ok_with_body(HeaderValue::from_static("text/plain"), text.into());
@@ -71,6 +82,16 @@ async fn is_cut_off(proxy: &Proxy, host: &str) -> bool {
     !matches!(tokio::time::timeout(REGISTRY_TIMEOUT, direct).await, Ok(Ok(_)))
 }
 
+/// Returns whether the node's access rules forbid files from `host`. The node does not contact that host.
+async fn is_refused(proxy: &Proxy, host: &str) -> bool {
+    let Ok(url) = Url::from_parts(true, host, "/") else { return false };
+    let Some(digest) = Digest::new(Algorithm::Sha256, &[0; 32]) else { return false };
+    let path = DigestRequest { digest, url }.request_path_on_node();
+    let headers = HeaderMap::from_iter([(CACHE_CONTROL, ONLY_IF_CACHED)]);
+    let result = request_from_node(proxy, None, &path, headers).await;
+    result.is_err_and(|failure| failure.status() == Some(StatusCode::FORBIDDEN))
+}
+
 /// Requests `path` from a node, to test whether that content can be cached. Returns `node` or `node HOST:PORT`, for the
 /// `imirror-source` response header.
 async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMap) -> Result<String, Failure> {
@@ -81,7 +102,7 @@ async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMa
     }
     let is_by_digest = path.strip_prefix("/by-digest").is_some_and(|rest| DigestRequest::parse(rest).is_ok());
     if is_by_digest {
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("only-if-cached"));
+        headers.insert(CACHE_CONTROL, ONLY_IF_CACHED);
     } else if path != "/v2/" && origin_url_from_path(path).is_none_or(|url| is_private_url(url.as_str())) {
         return Err(Failure::declined("this URL is invalid or may contain a secret, so it is never sent to a node"));
     }

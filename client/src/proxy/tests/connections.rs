@@ -76,6 +76,16 @@ async fn registry_is_reported_only_if_neither_a_tunnel_nor_a_direct_connection_w
 }
 
 #[tokio::test]
+async fn host_is_reported_as_refused_only_after_a_403_from_the_node() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let by_digest = |host: &str| format!("/by-digest/sha256:{}/{host}/", "00".repeat(32));
+    mocks.node.set_replies(&by_digest("allowed.example.org"), [Reply::status(504)]);
+    mocks.node.set_replies(&by_digest("other.example.org"), [Reply::status(403)]);
+    let response = mocks.start_local_proxy().get("/-/check/refused/allowed.example.org,other.example.org", &[]).await;
+    response.assert_body_and_source(b"other.example.org\n", "");
+}
+
+#[tokio::test]
 async fn configured_upstream_proxy_is_used_and_never_bypassed() {
     let mocks = MockNodeAndOrigin::new().await;
     let upstream = MockServer::start(None).await;

@@ -337,3 +337,14 @@ fn registry_is_reported_as_not_cached_if_the_machine_cannot_resolve_its_tags() {
     assert_reported(&report, "podman", ReportLineKind::Skipped, "images of ghcr.io: this machine cannot reach ghcr.io");
     assert_reported(&report, "podman", ReportLineKind::Cached, "images of docker.io, quay.io, ");
 }
+
+#[test]
+fn registry_is_reported_as_not_cached_if_the_node_refuses_its_host() {
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF]);
+    let hosts = crate::tools::registries::PUBLIC_REGISTRIES.map(imirror_common::registry::host_serving_registry);
+    let url = format!("http://127.0.0.1:3143/-/check/refused/{}", hosts.join(","));
+    machine.responses.borrow_mut().insert(url.leak(), "ghcr.io\n");
+    let report = machine.set_up(&["podman"]);
+    assert_reported(&report, "podman", ReportLineKind::Skipped, "images of ghcr.io: the node refuses requests for");
+    assert_reported(&report, "podman", ReportLineKind::Cached, "images of docker.io, quay.io, ");
+}

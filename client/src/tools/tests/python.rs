@@ -104,3 +104,11 @@ fn status_fails_for_pip_while_the_settings_link_is_missing() {
     std::os::unix::fs::symlink("../usr/local/lib/imirror/settings", machine.path("/run/imirror-settings")).unwrap();
     assert_reported(&status(), "pip", ReportLineKind::Cached, "packages of");
 }
+
+#[test]
+fn pip_is_not_reported_as_cached_if_the_host_of_its_files_is_excluded() {
+    let exclusions = ("/usr/local/lib/imirror/exclusions", "files.example.org\n");
+    let report = TestMachine::with_files(&[FAKE_PIP_BINARY, PIP_INDEX_SOURCE_FILE, exclusions]).set_up(&["pip"]);
+    assert_reported(&report, "pip", ReportLineKind::Skipped, "packages of index.example.org: it is excluded");
+    assert!(report.line_texts("pip", ReportLineKind::Cached).is_empty());
+}
