@@ -1,5 +1,5 @@
 //! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. `mirror_race.rs`
-//! decides when the next one is tried in parallel, and the first usable response wins. A node in another zone can be one
+//! decides when the next one is tried in parallel, and the first usable response wins. Another node's uplink can be one
 //! further candidate.
 
 use std::sync::Arc;
@@ -57,17 +57,17 @@ enum Attempt<'a> {
     Mirror(&'a Url, Result<Box<MirrorResponse>, Fault>),
     /// The mirror got no request, because enough others lack the file.
     Skipped(&'a Url),
-    OtherZone(Option<Arc<Download>>),
+    FallbackNode(Option<Arc<Download>>),
 }
 
 impl Fetcher {
-    /// Tries the mirrors until one gives a usable response. Another zone is tried at the index `place_of_other_zone`,
+    /// Tries the mirrors until one gives a usable response. Another node is tried at the index `fallback_place`,
     /// if upstream has been silent or unreachable until then.
     pub(super) fn fetch_from_mirrors<'a>(
         &'a self,
         fetch: &'a FetchRequest,
         sources: &'a Sources,
-        place_of_other_zone: Option<usize>,
+        fallback_place: Option<usize>,
     ) -> BoxFuture<'a, SourceOutcome> {
         async move {
             if self.revalidate_by_length(fetch).await {
@@ -90,10 +90,10 @@ impl Fetcher {
                 .boxed()
             };
             let mut candidates: Vec<_> = sources.mirrors().iter().map(request_from).collect();
-            if let Some(index) = place_of_other_zone {
+            if let Some(index) = fallback_place {
                 let request = async {
                     let is_needed = !has_reached_upstream.load(Ordering::Relaxed);
-                    Attempt::OtherZone(if is_needed { self.fetch_from_other_zone(fetch).await } else { None })
+                    Attempt::FallbackNode(if is_needed { self.fetch_from_fallback_node(fetch).await } else { None })
                 };
                 candidates.insert(index, request.boxed());
             }
@@ -103,11 +103,11 @@ impl Fetcher {
             let mut race = MirrorRace::new(self.components(), fetch, sources.mirrors());
             loop {
                 let next = attempts.next_with_timer(|_| race.wait_until_next_is_due());
-                let needs_other_zone = place_of_other_zone.is_some() && results.is_upstream_unreachable();
+                let needs_fallback_node = fallback_place.is_some() && results.is_upstream_unreachable();
                 let attempt = tokio::select! {
                     biased;
                     attempt = renewing_lease_while_queued(fetch, sources, next) => attempt,
-                    (count, fault) = race.wait_until_given_up(), if !needs_other_zone => {
+                    (count, fault) = race.wait_until_given_up(), if !needs_fallback_node => {
                         results.record_abandoned(fetch, count, fault);
                         None
                     }
@@ -133,11 +133,11 @@ impl Fetcher {
                         race.record_result(mirror, None);
                         results.skipped_count += 1;
                     }
-                    Attempt::OtherZone(Some(download)) => {
+                    Attempt::FallbackNode(Some(download)) => {
                         download.adopt_lease(sources.take_lease());
                         return FetchOutcome::Downloading(download).into();
                     }
-                    Attempt::OtherZone(None) => continue,
+                    Attempt::FallbackNode(None) => continue,
                 }
 
                 race.review_pending_mirrors().await;

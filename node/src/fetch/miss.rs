@@ -39,16 +39,16 @@ impl Fetcher {
 
             // The wait for other nodes was not upstream's silence.
             fetch.requester.record_activity();
-            let other_zone = self.place_of_other_zone(fetch, sources.mirrors());
+            let fallback_place = self.place_of_fallback_node(fetch, sources.mirrors());
             let has_copy_from_peer = !had_copy && fetch.cached.is_some();
             // A peer's old signature or index may not match the top-level metadata that the client has just received.
             let stands_alone = fetch.is_for_build_tool || fetch.conditions.is_top_level;
             let mut outcome = if has_copy_from_peer && stands_alone && fetch.prefetch.is_none() {
-                self.revalidate_copy_from_peer(fetch, sources, other_zone).await
+                self.revalidate_copy_from_peer(fetch, sources, fallback_place).await
             } else {
                 tokio::select! {
                     biased;
-                    outcome = self.fetch_from_mirrors(fetch, &sources, other_zone) => outcome,
+                    outcome = self.fetch_from_mirrors(fetch, &sources, fallback_place) => outcome,
                     outcome = self.follow_new_leader(fetch, &sources) => outcome,
                 }
             };
@@ -68,11 +68,11 @@ impl Fetcher {
         &self,
         fetch: &FetchRequest,
         sources: Sources,
-        other_zone: Option<usize>,
+        fallback_place: Option<usize>,
     ) -> SourceOutcome {
         let fetcher = self.clone();
         let own_fetch = fetch.clone();
-        let mut request = async move { fetcher.fetch_from_mirrors(&own_fetch, &sources, other_zone).await }.boxed();
+        let mut request = async move { fetcher.fetch_from_mirrors(&own_fetch, &sources, fallback_place).await }.boxed();
         let result = self.unless_upstream_is_silent(fetch, false, &mut request).await;
         if result.is_err() && !fetch.requester.is_queued() {
             tasks::spawn("wait for a silent mirror", request.map(drop));
@@ -89,9 +89,7 @@ impl Fetcher {
         let comparable = mirrors.iter().take_while(is_comparable).count();
         self.0.engine.rates.put_fastest_first(&mut mirrors[..comparable]);
         let mut lease_details = fetch.download_lease_details();
-        // A workstation downloads its metadata itself. Its server may therefore not know a zchunk file's predecessor, and
-        // would download the whole file.
-        if !fetch.plan.trusts_peers && !self.zchunk_predecessors(fetch).is_empty() {
+        if self.prefers_own_uplink(fetch) {
             lease_details.can_delegate = false;
         }
         Sources::new(mirrors, fetch.plan.may_use_peers)

@@ -87,8 +87,15 @@ impl Fetcher {
         Ok(Some(response))
     }
 
+    /// Returns whether this workstation requests the changed chunks itself, and leaves the download to another node only
+    /// if that fails or is late. A workstation downloads its metadata itself. Its server may therefore not know a
+    /// zchunk file's predecessor, and would download the whole file.
+    pub(super) fn prefers_own_uplink(&self, fetch: &FetchRequest) -> bool {
+        !fetch.plan.trusts_peers && !self.zchunk_predecessors(fetch).is_empty()
+    }
+
     /// Returns the other versions of a zchunk file that this node's metadata lists, if `fetch` may reuse their chunks.
-    pub(super) fn zchunk_predecessors(&self, fetch: &FetchRequest) -> Vec<ListedFile> {
+    fn zchunk_predecessors(&self, fetch: &FetchRequest) -> Vec<ListedFile> {
         let components = self.components();
         // Only the digest shows whether the reused chunks were the right ones.
         let Some(digest) = fetch.needed.expected.digest() else { return Vec::new() };

@@ -43,8 +43,8 @@ use crate::store::CachedResponseHead;
 use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
 use crate::upstream::Requester;
 
-/// Another zone is tried after this many silent mirrors, so that it can respond before pacman gives up.
-const MIRRORS_BEFORE_OTHER_ZONE_MAX: usize = 2;
+/// Another node's uplink is tried after this many silent mirrors, so that it can respond before pacman gives up.
+const MIRRORS_BEFORE_FALLBACK_NODE_MAX: usize = 2;
 
 impl FetchRequest {
     /// Returns the cache key of the URL, under which a node that does not know the digest requests this package.
@@ -64,7 +64,7 @@ impl FetchRequest {
         }
     }
 
-    /// Builds the message that asks a node of another zone to perform this fetch. See [`DelegatedDownload::is_direct`].
+    /// Builds the message that asks another node to perform this fetch. See [`DelegatedDownload::is_direct`].
     pub(super) fn to_delegation_message(&self, is_direct: bool) -> Option<DelegatedDownload> {
         let head = CachedResponseHead { status: StatusCode::OK, headers: self.headers.clone() };
         Some(DelegatedDownload {
@@ -147,26 +147,36 @@ impl Fetcher {
             .then_some(fetch)
     }
 
-    /// Returns the place of another zone among `mirrors`, or `None` if `fetch` may not use one. It comes first if
-    /// this node is known to have no route to upstream.
-    pub(super) fn place_of_other_zone(&self, fetch: &FetchRequest, mirrors: &[Url]) -> Option<usize> {
+    /// Returns the place of another node's uplink among `mirrors`, or `None` if `fetch` may not use one. It comes first
+    /// if this node is known to have no route to upstream.
+    pub(super) fn place_of_fallback_node(&self, fetch: &FetchRequest, mirrors: &[Url]) -> Option<usize> {
         let site = &self.components().site;
         let upstreams = &self.components().upstreams;
-        if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() || !site.has_multiple_zones() {
+        if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() {
+            return None;
+        }
+        if !site.has_multiple_zones() && self.postponed_server(fetch).is_none() {
             return None;
         }
         // A detour would send the file over the link without leaving a copy in the other zone.
         let detour = fetch.sources.first().and_then(|it| upstreams.detour_server(it.host(), it.port()));
         let has_far_detour = fetch.plan.may_delegate && detour.is_some_and(|server| site.is_in_other_zone(server));
         let is_down = mirrors.iter().all(|mirror| upstreams.known_outage_error(mirror).is_some());
-        Some(if has_far_detour || is_down { 0 } else { mirrors.len().min(MIRRORS_BEFORE_OTHER_ZONE_MAX) })
+        Some(if has_far_detour || is_down { 0 } else { mirrors.len().min(MIRRORS_BEFORE_FALLBACK_NODE_MAX) })
     }
 
-    /// Starts a download from a node in another zone, which has the file or may have a working uplink.
-    pub(super) async fn fetch_from_other_zone(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
+    /// Returns this workstation's server, if `fetch` has not been offered to it yet.
+    fn postponed_server(&self, fetch: &FetchRequest) -> Option<NodeId> {
+        let is_postponed = fetch.plan.may_delegate && self.prefers_own_uplink(fetch);
+        if is_postponed { self.components().site.delegated_server(&fetch.key) } else { None }
+    }
+
+    /// Starts a download from a node that has the file or may have a working uplink. That is a node in another zone, or
+    /// this workstation's server.
+    pub(super) async fn fetch_from_fallback_node(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let site = &self.components().site;
-        let delegate = if fetch.plan.may_delegate { site.fallback_node_in_other_zone(&fetch.key) } else { None };
-        let delegate = delegate.map(|peer| PeerCandidate {
+        let other_zone = if fetch.plan.may_delegate { site.fallback_node_in_other_zone(&fetch.key) } else { None };
+        let delegate = self.postponed_server(fetch).or(other_zone).map(|peer| PeerCandidate {
             delegation: fetch.to_delegation_message(true),
             ..PeerCandidate::new(peer, fetch.key)
         });

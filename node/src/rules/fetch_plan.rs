@@ -48,7 +48,7 @@ pub struct FetchPlan {
     pub may_accept_replica: bool,
     /// Whether a node in another zone may download the content on this node's behalf.
     pub may_delegate: bool,
-    /// Whether another zone is tried if upstream is unreachable.
+    /// Whether another zone, or a workstation's server, is tried if upstream is unreachable.
     pub may_fall_back_to_other_zone: bool,
     /// Whether an interrupted download from an earlier fetch may be continued.
     pub may_resume: bool,

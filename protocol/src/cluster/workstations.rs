@@ -51,7 +51,7 @@ impl Cluster {
 
     /// Returns the server of this zone that downloads `key` for this node, if this node is a workstation. The server
     /// then has the file while the workstation is off.
-    pub(super) fn delegated_server(&self, key: Key) -> Option<NodeId> {
+    pub fn delegated_server(&self, key: Key) -> Option<NodeId> {
         let can_download_for_others = |node: &NodeId| {
             !self.is_workstation(*node) && self.zones.zone_report_of(*node).is_some() && !self.avoids_source(*node)
         };

@@ -4,9 +4,10 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::nginx::Nginx;
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::sha256_hex;
 
+use crate::clustering::site::{configure_site_node, live_node_count};
 use crate::clustering::workstations::start_site_with_roles;
 use crate::package_managers::clients::run_command;
 
@@ -106,4 +107,33 @@ fn workstation_downloads_only_the_changed_chunks_although_its_server_has_no_meta
         assert_eq!(downloaded() - before < index.len() / 10, day > 1, "day {day}");
         workstation.wait_for(|| workstation.status()["repos"][0]["roots"][0]["packages"] == 2000 + day);
     }
+}
+
+#[test]
+#[ignore = "needs nginx and zchunk"]
+fn workstation_gets_the_index_through_its_server_if_its_own_uplink_fails() {
+    let root = tempfile::tempdir().unwrap();
+    let mirror = Nginx::start_mirror(&format!("root {};", root.path().display()));
+    let upstream = mirror.address().to_string();
+    let own_uplink = Nginx::start_mirror(&format!("proxy_pass http://{upstream};"));
+    let addresses = [reserve_loopback_port(), reserve_loopback_port()];
+    let mut server = configure_site_node(0, &addresses, &[&upstream], "");
+    let mut workstation = configure_site_node(1, &addresses, &[&upstream], "")
+        .with_env_var("IMIRROR_ROLE", "workstation")
+        .with_env_var("IMIRROR_UPSTREAM_PROXY", format!("http://{}", own_uplink.address()));
+    server.run();
+    workstation.run();
+    workstation.wait_for(|| live_node_count(&workstation) == 2);
+    let get = |path: &str| workstation.get(&format!("http://{upstream}/{path}"));
+
+    let (path, index) = publish(root.path(), 1);
+    get("repodata/repomd.xml");
+    assert!(get(&path).body == index);
+    workstation.wait_for(|| workstation.status()["repos"][0]["roots"][0]["packages"] == 2001);
+
+    let (path, index) = publish(root.path(), 2);
+    get("repodata/repomd.xml");
+    workstation.wait_for(|| own_uplink.requests().iter().filter(|it| it.path.ends_with("repomd.xml")).count() >= 2);
+    drop(own_uplink);
+    assert!(get(&path).body == index);
 }

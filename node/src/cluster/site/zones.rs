@@ -49,6 +49,11 @@ impl Site {
         self.0.lock_state().cluster.node_for_upstream_fallback(to_protocol_key(key))
     }
 
+    /// See [`imirror_protocol::Cluster::delegated_server`].
+    pub fn delegated_server(&self, key: &KeyHash) -> Option<NodeId> {
+        self.0.lock_state().cluster.delegated_server(to_protocol_key(key))
+    }
+
     /// Returns whether downloads from upstream cross a busy link to another zone. See
     /// [`imirror_protocol::Cluster::is_link_to_upstream_busy`].
     pub fn is_link_to_upstream_busy(&self) -> bool {
