@@ -152,6 +152,11 @@ impl Chain {
         }
     }
 
+    /// Returns whether the first node leads. It may instead follow a node that has finished.
+    pub(super) fn has_leader(&self) -> bool {
+        self.members.first().is_some_and(Member::leads)
+    }
+
     pub(super) fn index_of(&self, node: NodeId) -> Option<usize> {
         self.members.iter().position(|member| member.node == node)
     }

@@ -59,15 +59,26 @@ pub(super) struct Relay {
 pub(super) struct Place {
     /// The position on the ring along which all chains run. It starts as the node's address.
     position: u128,
-    /// The number of the room in which a survey has last found the node. All nodes without one count as one room.
-    room: Option<u64>,
+    room: Room,
+}
+
+/// The room in which a survey has last found a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Room {
+    /// The room with more than half of the nodes. That is also the best guess for a node that has not been surveyed.
+    #[default]
+    Largest,
+    Numbered(u64),
+    /// The survey has found other rooms, but not this node's. Such nodes can be anywhere, so they do not form a room.
+    Unconfirmed,
 }
 
 impl Place {
     /// Returns the sort key of this place in a chain that starts at `leader`. The leader's room comes first, because
     /// the ring alone would return to that room at its end.
     pub(super) fn distance_from(self, leader: Self) -> impl Ord + use<> {
-        (self.room != leader.room, self.position.wrapping_sub(leader.position))
+        let is_in_leaders_room = self.room != Room::Unconfirmed && self.room == leader.room;
+        (!is_in_leaders_room, self.position.wrapping_sub(leader.position))
     }
 }
 
@@ -124,7 +135,7 @@ impl Relays {
         if self.nodes.len() >= RELAYS_MAX && !self.nodes.contains_key(&node) {
             return;
         }
-        let place = Place { position: address, room: None };
+        let place = Place { position: address, room: Room::default() };
         let relay = self.nodes.entry(node).or_insert(Relay { place, ..Relay::default() });
         relay.expire(now);
         relay.link = link;
@@ -199,22 +210,35 @@ impl Relays {
     }
 
     /// Redistributes the positions of the nodes in `rooms`, so that the ring runs from their first node through one room
-    /// after the other.
+    /// after the other. A room with a single node stands for a node whose room is unknown.
     pub(super) fn adopt_rooms(&mut self, mut rooms: Vec<Vec<NodeId>>) {
         let Some(leader) = rooms.iter().flatten().next().map(|node| self.get(*node).place) else { return };
         let mut positions: Vec<u128> = rooms.iter().flatten().map(|node| self.get(*node).place.position).collect();
         positions.sort_unstable_by_key(|position| position.wrapping_sub(leader.position));
         let crowd = positions.len();
 
+        let distance = |node: &NodeId| self.get(*node).place.distance_from(leader);
+        rooms.iter_mut().for_each(|nodes| nodes.sort_by_key(distance));
+        rooms.sort_by_key(|nodes| nodes.first().map(distance));
+
         let mut positions = positions.into_iter();
-        for nodes in &mut rooms {
-            nodes.sort_by_key(|node| self.get(*node).place.distance_from(leader));
+        for nodes in &rooms {
             self.rooms_found += 1;
-            // All rooms whose cables have no queue look like a single one, so a group with more than half of the
-            // nodes keeps its earlier room numbers.
-            let room = (2 * nodes.len() <= crowd).then_some(self.rooms_found);
             for (node, position) in nodes.iter().zip(&mut positions) {
-                self.update(*node, |relay| relay.place = Place { position, room: room.or(relay.place.room) });
+                // All rooms whose cables have no queue look like a single one, so a group with more than half of the
+                // nodes keeps its earlier room numbers.
+                let is_largest = 2 * nodes.len() > crowd;
+                let earlier = self.get(*node).place.room;
+                let room = if nodes.len() > 1 && !is_largest {
+                    Room::Numbered(self.rooms_found)
+                } else if matches!(earlier, Room::Numbered(_)) {
+                    earlier
+                } else if is_largest {
+                    Room::Largest
+                } else {
+                    Room::Unconfirmed
+                };
+                self.update(*node, |relay| relay.place = Place { position, room });
             }
         }
     }

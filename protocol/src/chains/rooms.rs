@@ -68,7 +68,7 @@ impl Survey {
         let delays = self.delays_between(&chain);
         let found = delays.assign_to_nearest(&delays.separate_rooms(delays.group_nearby_nodes(resolution), resolution));
 
-        let rooms = self.merge_unconfirmed(&found);
+        let rooms = self.dissolve_unconfirmed(&found);
         if is_entered_twice(&rooms) {
             let nodes_of = |room: &Room| room.iter().map(|index| chain[*index]).collect();
             return SurveyResult::Rooms(rooms.iter().map(nodes_of).collect());
@@ -82,13 +82,12 @@ impl Survey {
         }
     }
 
-    /// Keeps the rooms that an earlier round has found too, and merges the others into one.
-    fn merge_unconfirmed(&self, found: &[Room]) -> Vec<Room> {
+    /// Keeps the rooms that an earlier round has found too, and makes each other node a room of its own. Those nodes
+    /// keep their order, because the end of a long chain is seconds behind its head, and every move makes nodes wait.
+    fn dissolve_unconfirmed(&self, found: &[Room]) -> Vec<Room> {
         let is_confirmed = |room: &Room| self.earlier_rounds.iter().any(|earlier| earlier.contains(room));
         let (mut rooms, others): (Vec<Room>, Vec<Room>) = found.iter().cloned().partition(is_confirmed);
-        let mut rest = others.concat();
-        rest.sort_unstable();
-        rooms.extend((!rest.is_empty()).then_some(rest));
+        rooms.extend(others.into_iter().flatten().map(|node| alloc::vec![node]));
         rooms.sort_unstable();
         rooms
     }
@@ -250,6 +249,15 @@ mod tests {
     fn leader_between_two_rooms_does_not_hide_them() {
         let queues: Queues = |from, to| from != 0 && to != 0 && from % 2 != to % 2;
         assert_eq!(rooms_of(0..13, &[queues; 2])[1], nodes((2..13).step_by(2)));
+    }
+
+    #[test]
+    fn nodes_in_unconfirmed_rooms_are_not_merged() {
+        let first: Queues = |from, to| from / 4 != to / 4;
+        let second: Queues = |from, to| (from < 4) != (to < 4) || (from < 7) != (to < 7);
+        let rooms = rooms_of((2..12).chain(0..2), &[first, second]);
+        assert_eq!(rooms[0], nodes([2, 3, 0, 1]));
+        assert_eq!(rooms[1..], (4..12).map(|number| nodes([number])).collect::<Vec<_>>());
     }
 
     #[test]

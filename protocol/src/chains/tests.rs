@@ -126,6 +126,34 @@ fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
     }
 }
 
+/// Returns the order of a chain that `leader` leads, after `surveys` have found their rooms among `count` nodes.
+fn order_after_surveys(count: u8, surveys: &[&[&[u8]]], leader: u8) -> Vec<u8> {
+    let mut relays = relays::Relays::default();
+    (0..count).for_each(|number| relays.record_report(START, node(number), place(number), None));
+    for rooms in surveys {
+        relays.adopt_rooms(rooms.iter().map(|room| room.iter().copied().map(node).collect()).collect());
+    }
+
+    let mut order: Vec<u8> = (0..count).collect();
+    order.sort_by_key(|number| relays.get(node(*number)).place.distance_from(relays.get(node(leader)).place));
+    order
+}
+
+#[test]
+fn leader_in_an_unknown_room_follows_the_ring_through_known_rooms() {
+    let rooms: &[&[u8]] = &[&[1, 2, 0], &[3], &[4, 5, 6], &[7], &[8]];
+    assert_eq!(order_after_surveys(9, &[rooms], 3), [3, 4, 5, 6, 7, 8, 1, 2, 0]);
+    assert_eq!(order_after_surveys(9, &[rooms], 5), [5, 6, 4, 7, 8, 1, 2, 0, 3]);
+}
+
+#[test]
+fn machines_that_start_later_join_the_largest_room() {
+    let surveys: [&[&[u8]]; 2] = [&[&[0, 1, 2, 3], &[6, 7, 8]], &[&[0, 1, 2, 3, 4, 5], &[6, 7, 8]]];
+    for count in [1, 2] {
+        assert_eq!(order_after_surveys(9, &surveys[..count], 4), [4, 5, 0, 1, 2, 3, 6, 7, 8], "{count} surveys");
+    }
+}
+
 fn any_amount() -> impl Strategy<Value = u64> {
     prop_oneof![0..10_000_000u64, Just(0), Just(u64::MAX)]
 }

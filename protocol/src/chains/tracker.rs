@@ -330,7 +330,9 @@ impl Tracker {
     /// Returns the downloading nodes that are not demoted, in the order of the busiest chain and then of the ring.
     fn healthy_nodes_in_order(&self, now: Instant) -> Vec<NodeId> {
         let work = |chain: &&Chain| chain.members.iter().map(|it| u128::from(it.remaining_bytes())).sum::<u128>();
-        let Some(chain) = self.chains.values().max_by_key(work) else { return Vec::new() };
+        // Once its leader has finished, a chain can begin in the middle of any room, which then seems to be entered twice.
+        let busiest = self.chains.values().max_by_key(|chain| (chain.has_leader(), work(chain)));
+        let Some(chain) = busiest else { return Vec::new() };
         let leader = chain.members.first().map(|first| self.relays.get(first.node).place).unwrap_or_default();
         let mut nodes: Vec<_> = self.relays.active(now).filter(|it| self.relays.get(*it).demotion.is_none()).collect();
         nodes.sort_by_cached_key(|node| {
