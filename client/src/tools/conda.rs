@@ -75,8 +75,9 @@ impl Tool for Conda {
         plan.add_imirror_file(CONDA_SETTINGS_PATH, &channel_settings());
         plan_installation_list(&mut plan, "conda", &installations);
         if !directories.is_empty() {
-            // The test request only asks whether a node supports requests by digest, so any host will do.
-            add_channel_test_request(&mut plan, "example.org");
+            // Without the real host, the request still tests whether the node serves files by digest.
+            let host = directories.iter().find_map(|directory| read_conda_channel_host(machine, directory));
+            add_channel_test_request(&mut plan, host.as_deref().unwrap_or("example.org"));
         }
         plan.notes
             .push("A conda in a home directory is not covered. Its owner can run `imirror-exec conda`.".to_owned());
@@ -101,6 +102,14 @@ fn find_site_packages_directories(machine: &Machine, conda: &str) -> Vec<String>
         machine.glob(&format!("{}/lib/python3*/*-packages{PLUGIN_TYPES_PATH}", installation_prefix(conda)));
     modules.retain(|path| machine.read_lossy(path).is_ok_and(|source| source.contains("class ChannelAuthBase")));
     modules.iter().filter_map(|path| machine.resolve_symlinks(path.strip_suffix(PLUGIN_TYPES_PATH)?).ok()).collect()
+}
+
+/// Returns the host of conda's public channels, from conda's source in the `site-packages` directory.
+fn read_conda_channel_host(machine: &Machine, directory: &str) -> Option<String> {
+    let source = machine.read_lossy(&format!("{directory}/conda/base/constants.py")).ok()?;
+    let line = source.lines().find(|line| line.starts_with("DEFAULT_CHANNEL_ALIAS"))?;
+    let host = line.split_once("https://")?.1.split(['"', '\'', '/']).next()?;
+    require_plain_host_name(host).ok().map(str::to_owned)
 }
 
 pub(super) struct Pixi;

@@ -44,6 +44,20 @@ fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
 }
 
 #[test]
+fn conda_is_tested_with_the_host_of_its_public_channels() {
+    let constants = (
+        "/opt/conda/lib/python3.12/site-packages/conda/base/constants.py",
+        "DEFAULT_CHANNEL_ALIAS: Final = \"https://conda.example.org\"\n",
+    );
+    let machine = TestMachine::with_files(&[&FAKE_CONDA_INSTALLATION[..], &[constants]].concat());
+    for proxy in ["127.0.0.1:3143", "127.0.0.1:1"] {
+        let url = format!("http://{proxy}/-/check/by-digest/sha256:{}/conda.example.org/", "00".repeat(32));
+        machine.responses.borrow_mut().insert(url.leak(), FAILURE_BODY);
+    }
+    assert_reported(&machine.set_up(&["conda"]), "conda", ReportLineKind::Skipped, "bioconda: status 502");
+}
+
+#[test]
 fn conda_and_pixi_stay_set_up_if_only_users_have_them_installed() {
     let machine = TestMachine::with_files(&[&FAKE_CONDA_INSTALLATION[..], &[FAKE_PIXI_BINARY]].concat());
     machine.set_up(&["conda", "pixi"]);
