@@ -65,7 +65,8 @@ pub(super) struct Place {
 /// The room in which a survey has last found a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Room {
-    /// The room with more than half of the nodes. That is also the best guess for a node that has not been surveyed.
+    /// The group with more than half of the surveyed nodes, which can be several rooms. That is also the best guess for a
+    /// node that has not been surveyed.
     #[default]
     Largest,
     Numbered(u64),
@@ -226,7 +227,7 @@ impl Relays {
             self.rooms_found += 1;
             for (node, position) in nodes.iter().zip(&mut positions) {
                 // All rooms whose cables have no queue look like a single one, so a group with more than half of the
-                // nodes keeps its earlier room numbers.
+                // nodes keeps its earlier room numbers. So does a single node.
                 let is_largest = 2 * nodes.len() > crowd;
                 let earlier = self.get(*node).place.room;
                 let room = if nodes.len() > 1 && !is_largest {

@@ -131,7 +131,7 @@ fn all_10000_clients_of_a_peer_can_be_searched_and_a_page_stays_small() {
     for node in &nodes {
         node.wait_for(|| page_text(node, "/-/machines").contains("10,001 clients, page 1 of 201"));
         assert!(page_text(node, "/-/machines").len() < 64 * 1024);
-        // Any list can lack a peer whose status reports have been late for ten seconds, even after a complete one.
+        // A peer drops out of the list if its status reports are ten seconds late, even if an earlier list was complete.
         node.wait_for(|| matches!(&clients(node, &["127.1.39.15"])[..], [row] if row["requests"] == 40 + 9999));
     }
     let activity: Value = serde_json::from_str(&page_text(&nodes[0], "/-/api/client?127.0.0.1")).unwrap();
