@@ -136,7 +136,7 @@ impl<'a> ProxyUnderTest<'a> {
             report.add(tool.name(), ReportLineKind::Skipped, format!("{name}: {EXCLUDED_REASON}"));
         }
 
-        // A host in the request's path is skipped, because that request tests it.
+        // The main test request already reveals a refusal of the host in its own path.
         let hosts = request.sources.iter().map(|(_, host)| host.as_str());
         let untested = Vec::from_iter(hosts.filter(|host| !request.path.contains(&format!("/{host}/")))).join(",");
         if !untested.is_empty() {

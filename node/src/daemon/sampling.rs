@@ -18,7 +18,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval on a workstation that has no traffic and no visitor. The history needs a sample every ten seconds.
 const IDLE_WORKSTATION_SAMPLE_INTERVAL: Duration = Duration::from_secs(8);
 
-/// The interval at which unused repositories and prepared responses are dropped.
+/// How often the node drops unused repositories, and the fast path's entries for files that are no longer open.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Updates the statistics, the web UI and the list of recent errors until the node stops.

@@ -165,7 +165,7 @@ impl Fetcher {
         Some(if has_far_detour || is_down { 0 } else { mirrors.len().min(MIRRORS_BEFORE_FALLBACK_NODE_MAX) })
     }
 
-    /// Returns this workstation's server, if `fetch` has not been offered to it yet.
+    /// Returns the server that downloads for this workstation, if `fetch` tries the workstation's own uplink first.
     fn postponed_server(&self, fetch: &FetchRequest) -> Option<NodeId> {
         let is_postponed = fetch.plan.may_delegate && self.prefers_own_uplink(fetch);
         if is_postponed { self.components().site.delegated_server(&fetch.key) } else { None }

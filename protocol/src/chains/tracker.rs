@@ -330,7 +330,8 @@ impl Tracker {
     /// Returns the downloading nodes that are not demoted, in the order of the busiest chain and then of the ring.
     fn healthy_nodes_in_order(&self, now: Instant) -> Vec<NodeId> {
         let work = |chain: &&Chain| chain.members.iter().map(|it| u128::from(it.remaining_bytes())).sum::<u128>();
-        // Once its leader has finished, a chain can begin in the middle of any room, which then seems to be entered twice.
+        // Prefer a chain that still has its leader. Nodes leave a chain when they finish, so the rest of it can begin in
+        // the middle of a room. The survey would wrongly conclude that the file enters that room twice.
         let busiest = self.chains.values().max_by_key(|chain| (chain.has_leader(), work(chain)));
         let Some(chain) = busiest else { return Vec::new() };
         let leader = chain.members.first().map(|first| self.relays.get(first.node).place).unwrap_or_default();
