@@ -271,14 +271,13 @@ impl BuildFixture {
         let [missing, added] = [without.difference(&with), with.difference(&without)].map(Vec::from_iter);
         assert!(missing.is_empty() && added.is_empty(), "missing: {missing:#?}\nadded: {added:#?}");
         assert_eq!((direct_downloads, self.downloads()), ([2, 3, 1], [3, 4, 2]));
-        self.check_jobs();
     }
 }
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn podman_builds_the_same_image_with_the_cache_and_whatever_is_broken() {
-    let mut lab = BuildFixture::new("podman");
+fn podman_builds_the_same_image_with_the_cache() {
+    let lab = BuildFixture::new("podman");
     let status = lab.host.shell(&format!("sh setup --no-binary --family all; {SETUP} --status; {SETUP} --undo"));
     assert!(status.contains("Not cached: packages in image builds") && status.contains("and chroots"), "{status}");
     lab.set_up_and_compare_images();
@@ -287,13 +286,21 @@ fn podman_builds_the_same_image_with_the_cache_and_whatever_is_broken() {
     let status = lab.host.shell(&format!("{SETUP} --status --family builds"));
     assert!(status.contains("--isolation chroot") && !status.contains("pasta"), "{status}");
     let port = lab.node.address().rsplit(':').next().unwrap().parse::<u16>().unwrap();
-    let own_node =
+    let _own_node =
         lab.host.host().run_in_network_namespace(|| std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
     let status = lab.host.shell(&format!("{SETUP} --status --family builds"));
     assert!(status.contains("Not cached: podman build with pasta"), "{status}");
-    drop(own_node);
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn podman_jobs_use_the_cache_and_builds_succeed_whatever_is_broken() {
+    let mut lab = BuildFixture::new("podman");
+    lab.set_up();
+    lab.run_job(JOB_OPTIONS, JOB_SCRIPT);
+    lab.check_jobs();
     let image = lab.build(APT_STEP);
-    assert_eq!(lab.downloads()[0], 3);
+    assert_eq!(lab.downloads(), [1, 1, 1]);
     let assert_bypass = |lab: &BuildFixture, change: &str| {
         lab.host.shell(change);
         let before = lab.downloads()[0];
@@ -322,6 +329,7 @@ fn docker_builds_the_same_image_with_the_cache_and_without_a_restart_after_the_u
     let output = lab.host.shell(&format!("sh setup --binary {LOCAL_BINARY}; {SETUP} --undo"));
     assert!(output.contains("imirror-setup --family builds"), "{output}");
     lab.set_up_and_compare_images();
+    lab.check_jobs();
     lab.check_compose_file();
     assert_eq!(lab.host.shell(&format!("{SETUP} --undo >&2; find /etc /usr/local -name '*imirror*'")), "");
     lab.build(APT_STEP);
