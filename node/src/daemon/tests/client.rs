@@ -88,5 +88,9 @@ fn build_request(client: Client, route: Option<Route>) -> Request<Empty<Bytes>> 
         Some(Route::Name) => (node.as_str(), "/example".into()),
     };
     let target = format!("{base}/{}", client.file.path());
-    Request::builder().method(client.method).uri(target).header("host", host).body(Empty::new()).unwrap()
+    let mut request = Request::builder().method(client.method).uri(target).header("host", host);
+    if let Some(offset) = client.resumes_at {
+        request = request.header("range", format!("bytes={offset}-"));
+    }
+    request.body(Empty::new()).unwrap()
 }

@@ -27,6 +27,7 @@ pub(super) const SINGLE_CLIENTS: &[&str] = &[
     "own_mirror/late,trickle/update,package/url/server",
     "own_mirror/late/update/member/server",
     "index/no_headers,trickle/package/url/server",
+    "resumption/trickle/large/url,proxy/server",
 ];
 
 pub(super) const PEERS: &[&str] = &[
@@ -93,6 +94,7 @@ fn scenario(name: &str) -> Scenario {
         "first_upstream" => faulty_first_upstream,
         "own_mirror" => slow_own_mirror,
         "index" => faulty_index,
+        "resumption" => resuming_client,
         "relay" => faulty_relay,
         "holder" => faulty_holder,
         "outdated_holder" => outdated_holder,
@@ -162,6 +164,13 @@ fn faulty_index(cell: &mut Scenario, client: Client, fault: &str) {
     cell.repository.has_large_metadata = true;
     cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Every(File::Index));
     cell.clients = vec![client];
+}
+
+/// The client lacks only the end of a file that the node has not cached.
+fn resuming_client(cell: &mut Scenario, client: Client, fault: &str) {
+    cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Every(client.file));
+    let length = cell.repository.content(client.file, Version::Old).unwrap().len();
+    cell.clients = vec![Client { resumes_at: Some(length - 10_000), ..client }];
 }
 
 /// A peer's link fails while that peer relays its download.

@@ -104,6 +104,8 @@ pub(super) struct Client {
     pub(super) mirror: MirrorId,
     pub(super) method: &'static str,
     pub(super) file: File,
+    /// The offset at which the client resumes an earlier download.
+    pub(super) resumes_at: Option<usize>,
     pub(super) starts_at: Duration,
     pub(super) leaves_after: Duration,
     pub(super) expectation: Expectation,
@@ -117,6 +119,7 @@ impl Client {
             mirror: MirrorId::Own,
             method: "GET",
             file,
+            resumes_at: None,
             starts_at: Duration::from_secs(1),
             leaves_after: Duration::from_secs(120),
             expectation: Expectation::SameAsDirect,

@@ -90,7 +90,7 @@ fn problem(reception: &Reception, direct: Option<&Reception>) -> Option<&'static
     }
 
     let direct = direct?;
-    if direct.status == Some(StatusCode::OK) && reception.body != direct.body {
+    if direct.status.is_some_and(|status| status.is_success()) && reception.body != direct.body {
         Some("another version")
     } else if reception.gap > direct.gap + ADDED_GAP_MAX {
         Some("long gap")

@@ -87,7 +87,8 @@ use rests::RestState;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content. Once a client has waited until the deadline, only
-/// the last byte is withheld, because the client would take a slow tail for silence.
+/// the last byte is withheld, because the client would take a slow tail for silence. A client that has requested only a
+/// range from its own mirror then gets that byte too.
 pub const WITHHELD_TAIL_BYTES: u64 = 64 * 1024;
 
 /// A download counts as too slow if it averages fewer bytes per second than this after `SLOW_DOWNLOAD_GRACE_PERIOD`.

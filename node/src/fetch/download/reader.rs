@@ -225,11 +225,22 @@ impl DownloadReader {
             if let Ok(next) = tokio::time::timeout(timeouts::DEADLINE, next).await {
                 return next;
             }
-            let waits_for_tail = download.partial.end_of_received_data_at(range.start) > range.start;
-            if waits_for_tail && !download.has_all_bytes() {
-                self.withheld_bytes = 1;
+            let received_end = download.partial.end_of_received_data_at(range.start);
+            if received_end > range.start && !download.has_all_bytes() {
+                let has_tail = download.partial.total_length() == Some(received_end);
+                self.withheld_bytes = if has_tail && self.reads_part_from_own_mirror() { 0 } else { 1 };
             }
         }
+    }
+
+    /// Returns whether the client has requested a range, and all received bytes are those of a direct request. Such a
+    /// client does not wait for the digest check, which needs the bytes before its range too.
+    fn reads_part_from_own_mirror(&self) -> bool {
+        let download = &self.download;
+        self.urls_for_partial_read.is_some()
+            && self.fallback_urls.is_empty()
+            && !download.has_changed_mirror.load(Ordering::Relaxed)
+            && !download.may_mix_versions()
     }
 
     /// Reads received bytes of the download's file. Its digest does not cover what the client has read from a rest, so
