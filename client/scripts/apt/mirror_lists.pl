@@ -44,15 +44,17 @@ sub works_without_node {
   my $transport = start_upstream_transport($scheme);
   queue_message($transport, "600 URI Acquire\nURI: $uri\nFilename: $file\nIndex-File: true\n");
   flush_messages($transport);
-  my $is_working = probe_route("$scheme://$server", sub { begins_download($transport) });
+  my $is_working = probe_route("$scheme://$server", sub { begins_download($transport, $uri) });
   stop_transport($transport);
   unlink $file;
   return $is_working;
 }
 
+# The probe's transport starts without privileges, so it cannot read the passwords that apt's own transport will send.
 sub begins_download {
-  my ($transport) = @_;
+  my ($transport, $uri) = @_;
   while (defined(my $message = receive_message($transport))) {
+    return 1 if $message =~ /^FailReason: HttpError401$/m && matching_prefixes($uri, keys %authenticated_prefixes);
     return $message !~ /\A40/ if $message =~ /\A(?:103|20|40)/;
   }
   return 0;

@@ -148,6 +148,15 @@ fn hooks_leave_a_dead_first_mirror_through_the_node_and_use_the_latest_copy_in_a
         assert_eq!(output.matches(STALE_WARNING).count(), 1, "{command}: {output}");
 
         if command.starts_with("apt") {
+            lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::Status(401)));
+            let output = lab.client.sh(&format!(
+                "mkdir -p /etc/apt/auth.conf.d; file=/etc/apt/auth.conf.d/lab.conf
+                 (umask 077; echo 'machine {second}/dists login user password secret' >$file)
+                 apt-get update 2>&1 || true; rm $file"
+            ));
+            let has_password = lab.origin.requests(path).last().unwrap().headers.contains_key("authorization");
+            assert!(has_password && !output.contains(STALE_WARNING), "the next mirror needs a password: {output}");
+
             for path in [path_on_first.as_str(), *path] {
                 lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::FailsForNodes));
             }
