@@ -203,7 +203,7 @@ sub settings_for_server {
   $host =~ tr/[]//d;
   return $server_settings{"$scheme $host"} //= do {
     my %value = (timeout => $NODE_TIMEOUT, 'pipeline-depth' => $QUEUE - 1);
-    for my $scope ('http', "http::$host", $scheme, "${scheme}::$host") {
+    for my $scope ('http', $scheme, "http::$host", "${scheme}::$host") {
       $value{lc $1} = $2 while $configuration =~ /^Config-Item: Acquire::\Q$scope\E::(?!Proxy)([\w-]+)=(.+)/gim;
     }
     join q{}, map { "Config-Item: Acquire::http::$_=$value{$_}\n" } sort keys %value;

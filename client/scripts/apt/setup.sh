@@ -137,7 +137,7 @@ apt_has_skipped_mirror() { # "URL SUITE"
 # Reads $work, $alive, $host. Sets $node, $user_agent, and $why if it fails.
 apt_node_stores() { # RELEASE_URL
   user_agent='Debian APT-HTTP/1.3'
-  for scope in http "http::${host%:*}" "${1%%:*}" "${1%%:*}::${host%:*}"; do
+  for scope in http "${1%%:*}" "http::${host%:*}" "${1%%:*}::${host%:*}"; do
     eval "$(apt-config shell user_agent "Acquire::$scope::User-Agent")"
   done
   case $why in
