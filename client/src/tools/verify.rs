@@ -138,7 +138,8 @@ impl<'a> ProxyUnderTest<'a> {
 
         // The main test request already reveals a refusal of the host in its own path.
         let hosts = request.sources.iter().map(|(_, host)| host.as_str());
-        let untested = Vec::from_iter(hosts.filter(|host| !request.path.contains(&format!("/{host}/")))).join(",");
+        let is_in_path = |host: &str| ['/', ':'].iter().any(|end| request.path.contains(&format!("/{host}{end}")));
+        let untested = Vec::from_iter(hosts.filter(|host| !is_in_path(host))).join(",");
         if !untested.is_empty() {
             let check = self.machine.host.get(&format!("http://{}/-/check/refused/{untested}", self.proxy.address))?;
             let refused: Vec<&str> = check.body.lines().collect();

@@ -29,6 +29,10 @@ const CHECKED_HOSTS_MAX: usize = 32;
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 const ONLY_IF_CACHED: HeaderValue = HeaderValue::from_static("only-if-cached");
 
+/// The path with which any host is tested. It must look like a package, because `[clients] repositories_only` refuses
+/// other paths. It is in pip's directory, because a named repository may permit only that part of its host.
+const SAMPLE_PACKAGE_PATH: &str = "/packages/00/00/00/sample-1.0-py3-none-any.whl";
+
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
     role: ListenerRole::Main,
     matches_request: |request| {
@@ -84,7 +88,7 @@ async fn is_cut_off(proxy: &Proxy, host: &str) -> bool {
 
 /// Returns whether the node's access rules forbid files from `host`. The node does not contact that host.
 async fn is_refused(proxy: &Proxy, host: &str) -> bool {
-    let Ok(url) = Url::from_parts(true, host, "/") else { return false };
+    let Ok(url) = Url::from_parts(true, host, SAMPLE_PACKAGE_PATH) else { return false };
     let Some(digest) = Digest::new(Algorithm::Sha256, &[0; 32]) else { return false };
     let path = DigestRequest { digest, url }.request_path_on_node();
     let headers = HeaderMap::from_iter([(CACHE_CONTROL, ONLY_IF_CACHED)]);

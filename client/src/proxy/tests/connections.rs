@@ -78,7 +78,8 @@ async fn registry_is_reported_only_if_neither_a_tunnel_nor_a_direct_connection_w
 #[tokio::test]
 async fn host_is_reported_as_refused_only_after_a_403_from_the_node() {
     let mocks = MockNodeAndOrigin::new().await;
-    let by_digest = |host: &str| format!("/by-digest/sha256:{}/{host}/", "00".repeat(32));
+    let package = "packages/00/00/00/sample-1.0-py3-none-any.whl";
+    let by_digest = |host: &str| format!("/by-digest/sha256:{}/{host}/{package}", "00".repeat(32));
     mocks.node.set_replies(&by_digest("allowed.example.org"), [Reply::status(504)]);
     mocks.node.set_replies(&by_digest("other.example.org"), [Reply::status(403)]);
     let response = mocks.start_local_proxy().get("/-/check/refused/allowed.example.org,other.example.org", &[]).await;
