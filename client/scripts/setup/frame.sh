@@ -80,7 +80,9 @@ run_with_sudo() { # ARGUMENT…
   if is_run_from_file; then
     set -- "$0" "$@"
   else
-    for source in ${IMIRROR_SOURCE:-} $site_nodes $fixed_nodes ''; do
+    # A script without a source may have been verified by its checksum, so another download must not replace it.
+    [ -n "${IMIRROR_SOURCE:-}" ] || return 0
+    for source in $IMIRROR_SOURCE $site_nodes $fixed_nodes ''; do
       [ -n "$source" ] || return 0
       ! script=$(get 30 "http://$source/-/setup") || break
     done

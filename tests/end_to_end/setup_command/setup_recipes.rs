@@ -138,5 +138,9 @@ fn setup_command_of_an_ordinary_user_calls_sudo() {
         assert_eq!(serde_json::from_str::<serde_json::Value>(&output).unwrap()["changed"], true, "{output}");
         machine.sh("imirror-setup --undo");
     }
-    assert_eq!(machine.sh("cat /calls"), "sudo\nsudo\n");
+    let address = node.address();
+    machine.sh(&format!(
+        "PATH=/user:$PATH; curl -fsS http://{address}/-/setup.sh | sh -s -- --node {address} --no-binary"
+    ));
+    assert_eq!(machine.sh("cat /calls"), "sudo\nsudo\n", "a script with a checksum is never downloaded again");
 }
