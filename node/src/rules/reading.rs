@@ -47,7 +47,7 @@ pub struct ReadPermission<'a> {
     pub protections: ReaderProtections,
 }
 
-/// The protections of one reader, apart from the withheld end of the file that protects all readers.
+/// The protections of one reader, apart from the withheld end of the file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReaderProtections {
     /// Whether the client has named a mirror that the download does not count among its own. That mirror gets a second

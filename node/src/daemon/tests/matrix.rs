@@ -27,7 +27,7 @@ pub(super) const SINGLE_CLIENTS: &[&str] = &[
     "own_mirror/late,trickle/update,package/url/server",
     "own_mirror/late/update/member/server",
     "index/no_headers,trickle/package/url/server",
-    "resumption/trickle/large/url,proxy/server",
+    "resumption/trickle,wrong_bytes/large/url,proxy/server",
 ];
 
 pub(super) const PEERS: &[&str] = &[
@@ -166,11 +166,22 @@ fn faulty_index(cell: &mut Scenario, client: Client, fault: &str) {
     cell.clients = vec![client];
 }
 
-/// The client lacks only the end of a file that the node has not cached.
+/// The client lacks only the end of a file that the node has not cached. Wrong bytes come from another client's mirror.
 fn resuming_client(cell: &mut Scenario, client: Client, fault: &str) {
-    cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Every(client.file));
     let length = cell.repository.content(client.file, Version::Old).unwrap().len();
-    cell.clients = vec![Client { resumes_at: Some(length - 10_000), ..client }];
+    let resuming = Client { resumes_at: Some(length - 10_000), ..client };
+    if fault == "wrong_bytes" {
+        cell.break_mirror(Other, parse_mirror_fault(fault), Scope::Everything);
+        stretch_download(cell, client.file, 10);
+        cell.clients = vec![
+            client.predecessor(0, Other),
+            Client { expectation: Expectation::MayFail, ..resuming },
+            Client { starts_at: Duration::from_secs(40), ..client },
+        ];
+    } else {
+        cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Every(client.file));
+        cell.clients = vec![resuming];
+    }
 }
 
 /// A peer's link fails while that peer relays its download.

@@ -59,7 +59,7 @@ pub(super) fn judge(scenario: &Scenario, results: &Results, direct: &[Option<Rec
 }
 
 fn has_wrong_content(scenario: &Scenario, client: &Client, reception: &Reception) -> bool {
-    if reception.status != Some(StatusCode::OK) || client.method == "HEAD" {
+    if !reception.status.is_some_and(|status| status.is_success()) || client.method == "HEAD" {
         return false;
     }
     // A node can detect a wrong digest only at the end of a file, and then aborts the response.
@@ -73,7 +73,9 @@ fn has_wrong_content(scenario: &Scenario, client: &Client, reception: &Reception
             versions.push(Version::Forged);
         }
     }
-    let mut contents = versions.into_iter().filter_map(|version| scenario.repository.content(client.file, version));
+    let offset = client.resumes_at.unwrap_or(0);
+    let content_of = |version| Some(scenario.repository.content(client.file, version)?.slice(offset..));
+    let mut contents = versions.into_iter().filter_map(content_of);
     if reception.is_complete {
         !contents.any(|content| content == reception.body)
     } else {

@@ -189,6 +189,7 @@ impl DownloadEngine {
         options.withhold_tail |=
             partial.metadata().digest.is_some() || self.active.count() >= BACKPRESSURE_DOWNLOAD_COUNT;
         let position = BodyPositionInFile { at: partial.end_of_received_data_at(0), total: None };
+        let has_earlier_bytes = partial.received_byte_count() > 0;
         let response = OpenResponse::new(source, provenance.clone(), sources.mirrors().first(), position);
         let download = Download {
             engine: self.clone(),
@@ -202,10 +203,10 @@ impl DownloadEngine {
             ending: OnceLock::new(),
             set_aside_key: OnceLock::new(),
             unread_response: Mutex::new(None),
-            // The first bytes of a resumed download may have come from any source.
+            // The earlier bytes of a resumed download may have come from any source.
             suppliers: Mutex::new(Suppliers {
                 current: response.supplier.clone(),
-                are_several: position.at > 0,
+                are_several: has_earlier_bytes,
                 untrusted_peers: BTreeMap::new(),
                 provenance,
             }),

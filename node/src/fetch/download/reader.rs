@@ -236,11 +236,12 @@ impl DownloadReader {
     /// Returns whether the client has requested a range, and all received bytes are those of a direct request. Such a
     /// client does not wait for the digest check, which needs the bytes before its range too.
     fn reads_part_from_own_mirror(&self) -> bool {
-        let download = &self.download;
-        self.urls_for_partial_read.is_some()
-            && self.fallback_urls.is_empty()
-            && !download.has_changed_mirror.load(Ordering::Relaxed)
-            && !download.may_mix_versions()
+        let (Some(urls), Some(supplier)) = (&self.urls_for_partial_read, self.download.sole_supplier()) else {
+            return false;
+        };
+        supplier.peer.is_none()
+            && supplier.mirror.as_ref().is_some_and(|mirror| urls.contains(mirror))
+            && !self.download.may_mix_versions()
     }
 
     /// Reads received bytes of the download's file. Its digest does not cover what the client has read from a rest, so
