@@ -50,7 +50,8 @@ sub works_without_node {
   return $is_working;
 }
 
-# The probe's transport starts without privileges, so it cannot read the passwords that apt's own transport will send.
+# Returns whether the mirror works. A 401 counts if apt has credentials for the mirror, because the probe's transport
+# starts without privileges and cannot read them.
 sub begins_download {
   my ($transport, $uri) = @_;
   while (defined(my $message = receive_message($transport))) {
