@@ -80,7 +80,7 @@ run_with_sudo() { # ARGUMENT…
   if is_run_from_file; then
     set -- "$0" "$@"
   else
-    # A script without a source may have been verified by its checksum, so another download must not replace it.
+    # Only /-/setup sets this variable. A user may have checked the SHA-256 of /-/setup.sh, so never replace it.
     [ -n "${IMIRROR_SOURCE:-}" ] || return 0
     for source in $IMIRROR_SOURCE $site_nodes $fixed_nodes ''; do
       [ -n "$source" ] || return 0

@@ -136,7 +136,7 @@ impl<'a> ProxyUnderTest<'a> {
             report.add(tool.name(), ReportLineKind::Skipped, format!("{name}: {EXCLUDED_REASON}"));
         }
 
-        // The main test request already reveals a refusal of the host in its own path.
+        // A host that appears in `request.path` needs no separate test, because that request fails if it is refused.
         let hosts = request.sources.iter().map(|(_, host)| host.as_str());
         let is_in_path = |host: &str| ['/', ':'].iter().any(|end| request.path.contains(&format!("/{host}{end}")));
         let untested = Vec::from_iter(hosts.filter(|host| !is_in_path(host))).join(",");
