@@ -68,7 +68,7 @@ impl Squid {
         let path = self.dir.path().display();
         let address = &self.address;
         let config = format!(
-            "http_port {address}\npid_filename {path}/pid\naccess_log stdio:{path}/access.log squid\n\
+            "http_port {address}\npid_filename {path}/pid\naccess_log stdio:{path}/access.log squid !manager\n\
              cache_log {path}/cache.log\ncoredump_dir {path}\nmax_filedescriptors 1024\n\
              shutdown_lifetime 0 seconds\npinger_enable off\nvisible_hostname squid.example.org\nnetdb_filename none\n\
              {lines}\nhttp_access deny all\n"
@@ -89,7 +89,7 @@ impl Squid {
         command
     }
 
-    /// Starts or restarts Squid, and waits until it accepts connections.
+    /// Starts or restarts Squid, and waits until it accepts connections and uses the peers in its configuration file.
     pub fn run(&mut self) {
         let squid = self.command(&["-N"]).spawn().expect("squid is installed");
         let squid = self.process.insert(squid);
@@ -98,6 +98,17 @@ impl Squid {
             Err(_) => squid.try_wait().unwrap().map(|_| false),
         });
         assert_eq!(is_listening, Some(true), "Squid did not start: {}", self.read_file("cache.log"));
+        if self.read_file("squid.conf").contains("\ncache_peer ") {
+            self.wait_for_peers();
+        }
+    }
+
+    /// Waits until all peers are up. Squid bypasses a newly configured peer until its first probe has connected.
+    pub fn wait_for_peers(&self) {
+        self.wait_for("the probes of the peers", || {
+            let report = String::from_utf8(self.get("cache_object://localhost/server_list").body).unwrap();
+            report.contains(": Up\n") && !report.contains(": Down\n")
+        });
     }
 
     /// Connects with retries, because Squid briefly refuses connections while it reloads its configuration.

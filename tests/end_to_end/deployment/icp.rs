@@ -162,13 +162,15 @@ fn squid_queries_the_nodes_over_icp() {
     let url = origin.url(&numbered_package_path(1));
     assert_body(&site[1].get(&url), &body);
     icp_addresses.iter().for_each(|icp_address| site[0].wait_for(|| icp_opcode(*icp_address, &url) == ICP_OP_HIT));
-    let ports = [icp_addresses[0].port(), reserve_loopback_port().port()].map(|port| port.to_string());
-    let ports = ["--icp-port", &ports[0], "--squid-icp-port", &ports[1]];
     // By default, Squid waits only a few milliseconds longer than the usual response time, which is too short on a busy
     // machine.
     let long_icp_timeout = "\nminimum_icp_query_timeout 2000\n";
-    let lines =
-        |kind: &str| generated_squid_config(&site[0], &[&["--kind", kind], &ports[..]].concat()) + long_icp_timeout;
+    let lines = |kind: &str| {
+        // Two Squids can bind the same UDP port, but only one of them would receive the responses.
+        let ports = [icp_addresses[0].port(), reserve_loopback_port().port()].map(|port| port.to_string());
+        let arguments = ["--kind", kind, "--icp-port", &ports[0], "--squid-icp-port", &ports[1]];
+        generated_squid_config(&site[0], &arguments) + long_icp_timeout
+    };
 
     let squid = Squid::start_with_config(&lines("sibling"));
     assert_body(&squid.get(&url), &body);

@@ -469,11 +469,7 @@ fn wait_for_reloads(squid: &Squid, count: usize) {
         let after_reload = log.split("Reconfiguring Squid Cache").nth(count);
         after_reload.is_some_and(|lines| lines.contains("Accepting HTTP Socket connections"))
     });
-    // Squid bypasses a newly configured parent until its first probe has connected.
-    squid.wait_for("the probes of the parents", || {
-        let report = String::from_utf8(squid.get("cache_object://localhost/server_list").body).unwrap();
-        report.contains(": Up\n") && !report.contains(": Down\n")
-    });
+    squid.wait_for_peers();
 }
 
 #[test]
