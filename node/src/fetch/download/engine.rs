@@ -217,7 +217,6 @@ impl DownloadEngine {
             attempt: Mutex::default(),
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
-            has_changed_mirror: AtomicBool::new(false),
             has_unconfirmed_version: AtomicBool::new(false),
             reader_requests: ReaderRequests::default(),
             rests: Mutex::default(),

@@ -128,8 +128,6 @@ pub struct Download {
     had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     is_too_slow: AtomicBool,
-    /// Whether the first mirror's bytes have been discarded, or another mirror has written any.
-    has_changed_mirror: AtomicBool,
     /// Whether the download has been resumed, and no `ETag` or `Last-Modified` has shown that the file is unchanged.
     has_unconfirmed_version: AtomicBool,
     reader_requests: ReaderRequests,
@@ -266,8 +264,6 @@ impl Download {
         if supplier.peer.is_none() {
             // The peers could not serve this client, so the next client would need the uplink too.
             self.partial.keep();
-            self.has_changed_mirror
-                .fetch_or(supplier.mirror.as_ref() != self.sources.mirrors().first(), Ordering::Relaxed);
         }
         let Suppliers { current, are_several, untrusted_peers, provenance } = &mut *self.suppliers.lock();
         provenance.add_source(&supplier.provenance);
@@ -289,6 +285,15 @@ impl Download {
     fn sole_supplier(&self) -> Option<Arc<Supplier>> {
         let suppliers = self.suppliers.lock();
         (!suppliers.are_several).then(|| suppliers.current.clone())
+    }
+
+    /// Returns whether the file has bytes, and all of them are one version from one of `mirrors`. A client of these
+    /// mirrors would get the same bytes without a node.
+    fn has_sole_supplier_among(&self, mirrors: &[Url]) -> bool {
+        let mirror = self.sole_supplier().and_then(|supplier| supplier.mirror.clone());
+        mirror.is_some_and(|mirror| mirrors.contains(&mirror))
+            && self.partial.received_byte_count() > 0
+            && !self.may_mix_versions()
     }
 
     /// Reports that the content from `supplier` does not match the expected digest.
@@ -475,7 +480,6 @@ impl Download {
         }
         attempt.restarts += 1;
         drop(attempt);
-        self.has_changed_mirror.store(true, Ordering::Relaxed);
         tracing::info!(url = %self.object_metadata().url, %fault, "a download starts over");
         self.suppliers.lock().untrusted_peers.clear();
         *self.reported_hashes.lock() = ReportedHashes::default();

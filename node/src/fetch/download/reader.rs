@@ -236,12 +236,7 @@ impl DownloadReader {
     /// Returns whether the client has requested a range, and all received bytes are those of a direct request. Such a
     /// client does not wait for the digest check, which needs the bytes before its range too.
     fn reads_part_from_own_mirror(&self) -> bool {
-        let (Some(urls), Some(supplier)) = (&self.urls_for_partial_read, self.download.sole_supplier()) else {
-            return false;
-        };
-        supplier.peer.is_none()
-            && supplier.mirror.as_ref().is_some_and(|mirror| urls.contains(mirror))
-            && !self.download.may_mix_versions()
+        self.urls_for_partial_read.as_ref().is_some_and(|urls| self.download.has_sole_supplier_among(urls))
     }
 
     /// Reads received bytes of the download's file. Its digest does not cover what the client has read from a rest, so
@@ -293,9 +288,9 @@ impl DownloadReader {
         let is_accepted_mismatch = accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. });
         let stream = if !is_accepted_mismatch {
             stream_directly_after_failure(download, &self.fallback_urls, range.start, fault).await?
-        } else if download.has_changed_mirror.load(Ordering::Relaxed) || download.may_mix_versions() {
-            // A client may get a file with the wrong digest only as its own mirror has it. This download may combine
-            // two mirrors or two versions, so stream the file from the first mirror again.
+        } else if !download.has_sole_supplier_among(download.sources.mirrors().get(..1).unwrap_or_default()) {
+            // A client may get a file with the wrong digest only as its own mirror has it. The download's file is
+            // empty, or may combine two sources or two versions. The first mirror must therefore send it again.
             stream_without_digest_check(download, range.start, self.withheld_bytes, fault).await?
         } else {
             let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);

@@ -124,6 +124,8 @@ impl RestTransfer {
             return Ok(RestProgress::Received(chunk.len() as u64));
         }
 
+        // The file is about to have bytes from a second source.
+        download.suppliers.lock().are_several = true;
         // The stream has verified the digest. Nothing below awaits, so the download cannot start over halfway through.
         download.partial.keep();
         let mut is_all_new = true;

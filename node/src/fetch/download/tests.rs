@@ -39,13 +39,20 @@ async fn raw_upstream_response(upstreams: &UpstreamClient, message: Vec<u8>) -> 
 
 /// Returns the URL of a server that sends `message` in response to one request.
 async fn serve_once(message: Vec<u8>) -> Url {
+    serve(message, 1).await
+}
+
+/// Returns the URL of a server that sends `message` on each of its first `connections` connections.
+async fn serve(message: Vec<u8>, connections: usize) -> Url {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     tasks::spawn("server", async move {
-        let (mut stream, _) = server.accept().await.unwrap();
-        let _ = stream.read(&mut [0; 4096]).await;
-        // The node may close the connection before the end of the body.
-        let _ = stream.write_all(&message).await;
+        for _ in 0..connections {
+            let (mut stream, _) = server.accept().await.unwrap();
+            let _ = stream.read(&mut [0; 4096]).await;
+            // The node may close the connection before the end of the body.
+            let _ = stream.write_all(&message).await;
+        }
     });
     url
 }
@@ -263,6 +270,71 @@ async fn range_is_completed_if_the_file_is_unchanged_although_no_validator_confi
         let (received, is_complete) = read_middle_across_resumption(headers, 1).await;
         assert!(is_complete && received.iter().all(|byte| *byte == 1), "{headers:?}");
     }
+}
+
+/// Reads a file of 400,000 bytes for a client that accepts a digest mismatch. The first `earlier_bytes` come from the
+/// partial file of an earlier download, and differ from the mirror's bytes, which are all 1.
+async fn read_despite_digest_mismatch(earlier_bytes: usize) -> Result<Vec<u8>, Fault> {
+    const TOTAL_BYTES: usize = 400_000;
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
+    let (release, is_released) = tokio::sync::oneshot::channel();
+    tasks::spawn("server", async move {
+        let (mut stream, _) = server.accept().await.unwrap();
+        read_range_start(&mut stream).await;
+        let length = TOTAL_BYTES - earlier_bytes;
+        let head = format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {length}\r\n\r\n");
+        stream.write_all(&[head.into_bytes(), vec![1; length - 1]].concat()).await.unwrap();
+        is_released.await.unwrap();
+        stream.write_all(&[1]).await.unwrap();
+    });
+    let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
+    let response = fetcher.components().upstreams.fetch(request).await.unwrap();
+    let headers = response.headers.clone();
+    let mut parameters = package_download_parameters(response);
+    parameters.metadata.head.headers = headers;
+    parameters.metadata.total = Some(TOTAL_BYTES as u64);
+    parameters.metadata.digest = Digest::new(Algorithm::Sha256, &[0; 32]);
+    if earlier_bytes > 0 {
+        let partial = fetcher.components().store.begin_download(parameters.metadata.clone(), WritePurpose::Needed);
+        parameters.resumed.insert(partial.unwrap()).write_at(0, &vec![2; earlier_bytes]).unwrap();
+    }
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let mut reader = download.unprotected_reader();
+    reader.accept_digest_mismatch_from(&[url]);
+
+    // The client gets its first bytes before the digest check fails.
+    let mut received = reader.next_chunk_in_memory(0..u64::MAX).await?.unwrap().to_vec();
+    release.send(()).unwrap();
+    while let Some(chunk) = reader.next_chunk_in_memory(received.len() as u64..u64::MAX).await? {
+        received.extend(chunk);
+    }
+    Ok(received)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn file_with_a_wrong_digest_is_not_completed_if_it_has_bytes_of_an_earlier_download() {
+    assert!(read_despite_digest_mismatch(0).await.unwrap() == [1; 400_000]);
+    let fault = read_despite_digest_mismatch(100_000).await.map(|received| received.len()).unwrap_err();
+    assert!(matches!(fault.cause, Cause::WrongDigest { .. }), "{fault}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn file_with_a_wrong_digest_is_requested_again_if_the_next_mirror_lacks_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let mut parameters = package_download_parameters(upstream_response(&fetcher.components().upstreams, b"file").await);
+    parameters.metadata.digest = Digest::new(Algorithm::Sha256, &[0; 32]);
+    let own_mirror = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfile".into()).await;
+    let next_mirror = serve(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".into(), usize::MAX).await;
+    parameters.sources = Sources::new(vec![own_mirror.clone(), next_mirror], false);
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let mut reader = download.unprotected_reader();
+    reader.accept_digest_mismatch_from(&[own_mirror]);
+    assert_eq!(reader.next_chunk_in_memory(0..4).await.unwrap().unwrap(), "file");
+    assert_eq!(download.restart_count(), 1);
 }
 
 async fn wait_until(download: &Download, condition: impl Fn() -> bool) {
