@@ -55,6 +55,10 @@ const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the request with which the origin confirms a file's length.
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a node's response is held back if it has begun after the deadline. A small file arrives within this time, so that a
+/// wrong byte in it still leads to the origin and does not abort the tool.
+const LATE_RESPONSE_HOLD_BACK_TIME: Duration = Duration::from_millis(250);
+
 /// The memory that each buffered chunk of a download takes in addition to its bytes.
 const BUFFERED_CHUNK_OVERHEAD_BYTES: usize = 128;
 
@@ -141,8 +145,11 @@ pub(super) async fn deliver_verified(
         return Ok(stream_origin_response(response.require_whole_or_partial_content().await?));
     }
 
-    let deadline = Instant::now() + proxy.hold_back_time;
+    let mut deadline = Instant::now() + proxy.hold_back_time;
     let mut download = VerifyingDownload::start(proxy.clone(), headers, content).await?;
+    if download.source.is_node() && Instant::now() > deadline {
+        deadline = Instant::now() + LATE_RESPONSE_HOLD_BACK_TIME;
+    }
     let length = download.begin_response(deadline).await?;
 
     let source = download.source.source_header_value();

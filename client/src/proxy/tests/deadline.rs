@@ -116,10 +116,10 @@ async fn digest_and_length_are_still_checked_after_the_deadline() {
     for reply in [forged.clone(), forged.with_fault(ResponseFault::Endless)] {
         let fixture = Fixture::new().await;
         let node = &fixture.mocks.node;
-        node.set_replies(&fixture.path, [reply.after(SLOW_RESPONSE)]);
+        node.set_replies(&fixture.path, [reply.after(DEADLINE)]);
         fixture.mocks.origin.set_replies(&fixture.path, [Reply::ok(CONTENT)]);
 
-        let body = fixture.body_after(node, 1, SLOW_RESPONSE).await;
+        let body = fixture.body_after(node, 1, DEADLINE).await;
         assert!(body.collect().await.is_err());
     }
 }
@@ -129,6 +129,17 @@ async fn forged_empty_file_is_replaced_even_after_the_deadline() {
     let fixture = Fixture::new().await;
     let node = &fixture.mocks.node;
     node.set_replies(&fixture.path, [Reply::ok("").after(SLOW_RESPONSE)]);
+    fixture.mocks.origin.set_replies(&fixture.path, [Reply::ok(CONTENT)]);
+
+    let body = fixture.body_after(node, 1, SLOW_RESPONSE).await;
+    assert_eq!(body.collect().await.unwrap().to_bytes(), CONTENT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_file_from_a_late_node_is_replaced_by_the_origins() {
+    let fixture = Fixture::new().await;
+    let node = &fixture.mocks.node;
+    node.set_replies(&fixture.path, [Reply::ok(CONTENT.to_ascii_uppercase()).after(SLOW_RESPONSE)]);
     fixture.mocks.origin.set_replies(&fixture.path, [Reply::ok(CONTENT)]);
 
     let body = fixture.body_after(node, 1, SLOW_RESPONSE).await;
