@@ -42,9 +42,6 @@ pub enum WritePurpose {
     /// Clients or peers read the file while it arrives. It is then deleted, unless [`super::PartialObject::keep`] was
     /// called. Such files may exceed the cache size by a small allowance.
     Temporary,
-    /// A temporary file for bytes from upstream that clients wait for. Without it, each of them would download those
-    /// bytes separately.
-    Staging,
     /// Another node has offered the file because it is popular.
     Replica,
     /// A draining node has offered the site's only copy of the file.
@@ -57,7 +54,7 @@ impl WritePurpose {
     /// Returns the objects that the write may evict.
     pub(super) fn eviction_scope(self) -> EvictionScope {
         match self {
-            Self::Needed | Self::Staging => EvictionScope::Everything,
+            Self::Needed => EvictionScope::Everything,
             Self::Handover => EvictionScope::SpareCopies,
             Self::Duplicate | Self::Temporary | Self::Replica => EvictionScope::IdleSpareCopies,
             Self::Import => EvictionScope::DeadFiles,
@@ -65,7 +62,7 @@ impl WritePurpose {
     }
 
     pub(super) fn is_temporary(self) -> bool {
-        matches!(self, Self::Temporary | Self::Staging)
+        self == Self::Temporary
     }
 }
 
@@ -250,22 +247,6 @@ mod tests {
         assert!(begin().is_ok());
         cache_content(&store, "http://example.org/needed", &[1; 10_000]).await;
         assert_eq!(store.usage().evictions, 0);
-    }
-
-    #[tokio::test]
-    async fn full_cache_makes_space_for_a_staging_file_beyond_the_allowance() {
-        let dir = tempfile::tempdir().unwrap();
-        let (store, _) = open_store_in(&dir);
-        store.set_bytes_used_by_other_modules(store.size_limit_bytes() - 200_000);
-        cache_content(&store, "http://example.org/sole", &[0; 150_000]).await;
-        let begin = |excess, purpose| {
-            let total = store.temporary_file_allowance() + excess;
-            store.begin_download(example_metadata("http://example.org/rest", Some(total)), purpose)
-        };
-        assert!(begin(100_000, WritePurpose::Temporary).is_err() && begin(300_000, WritePurpose::Staging).is_err());
-        assert!(store.usage().evictions == 0 && !store.has_disk_problem());
-        assert!(begin(100_000, WritePurpose::Staging).unwrap().is_temporary());
-        assert_eq!(store.usage().evictions, 1);
     }
 
     #[test]

@@ -101,7 +101,7 @@ impl Store {
         purpose: WritePurpose,
     ) -> Result<Arc<PartialObject>, Fault> {
         match purpose {
-            WritePurpose::Needed | WritePurpose::Staging => self.make_space_for_large_file(&metadata)?,
+            WritePurpose::Needed => self.make_space_for_large_file(&metadata)?,
             WritePurpose::Temporary => self.0.passed_on.insert(metadata.key, ()),
             _ => {}
         }

@@ -179,5 +179,5 @@ async fn create_temporary_file(download: &Download, length: u64) -> Result<Arc<P
     let key = KeyHash::of(&entropy::random_bytes());
     let metadata = NewObjectMetadata::new(url.clone(), key, *class, head.clone(), Some(length));
     let store = download.engine.store.clone();
-    run_blocking("create a temporary file", move || store.begin_download(metadata, WritePurpose::Staging)).await
+    run_blocking("create a temporary file", move || store.begin_download(metadata, WritePurpose::Temporary)).await
 }
