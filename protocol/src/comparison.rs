@@ -11,10 +11,6 @@ use core::time::Duration;
 use crate::identity::{Key, NodeId};
 use crate::time::Instant;
 
-mod connection_trials;
-
-use connection_trials::ConnectionTrialBudget;
-
 /// The interval at which a download should call [`SourceComparison::decide`].
 pub const DECISION_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -41,7 +37,7 @@ pub const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 const RESPONSE_WAIT_DIVISOR: u32 = 8;
 
 /// A new HTTPS connection takes about this many round trips until the response headers arrive.
-pub(crate) const ROUND_TRIPS_UNTIL_HEADERS: u32 = 4;
+const ROUND_TRIPS_UNTIL_HEADERS: u32 = 4;
 
 /// During TCP's slow start, a trial's response body takes up to this many times as long as its response headers.
 const SLOW_START_HEADER_TIMES: u32 = 4;
@@ -185,7 +181,6 @@ pub struct SourceComparison {
     challenged: Option<SourceId>,
     /// When the running trial counts as over. A stream whose client has stopped reading cannot end its trial.
     trial_expires_at: Instant,
-    pub(crate) connection_trials: ConnectionTrialBudget,
 }
 
 #[derive(Debug, Default)]
@@ -262,7 +257,6 @@ impl SourceComparison {
             reserve_returns_at: Instant::default(),
             challenged: None,
             trial_expires_at: Instant::default(),
-            connection_trials: ConnectionTrialBudget::new(),
         }
     }
 

@@ -6,13 +6,14 @@
 //!
 //! 1. If no transfer is at the front, one is requested from the current source. If that source has failed, a
 //!    [`SourceSearch`] yields the next.
-//! 2. If all transfers at the front are silent, a *second attempt* requests the same bytes on a new connection.
-//!    The silent ones stay open. A relay pauses whenever its source does, so it gets much more time.
-//! 3. A transfer ends as soon as another one has delivered its next byte. This decides every race.
+//! 2. If all transfers at the front are silent, another source is asked for the same bytes. The silent ones stay open.
+//!    A relay pauses whenever its source does, so it gets much more time.
+//! 3. A transfer ends as soon as another source has delivered its next byte.
 //! 4. The source at the front is measured, and is replaced by one that proves clearly faster ([`crate::comparison`]).
 //!    Silence is not a rate, so a source that was left for its silence is tried again.
 //!
-//! Further transfers serve readers that are far ahead, and split a file among several holders.
+//! Further transfers serve readers that are far ahead, and split a file among several holders. Only [`Attempts`] can give
+//! a silent or slow mirror another request.
 //!
 //! | file | job |
 //! |---|---|
@@ -21,11 +22,12 @@
 //! | `scheduler/parallel.rs` | rule 2, and the other transfers that run beside the one at the front |
 //! | `scheduler/waiting_clients.rs` | rule 2 behind a relay, and for the clients of other mirrors |
 //! | `scheduler/steering.rs` | rule 4 |
-//! | `scheduler/reconnection.rs` | rule 4 for a new connection to the same mirror |
+//! | `attempts.rs` | when the same mirror gets a further request, and which request wins |
 //! | `search.rs` | the order of the sources: the chain, holders, the download lease, upstream |
 //! | `retries.rs` | the next mirror after a failure, and when to give up |
 //! | `timeouts.rs` | how long each kind of source may be silent |
 
+mod attempts;
 mod interface;
 mod retries;
 mod scheduler;
@@ -34,6 +36,7 @@ mod search;
 mod tests;
 pub mod timeouts;
 
+pub use attempts::{AttemptDecision, AttemptId, AttemptVerdict, Attempts, Progress, Standing, WaitingClient};
 pub use interface::{
     Action, Body, Circumstances, DownloadKind, DownloadProperties, Event, Failure, Identity, MirrorRole, Purpose,
     Restart, Source, TransferId,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use imirror_protocol::chains::{Assignment, ChainInput, DownloadProgress, LeaderSource};
 use imirror_protocol::download::{
     Action, Body, Circumstances, DownloadKind, DownloadProperties, Event, Failure, HeldLease, Identity, MirrorRole,
-    Purpose, Scheduler, SiteRequest, Source, SourceSearch, TransferId, timeouts,
+    Purpose, Scheduler, SiteRequest, Source, SourceSearch, Standing, TransferId, WaitingClient, timeouts,
 };
 use imirror_protocol::{Input, Instant, Key, LeaseRequestDetails, NodeId, Output, PeerRequestOutcome};
 
@@ -82,6 +82,7 @@ impl Download {
             identity: if request.has_digest { Identity::Digest } else { Identity::Validator },
             listed_size: None,
             trusts_peers: !world.nodes[node].config.is_workstation,
+            is_behind_proxy: false,
         };
         let search = SourceSearch::for_first_request(key, joins_chain, &holders);
         let mut scheduler = Scheduler::new(properties, search, replica_of.map(Source::Peer), Some(0..size));
@@ -186,6 +187,11 @@ impl Download {
                 has_turn_to_compare,
                 has_readers: replica_of.is_none(),
                 is_awaited: replica_of.is_none(),
+                clients: Vec::from_iter(self.has_peer_readers.then_some(WaitingClient {
+                    id: 0,
+                    standing: Standing::Joined,
+                    is_overdue: true,
+                })),
                 has_peer_readers: self.has_peer_readers,
                 is_queued: false,
                 is_throttled: replica_of.is_some(),
@@ -264,7 +270,7 @@ impl Download {
             let source = connection.peer.map(|peer| world.nodes[peer].id);
             let outcome = connection.failure.unwrap_or(PeerRequestOutcome::Served(Duration::from_millis(1)));
             self.inputs.extend(source.map(|peer| Input::RequestFinished { peer, outcome }));
-            if connection.received > 0 && !connection.purpose.is_trial() {
+            if connection.received > 0 && connection.purpose != Purpose::Trial {
                 let took = Duration::from_micros(world.now - connection.responds_at);
                 self.inputs.push(Input::Downloaded { source, bytes: connection.received, took });
             }

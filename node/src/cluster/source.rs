@@ -127,22 +127,23 @@ impl Site {
         };
         let request =
             ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation: None };
-        self.start_peer_download(peer, request, range, first_byte_timeout).await
+        self.start_peer_download(peer, request, range, first_byte_timeout, timeouts::STALLED_RELAY).await
     }
 
-    /// Requests the whole object for `key` from `peer`, and asks `peer` to download the object if it does not have it.
-    pub async fn download_through_peer(
+    /// Requests the whole object for `key` from `peer`. With a `delegation`, the peer downloads the object if it does not
+    /// have it. `wait_max` limits the time for which the peer may signal that it is waiting for the object itself.
+    pub async fn request_whole_object_from_peer(
         &self,
         peer: NodeId,
         key: &KeyHash,
-        delegation: DelegatedDownload,
+        delegation: Option<DelegatedDownload>,
         first_byte_timeout: Duration,
+        wait_max: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
         let known_content = KnownContentHashes::Nothing;
         let spans = Vec::new();
-        let delegation = Some(delegation);
         let request = ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation };
-        self.start_peer_download(peer, request, 0..u64::MAX, first_byte_timeout).await
+        self.start_peer_download(peer, request, 0..u64::MAX, first_byte_timeout, wait_max).await
     }
 
     async fn start_peer_download(
@@ -151,9 +152,10 @@ impl Site {
         request: ObjectRequest,
         range: Range<u64>,
         first_byte_timeout: Duration,
+        wait_max: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
         let key = &KeyHash(request.key.0);
-        let (mut tracked_request, response) = self.send_request(peer, request, first_byte_timeout).await?;
+        let (mut tracked_request, response) = self.send_request(peer, request, first_byte_timeout, wait_max).await?;
         let (peer_transfer, info) = match response {
             PeerResponse::Finished(complete) => {
                 let info =
@@ -190,7 +192,8 @@ impl Site {
             spans: Vec::new(),
             delegation: None,
         };
-        let (mut tracked_request, response) = self.send_request(peer, request, first_byte_timeout).await?;
+        let (mut tracked_request, response) =
+            self.send_request(peer, request, first_byte_timeout, timeouts::STALLED_RELAY).await?;
         let info = match response {
             PeerResponse::Head(finished) => {
                 describe_complete_object(key, &finished, tracked_request.requested_at.elapsed())
@@ -217,6 +220,7 @@ impl Site {
         peer: NodeId,
         request: ObjectRequest,
         first_byte_timeout: Duration,
+        wait_max: Duration,
     ) -> Option<(TrackedPeerRequest, PeerResponse<PeerStream>)> {
         let mut tracked_request = TrackedPeerRequest::begin(self, peer);
         let timeout_min = self.transfer_timeout_for(peer);
@@ -230,8 +234,8 @@ impl Site {
             };
             transfer::send_object_request(peer, stream, &request, timeouts).await
         };
-        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(timeouts::STALLED_RELAY) });
-        match timeout(timeouts::STALLED_RELAY, exchange).await.unwrap_or_else(stalled) {
+        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(wait_max) });
+        match timeout(wait_max, exchange).await.unwrap_or_else(stalled) {
             Ok(PeerResponse::Busy) => {
                 tracked_request.outcome = Some(PeerRequestOutcome::Busy);
                 None

@@ -4,14 +4,13 @@
 use futures_util::FutureExt;
 use http::StatusCode;
 use imirror_protocol::download::timeouts;
-use tokio::time::{Instant, sleep};
 
 use super::mirrors::{MirrorResponse, ResumablePartial};
 use super::silence::no_response_fault;
 use super::{FetchRequest, Fetcher};
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::upstream::Timeouts;
+use crate::upstream::{Timeouts, unless_starved};
 
 impl Fetcher {
     /// Requests a file from `mirror`, and waits for its first byte if the response has the whole file.
@@ -27,21 +26,7 @@ impl Fetcher {
             return Ok(received);
         }
 
-        let silence = received.response.body.wait_until_stalled(timeouts::DEADLINE);
-        let first = wait_for_first_byte(fetch, mirror, received).boxed();
-        let second = |requester| self.fetch_again(FetchRequest { requester, ..fetch.clone() }, mirror).boxed();
-        let upstreams = &self.components().upstreams;
-        upstreams.with_second_attempt(mirror, &fetch.requester, first, silence, second).await.into_inner()
-    }
-
-    /// Returns `None` unless the file begins to arrive, because the first attempt can still deliver it.
-    async fn fetch_again(&self, fetch: FetchRequest, mirror: &Url) -> Option<Result<MirrorResponse, Fault>> {
-        let mut received = self.fetch_from_mirror(&fetch, mirror, None).await.ok()?;
-        if received.response.status != StatusCode::OK {
-            return None;
-        }
-        received.response.body.peek_first_chunk().await.ok()?;
-        Some(Ok(received))
+        wait_for_first_byte(fetch, mirror, received).boxed().await
     }
 }
 
@@ -52,22 +37,16 @@ async fn wait_for_first_byte(
     mut received: MirrorResponse,
 ) -> Result<MirrorResponse, Fault> {
     let usual_timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.stall;
-    let began_at = Instant::now();
-    let timed_out = async {
-        sleep(usual_timeout).await;
-        if fetch.waits_as_long_as_clients(mirror) {
-            fetch.requester.wait_until_clients_have_left().await;
-        }
-    };
-
+    let _unanswered = fetch.requester.count_unanswered();
     let body = &mut received.response.body;
     body.set_stall_timeout(Timeouts::LONGEST.head);
-    tokio::select! {
-        biased;
-        // The body repeats an error at the next read, and the download then requests the file again.
-        _ = body.peek_first_chunk() => {}
-        () = timed_out => return Err(no_response_fault(mirror, began_at.elapsed())),
-    }
+
+    // The download deals with a starved stream, and with an error, which the body repeats at the next read.
+    let first_chunk = unless_starved(body.wait_until_stalled(timeouts::DEADLINE), body.peek_first_chunk());
+    let result =
+        fetch.requester.within_timeout(usual_timeout, fetch.waits_as_long_as_clients(mirror), first_chunk).await;
+    result.map_err(|waited| no_response_fault(mirror, waited))?;
+
     body.set_stall_timeout(usual_timeout);
     Ok(received)
 }

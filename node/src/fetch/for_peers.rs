@@ -1,8 +1,12 @@
 //! Finds the content that this node can send to a peer.
 
+use std::pin::pin;
 use std::sync::Arc;
 
-use super::{Fetcher, PeerReader};
+use futures_util::FutureExt;
+use futures_util::future::{Either, select};
+
+use super::{Fetcher, PeerReader, SharedFetchKey};
 use crate::content::KeyHash;
 use crate::family::{ContentClass, classify_url};
 use crate::fault::Fault;
@@ -61,6 +65,25 @@ impl Fetcher {
         pending.first().map(|fetch| fetch.key).or_else(|| self.components().downloads.digest_key_for_url_key(url_key))
     }
 
+    /// Waits until an announced download of `key` has started, or its fetch has ended otherwise. The peer counts as one
+    /// client of that fetch.
+    async fn wait_for_upcoming_download(&self, key: &KeyHash, peer: &UnadmittedRequester) {
+        let downloads = &self.components().downloads;
+        let mut announced = pin!(downloads.wait_for_announced_download(key));
+        if announced.as_mut().now_or_never().is_some() {
+            return;
+        }
+        let Some(outcome) = self.join_pending_fetch_for_peer(SharedFetchKey::Content(*key), peer) else {
+            return announced.await;
+        };
+        // The announcement ends with the first attempt, which may have failed while another is open.
+        if let Either::Left(((), outcome)) = select(announced, outcome).await
+            && !downloads.is_downloading(key)
+        {
+            outcome.await;
+        }
+    }
+
     async fn local_content_for_exact_key(
         &self,
         key: &KeyHash,
@@ -68,11 +91,11 @@ impl Fetcher {
         requester: &UnadmittedRequester,
     ) -> Result<ContentForPeer, Fault> {
         self.0.pending.add_waiter(*key, requester);
-        self.components().downloads.wait_for_announced_download(key).await;
+        self.wait_for_upcoming_download(key, requester).await;
         if let Some(download) = self.components().downloads.join_or_wait_for_commit(key).await
             && (known_object.is_none() || known_object == download.expected_object_id())
         {
-            download.add_waiter(requester);
+            download.add_client(requester);
             return Ok(ContentForPeer::Partial(Box::new(download.open_for_peer())));
         }
         let Some(entry) = self.components().store.lookup(*key).await? else { return Ok(ContentForPeer::Nothing) };

@@ -3,6 +3,7 @@
 //! Without a digest, only requests for the same mirror share a fetch. All requests for one digest share one, although
 //! their URLs may name unrelated servers. If that fetch fails or misses a request's deadline, the clients of each other
 //! mirror share a second fetch from their own. The first download to start ends all the fetches that can use it.
+//! `attempts.rs` keeps the clients of one mirror from depending on one request.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,37 +13,36 @@ use futures_util::future::BoxFuture;
 use imirror_protocol::download::timeouts;
 use tokio::time::timeout;
 
+use super::attempts::FetchWork;
 use super::concurrent_versions::key_on_mirror;
 use super::pending::SharedFetch;
 use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
 
 impl Fetcher {
-    /// Joins the pending fetch or the running download of the same content, or else runs `work`, which performs
-    /// `fetch`. Also returns whether the outcome came from another request. If an older version is cached and upstream
+    /// Joins the pending fetch or the running download of the same content, or else calls `work`, which performs
+    /// one attempt. Also returns whether the outcome came from another request. If an older version is cached and upstream
     /// stays silent, the outcome is [`FetchOutcome::Stale`].
     pub(crate) async fn share_fetch(
         &self,
         fetch: &FetchRequest,
-        work: BoxFuture<'static, FetchOutcome>,
+        work: impl Fn(FetchRequest) -> BoxFuture<'static, FetchOutcome> + Send + Sync + 'static,
     ) -> (FetchOutcome, bool) {
-        let shared = self.join_pending(self.sharing_key(fetch), fetch);
-        let joined = shared.joined().cloned();
+        let fetcher = self.clone();
+        let work: FetchWork = Arc::new(work);
+        let attempt = move |fetch| fetcher.clone().join_download_or_run(fetch, work.clone()).boxed();
+        let (joined, outcome) = self.share_attempts(self.sharing_key(fetch), fetch, Arc::new(attempt));
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
         let running = if joined.is_none() { self.find_running_download(fetch) } else { None };
-        if let Some(download) = &running {
-            download.add_waiter(&fetch.requester);
-        }
         if let Some(joined) = &joined {
             tracing::debug!(url = %fetch.url, of = %joined.own_mirror().unwrap_or(&joined.url), "joined a pending fetch");
         }
 
-        let work = self.clone().join_download_or_run(fetch.clone(), running.clone(), work);
-        let result = shared.run(work.boxed()).map(|outcome| {
+        let result = outcome.map(|outcome| {
             let has_joined = match (&outcome, &running) {
-                (Ok(FetchOutcome::Downloading(download)), Some(running)) => Arc::ptr_eq(download, running),
+                (FetchOutcome::Downloading(download), Some(running)) => Arc::ptr_eq(download, running),
                 _ => joined.is_some(),
             };
-            (outcome.unwrap_or_else(FetchOutcome::Failed), has_joined)
+            (outcome, has_joined)
         });
 
         let (outcome, has_joined) = if fetch.cached.is_some() {
@@ -62,22 +62,18 @@ impl Fetcher {
         SharedFetchKey::OwnSources { content: fetch.key, url }
     }
 
-    async fn join_download_or_run(
-        self,
-        fetch: FetchRequest,
-        running: Option<Arc<Download>>,
-        work: BoxFuture<'static, FetchOutcome>,
-    ) -> FetchOutcome {
-        if let Some(download) = running
-            && self.join_unless_outdated(&fetch, &download).await
-        {
-            return FetchOutcome::Downloading(download);
+    async fn join_download_or_run(self, fetch: FetchRequest, work: FetchWork) -> FetchOutcome {
+        if let Some(download) = self.find_running_download(&fetch) {
+            download.add_waiter(&fetch.requester);
+            if self.join_unless_outdated(&fetch, &download).await {
+                return FetchOutcome::Downloading(download);
+            }
         }
         if self.was_cached_since_lookup(&fetch).await {
             return FetchOutcome::AlreadyStored;
         }
 
-        let outcome = work.await;
+        let outcome = work(fetch.clone()).await;
         self.end_overtaken_fetches(&fetch, &outcome);
         outcome
     }
@@ -87,7 +83,9 @@ impl Fetcher {
         let FetchOutcome::Downloading(download) = outcome else { return };
         let Some(digest) = winner.needed.expected.digest() else { return };
         self.0.pending.overtake(winner.key, |other| {
-            let can_use = other.needed.expected.digest() == Some(digest) && download.admits(other.as_reader());
+            let is_own_fetch = other.attempts.as_ref().map(Arc::as_ptr) == winner.attempts.as_ref().map(Arc::as_ptr);
+            let can_use =
+                !is_own_fetch && other.needed.expected.digest() == Some(digest) && download.admits(other.as_reader());
             if can_use { Some(outcome.clone()) } else { None }
         });
     }
@@ -212,23 +210,26 @@ impl Fetcher {
     /// content. Requests on this node for the same URL still share this fetch.
     pub(super) async fn fetch_upstream_without_lease(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
         let url = fetch.named_mirror.as_ref().unwrap_or(&fetch.url).key_hash();
-        let shared = self.join_pending(SharedFetchKey::OwnSources { content: fetch.key, url }, fetch);
         let fetcher = self.clone();
-        let fetch = fetch.clone();
-        let has_joined = shared.joined().is_some();
-        let work = async move {
-            let outcome =
-                fetcher.fetch_from_mirrors(&fetch, &fetcher.sources_for(&fetch), None).await.refuse_new_top_level();
-            fetcher.end_overtaken_fetches(&fetch, &outcome);
-            outcome
+        let attempt = move |fetch: FetchRequest| {
+            let fetcher = fetcher.clone();
+            async move {
+                let sources = fetcher.sources_for(&fetch);
+                let outcome = fetcher.fetch_from_mirrors(&fetch, &sources, None).await.refuse_new_top_level();
+                fetcher.end_overtaken_fetches(&fetch, &outcome);
+                outcome
+            }
+            .boxed()
         };
-        (shared.run(work.boxed()).await.unwrap_or_else(FetchOutcome::Failed), has_joined)
+        let key = SharedFetchKey::OwnSources { content: fetch.key, url };
+        let (joined, outcome) = self.share_attempts(key, fetch, Arc::new(attempt));
+        (outcome.await, joined.is_some())
     }
 }
 
 impl FetchRequest {
     /// Returns whether this request's client has named a mirror for which the fetch `joined` does not wait.
-    fn has_other_mirror_than(&self, joined: &Self) -> bool {
+    pub(super) fn has_other_mirror_than(&self, joined: &Self) -> bool {
         if self.named_mirror.is_some() {
             return self.named_mirror != joined.named_mirror;
         }

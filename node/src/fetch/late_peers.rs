@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use http::StatusCode;
 use imirror_protocol::comparison::DECISION_INTERVAL;
 use imirror_protocol::download::timeouts;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::download::PeerStage;
 use super::peers::PeerStageResult;
@@ -47,7 +47,7 @@ impl Fetcher {
             }
             outcome = &mut upstream => match outcome {
                 outcome if is_conclusive(&outcome) => outcome,
-                _ => return peers.await,
+                outcome => return timeout(timeouts::STALLED_RELAY, peers).await.unwrap_or(PeerStageResult::Obtained(outcome)),
             },
         };
 
@@ -63,6 +63,10 @@ impl Fetcher {
         let mut _leases = None;
         while sources.chain().is_some() {
             chain.wait_until_reassigned().await;
+            // A later attempt may have taken over the place in the chain.
+            if sources.chain().is_none() {
+                break;
+            }
             match self.fetch_from_peers(fetch, sources).boxed().await {
                 PeerStageResult::Obtained(outcome) => return outcome,
                 PeerStageResult::UseUpstream(leases) => _leases = Some(leases),

@@ -48,6 +48,12 @@ impl SharedComponents {
         !self.drawbacks_of(mirror, fetch).contains(&true)
     }
 
+    /// Returns whether `mirror` is the one that `fetch` must wait for, and is behind a parent proxy. That proxy may be silent
+    /// or slow because it scans the file, and would download the file again for a request to any other mirror.
+    pub(super) fn may_be_scanning(&self, mirror: &Url, fetch: &FetchRequest) -> bool {
+        (fetch.own_mirror() == Some(mirror) || fetch.prefetch.is_some()) && self.upstreams.uses_parent_proxy(mirror)
+    }
+
     /// Returns `sources` followed by the other known mirrors of the same repository. No client has named those for this
     /// file, so they are admitted like the node's own work.
     pub(crate) fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {

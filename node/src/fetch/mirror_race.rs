@@ -34,7 +34,7 @@ pub(super) struct MirrorRace<'a> {
 
 impl FetchRequest {
     /// Returns the head start of the first mirror, unless the client has named it. A faster mirror may lag, so it is
-    /// asked for a file that can change only after the second attempt has had its time.
+    /// asked for a file that can change only once the first counts as silent.
     pub(super) fn head_start(&self) -> Duration {
         if self.can_mirrors_differ() && self.needed.expected.may_change() { SILENT_MIRROR } else { DEADLINE }
     }
@@ -71,7 +71,7 @@ impl<'a> MirrorRace<'a> {
         let Some(first) = self.first.filter(|first| self.pending.mirrors.contains(first)) else {
             return requester.wait_until_late(DEADLINE).await;
         };
-        if self.fetch.deciding_mirror() != Some(first) {
+        if self.fetch.deciding_mirror() != Some(first) && !self.components.may_be_scanning(first, self.fetch) {
             return requester.wait_until_late(self.fetch.head_start()).await;
         }
 

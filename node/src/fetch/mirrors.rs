@@ -89,7 +89,11 @@ impl Fetcher {
                 }
                 .boxed()
             };
-            let mut candidates: Vec<_> = sources.mirrors().iter().map(request_from).collect();
+            let mirrors = match fetch.own_mirror() {
+                Some(own) if fetch.requester.is_second_attempt() => std::slice::from_ref(own),
+                _ => sources.mirrors(),
+            };
+            let mut candidates: Vec<_> = mirrors.iter().map(request_from).collect();
             if let Some(index) = fallback_place {
                 let request = async {
                     let is_needed = !has_reached_upstream.load(Ordering::Relaxed);
@@ -100,7 +104,7 @@ impl Fetcher {
 
             let mut attempts = HedgedAttempts::new(timeouts::DEADLINE, candidates);
             let mut results = MirrorResults::default();
-            let mut race = MirrorRace::new(self.components(), fetch, sources.mirrors());
+            let mut race = MirrorRace::new(self.components(), fetch, mirrors);
             loop {
                 let next = attempts.next_with_timer(|_| race.wait_until_next_is_due());
                 let needs_fallback_node = fallback_place.is_some() && results.is_upstream_unreachable();

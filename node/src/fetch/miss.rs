@@ -1,5 +1,7 @@
 //! The stages of a fetch of repository content: first the other nodes of the site, then upstream.
 
+use std::sync::Arc;
+
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
@@ -13,9 +15,11 @@ impl Fetcher {
     /// was joined. Top-level metadata must go through `RepositorySnapshots::fetch` instead.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
         let fetcher = self.clone();
-        let mut request = fetch.clone();
-        let work = async move { fetcher.fetch_from_sources(&mut request).await.refuse_new_top_level() };
-        self.share_fetch(&fetch, work.boxed()).await
+        let attempt = move |mut request| {
+            let fetcher = fetcher.clone();
+            async move { fetcher.fetch_from_sources(&mut request).await.refuse_new_top_level() }.boxed()
+        };
+        self.share_fetch(&fetch, attempt).await
     }
 
     /// Fetches repository content from a peer or else from upstream, without sharing the fetch with concurrent
@@ -23,7 +27,17 @@ impl Fetcher {
     pub(crate) fn fetch_from_sources<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, SourceOutcome> {
         async move {
             self.components().prefer_mirror_of_served_metadata(fetch).await;
-            let sources = self.sources_for(fetch);
+            let attempts = fetch.attempts.take();
+            if fetch.requester.is_second_attempt()
+                && let Some(sources) = attempts.as_ref().and_then(|attempts| attempts.sources())
+            {
+                // An earlier attempt has asked the peers.
+                return self.fetch_from_mirrors(fetch, &sources, None).await;
+            }
+            let sources = Arc::new(self.sources_for(fetch));
+            if let Some(attempts) = attempts {
+                attempts.set_sources(&sources);
+            }
             let had_copy = fetch.cached.is_some();
 
             // While this node downloads the file from another mirror, its peers could only relay that download.
@@ -67,7 +81,7 @@ impl Fetcher {
     async fn revalidate_copy_from_peer(
         &self,
         fetch: &FetchRequest,
-        sources: Sources,
+        sources: Arc<Sources>,
         fallback_place: Option<usize>,
     ) -> SourceOutcome {
         let fetcher = self.clone();
@@ -86,7 +100,10 @@ impl Fetcher {
         let digest = fetch.needed.expected.digest();
         let mut mirrors = components.mirrors_to_try(fetch);
         let is_comparable = |mirror: &&Url| digest.is_some() && components.is_first_choice(mirror, fetch);
-        let comparable = mirrors.iter().take_while(is_comparable).count();
+        let mut comparable = mirrors.iter().take_while(is_comparable).count();
+        if let Some(last) = mirrors.iter().position(|mirror| components.may_be_scanning(mirror, fetch)) {
+            comparable = comparable.min(last + 1);
+        }
         self.0.engine.rates.put_fastest_first(&mut mirrors[..comparable]);
         let mut lease_details = fetch.download_lease_details();
         if self.prefers_own_uplink(fetch) {

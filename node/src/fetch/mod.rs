@@ -5,6 +5,7 @@
 //! This module does not track which metadata version each client has. It returns a new version of top-level metadata
 //! (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`, and the caller decides when to serve it.
 
+mod attempts;
 mod concurrent_versions;
 mod copies;
 mod delayed_updates;
@@ -161,7 +162,6 @@ impl SharedComponents {
         clock: Clock,
     ) -> Result<Self, Fault> {
         let hops = NodeHeaderIdentity::new(&options.name, &site.site_id().to_string())?;
-        upstreams.record_second_attempts_in(telemetry.clone());
         let downloads = ActiveDownloads::default();
         let delayed_updates = DelayedUpdates::new();
         let checksum_mismatches = Arc::new(ChecksumMismatches::new());

@@ -95,6 +95,17 @@ impl FetchOutcome {
         }
     }
 
+    /// Returns whether the outcome is an error that another request to the same mirror might not get.
+    pub(super) fn is_error_of_one_request(&self) -> bool {
+        match self {
+            Self::Failed(_) | Self::Stale(_) => true,
+            Self::SmallResponse(response) => {
+                response.status.as_u16() >= 400 && !matches!(response.status.as_u16(), 401 | 404 | 410)
+            }
+            _ => false,
+        }
+    }
+
     /// Returns whether the outcome is an upstream response that reaches the client as the server sent it.
     pub(super) fn is_forwarded_response(&self) -> bool {
         matches!(self, Self::SmallResponse(_) | Self::Unshared(..))

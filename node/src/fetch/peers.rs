@@ -17,7 +17,7 @@ use super::download::{PeerCandidate, PeerScope, PeerStage};
 use super::mirrors::MirrorResponse;
 use super::offer::{AcceptedOffer, check_offer};
 use super::response::MirrorResults;
-use super::revalidation::Revalidation;
+use super::revalidation::{Doubt, Revalidation};
 use super::{
     Destination, Download, DownloadParameters, FetchOutcome, FetchRequest, Fetcher, MetadataSource,
     NewTopLevelMetadata, SourceOutcome, Sources,
@@ -31,6 +31,7 @@ use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
 use crate::rules::copies::{Verdict, judge};
 use crate::store::WritePurpose;
+use crate::upstream::Timeouts;
 
 /// How the attempt to get a file from other nodes has ended.
 pub(super) enum PeerStageResult {
@@ -143,6 +144,10 @@ impl Fetcher {
             if matches!(search.route(), Some(protocol::DownloadRoute::Parent(_))) {
                 candidate.delegation = fetch.to_delegation_message(false);
             }
+            if fetch.cached.is_none() {
+                // `late_peers.rs` asks upstream meanwhile, but a slow mirror responds to the peer's earlier request first.
+                candidate.wait_max = Timeouts::LONGEST.head;
+            }
             tracing::debug!(url = %fetch.url, peer = %site.node_display_name(candidate.peer), "asking a peer");
             fetch.requester.record_source();
             let response = search.unless_reassigned(self.request_latest_copy(fetch, &mut candidate)).await;
@@ -156,7 +161,8 @@ impl Fetcher {
             let may_have_other_mirror =
                 offer.is_arriving && fetch.deciding_mirror().is_some() && !fetch.conditions.is_top_level;
             if is_unconfirmed || may_have_other_mirror {
-                match self.revalidate_copy(fetch, offer.facts()).await {
+                let doubt = if may_have_other_mirror { Doubt::OtherMirror } else { Doubt::Age };
+                match self.revalidate_copy(fetch, offer.facts(), doubt).await {
                     Revalidation::Done(upstream) => offer.record_revalidation(upstream, self.components().clock.now()),
                     Revalidation::Outdated(response) => return self.use_newer_response(fetch, sources, response).await,
                 }
@@ -392,15 +398,11 @@ impl Fetcher {
         fetch: &FetchRequest,
         candidate: &PeerCandidate,
     ) -> Option<(PeerDownload, AcceptedOffer)> {
+        let PeerCandidate { peer, key: peer_key, timeout, wait_max, .. } = candidate;
+        let delegation = candidate.delegation.clone();
         let site = &self.components().site;
-        let PeerCandidate { peer, key: peer_key, timeout, .. } = candidate;
-        let response = match candidate.delegation.clone() {
-            Some(delegation) => site.download_through_peer(*peer, peer_key, delegation, *timeout).await,
-            None => {
-                site.request_object_from_peer(*peer, peer_key, KnownContentHashes::Nothing, 0..u64::MAX, *timeout).await
-            }
-        };
-        let (body, offer) = response?;
+        let (body, offer) =
+            site.request_whole_object_from_peer(*peer, peer_key, delegation, *timeout, *wait_max).await?;
         Some((body, self.accept_offer(fetch, peer_key, &offer)?))
     }
 

@@ -72,6 +72,13 @@ impl<T> PendingFetches<T> {
         }
     }
 
+    /// Joins the pending fetch for `key`, if there is one.
+    pub(super) fn join_existing(&self, key: SharedFetchKey) -> Option<SharedFetch<T>> {
+        let table = self.0.lock();
+        let PendingFetch { request, outcome, .. } = table.get(&key)?;
+        Some(SharedFetch { role: Role::Joiner(request.clone()), outcome: outcome.subscribe() })
+    }
+
     /// Makes the pending fetches of `content` count as demand of the client of `requester`.
     pub(super) fn add_waiter(&self, content: KeyHash, requester: &UnadmittedRequester) {
         for (_, pending) in fetches_of(&self.0.lock(), content) {

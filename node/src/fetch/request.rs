@@ -7,6 +7,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, COOKIE};
 
+use super::attempts::SharedAttempts;
 use super::{PrefetchThrottle, Rfc9111FetchState, SharedComponents, matches_digest};
 use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::ExpectedContent;
@@ -50,6 +51,8 @@ pub(crate) struct FetchRequest {
     pub(crate) prefetch: Option<PrefetchOptions>,
     /// The party whose demand the fetch's upstream requests are.
     pub(crate) requester: Requester,
+    /// The shared fetch for which this request is an attempt, until the search for a source has begun.
+    pub(crate) attempts: Option<Arc<SharedAttempts>>,
     /// The client's headers to forward upstream. For repository content, these are a package manager's `User-Agent`,
     /// and `CDN-Loop` for loop detection. For other content, they are all headers that may affect the response.
     pub(crate) headers: HeaderMap,
@@ -130,6 +133,7 @@ impl SharedComponents {
             is_retry: false,
             prefetch: None,
             requester,
+            attempts: None,
             headers: HeaderMap::new(),
             caching: CachingPolicy::Repository { checked_at: None, damaged: None },
         }

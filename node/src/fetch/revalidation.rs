@@ -21,8 +21,17 @@ use crate::upstream::UpstreamResponse;
 pub(super) enum Revalidation {
     /// The copy stays in use.
     Done(UpstreamResult),
-    /// Upstream no longer has that version. Contains its response and the mirror, if it has sent another version.
+    /// Upstream has not confirmed a copy that needs it, or no longer has that version. Contains its response and the mirror, if it has sent another version.
     Outdated(Option<Box<(MirrorResponse, Url)>>),
+}
+
+/// Why a copy needs revalidation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// The client's mirror may have replaced the file. The copy is still better than nothing if that mirror fails.
+    Age,
+    /// The copy may come from another mirror, so it is the client's file only if a validator confirms that.
+    OtherMirror,
 }
 
 impl Fetcher {
@@ -41,7 +50,7 @@ impl Fetcher {
     }
 
     pub(super) async fn revalidate_download(&self, fetch: &FetchRequest, download: &Download) -> Revalidation {
-        let revalidation = self.revalidate_copy(fetch, download.facts()).await;
+        let revalidation = self.revalidate_copy(fetch, download.facts(), Doubt::Age).await;
         if matches!(revalidation, Revalidation::Done(UpstreamResult::Confirmed)) {
             download.mark_revalidated();
         }
@@ -54,11 +63,16 @@ impl Fetcher {
         &'a self,
         fetch: &'a FetchRequest,
         CopyFacts { version: copy, is_arriving, .. }: CopyFacts<'a>,
+        doubt: Doubt,
     ) -> BoxFuture<'a, Revalidation> {
         use UpstreamResult::{Confirmed, Unconfirmed};
+        let unconfirmed = move || match doubt {
+            Doubt::Age => Revalidation::Done(Unconfirmed),
+            Doubt::OtherMirror => Revalidation::Outdated(None),
+        };
         async move {
             if fetch.sources.iter().all(|source| self.components().reason_not_to_wait_for(source, fetch).is_some()) {
-                return Revalidation::Done(Unconfirmed);
+                return unconfirmed();
             }
             self.components().telemetry.count_revalidation();
             let can_be_confirmed = is_arriving || fetch.has_reliable_validators(copy);
@@ -68,16 +82,19 @@ impl Fetcher {
                 conditional.headers.extend(conditional_headers(copy.headers));
             }
             let requested_at = self.components().clock.now();
-            let Some((response, source)) = self.mirror_response_unless_silent(conditional).await else {
-                return Revalidation::Done(Unconfirmed);
+            let response = match doubt {
+                Doubt::Age => self.mirror_response_unless_silent(conditional).await,
+                Doubt::OtherMirror => self.first_mirror_response(&conditional, &Method::GET).await.ok(),
             };
+            let Some((response, source)) = response else { return unconfirmed() };
             let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
             let is_same = || {
                 if has_validators(copy.headers) {
                     copy.compare(their_version, fetch.is_from_only_server(&source, &response.url)) == VersionOrder::Same
                 } else {
                     // Without validators, a package with the same name and length counts as unchanged.
-                    cross_server::server_sends_no_validators(copy.headers)
+                    doubt == Doubt::Age
+                        && cross_server::server_sends_no_validators(copy.headers)
                         && (is_arriving || fetch.is_unlikely_to_change(copy))
                         && their_version.total == copy.total
                 }
@@ -87,9 +104,9 @@ impl Fetcher {
                     Revalidation::Done(Confirmed)
                 }
                 StatusCode::OK if can_be_confirmed && is_same() => Revalidation::Done(Confirmed),
-                StatusCode::TOO_MANY_REQUESTS => Revalidation::Done(Unconfirmed),
+                StatusCode::TOO_MANY_REQUESTS => unconfirmed(),
                 StatusCode::OK if packages::has_html_content_type(&response.headers) && !source.is_https() => {
-                    Revalidation::Done(Unconfirmed)
+                    unconfirmed()
                 }
                 StatusCode::OK => {
                     let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };

@@ -112,7 +112,7 @@ impl Fetcher {
                 None => self.fetch(fetch.clone()).await,
             };
             if let FetchOutcome::Downloading(download) = outcome {
-                download.add_waiter(requester);
+                download.add_client(requester);
                 return Ok(ContentForPeer::Partial(Box::new(download.open_for_peer())));
             }
             entry = find_entry().await;

@@ -144,10 +144,13 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
         )));
     }
     let task_proxy = proxy.clone();
-    let task_fetch = fetch.clone();
     let page_url = request.url.clone();
-    let work = async move { revalidate_and_cache_page(&task_proxy, &task_fetch, &page_url, accept).await };
-    let (fetch_outcome, has_joined) = fetcher.share_fetch(&fetch, work.boxed()).await;
+    let work = move |fetch| {
+        let proxy = task_proxy.clone();
+        let page_url = page_url.clone();
+        async move { revalidate_and_cache_page(&proxy, &fetch, &page_url, accept).await }.boxed()
+    };
+    let (fetch_outcome, has_joined) = fetcher.share_fetch(&fetch, work).await;
     let upstream = fetch_outcome.upstream_result();
     let (entry, outcome) = match fetch_outcome {
         FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.forward_buffered_response(request, &response))),

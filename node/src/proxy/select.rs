@@ -134,7 +134,7 @@ impl Proxy {
             // outdated by then. The node also needs the whole of an index of which clients read only the changed chunks.
             download.keep_running();
         }
-        download.add_waiter(&request.requester);
+        reader.register_client(&request.requester);
         let content = |segments| ResponseContent::Partial(Box::new(reader), segments, permit);
         Some(selected.into_response(outcome, Some(download.source_name()), content))
     }

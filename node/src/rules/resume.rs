@@ -6,7 +6,7 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, DATE, ETAG, IF_RANGE, LAST_
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::quirks;
-use super::version::{FileVersion, date_header};
+use super::version::{FileVersion, VersionOrder, date_header};
 use crate::fault::{Cause, Fault};
 
 /// How many already downloaded bytes are fetched again when a download resumes from another mirror. They are compared
@@ -26,8 +26,8 @@ pub struct RangeRequest {
 ///
 /// On the same server, `If-Range` with a strong validator makes the server send the whole file if it has changed.
 /// Another mirror can have different validators for the same content, so the preceding `RESUME_OVERLAP_BYTES` bytes are
-/// fetched again and compared. Without a strong validator, the file is compared from the beginning. No comparison is
-/// needed if the digest is known, because the finished download is verified.
+/// fetched again and compared. Without a strong validator, the file is compared from the beginning. A digest needs
+/// neither a comparison nor a condition, which would fail if a redirector chose a mirror with other validators.
 pub fn build_resume_request(version: FileVersion<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
     let validator = strong_validator(version.headers);
     let from = if can_resume_without_comparing(version, start, same_source) {
@@ -46,7 +46,8 @@ pub fn build_resume_request(version: FileVersion<'_>, start: u64, end: Option<u6
         if let Ok(range) = HeaderValue::try_from(range) {
             headers.insert(RANGE, range);
         }
-        if same_source && let Some(validator) = validator {
+        let has_exact_digest = version.digest.is_some_and(|digest| digest.identifies_exact_bytes());
+        if let Some(validator) = validator.filter(|_| same_source && !has_exact_digest) {
             headers.insert(IF_RANGE, validator);
         }
     }
@@ -126,6 +127,14 @@ pub fn continues_same_version(version: FileVersion<'_>, from: u64, status: Statu
     let request = RangeRequest { from, headers: HeaderMap::new() };
     status == StatusCode::PARTIAL_CONTENT
         && locate_response_body_in_file(version, &request, "", status, headers, true).is_ok()
+}
+
+/// Returns whether the `headers` of a further response identify `version` without the help of a digest. `same_source` says
+/// whether the headers of `version` come from that server too.
+pub fn has_same_validators(version: FileVersion<'_>, headers: &HeaderMap, same_source: bool) -> bool {
+    let ours = FileVersion { digest: None, ..version };
+    strong_validator(ours.headers).is_some()
+        && ours.compare(FileVersion { headers, ..ours }, same_source) == VersionOrder::Same
 }
 
 /// Returns a validator that is allowed in `If-Range`: a strong entity tag, or else `Last-Modified` if it is strong (RFC

@@ -115,8 +115,10 @@ impl RepositorySnapshots {
     /// Also returns whether the request joined another request's fetch.
     pub(crate) fn fetch(&self, fetch: FetchRequest) -> BoxFuture<'_, (FetchOutcome, bool)> {
         let snapshots = self.clone();
-        let request = fetch.clone();
-        let work = async move { snapshots.fetch_without_collapsing(request).await }.boxed();
+        let work = move |request| {
+            let snapshots = snapshots.clone();
+            async move { snapshots.fetch_without_collapsing(request).await }.boxed()
+        };
         // Boxing keeps the state of a miss out of the future of every request, which would have to be copied for hits.
         async move {
             let (outcome, has_joined) = self.fetcher.share_fetch(&fetch, work).await;

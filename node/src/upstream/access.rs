@@ -53,6 +53,11 @@ impl UpstreamClient {
         self.check_access(Step::Serve(&AccessRequest::for_lookup(None, Route::Node, key))).is_ok()
     }
 
+    /// Returns whether requests for `url` go through the parent proxy.
+    pub fn uses_parent_proxy(&self, url: &Url) -> bool {
+        self.0.connector.parent_proxy_for(url.host()).is_some()
+    }
+
     /// Returns whether another node may download the file with the cache key `key` from `source` for this one.
     pub fn may_send_to_peer(&self, key: &Url, source: &Url) -> bool {
         let access = AccessRequest::for_node(key, source).sent_as(source, &HeaderMap::new());

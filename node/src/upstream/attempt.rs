@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures_util::future::{Either, FutureExt, ready, select_ok};
+use futures_util::future::{Either, FutureExt, ready};
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use imirror_protocol::NodeId;
+use imirror_protocol::download::timeouts::NEW_CONNECTION;
 use parking_lot::Mutex;
 
 use super::connections::connect::{ConnectDeadline, NextHop, address_health_key};
@@ -61,34 +62,11 @@ pub(super) struct OutgoingRequest<'a> {
     dialled: Mutex<Option<SocketAddr>>,
 }
 
-impl<'a> OutgoingRequest<'a> {
-    /// Copies the request for a second attempt by `requester`.
-    pub(super) fn repeated_by(&self, requester: &'a Requester) -> Self {
-        Self {
-            origin: self.origin.clone(),
-            route: self.route.clone(),
-            head: self.head.clone(),
-            requester,
-            dialled: Mutex::default(),
-            ..*self
-        }
-    }
-
+impl OutgoingRequest<'_> {
     /// Awaits the `response` headers, or fails once the request has timed out.
     pub(super) async fn within_head_timeout<T>(&self, response: impl Future<Output = T>) -> Result<T, Fault> {
-        let timed_out = async {
-            tokio::time::sleep(self.timeouts.head).await;
-            let extended_at = tokio::time::Instant::now();
-            if self.waits_for_clients {
-                self.requester.wait_until_clients_have_left().await;
-            }
-            self.timeouts.head + extended_at.elapsed()
-        };
-        tokio::select! {
-            biased;
-            response = response => Ok(response),
-            waited = timed_out => Err(exchange::no_response_fault(self.host, waited)),
-        }
+        let result = self.requester.within_timeout(self.timeouts.head, self.waits_for_clients, response).await;
+        result.map_err(|waited| exchange::no_response_fault(self.host, waited))
     }
 
     /// Returns whether the parent proxy receives the request itself, rather than a CONNECT for a tunnel.
@@ -222,8 +200,7 @@ impl UpstreamClient {
         Ok(AttemptResult::Response(Box::new(exchange)))
     }
 
-    /// Sends a request, and repeats it on another address of the host if the first address fails. A forwarded request,
-    /// which has no `ticket` and gets no second attempt, is also repeated after `SLOW_HOST_RESPONSE_TIME`.
+    /// Sends a request, and repeats it at another address of the host if the first address closes the connection.
     async fn send_with_fallback_address(
         &self,
         request: &OutgoingRequest<'_>,
@@ -232,30 +209,27 @@ impl UpstreamClient {
     ) -> Result<AttemptResult, Fault> {
         let idle = if request.requester.is_second_attempt() { None } else { request.route.take() };
         let mut first = self.send_once(request, idle, ticket, offers_http2).boxed();
-        let early_fault = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut first).await {
-            Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
-            Ok(result) => return result,
-            Err(_) if ticket.is_some() => return first.await,
-            Err(_) => None,
+        let result = match tokio::time::timeout(NEW_CONNECTION, &mut first).await {
+            Ok(result) => result,
+            Err(_) => {
+                // Other clients could get another address from DNS, so their attempts must not all meet this one.
+                self.prefer_other_address(request);
+                first.await
+            }
         };
-
-        if !self.prefer_other_address(request) {
-            return match early_fault {
-                Some(fault) => Err(fault),
-                None => first.await,
-            };
-        }
-
-        let second = self.send_once(request, None, None, false).boxed();
-        match early_fault {
-            Some(fault) => second.await.map_err(|_| fault),
-            None => select_ok([first, second]).await.map(|(result, _)| result),
+        match result {
+            Err(fault @ Fault { cause: Cause::Truncated { .. } | Cause::Tls { .. }, .. })
+                if self.prefer_other_address(request) =>
+            {
+                self.send_once(request, None, None, false).boxed().await.map_err(|_| fault)
+            }
+            result => result,
         }
     }
 
     /// Makes new connections avoid the address to which `request` has been sent. Returns false if the host has no other
     /// address, or if the request is still connecting and therefore already tries every address.
-    pub(super) fn prefer_other_address(&self, request: &OutgoingRequest<'_>) -> bool {
+    fn prefer_other_address(&self, request: &OutgoingRequest<'_>) -> bool {
         let Some(address) = request.dialled.lock().take() else { return false };
         if self.0.connector.resolver.cached_addresses(request.url.host()).len() < 2 {
             return false;
@@ -284,8 +258,7 @@ impl UpstreamClient {
             let received = idle.stream.received_bytes_counter();
             let before = received.total();
             match send(idle).await {
-                // The server closed the idle connection just as it was reused, so send the request again on a new
-                // connection.
+                // The server closed the idle connection just as it was reused, or the request never reached it.
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.total() == before => {}
                 result => return result,
             }
@@ -398,7 +371,7 @@ impl UpstreamClient {
         let has_advanced = AtomicBool::new(true);
         let record_step = || {
             has_advanced.store(true, Ordering::Relaxed);
-            // A connection without a ticket repeats a request to which the server has not responded.
+            // A connection without a ticket repeats a request that has failed.
             if ticket.is_some() {
                 requester.record_activity();
             }

@@ -4,8 +4,8 @@
 //! `http_versions` sends the request and waits for the response headers, `expectation` validates them, and `body`
 //! streams the content. `host_health` tracks which servers to avoid.
 //!
-//! [`UpstreamClient::fetch`] also follows redirects, uses `limits` to keep within the limits of each host, and gives a
-//! silent request a `second_attempt`.
+//! [`UpstreamClient::fetch`] also follows redirects, and uses `limits` to keep within the limits of each host.
+//! Silence alone never makes this module repeat a request; `fetch/attempts.rs` decides that.
 
 mod access;
 mod attempt;
@@ -21,7 +21,6 @@ mod limits;
 mod redirect;
 mod registries;
 mod repetition;
-mod second_attempt;
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicUsize;
@@ -42,6 +41,7 @@ pub use connections::stream::UpstreamStream;
 pub use headers::{identify_client, original_parallelism, package_manager_user_agent, run_of_user_agent};
 pub use host_health::outages::host_and_port;
 pub use http_versions::exchange::RequestBody;
+pub use http_versions::http2::unless_starved;
 pub use imirror_common::headers::strip_hop_by_hop;
 pub use limits::limiter::{ClientId, Parallelism, SMALL_FILE_BYTES_MAX};
 pub use limits::order::RequestOrder;
@@ -57,7 +57,6 @@ use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
 use crate::rules::access::{AccessRules, Admitted};
-use crate::telemetry::Telemetry;
 use crate::telemetry::status::UpstreamLimit;
 use attempt::Sender;
 use connections::connect::{ConnectDeadline, Connector};
@@ -75,8 +74,7 @@ use registries::RegistryTokensAndBackoffs;
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;
 
-/// If a forwarded request gets no response within this time, it is repeated at another IP address of the host. If not
-/// even a connection is established within this time, the host is marked as down.
+/// If no connection is established within this time, the host is marked as down.
 const SLOW_HOST_RESPONSE_TIME: Duration = Duration::from_secs(5);
 
 /// Connect timeout for a host that is recorded as unreachable. It allows for an unresponsive DNS server, which alone
@@ -190,7 +188,6 @@ struct UpstreamClientInner {
     reachability_probes: ReachabilityProbes,
     tokens: RegistryTokensAndBackoffs,
     repository_pauses: OnceLock<RepositoryPauses>,
-    telemetry: OnceLock<Arc<Telemetry>>,
     release_redirects: redirect::ReleaseRedirects,
     rate_limiter: Arc<RateLimiter>,
     /// Limits what arrives through other servers. Their shares of the site's rate pay for it, so it takes none itself.
@@ -230,7 +227,6 @@ impl UpstreamClient {
             reachability_probes: ReachabilityProbes::default(),
             tokens: RegistryTokensAndBackoffs::default(),
             repository_pauses: OnceLock::new(),
-            telemetry: OnceLock::new(),
             release_redirects: redirect::ReleaseRedirects::default(),
             rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
             detour_rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
@@ -325,11 +321,16 @@ impl UpstreamClient {
         let headers = request.headers.clone();
         let access = request.settle_access()?;
         let sender = if is_own_request { Sender::Node } else { Sender::Client };
-        let result = if request.is_repeated_after_error {
+        // The host may refuse a second attempt only because it is serving the first.
+        let records_failure = !request.requester.is_second_attempt();
+        let result = if request.is_repeated_after_error && records_failure {
             self.send_with_repetition(request, sender).await
         } else {
             self.send_and_validate_response(request, sender).await
         };
+        if !records_failure && !result.as_ref().is_ok_and(|response| response.status.as_u16() < 400) {
+            return result;
+        }
         if is_own_request && let Ok(response) = &result {
             self.record_download_status(&url, response);
         }

@@ -1,8 +1,9 @@
 //! What the caller of a [`super::Scheduler`] reports and carries out. Offsets and sizes are in bytes.
 
+use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{HeldLease, MirrorFailure, SiteRequest};
+use super::{HeldLease, MirrorFailure, SiteRequest, WaitingClient};
 use crate::chains::{Assignment, LeaderSource};
 use crate::health::PeerDownloadPlan;
 use crate::identity::NodeId;
@@ -53,6 +54,9 @@ pub struct DownloadProperties {
     pub listed_size: Option<u64>,
     /// Whether a peer's bytes may be used where a mirror's would do. An untrusted peer could spoil or delay them.
     pub trusts_peers: bool,
+    /// Whether a parent proxy carries the requests. It may be silent because it scans the file, and would then download
+    /// the file again for each [`MirrorRole::Fallback`] that is asked meanwhile.
+    pub is_behind_proxy: bool,
 }
 
 /// For whom a file is downloaded.
@@ -92,6 +96,8 @@ pub struct Circumstances {
     pub has_readers: bool,
     /// Whether anybody reads the download or waits for its end.
     pub is_awaited: bool,
+    /// The clients and peers that wait for the download, apart from those that have named another mirror.
+    pub clients: Vec<WaitingClient>,
     /// Whether a peer reads the download.
     pub has_peer_readers: bool,
     /// Whether the unanswered requests to mirrors are waiting in one of this node's queues.
@@ -113,18 +119,9 @@ pub enum Purpose {
     Replacement,
     /// The bytes are only timed, and then discarded.
     Trial,
-    /// Like a trial, on a new connection to the mirror that supplies the front.
-    ConnectionTrial,
     /// The rest of the file goes to a temporary file, which only that mirror's clients read until the whole file has
     /// matched its digest. The caller reports the bytes without [`Event::Opened`], and then the end or a failure.
     VerifiedRest,
-}
-
-impl Purpose {
-    /// Returns whether the transfer's bytes are discarded.
-    pub const fn is_trial(self) -> bool {
-        matches!(self, Self::Trial | Self::ConnectionTrial)
-    }
 }
 
 /// Where the bytes of a response come from.

@@ -8,20 +8,18 @@ use core::time::Duration;
 
 use super::retries::Retries;
 use super::{
-    Action, Body, Circumstances, DownloadKind, DownloadProperties, Event, Failure, HeldLease, Identity, MirrorRole,
-    Purpose, Restart, SearchStep, SiteRequest, Source, SourceSearch, TransferId, timeouts,
+    Action, Attempts, Body, Circumstances, DownloadKind, DownloadProperties, Event, Failure, HeldLease, Identity,
+    MirrorRole, Purpose, Restart, SearchStep, SiteRequest, Source, SourceSearch, TransferId, timeouts,
 };
 use crate::comparison::{DECISION_INTERVAL, SourceComparison};
 use crate::identity::{Key, NodeId};
 use crate::time::Instant;
 
 mod parallel;
-mod reconnection;
 mod steering;
 mod waiting_clients;
 
 use parallel::RateWindow;
-use reconnection::Reconnection;
 use steering::Steering;
 use waiting_clients::RestRace;
 
@@ -68,7 +66,8 @@ pub struct Scheduler {
     /// When the front last advanced. After a wait that was not the source's fault, the next poll sets it.
     advanced_at: Option<Instant>,
     steering: Steering,
-    reconnection: Reconnection,
+    /// The transfers at the front from the current mirror, by the numbers of their IDs.
+    attempts: Attempts,
     actions: Vec<Action>,
     deadline: Instant,
 }
@@ -136,7 +135,7 @@ impl Scheduler {
             has_progressed: false,
             advanced_at: None,
             steering: Steering::default(),
-            reconnection: Reconnection::default(),
+            attempts: Attempts::default(),
             actions: Vec::new(),
             deadline: Instant::default(),
         }
@@ -186,6 +185,12 @@ impl Scheduler {
         self.index_of(id).is_some_and(|index| self.transfers[index].is_second_attempt)
     }
 
+    /// Returns whether a running transfer challenges an older one from the same mirror, which must not be lost to a
+    /// server with another version of the file.
+    pub fn is_challenger(&self, id: TransferId) -> bool {
+        self.attempts.open().nth(1) == Some(id.0)
+    }
+
     /// Returns the source of a running transfer.
     pub fn source_of(&self, id: TransferId) -> Option<Source> {
         self.index_of(id).map(|index| self.transfers[index].source)
@@ -212,15 +217,14 @@ impl Scheduler {
         transfer.heard_at = now;
         transfer.is_reported_silent = false;
         if !transfer.supplies() {
-            match transfer.purpose {
-                Purpose::Trial => self.record_trial_bytes(now, count, comparison),
-                Purpose::ConnectionTrial => self.record_connection_trial_bytes(now, count, comparison),
-                _ => {}
+            if transfer.purpose == Purpose::Trial {
+                self.record_trial_bytes(now, count, comparison);
             }
             return None;
         }
-        if transfer.body == Some(Body::Upstream) {
-            comparison.connection_trials.earn(count);
+        let is_racing = self.attempts.open().count() > 1 && self.attempts.open().any(|attempt| attempt == id.0);
+        if is_racing {
+            self.deadline = now;
         }
 
         let start = transfer.range.start;
@@ -240,6 +244,12 @@ impl Scheduler {
             self.record_progress_at_front(now, source);
         }
         remove_range(&mut self.missing, &new);
+        if is_racing {
+            // The rival stays open until the race is decided, and repeats these bytes.
+            for rival in self.transfers.iter_mut().filter(|it| self.attempts.open().any(|attempt| attempt == it.id.0)) {
+                rival.range.start = new.end;
+            }
+        }
         self.measure(now, count, comparison);
         self.end_overtaken_transfers(now);
         Some(new)
@@ -334,7 +344,6 @@ impl Scheduler {
         transfer.heard_at = now;
         match transfer.purpose {
             Purpose::Trial => self.record_trial_response(now, comparison),
-            Purpose::ConnectionTrial => self.record_connection_trial_response(now),
             Purpose::Replacement => self.change_to_replacement(now, index),
             _ => {}
         }
@@ -356,9 +365,9 @@ impl Scheduler {
     fn handle_failure(&mut self, now: Instant, id: TransferId, failure: Failure, comparison: &mut SourceComparison) {
         let Some(index) = self.index_of(id) else { return };
         let Transfer { source, purpose, range, at, body, .. } = self.transfers.remove(index);
+        self.attempts.end(id.0, true);
         match (purpose, source) {
             (Purpose::Trial, _) => return self.end_trial(now, comparison),
-            (Purpose::ConnectionTrial, _) => return self.end_connection_trial(now, comparison),
             (Purpose::Reader, _) => return self.wanted = None,
             // The bytes of a failed rest are lost, so another request would download them again.
             (Purpose::VerifiedRest, _) if !failure.is_outage || at > range.start => {
@@ -424,7 +433,6 @@ impl Scheduler {
             self.open_parallel_transfers(now, circumstances);
         }
         self.steer(now, circumstances, comparison);
-        self.review_connection(now, circumstances, comparison);
         core::mem::take(&mut self.actions)
     }
 

@@ -115,6 +115,10 @@ fn without_digest(bench: Bench) -> Bench {
     Bench { properties: DownloadProperties { identity: Identity::Validator, ..bench.properties }, ..bench }
 }
 
+fn with_second_client(bench: Bench) -> Bench {
+    Bench { joined_clients: 1, ..bench }
+}
+
 #[test]
 fn healthy_source_gets_one_request() {
     assert_eq!(assert_completes_within(&Bench::new(20 * MB, [mirror(MB)]), 20_010).requests.len(), 1);
@@ -138,30 +142,42 @@ fn download_returns_from_a_slow_mirror_after_a_pause_of_its_own() {
 fn prefetch_without_a_digest_keeps_its_mirror_and_its_lease_after_a_pause() {
     let bench = without_digest(Bench::new(32 * MB, [Server { pause: 500..9500, ..mirror(9 * MB) }, mirror(90 * MB)]));
     let outcome = assert_completes_within(&Bench { own_rate: MB, ..bench }, 41_500);
-    assert_eq!((outcome.sent, outcome.requests.len()), (std::vec![32 * MB, 0], 2));
+    assert_eq!((outcome.sent, outcome.requests.len()), (std::vec![32 * MB, 0], 1));
 }
 
 #[test]
 fn mirror_that_pauses_soon_after_a_failure_gets_a_second_connection() {
     let bench = Bench::new(4 * MB, [Server { outage: 100..110, pause: 2000..9000, ..mirror(MB) }]);
-    assert_eq!(bench.run().requests.last(), Some(&(4990, 0, Purpose::Front)));
+    assert_eq!(with_second_client(bench).run().requests.last(), Some(&(4990, 0, Purpose::Front)));
 }
 
 #[test]
-fn stalled_or_trickling_connection_is_replaced_by_a_new_one_to_the_same_mirror() {
+fn stalled_or_trickling_connection_is_replaced_for_a_second_client() {
     let healthy = || Server { spares_new_connections: true, ..mirror(MB) };
     let stalling = || Server { pause: 500..NEVER, ..healthy() };
     for server in [stalling(), Server { ignores_ranges: true, ..stalling() }, Server { fade: 0..NEVER, ..healthy() }] {
-        let bench = Bench::new(2 * MB, [server]);
+        let bench = with_second_client(Bench::new(2 * MB, [server]));
         assert_completes_within(&bench, 5600);
         assert_completes_within(&without_digest(bench), 5600);
     }
 }
 
 #[test]
-fn mirror_that_is_slow_on_every_connection_gets_one_short_trial() {
-    let outcome = assert_completes_within(&Bench::new(2 * MB, [mirror(10_000)]), 200_100);
-    assert!(outcome.requests.len() == 2 && outcome.sent[0] < 2 * MB + MB / 50, "{outcome:?}");
+fn mirror_that_is_slow_on_every_connection_gets_one_short_race_if_clients_have_joined() {
+    for (joined_clients, requests) in [(0, 1), (1, 2), (30, 2)] {
+        let outcome =
+            assert_completes_within(&Bench { joined_clients, ..Bench::new(2 * MB, [mirror(10_000)]) }, 200_100);
+        assert!(outcome.requests.len() == requests && outcome.sent[0] < 2 * MB + MB / 15, "{outcome:?}");
+    }
+}
+
+#[test]
+fn unnamed_mirror_is_not_asked_while_a_parent_proxy_is_silent() {
+    let fallback = Server { role: Some(MirrorRole::Fallback), ..mirror(MB) };
+    let mut bench = Bench::new(2 * MB, [Server { pause: 500..9000, ..mirror(MB) }, fallback]);
+    assert_eq!(bench.run().requests.len(), 2);
+    bench.properties.is_behind_proxy = true;
+    assert_eq!(bench.run().requests.len(), 1);
 }
 
 #[test]

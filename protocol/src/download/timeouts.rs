@@ -12,13 +12,13 @@ use core::time::Duration;
 
 /// How long a request waits for anything that a direct client would not wait for: another client's mirror or connection,
 /// a peer, a lease, an index or an optional check. The time counts from the request's arrival, and again from each
-/// response or byte. A silent fetch then gets a second attempt, and an optional step is left to the background.
+/// response or byte. A client that has joined a silent fetch then gets an attempt of its own, and an optional step is left to the background.
 pub const DEADLINE: Duration = Duration::from_secs(3);
 
 /// The time in which a working mirror responds on a new connection.
 pub const NEW_CONNECTION: Duration = Duration::from_secs(2);
 
-/// After this much silence, a second attempt has not helped either, so the fault is the mirror's.
+/// After this much silence, a mirror counts as silent. A further attempt has then had the time to respond.
 pub const SILENT_MIRROR: Duration = DEADLINE.saturating_add(NEW_CONNECTION);
 
 /// The interval at which a peer that has nothing to send yet signals that it is waiting.
@@ -51,7 +51,7 @@ pub const CHAIN_REPAIR: Duration = Duration::from_secs(3);
 /// all its followers, so this timeout is only for a relay that fails to do so. It must allow for hundreds of hops.
 pub const WAITING_RELAY: Duration = Duration::from_secs(15);
 
-/// A transfer fails if a relay has no data for this long.
+/// A transfer fails if a relay has no data for this long. A file's first request can wait longer, beside one to upstream.
 pub const STALLED_RELAY: Duration = Duration::from_secs(30);
 
 /// The sources that have failed are candidates again once bytes arrive this long after the last failure. While only a

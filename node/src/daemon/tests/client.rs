@@ -1,16 +1,20 @@
 //! Sends a client's request, and measures its waits.
 
 use std::fmt;
+use std::future::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, StatusCode};
+use futures_util::FutureExt;
+use http::header::LOCATION;
+use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::DuplexStream;
 use tokio::time::{Instant, sleep};
 
+use super::network::SimulatedNetwork;
 use super::node::node_address;
 use super::scenario::{Client, Route};
 use crate::os::tasks;
@@ -19,6 +23,7 @@ use crate::os::tasks;
 #[derive(Default, Clone)]
 pub(super) struct Reception {
     pub(super) status: Option<StatusCode>,
+    location: Option<Uri>,
     pub(super) body: Vec<u8>,
     pub(super) is_complete: bool,
     pub(super) duration: Duration,
@@ -45,11 +50,36 @@ impl fmt::Display for Reception {
     }
 }
 
-/// Sends the client's request, and reads until the response ends, the client leaves or `stop` resolves. A request
-/// without a route goes to a mirror.
-pub(super) async fn request(
+/// Sends the client's request to its mirror, and follows a redirect.
+pub(super) async fn request_directly(client: Client, network: &SimulatedNetwork, stop: impl Future) -> Reception {
+    let stop = stop.map(drop).shared();
+    let send = |host: &str, target: &str| {
+        let mirror = network.mirrors.iter().find(|mirror| mirror.id.host() == host).unwrap();
+        exchange(client, build_request(client, host, target), mirror.connect(), stop.clone())
+    };
+    let first = send(client.mirror.host(), &format!("/debian/{}", client.file.path())).await;
+    let Some(location) = first.location else { return first };
+    let second = send(location.host().unwrap(), location.path_and_query().unwrap().as_str()).await;
+    Reception { duration: first.duration + second.duration, ..second }
+}
+
+/// Sends the client's request on a `connection` to its node.
+pub(super) async fn request(client: Client, route: Route, connection: DuplexStream, stop: impl Future) -> Reception {
+    let mirror = client.mirror.host();
+    let node = node_address(client.node).to_string();
+    let (host, base) = match route {
+        Route::Proxy | Route::Member => (mirror, format!("http://{mirror}/debian")),
+        Route::Url => (node.as_str(), format!("/{mirror}/debian")),
+        Route::Name => (node.as_str(), "/example".into()),
+    };
+    let request = build_request(client, host, &format!("{base}/{}", client.file.path()));
+    exchange(client, request, ready(connection), stop).await
+}
+
+/// Sends `request`, and reads until the response ends, the client leaves or `stop` resolves.
+async fn exchange(
     client: Client,
-    route: Option<Route>,
+    request: Request<Empty<Bytes>>,
     connecting: impl Future<Output = DuplexStream>,
     stop: impl Future,
 ) -> Reception {
@@ -58,8 +88,9 @@ pub(super) async fn request(
     let exchange = async {
         let (mut sender, connection) = http1::handshake(TokioIo::new(connecting.await)).await?;
         tasks::spawn("client connection", connection);
-        let mut response = sender.send_request(build_request(client, route)).await?;
+        let mut response = sender.send_request(request).await?;
         reception.status = Some(response.status());
+        reception.location = response.headers().get(LOCATION).map(|url| url.as_bytes().try_into().unwrap());
         reception.end_gap(started_at);
         while let Some(frame) = response.frame().await {
             reception.body.extend_from_slice(&frame?.into_data().unwrap_or_default());
@@ -78,16 +109,7 @@ pub(super) async fn request(
     reception
 }
 
-fn build_request(client: Client, route: Option<Route>) -> Request<Empty<Bytes>> {
-    let mirror = client.mirror.host();
-    let node = node_address(client.node).to_string();
-    let (host, base) = match route {
-        None => (mirror, "/debian".into()),
-        Some(Route::Proxy | Route::Member) => (mirror, format!("http://{mirror}/debian")),
-        Some(Route::Url) => (node.as_str(), format!("/{mirror}/debian")),
-        Some(Route::Name) => (node.as_str(), "/example".into()),
-    };
-    let target = format!("{base}/{}", client.file.path());
+fn build_request(client: Client, host: &str, target: &str) -> Request<Empty<Bytes>> {
     let mut request = Request::builder().method(client.method).uri(target).header("host", host);
     if let Some(offset) = client.resumes_at {
         request = request.header("range", format!("bytes={offset}-"));

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::difficult_mirrors;
 use super::lan::LinkFault;
 use super::mirror::MirrorId::{Other, Own};
 use super::mirror::{Features, MirrorFault, Scope};
@@ -35,6 +36,7 @@ pub(super) const PEERS: &[&str] = &[
     "connection/no_headers,half_body,trickle/package/url/2_workstations",
     "connection/no_body/package/url/2_servers,workstation_and_server",
     "other_mirror/no_connection,half_body,trickle,wrong_bytes/package/url/2_servers,2_workstations",
+    "lagging_relay/later/unlisted/member/2_servers",
     "relay/down/package/url/2_servers,2_workstations",
     "holder/down,half_body,trickle/package/url/2_servers,2_workstations",
     "coordinator/down/package/url/2_servers,2_workstations",
@@ -56,6 +58,21 @@ pub(super) const SLOW_UPSTREAM: &[&str] = &[
     "gateway/scan/package/url/2_servers",
     "uplink/saturated,distant/large/url/server",
     "uplink/saturated_distant/package/url/server,2_servers",
+];
+
+/// `difficult_mirrors.rs` defines these situations. The second word says how many clients request each file.
+pub(super) const DIFFICULT_MIRRORS: &[&str] = &[
+    "scanner,scanner_with_keep_alive,limit,busy_notice/one,two/package,unlisted/url/server",
+    "scanner/one/package/url/workstation_and_server",
+    "scanner/six/package/url/server,3_servers,5_workstations",
+    "queue/one/package/url/server,2_servers",
+    "lagging_server/one,two/update,package/url/server",
+    "lagging_server_after_pause,thin_uplink/one,two/package/url/server",
+    "failing_server/two,six/package,update/url/server",
+    "lost_twice/six/package/url/server",
+    "redirector/two,six/package,unlisted/url/server,2_servers",
+    "redirector_with_stall,redirector_with_break/two/package/url/server",
+    "url_that_works_once/one,two/package/url/server",
 ];
 
 pub(super) const CHANGING_FILES: &[&str] = &[
@@ -96,6 +113,7 @@ fn scenario(name: &str) -> Scenario {
         "index" => faulty_index,
         "resumption" => resuming_client,
         "relay" => faulty_relay,
+        "lagging_relay" => lagging_relay,
         "holder" => faulty_holder,
         "outdated_holder" => outdated_holder,
         "coordinator" => faulty_coordinators,
@@ -106,7 +124,10 @@ fn scenario(name: &str) -> Scenario {
         "gateway" => scanning_gateway,
         "uplink" => healthy_slow_uplink,
         "change" => changing_file,
-        _ => panic!("unknown situation: {situation}"),
+        _ => {
+            difficult_mirrors::arrange(&mut cell, client, situation, fault);
+            return cell;
+        }
     };
     arrange(&mut cell, client, fault);
     cell
@@ -191,6 +212,14 @@ fn faulty_relay(cell: &mut Scenario, client: Client, fault: &str) {
     cell.clients = vec![client.predecessor(1, Own), client];
 }
 
+/// A peer downloads an old version from another mirror, and the client's own mirror responds late.
+fn lagging_relay(cell: &mut Scenario, client: Client, fault: &str) {
+    cell.schedule(Duration::ZERO, Event::Publish(Own));
+    cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Every(client.file));
+    cell.break_mirror(Other, MirrorFault::Slow(30_000), Scope::Everything);
+    cell.clients = vec![client.predecessor(1, Other), client];
+}
+
 /// A peer's link fails after that peer has cached the file.
 fn faulty_holder(cell: &mut Scenario, client: Client, fault: &str) {
     let starts_at = Duration::from_secs(4);
@@ -241,10 +270,6 @@ fn crowd_with_two_mirrors(cell: &mut Scenario, client: Client, fault: &str) {
     for client in cell.clients.iter_mut().step_by(2) {
         client.mirror = Other;
     }
-    if fault == "outage" {
-        // Each node asks both mirrors during the outage, and cancels the losers only after it has measured them.
-        cell.copies_max = Some(1.5);
-    }
 }
 
 fn crowd_behind_faulty_connection(cell: &mut Scenario, client: Client, fault: &str) {
@@ -267,11 +292,9 @@ fn scanning_gateway(cell: &mut Scenario, client: Client, fault: &str) {
             ..client
         });
     }
-    // A node leaves a relay after `STALLED_RELAY`, and then waits for its own request, which it has sent later.
-    for client in cell.clients.iter_mut().filter(|client| client.node > 0) {
-        client.expectation = Expectation::AnyCompleteVersion;
-    }
-    cell.requests_max = Some(2 * cell.nodes.len());
+    // The gateway must not have more work than it would have with direct clients. A follower is the exception, because it
+    // cannot tell a scan from a fault of its relay's own uplink, and must ask upstream before its client gives up.
+    cell.requests_max = Some(cell.clients.len() + cell.nodes.len() - 1);
 }
 
 /// Different files share an uplink of 2 Mbit/s, or one with a round trip of 600 ms.
@@ -313,7 +336,7 @@ fn multiply_last_client(cell: &mut Scenario, copies_max: f64) {
 }
 
 /// Slows the uplink until `file` takes `seconds`, so that later clients find its download still running.
-fn stretch_download(cell: &mut Scenario, file: File, seconds: usize) {
+pub(super) fn stretch_download(cell: &mut Scenario, file: File, seconds: usize) {
     cell.uplink.bytes_per_second = cell.repository.content(file, Version::Old).unwrap().len() / seconds;
 }
 
@@ -322,7 +345,7 @@ fn break_both_mirrors(cell: &mut Scenario, fault: MirrorFault) {
     cell.break_mirror(Other, fault, Scope::Everything);
 }
 
-fn clients_of_different_packages(client: Client) -> Vec<Client> {
+pub(super) fn clients_of_different_packages(client: Client) -> Vec<Client> {
     let package = if matches!(client.file, File::Large(_)) { File::Large } else { File::Package };
     (0..PACKAGE_COUNT).map(|number| Client { file: package(number), ..client }).collect()
 }
@@ -364,6 +387,7 @@ fn parse_mirror_fault(word: &str) -> MirrorFault {
         "closed" => MirrorFault::CloseAt(50),
         "trickle" => TRICKLE,
         "late" => MirrorFault::Late(Duration::from_secs(4)),
+        "later" => MirrorFault::Late(Duration::from_secs(6)),
         "scan" => MirrorFault::Late(Duration::from_secs(40)),
         "wrong_bytes" => MirrorFault::WrongBytes,
         _ => panic!("unknown fault of a mirror: {word}"),

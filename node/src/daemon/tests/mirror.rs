@@ -1,6 +1,6 @@
 //! An HTTP/1.1 mirror that injects faults and counts its traffic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::io;
 use std::ops::Range;
@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
-use tokio::io::{AsyncWriteExt, BufReader, DuplexStream, duplex};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::repository::{File, Repository, Version};
@@ -19,6 +20,9 @@ use crate::os::clock::Clock;
 use crate::os::tasks;
 
 pub(super) const SOCKET_BUFFER_BYTES: usize = 256 * 1024;
+
+/// The body with which a mirror refuses a request.
+pub(super) const NOTICE: &str = "Please try again later.";
 
 /// TCP's slow start begins with ten segments, and doubles the window with each round trip.
 const INITIAL_WINDOW_BYTES: usize = 14_600;
@@ -57,6 +61,23 @@ pub(super) enum MirrorFault {
     Slow(usize),
     /// The headers are right, but the body is forged.
     WrongBytes,
+    /// The body pauses for this long at its middle.
+    Pause(Duration),
+    /// A gateway on the site downloads the whole file for each request, and only then responds.
+    Scan,
+    /// Like `Scan`, but the gateway sends the headers at once, and a byte every five seconds.
+    ScanWithKeepAlive,
+    /// The mirror handles one request at a time, and needs this long for each, even if it has been cancelled.
+    Queue(Duration),
+    /// The mirror responds after four seconds, and responds with this status to any further request meanwhile. The body
+    /// of a 200 is then a notice, which does not look like a web page.
+    OneAtATime(u16),
+    /// A load balancer chooses a dead server, and responds with 504 after this long.
+    GatewayTimeout(Duration),
+    /// A load balancer chooses a server that has missed the last update, and has another build of each package.
+    Lagging,
+    /// The response is a redirect to this mirror. Its URL works only once.
+    Redirect(MirrorId),
 }
 
 /// The requests that a fault affects.
@@ -87,6 +108,9 @@ pub(super) struct Mirror {
     pub(super) version: Mutex<Version>,
     pub(super) faults: Mutex<Vec<(MirrorFault, Scope)>>,
     pub(super) traffic: Mutex<BTreeMap<File, Traffic>>,
+    /// The place that a mirror with a queue or a limit gives to one request at a time.
+    pub(super) slot: tokio::sync::Mutex<()>,
+    pub(super) used_tickets: Mutex<BTreeSet<String>>,
 }
 
 struct Connection {
@@ -101,6 +125,17 @@ struct Response {
     content: Bytes,
     /// The part of `content` that is the body.
     range: Range<usize>,
+}
+
+impl Response {
+    fn notice(status: u16) -> Self {
+        Self {
+            status,
+            headers: format!("Content-Length: {}\r\n", NOTICE.len()),
+            content: NOTICE.into(),
+            range: 0..NOTICE.len(),
+        }
+    }
 }
 
 impl Mirror {
@@ -126,10 +161,23 @@ impl Mirror {
 
     async fn respond(&self, request: &RequestHead, connection: &mut Connection) -> io::Result<()> {
         let method = request.word(0);
-        let path = request.word(1);
+        let (path, ticket) = request.word(1).split_once('?').unzip();
+        let path = path.unwrap_or(request.word(1));
         let file = File::all().find(|file| path == format!("/debian/{}", file.path())).unwrap_or(File::Missing);
-        let fault = self.take_fault(file);
-        let response = self.prepare_response(request, file, fault);
+        let fault = self.take_fault(file, ticket.is_some());
+        let slot = if let Some(MirrorFault::OneAtATime(_)) = fault { self.slot.try_lock().ok() } else { None };
+        let is_spent = ticket.is_some_and(|ticket| !self.used_tickets.lock().insert(ticket.into()));
+        let response = match fault {
+            _ if is_spent => Response::notice(403),
+            Some(MirrorFault::GatewayTimeout(_)) => Response::notice(504),
+            Some(MirrorFault::OneAtATime(status)) if slot.is_none() => Response::notice(status),
+            Some(MirrorFault::Redirect(target)) => {
+                let ticket = self.traffic.lock().get(&file).map_or(0, |traffic| traffic.requests);
+                let headers = format!("Location: http://{}{path}?{ticket}\r\nContent-Length: 0\r\n", target.host());
+                Response { status: 302, headers, ..Response::default() }
+            }
+            _ => self.prepare_response(request, file, fault),
+        };
         let Response { status, headers, range, .. } = &response;
         let condition = ["if-range", "if-none-match", "if-modified-since"].iter().find_map(|name| request.header(name));
         tracing::debug!(condition, status, ?range, ?fault, "{method} {}{path}", self.id.host());
@@ -137,7 +185,13 @@ impl Mirror {
 
         match fault {
             Some(MirrorFault::NoConnection | MirrorFault::NoHeaders) => pending().await,
-            Some(MirrorFault::Late(delay)) => sleep(delay).await,
+            Some(MirrorFault::Late(delay) | MirrorFault::GatewayTimeout(delay)) => sleep(delay).await,
+            Some(MirrorFault::OneAtATime(_)) if slot.is_some() => sleep(Duration::from_secs(4)).await,
+            Some(MirrorFault::Queue(time)) => {
+                let _slot = self.slot.lock().await;
+                sleep(time).await;
+            }
+            Some(MirrorFault::Scan) => self.scan(file, response.content.len(), connection).await?,
             _ => {}
         }
         let date = httpdate::fmt_http_date(Clock::system().now().to_system_time());
@@ -148,13 +202,32 @@ impl Mirror {
             return Ok(());
         }
 
+        let mut body = response.content.slice(range.clone());
+        let uplink_rate = self.uplink.speed.bytes_per_second;
+        match fault {
+            Some(MirrorFault::Scan) => return connection.stream.write_all(&body).await,
+            Some(MirrorFault::ScanWithKeepAlive) => {
+                for _ in (0..response.content.len()).step_by(5 * uplink_rate) {
+                    connection.stream.write_all(&body.split_to(1)).await?;
+                    self.scan(file, response.content.len().min(5 * uplink_rate), connection).await?;
+                }
+                return connection.stream.write_all(&body).await;
+            }
+            Some(MirrorFault::Pause(time)) => {
+                self.send_body(file, body.split_to(body.len() / 2), uplink_rate, connection).await?;
+                sleep(time).await;
+                return self.send_body(file, body, uplink_rate, connection).await;
+            }
+            _ => {}
+        }
+
         let end = match fault {
             Some(MirrorFault::StallAt(percent) | MirrorFault::CloseAt(percent)) => {
                 (response.content.len() * percent / 100).clamp(range.start, range.end)
             }
             _ => range.end,
         };
-        let rate = if let Some(MirrorFault::Slow(rate)) = fault { rate } else { self.uplink.speed.bytes_per_second };
+        let rate = if let Some(MirrorFault::Slow(rate)) = fault { rate } else { uplink_rate };
         self.send_body(file, response.content.slice(range.start..end), rate, connection).await?;
         if end == range.end {
             return Ok(());
@@ -165,24 +238,45 @@ impl Mirror {
         }
     }
 
-    fn take_fault(&self, file: File) -> Option<MirrorFault> {
+    /// Carries `length` bytes of `file` to the gateway. Fails as soon as the request is cancelled.
+    async fn scan(&self, file: File, length: usize, connection: &mut Connection) -> io::Result<()> {
+        let piece = self.uplink.speed.bytes_per_second / 10;
+        for _ in (0..length).step_by(piece) {
+            self.uplink.carry(piece).await;
+            self.traffic.lock().entry(file).or_default().body_bytes += piece;
+            if let Some(Ok([])) = connection.stream.fill_buf().now_or_never() {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// A request that `follows_redirect` is not redirected again.
+    fn take_fault(&self, file: File, follows_redirect: bool) -> Option<MirrorFault> {
+        let applies = |fault: &MirrorFault| !(follows_redirect && matches!(fault, MirrorFault::Redirect(_)));
         let mut faults = self.faults.lock();
-        if let Some(index) = faults.iter().position(|(_, scope)| *scope == Scope::Next(file)) {
+        if let Some(index) = faults.iter().position(|(fault, scope)| *scope == Scope::Next(file) && applies(fault)) {
             return Some(faults.remove(index).0);
         }
         let scopes = [Scope::Everything, Scope::Every(file)];
-        faults.iter().rfind(|(_, scope)| scopes.contains(scope)).map(|(fault, _)| *fault)
+        faults.iter().rfind(|(fault, scope)| scopes.contains(scope) && applies(fault)).map(|(fault, _)| *fault)
     }
 
     fn prepare_response(&self, request: &RequestHead, file: File, fault: Option<MirrorFault>) -> Response {
-        let version = if file.has_digest() { Version::Old } else { *self.version.lock() };
+        let version = match fault {
+            Some(MirrorFault::Lagging) if file.has_digest() => Version::Forged,
+            Some(MirrorFault::Lagging) => Version::Old,
+            _ if file.has_digest() => Version::Old,
+            _ => *self.version.lock(),
+        };
         let sent_version = if fault == Some(MirrorFault::WrongBytes) { Version::Forged } else { version };
         let Some(content) = self.repository.content(file, sent_version) else {
             return Response { status: 404, headers: "Content-Length: 0\r\n".into(), ..Response::default() };
         };
 
         let length = content.len();
-        let tag = format!("\"{version:?}-{length}\"");
+        // Each server program has its own form of tag.
+        let tag = format!("\"{version:?}-{length}-{:?}\"", self.id);
         let date = version.date();
         let is_current = |validator: &str| self.features.has_validators && (validator == tag || validator == date);
         let mut headers = String::new();

@@ -14,6 +14,7 @@
 //! TLS to mirrors, HTTP/2, parent proxies, pipelining clients and slow disks are not simulated.
 
 mod client;
+mod difficult_mirrors;
 mod lan;
 mod log;
 mod matrix;
@@ -67,6 +68,11 @@ fn healthy_but_slow_upstream_gets_few_extra_requests() {
 }
 
 #[test]
+fn difficult_mirror_gets_no_more_than_from_direct_clients() {
+    check(matrix::cells(matrix::DIFFICULT_MIRRORS));
+}
+
+#[test]
 fn versions_of_a_file_are_never_combined() {
     check(matrix::cells(matrix::CHANGING_FILES));
 }
@@ -117,7 +123,7 @@ fn judge_on_new_thread(mut cell: Scenario) -> Verdict {
     record_panics();
     let builder = thread::Builder::new().name(cell.name.clone()).stack_size(THREAD_STACK_BYTES);
     let thread = builder.spawn(move || {
-        let direct = play::directly(&cell);
+        let direct = play::directly(&mut cell);
         play::limit_waits(&mut cell, &direct);
         let _log = log::enable_if_requested();
         let results = play::through_nodes(&cell);

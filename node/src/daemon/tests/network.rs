@@ -35,6 +35,8 @@ impl SimulatedNetwork {
                 version: Mutex::new(Version::Old),
                 faults: Mutex::default(),
                 traffic: Mutex::default(),
+                slot: tokio::sync::Mutex::default(),
+                used_tickets: Mutex::default(),
             })
         });
         Arc::new(Self { mirrors, uplink, lan: Lan::default() })

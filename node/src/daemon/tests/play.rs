@@ -1,11 +1,11 @@
 //! Plays a scenario, either through nodes or with direct requests.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::{pending, ready};
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use http::StatusCode;
 use tokio::sync::watch;
@@ -15,6 +15,7 @@ use super::client::{self, Reception};
 use super::mirror::Traffic;
 use super::network::SimulatedNetwork;
 use super::node::Node;
+use super::repository::Version;
 use super::scenario::{Client, Event, Expectation, Scenario};
 use crate::os::{simulation, tasks};
 
@@ -39,7 +40,11 @@ pub(super) struct Results {
 ///
 /// A crowd is compared with a single direct client. Requests share the uplink only if they start together and are for
 /// different files of one mirror.
-pub(super) fn directly(scenario: &Scenario) -> Vec<Option<Reception>> {
+pub(super) fn directly(scenario: &mut Scenario) -> Vec<Option<Reception>> {
+    if scenario.is_compared_as_a_whole {
+        return all_directly(scenario);
+    }
+
     let without_node = |client: &Client| Client { node: 0, ..*client };
     let mut groups: BTreeMap<_, BTreeSet<Client>> = BTreeMap::new();
     for client in scenario.clients.iter().filter(|client| client.expectation == Expectation::SameAsDirect) {
@@ -47,11 +52,10 @@ pub(super) fn directly(scenario: &Scenario) -> Vec<Option<Reception>> {
     }
 
     let mut receptions = BTreeMap::new();
-    for ((mirror, starts_at), clients) in groups {
+    for ((_, starts_at), clients) in groups {
         let network = SimulatedNetwork::new(scenario);
         let events = scenario.events.iter().copied().filter(|(_, event)| event.affects_direct_clients()).collect();
-        let request =
-            |client: &Client| client::request(*client, None, network.mirror(mirror).connect(), pending::<()>());
+        let request = |client: &Client| client::request_directly(*client, &network, pending::<()>());
         let received = simulation::run(network.clone(), async {
             tasks::spawn("events", apply_events(network.clone(), events));
             sleep(starts_at).await;
@@ -61,6 +65,28 @@ pub(super) fn directly(scenario: &Scenario) -> Vec<Option<Reception>> {
         receptions.extend(clients.into_iter().zip(received));
     }
     scenario.clients.iter().map(|client| receptions.get(&without_node(client)).cloned()).collect()
+}
+
+/// Plays the whole scenario without nodes, and makes the resulting traffic its limit.
+fn all_directly(scenario: &mut Scenario) -> Vec<Option<Reception>> {
+    let network = SimulatedNetwork::new(scenario);
+    let receptions = simulation::run(network.clone(), async {
+        tasks::spawn("events", apply_events(network.clone(), scenario.events.clone()));
+        run_clients(scenario, async |_, client, stop| client::request_directly(client, &network, stop).await).await
+    });
+    let traffic = total_traffic(scenario, &network);
+    scenario.requests_max = Some(traffic.requests);
+    let copies = traffic.body_bytes as f64 / scenario_bytes(scenario) as f64;
+    scenario.copies_max.get_or_insert(copies);
+
+    let is_compared = |client: &Client| client.expectation == Expectation::SameAsDirect;
+    scenario.clients.iter().zip(receptions).map(|(client, it)| is_compared(client).then_some(it)).collect()
+}
+
+/// Returns the size of the requested files.
+pub(super) fn scenario_bytes(scenario: &Scenario) -> usize {
+    let files = scenario.requested_files().into_iter();
+    files.filter_map(|file| scenario.repository.content(file, Version::Old)).map(|it| it.len()).sum::<usize>().max(1)
 }
 
 /// Makes each client leave once it has clearly failed, because the rest of a trickle would only cost CPU time.
@@ -83,9 +109,12 @@ pub(super) fn through_nodes(scenario: &Scenario) -> Results {
 
         tracing::debug!("time zero of {}", scenario.name);
         tasks::spawn("events", apply_events(network.clone(), scenario.events.clone()));
-        let receptions = run_clients(scenario, &nodes).await;
+        let request = async |number, client, stop: BoxFuture<'static, ()>| {
+            request_from_node(scenario, &nodes, number, client, stop).await
+        };
+        let receptions = run_clients(scenario, request).await;
 
-        if scenario.copies_max.is_some() {
+        if scenario.copies_max.is_some() && !scenario.is_compared_as_a_whole {
             sleep(BYTE_COUNTING_TIME).await;
             // One more request costs another copy unless the file has been cached. It comes from a new client,
             // because a repeated request can make a node suspect that its copy is damaged.
@@ -130,14 +159,20 @@ async fn apply_events(network: Arc<SimulatedNetwork>, events: Vec<(Duration, Eve
     }
 }
 
-async fn run_clients(scenario: &Scenario, nodes: &[Node]) -> Vec<Reception> {
+/// Calls `request` with each client's number, the client, and a future that resolves when the client should leave.
+async fn run_clients(
+    scenario: &Scenario,
+    request: impl AsyncFn(usize, Client, BoxFuture<'static, ()>) -> Reception,
+) -> Vec<Reception> {
+    let request = &request;
     let must_finish = |client: &Client| client.expectation != Expectation::MayFail;
     let unfinished = &watch::Sender::new(scenario.clients.iter().filter(|client| must_finish(client)).count());
     let clients = scenario.clients.iter().enumerate().map(|(number, client)| async move {
         // The offset makes the clients of a crowd arrive in the same order in every run.
         sleep(client.starts_at + Duration::from_millis(7) * number as u32).await;
         let mut count = unfinished.subscribe();
-        let reception = request_from_node(scenario, nodes, number, *client, count.wait_for(|count| *count == 0)).await;
+        let others_have_finished = async move { _ = count.wait_for(|count| *count == 0).await };
+        let reception = request(number, *client, Box::pin(others_have_finished)).await;
         if must_finish(client) {
             unfinished.send_modify(|count| *count -= 1);
         }
@@ -156,7 +191,7 @@ async fn request_from_node(
 ) -> Reception {
     let Client { node, mirror, method, file, .. } = client;
     tracing::debug!(node, ?mirror, "client {number} sends {method} {file:?}");
-    let reception = client::request(client, Some(scenario.route), ready(nodes[node].connect(number)), stop).await;
+    let reception = client::request(client, scenario.route, nodes[node].connect(number), stop).await;
     tracing::debug!("client {number} got {reception}");
     reception
 }

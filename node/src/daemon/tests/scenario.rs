@@ -25,6 +25,8 @@ pub(super) struct Scenario {
     pub(super) copies_max: Option<f64>,
     /// The limit on the requests that the mirrors receive for the requested files.
     pub(super) requests_max: Option<usize>,
+    /// Whether the run without nodes has all clients and all faults, and its traffic is a limit for the nodes.
+    pub(super) is_compared_as_a_whole: bool,
 }
 
 impl Scenario {
@@ -42,6 +44,7 @@ impl Scenario {
             clients: Vec::new(),
             copies_max: None,
             requests_max: None,
+            is_compared_as_a_whole: false,
         }
     }
 

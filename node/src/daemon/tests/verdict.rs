@@ -5,8 +5,8 @@ use std::time::Duration;
 use http::StatusCode;
 
 use super::client::Reception;
-use super::mirror::{MirrorFault, Traffic};
-use super::play::Results;
+use super::mirror::{MirrorFault, NOTICE, Traffic};
+use super::play::{Results, scenario_bytes};
 use super::repository::Version;
 use super::scenario::{Client, Event, Expectation, Scenario};
 
@@ -62,6 +62,10 @@ fn has_wrong_content(scenario: &Scenario, client: &Client, reception: &Reception
     if !reception.status.is_some_and(|status| status.is_success()) || client.method == "HEAD" {
         return false;
     }
+    // A direct client gets a mirror's notice too.
+    if client.expectation == Expectation::MayFail && reception.body == NOTICE.as_bytes() {
+        return false;
+    }
     // A node can detect a wrong digest only at the end of a file, and then aborts the response.
     if client.file.has_digest() && !reception.is_complete {
         return false;
@@ -104,13 +108,11 @@ fn problem(reception: &Reception, direct: Option<&Reception>) -> Option<&'static
 }
 
 fn judge_traffic(scenario: &Scenario, traffic: Traffic) -> Verdict {
-    let files = scenario.requested_files().into_iter();
-    let size: usize = files.filter_map(|file| scenario.repository.content(file, Version::Old)).map(|it| it.len()).sum();
-    let copies = traffic.body_bytes as f64 / size.max(1) as f64;
+    let copies = traffic.body_bytes as f64 / scenario_bytes(scenario) as f64;
     let details = format!("{copies:.2} copies in {} requests", traffic.requests);
 
     if let Some(limit) = scenario.copies_max.filter(|limit| copies > *limit) {
-        return Verdict { grade: Grade::Failed, details: format!("{details}, but the limit is {limit} copies") };
+        return Verdict { grade: Grade::Failed, details: format!("{details}, but the limit is {limit:.2} copies") };
     }
     if let Some(limit) = scenario.requests_max.filter(|limit| traffic.requests > *limit) {
         return Verdict { grade: Grade::Failed, details: format!("{details}, but the limit is {limit} requests") };

@@ -201,6 +201,11 @@ impl ActiveDownloads {
         }
     }
 
+    /// Lets later requests for `key` proceed although a download is still announced.
+    pub(crate) fn withdraw_announcement(&self, key: &KeyHash) {
+        self.0.announcements.lock().remove(key);
+    }
+
     /// Announces that this node is about to download `key`, from upstream or from a peer that is still downloading it.
     /// Peer requests for the key wait until the returned sender is dropped.
     pub(crate) fn announce_upcoming_download(&self, key: KeyHash) -> watch::Sender<()> {

@@ -16,7 +16,7 @@ use super::sources::Mirror;
 use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
 use crate::content::{KeyHash, Url, is_same_origin};
-use crate::fault::Fault;
+use crate::fault::{Cause, Fault};
 use crate::rules::copies::{Verdict, judge};
 use crate::rules::resume::{self, BodyPositionInFile};
 use crate::rules::{FileVersion, Provenance};
@@ -26,6 +26,10 @@ use crate::upstream::{Request, Requester, UpstreamResponse};
 
 /// Maximum number of bytes that a rate-limited replication requests from a peer at once.
 const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// A further attempt repeats this many bytes, which show whether it has the same file. Its entity tag cannot show that,
+/// because each server behind a load balancer or a redirector can have its own.
+const CHALLENGER_OVERLAP_BYTES: u64 = 2048;
 
 /// The recipient of a request for a range.
 pub(super) enum RangeSource {
@@ -42,6 +46,9 @@ pub(super) struct VersionCheck {
     pub(super) total: Option<u64>,
     /// Whether the digest, if there is one, will be checked. Otherwise the validators must identify the version.
     pub(super) relies_on_digest: bool,
+    /// Whether an older response from the same mirror is still open. A digest would expose another version only after it
+    /// had spoiled that response.
+    pub(super) is_challenger: bool,
 }
 
 /// A response body from an upstream server or a peer.
@@ -63,6 +70,9 @@ pub(super) struct Supplier {
     pub(super) log_name: Arc<str>,
     /// The hashes of the cached copy, if the supplier is a peer that has the whole file.
     pub(super) block_hashes: Option<Arc<BlockHashes>>,
+    /// Whether the response is known to have only the version that the download's headers describe, even before a digest
+    /// has been checked. A relay's response never is, because the relay may have resumed its download elsewhere.
+    pub(super) has_confirmed_version: bool,
 }
 
 impl Supplier {
@@ -81,12 +91,14 @@ pub(super) struct OpenResponse {
 }
 
 impl OpenResponse {
-    /// `mirror` is the requested URL if the body comes from upstream.
+    /// `mirror` is the requested URL if the body comes from upstream. `is_same_version` says whether the response's
+    /// headers identify the download's version.
     pub(super) fn new(
         body: DownloadSource,
         provenance: Provenance,
         mirror: Option<&Url>,
         position: BodyPositionInFile,
+        is_same_version: bool,
     ) -> Self {
         let supplier = match &body {
             DownloadSource::Peer(peer) => Supplier {
@@ -94,6 +106,7 @@ impl OpenResponse {
                 peer: Some(peer.peer()),
                 mirror: None,
                 block_hashes: peer.block_hashes().cloned(),
+                has_confirmed_version: is_same_version && peer.block_hashes().is_some(),
                 host: peer.name().into(),
                 log_name: SquidHierarchy::Sibling(peer.name()).to_string().into(),
             },
@@ -101,6 +114,7 @@ impl OpenResponse {
                 provenance,
                 peer: None,
                 block_hashes: None,
+                has_confirmed_version: is_same_version,
                 mirror: mirror.cloned(),
                 host: response.url.host().into(),
                 log_name: response.via.to_string().into(),
@@ -126,12 +140,16 @@ impl Download {
         purpose: Purpose,
         check: VersionCheck,
     ) -> Result<OpenResponse, Fault> {
-        match source {
-            RangeSource::Peer(peer, key) => self.open_range_at_peer(*peer, key, range, purpose).await,
+        let response = match source {
+            RangeSource::Peer(peer, key) => self.open_range_at_peer(*peer, key, range, purpose).await?,
             RangeSource::Mirror(mirror, requester) => {
-                self.open_range_at_mirror(mirror, requester.clone(), range, purpose, check).await
+                self.open_range_at_mirror(mirror, requester.clone(), range, check).await?
             }
+        };
+        if purpose != Purpose::Trial {
+            self.record_version_of(&response.supplier);
         }
+        Ok(response)
     }
 
     /// Describes a response to the scheduler.
@@ -204,12 +222,10 @@ impl Download {
         let provenance = check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
             .filter(|provenance| self.may_add_bytes_from(provenance))
             .ok_or_else(|| peer_unavailable_error(peer))?;
-        Ok(OpenResponse::new(
-            DownloadSource::Peer(Box::new(body)),
-            provenance,
-            None,
-            BodyPositionInFile { at: range.start, total: None },
-        ))
+        let is_same_version = is_copy_of(self.expected_object_id(), &offer)
+            || resume::has_same_validators(version, &offer.metadata.head.headers, false);
+        let position = BodyPositionInFile { at: range.start, total: None };
+        Ok(OpenResponse::new(DownloadSource::Peer(Box::new(body)), provenance, None, position, is_same_version))
     }
 
     /// Returns whether the clients that are already reading may get bytes with this `provenance`. Of the servers that
@@ -229,18 +245,18 @@ impl Download {
         mirror: &Mirror,
         requester: Requester,
         range: Range<u64>,
-        purpose: Purpose,
         check: VersionCheck,
     ) -> Result<OpenResponse, Fault> {
         let Mirror { url, sent_original_response, .. } = mirror;
         let version = self.content_version();
         let end = version.total.filter(|total| range.end < *total).map(|_| range.end);
-        // A download that began at a peer sends `If-Range` too, because it would otherwise relay a replaced file's
-        // bytes to other nodes. The peer's `ETag` and `Last-Modified` are kept only if they come from this URL's
-        // server. Without a digest, the download compares overlapping bytes instead.
+        // A peer's `ETag` and `Last-Modified` are kept only if they come from this URL's server. Without a digest, the
+        // download compares overlapping bytes instead.
         let is_same_server =
             *sent_original_response || (version.digest.is_some() && is_same_origin(url, &self.object_metadata().url));
-        let range_request = resume::build_resume_request(version, range.start, end, is_same_server);
+        let overlap = if check.is_challenger { CHALLENGER_OVERLAP_BYTES } else { 0 };
+        let range_request =
+            resume::build_resume_request(version, range.start.saturating_sub(overlap), end, is_same_server);
         let digest = if check.relies_on_digest { version.digest } else { None };
         let version = FileVersion { total: check.total, digest, ..version };
 
@@ -252,10 +268,14 @@ impl Download {
         let headers = &response.headers;
         let position =
             resume::locate_response_body_in_file(version, &range_request, url.host(), status, headers, is_same_server)?;
-        if !purpose.is_trial() {
-            self.record_validators(headers, is_same_server);
+        let theirs = FileVersion { headers, ..version };
+        let is_same_host = response.url.host() == &*self.source_host();
+        if check.is_challenger && is_same_server && is_same_host && version.definitely_differs_from(theirs, false) {
+            return Err(Fault::new(Cause::Changed { host: url.host().into() }));
         }
-        Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Provenance::OwnServer, Some(url), position))
+        let is_same_version = resume::has_same_validators(self.content_version(), headers, is_same_server);
+        let body = DownloadSource::Upstream(Box::new(response));
+        Ok(OpenResponse::new(body, Provenance::OwnServer, Some(url), position, is_same_version))
     }
 
     /// Returns the hashes that a peer's response must match: those of the file's 64 KiB blocks if they are known, or

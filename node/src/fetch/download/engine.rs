@@ -27,7 +27,7 @@ use crate::os::tasks;
 use crate::os::workers::WorkerPool;
 use crate::rules::Provenance;
 use crate::rules::cross_server::UnverifiedDownload;
-use crate::rules::resume::BodyPositionInFile;
+use crate::rules::resume::{self, BodyPositionInFile};
 use crate::store::{CacheEntry, Store};
 use crate::telemetry::Telemetry;
 use crate::upstream::{Timeouts, UpstreamClient, UpstreamResponse};
@@ -190,7 +190,14 @@ impl DownloadEngine {
             partial.metadata().digest.is_some() || self.active.count() >= BACKPRESSURE_DOWNLOAD_COUNT;
         let position = BodyPositionInFile { at: partial.end_of_received_data_at(0), total: None };
         let has_earlier_bytes = partial.received_byte_count() > 0;
-        let response = OpenResponse::new(source, provenance.clone(), sources.mirrors().first(), position);
+        let is_same_version = match &source {
+            DownloadSource::Upstream(rest) if position.at > 0 => {
+                resume::has_same_validators(partial.version_identifiers(), &rest.headers, true)
+            }
+            _ => true,
+        };
+        let response =
+            OpenResponse::new(source, provenance.clone(), sources.mirrors().first(), position, is_same_version);
         let download = Download {
             engine: self.clone(),
             partial,
@@ -222,11 +229,7 @@ impl DownloadEngine {
             rests: Mutex::default(),
             upstream_supplier: OnceLock::new(),
         };
-        if let DownloadSource::Upstream(rest) = &response.body
-            && position.at > 0
-        {
-            download.record_validators(&rest.headers, true);
-        }
+        download.record_version_of(&response.supplier);
         Ok((Arc::new(download), response))
     }
 }

@@ -21,6 +21,8 @@ pub(crate) struct PeerCandidate {
     pub(crate) key: KeyHash,
     /// Timeout for the peer's first message.
     pub(crate) timeout: Duration,
+    /// How long the peer may signal that it is still waiting for the file itself.
+    pub(crate) wait_max: Duration,
     /// Whether this node should cache its own copy.
     pub(crate) is_worth_a_copy: bool,
     /// Set if the peer should download the content on this node's behalf.
@@ -30,7 +32,14 @@ pub(crate) struct PeerCandidate {
 impl PeerCandidate {
     /// Creates a candidate with the default timeout for `peer`, which has the content under `key`.
     pub(crate) fn new(peer: NodeId, key: KeyHash) -> Self {
-        Self { peer, key, timeout: timeouts::PEER_RESPONSE, is_worth_a_copy: true, delegation: None }
+        Self {
+            peer,
+            key,
+            timeout: timeouts::PEER_RESPONSE,
+            wait_max: timeouts::STALLED_RELAY,
+            is_worth_a_copy: true,
+            delegation: None,
+        }
     }
 
     fn peer_and_key(&self) -> (NodeId, Key) {

@@ -46,9 +46,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use http::HeaderMap;
 use imirror_protocol::NodeId;
-use imirror_protocol::download::HeldLease;
+use imirror_protocol::download::{HeldLease, Standing};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -76,8 +75,7 @@ use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::rules::copies::CopyFacts;
 use crate::rules::packages::is_plain_file;
-use crate::rules::version::VersionOrder;
-use crate::rules::{FileVersion, Provenance, resume};
+use crate::rules::{FileVersion, Provenance};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::status;
 use crate::upstream::Requester;
@@ -128,7 +126,7 @@ pub struct Download {
     had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     is_too_slow: AtomicBool,
-    /// Whether the download has been resumed, and no `ETag` or `Last-Modified` has shown that the file is unchanged.
+    /// Whether any supplier [may have another version](Self::may_have_other_version).
     has_unconfirmed_version: AtomicBool,
     reader_requests: ReaderRequests,
     /// What the mirrors of later clients have sent, by the hash of the file's URL on each.
@@ -209,6 +207,12 @@ impl Download {
     /// Makes the download count as demand of the client of `requester`.
     pub(crate) fn add_waiter<A>(&self, requester: &Requester<A>) {
         requester.join(&self.options.requester);
+        self.updates.notify_waiters();
+    }
+
+    /// Like [`Self::add_waiter`], for a peer or a client of the download's own mirror, which can cause a further attempt.
+    pub(crate) fn add_client<A>(&self, requester: &Requester<A>) {
+        requester.join_as_client(&self.options.requester, Standing::Joined);
         self.updates.notify_waiters();
     }
 
@@ -326,23 +330,23 @@ impl Download {
         self.suppliers.lock().provenance.is_untrusted_peer() && self.committed_cache_entry().is_none()
     }
 
-    /// Records the `headers` of a further response from a mirror. `is_same_server` says whether the download's own
-    /// headers come from that mirror too. Other or missing validators do not stop a download that has a digest, because
-    /// each server behind one host name can have its own.
-    fn record_validators(&self, headers: &HeaderMap, is_same_server: bool) {
-        let ours = FileVersion { digest: None, ..self.content_version() };
+    /// Returns whether only the digest can show that the bytes from `supplier` fit the others. Other or missing validators
+    /// do not stop a download that has a digest, because each server behind one host name can have its own.
+    fn may_have_other_version(&self, supplier: &Supplier) -> bool {
         // No mirror replaces a file whose URL contains its digest.
-        let is_confirmed = classify_url(&self.object_metadata().url).digest.is_some()
-            || resume::strong_validator(ours.headers).is_some()
-                && ours.compare(FileVersion { headers, ..ours }, is_same_server) == VersionOrder::Same;
-        self.has_unconfirmed_version.fetch_or(!is_confirmed, Ordering::Relaxed);
+        !supplier.has_confirmed_version
+            && self.content_version().digest.is_some()
+            && classify_url(&self.object_metadata().url).digest.is_none()
+    }
+
+    /// Records that bytes from `supplier` are about to be used.
+    fn record_version_of(&self, supplier: &Supplier) {
+        self.has_unconfirmed_version.fetch_or(self.may_have_other_version(supplier), Ordering::Relaxed);
     }
 
     /// Returns whether the file may contain parts of two versions. That is possible until its digest is verified.
     fn may_mix_versions(&self) -> bool {
-        self.has_unconfirmed_version.load(Ordering::Relaxed)
-            && self.content_version().digest.is_some()
-            && self.committed_cache_entry().is_none()
+        self.has_unconfirmed_version.load(Ordering::Relaxed) && self.committed_cache_entry().is_none()
     }
 
     /// Returns the BLAKE3 hash (object ID) that the content must have, if a peer that has the complete file has

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use imirror_protocol::download::timeouts;
 use tokio::time::Instant;
 
+use super::connect::Supplier;
 use super::reader_requests::ReaderRequest;
 use super::rests::{Rest, RestState};
 use super::stream::UncachedStream;
@@ -17,6 +18,7 @@ use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
 use crate::rules::reading::ReaderProtections;
 use crate::store::run_blocking;
+use crate::upstream::Requester;
 
 /// A cursor over the content of a download. Dropping the cursor tells the download that this reader has left.
 pub struct DownloadReader {
@@ -41,6 +43,17 @@ pub struct DownloadReader {
     /// Whether the client's range may stop before the end of the file. Such a client waits for the digest check if the
     /// mirror may have replaced the file.
     may_skip_end: bool,
+    /// What such a client has got so far.
+    read_version: ReadVersion,
+}
+
+/// The version of the bytes that a reader has returned.
+enum ReadVersion {
+    Nothing,
+    /// The version that the download's headers describe.
+    Confirmed,
+    /// Only this response is known to have that version.
+    OnlyFrom(Arc<Supplier>),
 }
 
 /// Where a reader finds its next bytes.
@@ -61,7 +74,12 @@ impl DownloadReader {
         // Wake the download, because some downloads pause while no client reads them.
         download.updates.notify_waiters();
         let response = download.unread_response.lock().take();
-        let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
+        let response =
+            response.filter(|it| !(protections.may_skip_end && download.may_have_other_version(&it.supplier)));
+        let mut direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
+        if let Some(stream) = direct_stream.as_mut().filter(|_| protections.may_skip_end) {
+            stream.disregard_digest_for_resumption();
+        }
 
         let other_mirrors = if protections.has_other_mirror { urls } else { &[] };
         for url in other_mirrors {
@@ -84,6 +102,7 @@ impl DownloadReader {
             held_back_until,
             urls_for_partial_read,
             may_skip_end: protections.may_skip_end,
+            read_version: ReadVersion::Nothing,
         }
     }
 
@@ -94,9 +113,15 @@ impl DownloadReader {
         self.may_skip_end && self.download.may_mix_versions()
     }
 
-    /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server.
+    /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server. A part
+    /// of a long download waits only until the deadline, unless the client already has some of its bytes.
     async fn next_verified_chunk(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
-        self.download.wait_for_completion().await;
+        let can_start_elsewhere = self.may_skip_end && !matches!(self.read_version, ReadVersion::Confirmed);
+        if can_start_elsewhere {
+            self.download.is_complete_by(Instant::now() + timeouts::DEADLINE).await;
+        } else {
+            self.download.wait_for_completion().await;
+        }
         if self.download.committed_cache_entry().is_some() {
             let end = self.download.partial.end_of_received_data_at(range.start);
             if end <= range.start {
@@ -107,6 +132,7 @@ impl DownloadReader {
 
         // The mirror may have replaced the file, so a new request could add bytes of another version to the response.
         if let Some(Ending::Failed(fault)) = self.download.ending.get()
+            && !can_start_elsewhere
             && (self.download.may_mix_versions() || !self.unverified_rests.is_empty())
         {
             return Err(fault.clone());
@@ -116,7 +142,29 @@ impl DownloadReader {
         let mut stream = UncachedStream::from_fallback_urls(&self.download, urls, range.start, fault).await?;
         // A digest check would include the download's own bytes before the range, which may be wrong.
         stream.skip_digest_check();
+        self.continue_with(stream, range).await
+    }
+
+    async fn continue_with(&mut self, mut stream: UncachedStream, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+        if self.may_skip_end {
+            stream.disregard_digest_for_resumption();
+        }
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
+    }
+
+    /// Records where the latest bytes have come from, and fails if they may belong to another version than the earlier ones.
+    fn check_version_of_latest_bytes(&mut self) -> Result<(), Fault> {
+        let supplier = self.direct_stream.as_ref().and_then(|stream| stream.supplier());
+        let doubtful = supplier.filter(|supplier| self.download.may_have_other_version(supplier));
+        self.read_version = match (&self.read_version, doubtful) {
+            (ReadVersion::Nothing | ReadVersion::Confirmed, None) => ReadVersion::Confirmed,
+            (ReadVersion::Nothing, Some(supplier)) if supplier.peer.is_none() => {
+                ReadVersion::OnlyFrom(supplier.clone())
+            }
+            (ReadVersion::OnlyFrom(earlier), Some(supplier)) if Arc::ptr_eq(earlier, supplier) => return Ok(()),
+            _ => return Err(Fault::new(Cause::Changed { host: (*self.download.source_host()).into() })),
+        };
+        Ok(())
     }
 
     /// Lets the reader receive the whole content despite a digest mismatch, provided that the content comes from one of
@@ -132,6 +180,15 @@ impl DownloadReader {
         }
     }
 
+    /// Makes the download count as demand of this reader's client, which `requester` describes.
+    pub(crate) fn register_client(&self, requester: &Requester) {
+        if self.other_mirrors.is_empty() {
+            self.download.add_client(requester);
+        } else {
+            self.download.add_waiter(requester);
+        }
+    }
+
     /// Returns the memory mapping that the bytes from this reader may point into.
     pub fn memory_mapping(&self) -> Option<&Arc<FileMapping>> {
         self.download.partial.mapping()
@@ -140,7 +197,7 @@ impl DownloadReader {
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn bytes_without_waiting(&self, range: Range<u64>) -> Option<Bytes> {
         let reads_only_file = self.direct_stream.is_none() && self.unverified_rests.is_empty();
-        if !reads_only_file || self.held_back_until.is_some() || self.must_withhold_all_bytes() {
+        if !reads_only_file || self.may_skip_end || self.held_back_until.is_some() || self.must_withhold_all_bytes() {
             return None;
         }
         let end = self.download.readable_end_offset(range.start, self.withheld_bytes).min(range.end);
@@ -152,12 +209,20 @@ impl DownloadReader {
 
     /// Waits for the next bytes of `range`. Returns `None` at the end of the content.
     pub async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        self.next_chunk_with_fallback(range, false).await
+        self.next_checked_chunk(range, false).await
     }
 
     /// Like `next_chunk`, for a caller that reads the bytes itself instead of passing them to `sendfile`.
     pub async fn next_chunk_in_memory(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        self.next_chunk_with_fallback(range, true).await
+        self.next_checked_chunk(range, true).await
+    }
+
+    async fn next_checked_chunk(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
+        let chunk = self.next_chunk_with_fallback(range, needs_memory).await?;
+        if self.may_skip_end && chunk.is_some() {
+            self.check_version_of_latest_bytes()?;
+        }
+        Ok(chunk)
     }
 
     async fn next_chunk_with_fallback(
@@ -173,7 +238,7 @@ impl DownloadReader {
             return Box::pin(self.next_verified_chunk(range, needs_memory)).await;
         }
         if let Some(deadline) = self.held_back_until {
-            let _ = tokio::time::timeout_at(deadline, self.download.wait_for_completion()).await;
+            self.download.is_complete_by(deadline).await;
             self.held_back_until = None;
             if let Some(Ending::Failed(fault)) = self.download.ending.get() {
                 let fault = fault.clone();
@@ -207,7 +272,7 @@ impl DownloadReader {
                 }
                 NextBytes::OwnStream => {
                     if let Some(stream) = Box::pin(self.open_own_stream(range.start)).await {
-                        return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await;
+                        return self.continue_with(stream, range).await;
                     }
                 }
                 NextBytes::EndOfContent => return Ok(None),
@@ -299,7 +364,7 @@ impl DownloadReader {
             }
             return read_received_range(download, rest, needs_memory).await.map(Some);
         };
-        self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
+        self.continue_with(stream, range).await
     }
 }
 

@@ -35,7 +35,7 @@ const MIRRORS_MAX: usize = 64;
 
 /// What a [`Receiver`] hands to its owner.
 pub(super) enum Delivery {
-    /// A source has begun to respond. Its first bytes may be compared with the file, so all earlier ones must be written.
+    /// A source has begun to respond, or repeats bytes. They are compared with the file, so all earlier ones must be written.
     Opened,
     /// These bytes are new. A stream gets them in order.
     Chunk(Chunk),
@@ -55,6 +55,8 @@ pub(super) struct Receiver {
     /// The mirrors by their index in the scheduler.
     mirrors: Vec<Mirror>,
     jobs: VecDeque<(Job, BoxStream<'static, Report>)>,
+    /// A chunk that can be compared once the owner has written its buffer.
+    repeated_chunk: Option<(TransferId, Chunk)>,
     options: TransferOptions,
     /// The running second attempts that have not delivered a new byte yet.
     undecided_attempts: Vec<TransferId>,
@@ -154,6 +156,7 @@ impl Receiver {
             scheduler,
             mirrors: Vec::new(),
             jobs: VecDeque::new(),
+            repeated_chunk: None,
             undecided_attempts: Vec::new(),
             options: TransferOptions { total, counts_bytes: true, measures_uplink },
             relies_on_digest: true,
@@ -190,8 +193,12 @@ impl Receiver {
             while self.deadline() <= Instant::now() {
                 self.poll_scheduler()?;
             }
-            let Some((job, report)) = poll_fn(|cx| self.poll_jobs(cx)).await else { continue };
-            let delivery = self.handle_report(job, report)?;
+            let delivery = if let Some((id, chunk)) = self.repeated_chunk.take() {
+                self.take_new_bytes(id, chunk)?.map(Delivery::Chunk)
+            } else {
+                let Some((job, report)) = poll_fn(|cx| self.poll_jobs(cx)).await else { continue };
+                self.handle_report(job, report)?
+            };
             self.drop_ended_transfers();
             if let Some(delivery) = delivery {
                 self.delivered_at = Some(Instant::now());
@@ -282,6 +289,7 @@ impl Receiver {
             has_turn_to_compare: chain.as_ref().is_some_and(|chain| chain.has_turn_to_compare()),
             has_readers: download.has_readers(),
             is_awaited: download.is_awaited(),
+            clients: if self.is_stream { Vec::new() } else { download.options.requester.waiting_clients() },
             has_peer_readers: download.has_peer_readers(),
             is_queued: download.options.requester.is_queued(),
             is_throttled: download.is_throttled(),
@@ -331,7 +339,7 @@ impl Receiver {
                 }
                 let mirror = mirror.clone();
                 if self.scheduler.is_second_attempt(id) {
-                    self.record_second_attempt(id, source, &mirror, purpose);
+                    self.record_second_attempt(id, &mirror, purpose);
                 }
                 if purpose == Purpose::VerifiedRest {
                     let steps = RestTransfer::run(download.clone(), mirror.url);
@@ -341,7 +349,11 @@ impl Receiver {
             }
         };
 
-        let check = VersionCheck { total: self.options.total, relies_on_digest: self.relies_on_digest };
+        let check = VersionCheck {
+            total: self.options.total,
+            relies_on_digest: self.relies_on_digest,
+            is_challenger: self.scheduler.is_challenger(id),
+        };
         let request = async move {
             let report = download.open_range(&source, range, purpose, check).await.map(Report::Response);
             report.unwrap_or_else(|fault| Report::Body(BodyEvent::Failed(fault)))
@@ -360,14 +372,12 @@ impl Receiver {
         }
     }
 
-    fn record_second_attempt(&mut self, id: TransferId, source: Source, mirror: &Mirror, purpose: Purpose) {
+    fn record_second_attempt(&mut self, id: TransferId, mirror: &Mirror, purpose: Purpose) {
         self.undecided_attempts.retain(|id| self.scheduler.is_running(*id));
         self.undecided_attempts.push(id);
         let reason = match purpose {
-            // This request continues a connection trial, which has been counted.
-            Purpose::Replacement if self.scheduler.source() == Some(source) => return,
-            Purpose::ConnectionTrial => "the download's connection may be slower than a new one",
             Purpose::VerifiedRest => "the download from another client's mirror is silent or slow",
+            _ if self.scheduler.is_challenger(id) => "a client has joined a silent or slow download",
             _ => "the download is silent",
         };
         self.download.engine.telemetry.record_second_attempt(mirror.url.as_str(), reason);
@@ -443,6 +453,10 @@ impl Receiver {
         event: BodyEvent,
     ) -> Result<Option<Delivery>, Fault> {
         match event {
+            BodyEvent::Chunk(chunk) if self.repeats_unwritten_bytes(id, &chunk) => {
+                self.repeated_chunk = Some((id, chunk));
+                return Ok(Some(Delivery::Opened));
+            }
             BodyEvent::Chunk(chunk) => return Ok(self.take_new_bytes(id, chunk)?.map(Delivery::Chunk)),
             BodyEvent::Silent => self.report(Event::Silent(id)),
             BodyEvent::Ended(length) => {
@@ -483,6 +497,12 @@ impl Receiver {
     fn is_at_own_mirror(&self, id: TransferId) -> bool {
         let Some(Source::Mirror(index)) = self.scheduler.source_of(id) else { return false };
         self.mirrors.get(index).is_some_and(|mirror| mirror.role == MirrorRole::Own)
+    }
+
+    /// Returns whether `chunk` repeats bytes that its rival has delivered, and that the owner still has in its buffer.
+    fn repeats_unwritten_bytes(&self, id: TransferId, chunk: &Chunk) -> bool {
+        let end = self.scheduler.first_new_offset(id).unwrap_or(0).min(chunk.at + chunk.bytes.len() as u64);
+        !self.is_stream && end > chunk.at && self.download.partial.end_of_received_data_at(chunk.at) < end
     }
 
     /// Returns the new part of `chunk`. A transfer whose repeated bytes differ from the file has another version.
@@ -569,6 +589,7 @@ fn properties(download: &Download, kind: DownloadKind) -> DownloadProperties {
         identity,
         listed_size: download.options.listed_size,
         trusts_peers: download.engine.trusts_peers,
+        is_behind_proxy: download.first_mirror().is_some_and(|url| download.engine.upstreams.uses_parent_proxy(url)),
     }
 }
 

@@ -214,7 +214,7 @@ impl Sources {
         self.state.lock().chain.clone()
     }
 
-    pub(super) fn take_chain(&self) -> Option<Arc<ChainLink>> {
+    pub(crate) fn take_chain(&self) -> Option<Arc<ChainLink>> {
         self.state.lock().chain.take()
     }
 

@@ -1,7 +1,7 @@
 use std::sync::mpsc;
 
 use futures_util::FutureExt;
-use http::{Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -80,6 +80,7 @@ impl PoolRoute {
             // slower than those, because the server's TCP does not repeat its slow start.
             let is_slowed = self.is_for_package && !was_for_package && connection.stream.has_lost_packets();
             if !is_slowed && connection.stream.is_open_and_silent() {
+                connection.stream.received_bytes_counter().expect_acknowledgement();
                 return Some(connection);
             }
         }

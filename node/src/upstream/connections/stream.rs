@@ -1,13 +1,16 @@
 //! A TCP or TLS stream to a server or the parent proxy. It counts received bytes, so that a dead pooled connection can
-//! be distinguished from an interrupted response.
+//! be distinguished from an interrupted response. Silence on a reused connection can also be a slow server, so only a
+//! missing TCP acknowledgement shows that a request was lost.
 
 use std::fmt;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
+use imirror_protocol::download::timeouts::DEADLINE;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -20,11 +23,21 @@ use crate::upstream::limits::queue::Ticket;
 
 /// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(in crate::upstream) struct ReceivedBytesCounter(Arc<AtomicU64>);
+pub(in crate::upstream) struct ReceivedBytesCounter {
+    total: Arc<AtomicU64>,
+    /// Whether the next write needs an acknowledgement within [`DEADLINE`].
+    is_reused: Arc<AtomicBool>,
+}
 
 impl ReceivedBytesCounter {
     pub(in crate::upstream) fn total(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.total.load(Ordering::Relaxed)
+    }
+
+    /// Makes the stream fail if TCP does not acknowledge the next request within [`DEADLINE`], as happens once a firewall
+    /// has forgotten the connection. The limit ends with the next received byte, so that a download survives an outage.
+    pub(in crate::upstream) fn expect_acknowledgement(&self) {
+        self.is_reused.store(true, Ordering::Relaxed);
     }
 }
 
@@ -34,6 +47,7 @@ pub struct UpstreamStream {
     transport: Box<dyn Transport>,
     received: ReceivedBytesCounter,
     is_http2: bool,
+    awaits_acknowledgement: bool,
     /// The lane that a tunnel occupies at the parent proxy for as long as the tunnel is open.
     parent_ticket: Option<Ticket>,
     _detour_slot: Option<DetourSlot>,
@@ -72,26 +86,25 @@ impl Transport for tokio::io::DuplexStream {
 
 impl UpstreamStream {
     pub(in crate::upstream) fn plain(stream: impl Transport + 'static) -> Self {
-        let received = ReceivedBytesCounter::default();
-        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: None }
+        Self {
+            transport: Box::new(stream),
+            received: ReceivedBytesCounter::default(),
+            is_http2: false,
+            awaits_acknowledgement: false,
+            parent_ticket: None,
+            _detour_slot: None,
+        }
     }
 
     pub(in crate::upstream) fn detour(stream: PeerStream, slot: DetourSlot) -> Self {
-        let received = ReceivedBytesCounter::default();
-        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: Some(slot) }
+        Self { _detour_slot: Some(slot), ..Self::plain(stream) }
     }
 
     pub(in crate::upstream) fn tls(mut stream: TlsStream<Self>) -> Self {
         let (inner, session) = stream.get_mut();
         let is_http2 = session.alpn_protocol() == Some(ALPN_HTTP2);
         let parent_ticket = inner.parent_ticket.take();
-        Self {
-            transport: Box::new(stream),
-            received: ReceivedBytesCounter::default(),
-            is_http2,
-            parent_ticket,
-            _detour_slot: None,
-        }
+        Self { is_http2, parent_ticket, ..Self::plain(stream) }
     }
 
     pub(in crate::upstream) fn with_parent_ticket(self, ticket: Ticket) -> Self {
@@ -121,6 +134,20 @@ impl UpstreamStream {
     pub(in crate::upstream) fn received_bytes_counter(&self) -> ReceivedBytesCounter {
         self.received.clone()
     }
+
+    fn prepare_write(&mut self) {
+        if self.received.is_reused.swap(false, Ordering::Relaxed) {
+            self.set_acknowledgement_timeout(Some(DEADLINE));
+        }
+    }
+
+    fn set_acknowledgement_timeout(&mut self, timeout: Option<Duration>) {
+        self.awaits_acknowledgement = timeout.is_some();
+        if let Some(socket) = self.transport.socket() {
+            // If this fails, the request only waits for its usual timeout.
+            let _ = socket2::SockRef::from(socket).set_tcp_user_timeout(timeout);
+        }
+    }
 }
 
 impl AsyncRead for UpstreamStream {
@@ -128,13 +155,17 @@ impl AsyncRead for UpstreamStream {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.transport).poll_read(cx, buf))?;
         let read = buf.filled().len() - before;
-        self.received.0.fetch_add(read as u64, Ordering::Relaxed);
+        self.received.total.fetch_add(read as u64, Ordering::Relaxed);
+        if self.awaits_acknowledgement {
+            self.set_acknowledgement_timeout(None);
+        }
         Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for UpstreamStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.prepare_write();
         Pin::new(&mut self.transport).poll_write(cx, buf)
     }
 
@@ -143,6 +174,7 @@ impl AsyncWrite for UpstreamStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.prepare_write();
         Pin::new(&mut self.transport).poll_write_vectored(cx, bufs)
     }
 

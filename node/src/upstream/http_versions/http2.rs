@@ -143,6 +143,9 @@ impl Http2Connection {
         request.headers_mut().insert("priority", HeaderValue::from_static("i"));
         let is_head = request.method() == Method::HEAD;
         let _waiting = WaitingStream::new(&self.gate);
+        if self.received.total() > 0 {
+            self.received.expect_acknowledgement();
+        }
         let response = self.sender.clone().send_request(request, true)?.0.await?;
         let has_body = !is_head && !matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
         let response = response.map(|stream| {
@@ -167,6 +170,15 @@ impl Http2Connection {
             }
             false
         }
+    }
+}
+
+/// Awaits `work` on a stream. Returns `None` if `stalled` reports that only the connection's other streams advance.
+pub async fn unless_starved<T>(stalled: impl Future<Output = bool>, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = work => Some(output),
+        true = stalled => None,
     }
 }
 

@@ -33,8 +33,15 @@ use crate::upstream::limits::limiter::{SMALL_FILE_BYTES_MAX, count};
 use crate::upstream::limits::queue::Ticket;
 use crate::upstream::redirect::is_redirect_to_same_name;
 
-/// A pipeline is abandoned if the server is silent for this long, because some servers drop pipelined requests.
+/// A request that the node has put behind others is sent again if the server is silent for this long, because some servers
+/// drop pipelined requests.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// Replaces [`SILENCE_MAX`] for a request that its client would have sent in the same way, because the server may just be
+/// slow. The repetition can still succeed before apt gives up.
+const OWN_REQUEST_SILENCE_MAX: Duration = Duration::from_secs(25);
+
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A shorter response is not streamed, because clients get none of its bytes before its digest has been verified.
 const STREAMED_BYTES_MIN: u64 = 64 * 1024;
@@ -116,15 +123,22 @@ struct OpenPipeline {
     received: ReceivedBytesCounter,
     hop: NextHop,
     route: PoolRoute,
+    /// The run number of the client that has sent all requests so far, or `None` once there have been several.
+    only_client: Option<u64>,
 }
 
 impl OpenPipeline {
-    fn new(Connection { stream, hop }: Connection, route: PoolRoute, is_new: bool) -> Self {
+    fn new(Connection { stream, hop }: Connection, route: PoolRoute, is_new: bool, client: u64) -> Self {
         let received = stream.received_bytes_counter();
         let (stream, writer) = tokio::io::split(stream);
         let (sender, reader) = oneshot::channel();
-        let _ = sender.send(ResponseReader { stream, buffer: BytesMut::new(), is_unproven: is_new });
-        Self { writer, reader, received, hop, route }
+        let _ = sender.send(ResponseReader {
+            stream,
+            buffer: BytesMut::new(),
+            is_unproven: is_new,
+            silence_max: SILENCE_MAX,
+        });
+        Self { writer, reader, received, hop, route, only_client: Some(client) }
     }
 }
 
@@ -139,13 +153,19 @@ impl Pipeline {
         read_max: usize,
         connect: impl Future<Output = Result<Connection, Fault>>,
     ) -> Result<Exchange, PipelineFailure> {
+        let client = requester.run_number();
         let mut state = self.state.lock().await;
         let mut open = match std::mem::replace(&mut *state, PipelineState::Broken) {
             PipelineState::Open(open) => open,
             PipelineState::Broken => return Err(NotReached),
             PipelineState::Unconnected => match route.take() {
-                Some(idle) => OpenPipeline::new(idle, route.clone(), false),
-                None => OpenPipeline::new(connect.await.map_err(PipelineFailure::NoConnection)?, route.clone(), true),
+                Some(idle) => OpenPipeline::new(idle, route.clone(), false, client),
+                None => OpenPipeline::new(
+                    connect.await.map_err(PipelineFailure::NoConnection)?,
+                    route.clone(),
+                    true,
+                    client,
+                ),
             },
         };
         let streamed_length = match identity {
@@ -162,14 +182,21 @@ impl Pipeline {
         timeout(SILENCE_MAX, write).await.map_err(|_| Interrupted)?.map_err(|_| Interrupted)?;
         let (to_next_request, receiver) = oneshot::channel();
         let from_previous_request = std::mem::replace(&mut open.reader, receiver);
+        open.only_client = open.only_client.filter(|only| *only == client);
+        let is_first = !from_previous_request.is_empty();
+        let is_own_request = is_first || open.only_client.is_some() && requester.is_early();
         let hop = open.hop.clone();
         let received = open.received.clone();
         *state = PipelineState::Open(open);
         drop(state);
 
         let waiting = requester.count_pipelined();
-        let mut reader = wait_for_reader(from_previous_request, &received).await.ok_or(NotReached)?;
+        // A client that has joined this request would not have waited behind the earlier ones.
+        let silence_max =
+            || if is_own_request && !requester.is_shared() { OWN_REQUEST_SILENCE_MAX } else { SILENCE_MAX };
+        let mut reader = wait_for_reader(from_previous_request, &received, silence_max).await.ok_or(NotReached)?;
         drop(waiting);
+        reader.silence_max = if is_own_request { OWN_REQUEST_SILENCE_MAX } else { SILENCE_MAX };
         let head = reader.read_head().await?;
         let to_next_request = super::exchange::keeps_connection_open(&head).then_some(to_next_request);
         if let Some(length) = streamed_length {
@@ -202,18 +229,22 @@ impl Pipeline {
 }
 
 /// Waits until the earlier responses have been read. Returns `None` if one of them fails, or is not being read. That takes
-/// longer than [`SILENCE_MAX`], so that the request whose turn it is reports a silent server first.
+/// longer than `silence_max`, so that the request whose turn it is reports a silent server first.
 async fn wait_for_reader(
     mut from_previous_request: oneshot::Receiver<ResponseReader>,
     received: &ReceivedBytesCounter,
+    silence_max: impl Fn() -> Duration,
 ) -> Option<ResponseReader> {
-    loop {
+    let mut silence = Duration::ZERO;
+    while silence <= silence_max() {
         let before = received.total();
-        match timeout(SILENCE_MAX + Duration::from_secs(1), &mut from_previous_request).await {
-            Err(_) if received.total() > before => {}
-            result => return result.ok()?.ok(),
+        match timeout(SILENCE_CHECK_INTERVAL, &mut from_previous_request).await {
+            Ok(reader) => return reader.ok(),
+            Err(_) if received.total() > before => silence = Duration::ZERO,
+            Err(_) => silence += SILENCE_CHECK_INTERVAL,
         }
     }
+    None
 }
 
 /// The body of a streamed response. Dropping it before its end fails the later requests of the pipeline.
@@ -278,6 +309,8 @@ struct ResponseReader {
     buffer: BytesMut,
     /// Whether the server has sent nothing on this connection yet. It may then close the connection because of a limit.
     is_unproven: bool,
+    /// How long the request whose turn it is waits for a byte.
+    silence_max: Duration,
 }
 
 impl ResponseReader {
@@ -315,11 +348,12 @@ impl ResponseReader {
     /// Reads at least one byte, into a buffer with room for at least `room` bytes.
     async fn fill_buffer(&mut self, room: usize) -> Result<(), PipelineFailure> {
         self.buffer.reserve(room);
-        match timeout(SILENCE_MAX, self.stream.read_buf(&mut self.buffer)).await {
+        match timeout(self.silence_max, self.stream.read_buf(&mut self.buffer)).await {
             Ok(Ok(1..)) => {
                 self.is_unproven = false;
                 Ok(())
             }
+            Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => Err(Interrupted),
             Ok(_) if self.is_unproven => Err(Interrupted),
             Ok(_) => Err(Mishandled("the host closed the connection without notice".into())),
             // A pause within a response has nothing to do with pipelining.

@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Either};
 use http::header::{RANGE, RETRY_AFTER};
 use http::{Method, Response, StatusCode, Version};
 use imirror_protocol::download::timeouts::DEADLINE;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::file_refusal::PassedChecks;
 use super::limiter::{Priority, RETRY_PAUSE, Refusal, RequestProfile};
@@ -19,10 +18,10 @@ use crate::rules::carries_credentials;
 use crate::upstream::attempt::{AttemptResult, OutgoingRequest};
 use crate::upstream::host_health::outages::{is_overload_status, parse_retry_after};
 use crate::upstream::http_versions::exchange::{Exchange, keeps_connection_open};
-use crate::upstream::http_versions::http2::{Http2Connection, is_routine_failure};
+use crate::upstream::http_versions::http2::{Http2Connection, is_routine_failure, unless_starved};
 use crate::upstream::http_versions::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
 use crate::upstream::redirect::is_redirect_to_same_name;
-use crate::upstream::{Requester, UpstreamClient, blocked};
+use crate::upstream::{UpstreamClient, blocked};
 
 /// A file of at least this many bytes uses HTTP/1.1, which takes less CPU time for each byte.
 const HTTP1_BYTES_MIN: u64 = 8 * 1024 * 1024;
@@ -43,8 +42,6 @@ const SLOW_REFUSAL_TIME: Duration = Duration::from_secs(3);
 /// The result of one turn.
 enum TurnResult {
     Finished(Result<Box<Exchange>, Fault>),
-    /// A second attempt has got this response, in a lane of its own.
-    Overtaken(Box<Exchange>),
     /// The request must be sent again, because of a routine failure of HTTP/2.
     Http2Closed,
     /// The request must be sent again, because its pipeline has ended before its turn.
@@ -53,7 +50,7 @@ enum TurnResult {
     NeedsOwnConnection(Option<Refusal>),
 }
 
-use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached, Overtaken};
+use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached};
 
 /// A request in the queue of its host, and what its earlier turns have shown.
 struct QueuedRequest<'a> {
@@ -145,7 +142,14 @@ impl UpstreamClient {
             let result = self.send_in_turn(request, &queued.ticket, turn, queued.profile.can_multiplex).boxed().await;
 
             match result {
-                Overtaken(exchange) => return Ok(*exchange),
+                // The clients of a refused second attempt wait for the first one instead.
+                Finished(result) if request.requester.is_second_attempt() => {
+                    let exchange = result?;
+                    if !is_refusal_status(exchange.response.status()) {
+                        queued.record_acceptance(&exchange.response);
+                    }
+                    return Ok(queued.hand_lane_to(*exchange));
+                }
                 NotReached => queued.ticket.requeue(true),
                 Http2Closed => queued.requeue_after_routine_http2_failure(),
                 NeedsOwnConnection(refusal) => queued.requeue_for_own_connection(refusal),
@@ -238,7 +242,7 @@ impl UpstreamClient {
         match turn {
             Turn::Connection => self.send_on_connection(request, ticket, can_multiplex).await,
             Turn::Pipeline(pipeline) => self.send_in_pipeline(request, ticket, &pipeline).await,
-            Turn::Stream(connection) => self.send_over_http2(request, ticket, &connection).await,
+            Turn::Stream(connection) => send_on_stream(request, ticket, &connection).await,
         }
     }
 
@@ -252,17 +256,13 @@ impl UpstreamClient {
         let offers_http2 = can_multiplex && ticket.queue().allows_http2() && !self.0.parent_queue.is_restricted();
         if offers_http2 && let Some(idle) = ticket.queue().take_idle_http2() {
             ticket.share_http2_connection(&idle);
-            return self.send_over_http2(request, ticket, &idle).await;
+            return send_on_stream(request, ticket, &idle).await;
         }
 
-        let first = self.send_idempotent(request, Some(ticket), offers_http2).boxed();
-        let silence = request.requester.wait_until_stuck(DEADLINE);
-        let second = |requester| self.send_again(request, requester);
-        let new = match self.with_second_attempt(request.url, request.requester, first, silence, second).await {
-            Either::Left(Ok(AttemptResult::Http2Selected(new))) => new,
-            Either::Left(Ok(AttemptResult::Response(exchange))) => return Finished(Ok(exchange)),
-            Either::Left(Err(fault)) => return Finished(Err(fault)),
-            Either::Right(exchange) => return Overtaken(exchange),
+        let new = match self.send_idempotent(request, Some(ticket), offers_http2).boxed().await {
+            Ok(AttemptResult::Http2Selected(new)) => new,
+            Ok(AttemptResult::Response(exchange)) => return Finished(Ok(exchange)),
+            Err(fault) => return Finished(Err(fault)),
         };
 
         let started = Http2Connection::start(new, self.0.unread_bytes.clone()).await;
@@ -270,38 +270,7 @@ impl UpstreamClient {
             return NeedsOwnConnection(None);
         };
         ticket.share_http2_connection(&connection);
-        self.send_over_http2(request, ticket, &connection).await
-    }
-
-    async fn send_over_http2(
-        &self,
-        request: &OutgoingRequest<'_>,
-        ticket: &Ticket,
-        connection: &Http2Connection,
-    ) -> TurnResult {
-        let first = send_on_stream(request, ticket, connection).boxed();
-        let silence = connection.wait_until_stalled(DEADLINE);
-        let second = |requester| self.send_again(request, requester);
-        match self.with_second_attempt(request.url, request.requester, first, silence, second).await {
-            Either::Left(result) => result,
-            Either::Right(exchange) => {
-                ticket.queue().avoid_http2(&"a stream got no response");
-                Overtaken(exchange)
-            }
-        }
-    }
-
-    /// Sends the second attempt for `request`. Returns `None` after an error, which the further connection may have caused.
-    fn send_again<'a>(
-        &'a self,
-        request: &'a OutgoingRequest<'a>,
-        requester: Requester,
-    ) -> BoxFuture<'a, Option<Box<Exchange>>> {
-        Box::pin(async move {
-            self.prefer_other_address(request);
-            let exchange = self.send_within_limits(&request.repeated_by(&requester)).await.ok()?;
-            if is_about_the_file(exchange.response.status()) { Some(Box::new(exchange)) } else { None }
-        })
+        send_on_stream(request, ticket, &connection).await
     }
 
     async fn send_in_pipeline(
@@ -371,19 +340,13 @@ fn may_refuse_http2<B>(response: &Response<B>) -> bool {
         && !response.headers().contains_key(RETRY_AFTER)
 }
 
-/// After this long without a response, further requests avoid the HTTP/2 connection, which may be dead. The request itself
-/// can wait much longer.
-const SILENT_STREAM_TIME: Duration = Duration::from_secs(25);
-
 async fn send_on_stream(request: &OutgoingRequest<'_>, ticket: &Ticket, connection: &Http2Connection) -> TurnResult {
     let Ok(uri) = request.url.as_str().parse() else { return NeedsOwnConnection(None) };
-    let mut sending = std::pin::pin!(request.within_head_timeout(connection.send(request.head.clone(), uri)));
-    let result = match timeout(SILENT_STREAM_TIME, &mut sending).await {
-        Ok(result) => result,
-        Err(_) => {
-            ticket.queue().avoid_http2(&"a stream is silent");
-            sending.await
-        }
+    let sending = request.within_head_timeout(connection.send(request.head.clone(), uri));
+    // The stream is cancelled before the request is repeated, so that the server does not work on both.
+    let Some(result) = unless_starved(connection.wait_until_stalled(DEADLINE), sending).await else {
+        ticket.queue().avoid_http2(&"the host sends its streams one after another");
+        return NeedsOwnConnection(None);
     };
     match result {
         Ok(Ok(exchange)) => Finished(Ok(Box::new(exchange))),

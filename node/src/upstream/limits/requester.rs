@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use imirror_protocol::download::timeouts::DEADLINE;
+use imirror_protocol::download::{Standing, WaitingClient};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -39,6 +41,8 @@ pub type UnadmittedRequester = Requester<()>;
 
 /// A requester's client, and the work for which that client waits: the requester's own, and any that it has joined.
 struct Interest {
+    /// Tells this request from the other requests for the same file.
+    id: u64,
     waiter: Option<Waiter>,
     works: Vec<Arc<UpstreamWork>>,
     deadline: Instant,
@@ -49,13 +53,14 @@ struct Interest {
 pub(in crate::upstream) struct UpstreamWork {
     pub(in crate::upstream) links: Mutex<WorkLinks>,
     pub(in crate::upstream) place: PlaceInOrder,
+    /// The requests that would have gone to the same mirror without a node, by their IDs. No other lock is held with this.
+    clients: Mutex<BTreeMap<u64, (Weak<Mutex<Interest>>, Standing)>>,
     progress: watch::Sender<WorkProgress>,
     /// The time of the last sign that upstream is working on the requests.
     active_at: Mutex<Option<Instant>>,
     /// The upstream URLs that have responded with an older version than the cached one.
     older_sources: Mutex<BTreeSet<KeyHash>>,
     became_due: Notify,
-    waiter_added: Notify,
     waiter_removed: Notify,
 }
 
@@ -70,6 +75,8 @@ pub(in crate::upstream) struct WorkLinks {
 struct WorkProgress {
     has_begun: bool,
     unanswered: usize,
+    /// When `unanswered` last rose from zero.
+    asked_at: Option<Instant>,
     /// The unanswered requests that are waiting for a connection.
     queued: usize,
     /// The unanswered requests that are waiting for earlier responses on their connection.
@@ -113,9 +120,20 @@ impl WorkProgress {
         self.queued_at = self.last_queued();
         self.waited_for_node_at = self.last_waited_for_node();
         self.has_begun = true;
+        if self.unanswered == 0 {
+            self.asked_at = Some(Instant::now());
+        }
         *count(self) = count(self).saturating_add_signed(change);
         self.earlier_queue_time = self.queue_time();
         self.queued_since = self.are_all_queued().then(Instant::now);
+    }
+}
+
+impl Interest {
+    /// Returns `None` unless a client or a peer is waiting, and its request is due.
+    fn as_waiting_client(&self, standing: Standing) -> Option<WaitingClient> {
+        self.waiter.filter(|waiter| waiter.client.is_real() && !waiter.is_early)?;
+        Some(WaitingClient { id: self.id, standing, is_overdue: Instant::now() >= self.deadline })
     }
 }
 
@@ -139,7 +157,6 @@ impl UpstreamWork {
         let WorkLinks { waiters, requests } = &mut *self.links.lock();
         if let Some(waiter) = new {
             count(waiters, waiter, 1);
-            self.waiter_added.notify_waiters();
         }
         if let Some(waiter) = old {
             count(waiters, waiter, -1);
@@ -168,9 +185,11 @@ impl UnadmittedRequester {
     }
 
     fn new(waiter: Option<Waiter>, place: PlaceInOrder) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let work = Arc::new(UpstreamWork { place, ..UpstreamWork::default() });
         work.replace_waiter(None, waiter);
-        let interest = Interest { waiter, works: vec![work.clone()], deadline: Instant::now() + DEADLINE };
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let interest = Interest { id, waiter, works: vec![work.clone()], deadline: Instant::now() + DEADLINE };
         Self { interest: Arc::new(Mutex::new(interest)), work, admission: () }
     }
 }
@@ -195,7 +214,8 @@ impl Requester {
         requester.with_admission(self.admission.clone())
     }
 
-    pub(in crate::upstream) fn is_second_attempt(&self) -> bool {
+    /// Returns whether this requester comes from [`Self::to_second_attempt`], and its presence has not been dropped.
+    pub fn is_second_attempt(&self) -> bool {
         self.interest.lock().waiter.is_some_and(|waiter| waiter.client == ClientId::SecondAttempts)
     }
 
@@ -211,6 +231,11 @@ impl Requester {
 }
 
 impl<A> Requester<A> {
+    /// Returns a requester that shares this one's state, but cannot send a request.
+    pub fn to_unadmitted(&self) -> UnadmittedRequester {
+        self.with_admission(())
+    }
+
     /// Returns a requester that shares this one's state, and works for the `admitted` request.
     pub fn admitted_as(&self, admitted: Admitted) -> Requester {
         self.with_admission(Ok(admitted))
@@ -242,7 +267,7 @@ impl<A> Requester<A> {
     pub async fn wait_until_due(&self) {
         loop {
             let changed = self.work.became_due.notified();
-            if !self.interest.lock().waiter.is_some_and(|waiter| waiter.is_early) {
+            if !self.is_early() {
                 return;
             }
             changed.await;
@@ -274,6 +299,47 @@ impl<A> Requester<A> {
             interest.works.push(other.work.clone());
             self.record_source();
         }
+    }
+
+    /// Like [`Self::join`], for a client of the same mirror, which can therefore cause a further attempt there.
+    pub fn join_as_client(&self, other: &Requester, standing: Standing) {
+        self.join(other);
+        if !Arc::ptr_eq(&self.interest, &other.interest) {
+            let id = self.id();
+            let mut clients = other.work.clients.lock();
+            let (_, known) = clients.entry(id).or_insert_with(|| (Arc::downgrade(&self.interest), standing));
+            *known = standing.max(*known);
+        }
+    }
+
+    /// Returns a number that only the clones of this requester share.
+    pub fn id(&self) -> u64 {
+        self.interest.lock().id
+    }
+
+    /// Describes this requester's client, unless the request is the node's own, is not due, or has been given up.
+    pub fn as_waiting_client(&self, standing: Standing) -> Option<WaitingClient> {
+        self.interest.lock().as_waiting_client(standing)
+    }
+
+    /// Lists this requester's client and those that have [joined it](Self::join_as_client), as far as they are waiting.
+    pub fn waiting_clients(&self) -> Vec<WaitingClient> {
+        let mut joined = Vec::new();
+        self.work.clients.lock().retain(|_, (interest, standing)| {
+            interest.upgrade().map(|interest| joined.push((interest, *standing))).is_some()
+        });
+        let joined = joined.iter().filter_map(|(interest, standing)| interest.lock().as_waiting_client(*standing));
+        self.as_waiting_client(Standing::Requesting).into_iter().chain(joined).collect()
+    }
+
+    /// Returns whether several clients wait for this requester's own requests.
+    pub(in crate::upstream) fn is_shared(&self) -> bool {
+        self.work.links.lock().waiters.len() > 1
+    }
+
+    /// Returns whether the client has pipelined its request and is still receiving earlier responses.
+    pub(in crate::upstream) fn is_early(&self) -> bool {
+        self.interest.lock().waiter.is_some_and(|waiter| waiter.is_early)
     }
 
     fn change_waiter(&self, change: impl FnOnce(Option<Waiter>) -> Option<Waiter>) {
@@ -357,20 +423,38 @@ impl<A> Requester<A> {
         }
     }
 
-    /// Waits until this requester's own requests have made no progress for `delay`, outside the node's queues. The host's
-    /// responses to other requests do not count, because they cannot show that no request was lost.
-    pub(in crate::upstream) async fn wait_until_stuck(&self, delay: Duration) {
-        let mut deadline = Instant::now() + delay;
-        while Instant::now() < deadline {
-            sleep_until(deadline).await;
-            let queued_at = self.work.progress.borrow().last_queued();
-            deadline = queued_at.max(*self.work.active_at.lock()).map_or(deadline, |at| at + delay);
-        }
+    /// Returns whether this requester's own requests are unanswered, and have made no progress for [`DEADLINE`] outside the
+    /// node's queues. The host's responses to other requests do not count, because they cannot show that none was lost.
+    pub fn is_silent(&self) -> bool {
+        let active_at = *self.work.active_at.lock();
+        let progress = self.work.progress.borrow();
+        let since = progress.last_queued().max(progress.asked_at).max(active_at);
+        progress.unanswered > 0 && since.is_some_and(|since| since.elapsed() >= DEADLINE)
     }
 
-    /// Returns a future that resolves once a further request has begun to wait for this requester's work.
-    pub(in crate::upstream) fn next_waiter(&self) -> impl Future<Output = ()> {
-        self.work.waiter_added.notified()
+    /// Awaits `work` for `timeout`, and then for as long as a client waits if `waits_for_clients` is set.
+    ///
+    /// # Errors
+    /// Returns the time that has passed if `work` has not finished by then.
+    pub async fn within_timeout<T>(
+        &self,
+        timeout: Duration,
+        waits_for_clients: bool,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Duration> {
+        let timed_out = async {
+            sleep(timeout).await;
+            let extended_at = Instant::now();
+            if waits_for_clients {
+                self.wait_until_clients_have_left().await;
+            }
+            timeout + extended_at.elapsed()
+        };
+        tokio::select! {
+            biased;
+            output = work => Ok(output),
+            waited = timed_out => Err(waited),
+        }
     }
 
     /// Waits until no client or peer waits for this requester's work, or until the longest client timeout has passed.
@@ -378,7 +462,7 @@ impl<A> Requester<A> {
         let latest = Instant::now() + Timeouts::LONGEST.head;
         loop {
             let removed = self.work.waiter_removed.notified();
-            let has_client = self.work.links.lock().waiters.keys().any(|waiter| waiter.client != ClientId::Node);
+            let has_client = self.work.links.lock().waiters.keys().any(|waiter| waiter.client.is_real());
             if !has_client || timeout_at(latest, removed).await.is_err() {
                 return;
             }
@@ -407,7 +491,7 @@ impl<A> Requester<A> {
     }
 
     /// Counts a request as unanswered until the result is dropped.
-    pub(in crate::upstream) fn count_unanswered(&self) -> CountedRequest<'_> {
+    pub(crate) fn count_unanswered(&self) -> CountedRequest<'_> {
         CountedRequest::new(&self.work, |progress| &mut progress.unanswered)
     }
 
@@ -444,7 +528,7 @@ impl Drop for ClientPresence {
 }
 
 /// Adds one to a count of an [`UpstreamWork`] for as long as this value exists.
-pub(in crate::upstream) struct CountedRequest<'a> {
+pub(crate) struct CountedRequest<'a> {
     work: &'a UpstreamWork,
     count: fn(&mut WorkProgress) -> &mut usize,
 }

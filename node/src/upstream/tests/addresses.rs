@@ -35,23 +35,25 @@ fn client_with_resolver_and_tls(
 }
 
 #[tokio::test(start_paused = true)]
-async fn unresponsive_address_delays_only_first_request() {
+async fn unresponsive_address_fails_only_first_request() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)], vec![Respond(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     // This address accepts connections but never responds.
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
     let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
-    for seconds in [3, 0] {
-        let start = tokio::time::Instant::now();
-        let response = client.fetch(get_request(url.clone())).await.unwrap();
-        assert_eq!((response.via, start.elapsed().as_secs()), (NextHop::Direct(origin.address), seconds));
-        assert!(client.known_outage_error(&url).is_none());
-    }
+    let later_request = async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        client.fetch(get_request(url.clone())).await
+    };
+    let (first, later) = tokio::join!(client.fetch(get_request(url.clone())), later_request);
+    assert_eq!(first.err().unwrap().cause_label(), "no-answer");
+    assert_eq!((later.unwrap().via, origin.received_requests().len()), (NextHop::Direct(origin.address), 1));
+    assert!(client.known_outage_error(&url).is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_tls_handshake_falls_back_to_another_address() {
+async fn request_after_a_stalled_tls_handshake_uses_another_address() {
     let (tls, roots) = tls_step_and_ca("mirror.example.org", (2000, 2100));
     let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
     let port = origin.address.port();
@@ -60,6 +62,7 @@ async fn stalled_tls_handshake_falls_back_to_another_address() {
     let (client, _) =
         client_with_resolver_and_tls(&Clock::manual(Timestamp(0)), &responses, TlsClient::trusting_only(roots));
     let url = Url::parse(&format!("https://mirror.example.org:{port}/")).unwrap();
+    assert!(tokio::time::timeout(Duration::from_secs(3), client.fetch(get_request(url.clone()))).await.is_err());
     assert_eq!(client.fetch(get_request(url.clone())).await.unwrap().via, NextHop::Direct(origin.address));
     assert!(client.known_outage_error(&url).is_none());
 }

@@ -5,8 +5,8 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn unresponsive_host_is_down_until_probe_succeeds() {
     let not_found = Respond("HTTP/1.1 404 Not Found\r\n\r\n");
-    // Three requests and the first probe are silent, and so are their second attempts.
-    let origin = ScriptedServer::start([vec![vec![Hang]; 8], vec![vec![not_found]]].concat()).await;
+    // Three requests and the first probe are silent.
+    let origin = ScriptedServer::start([vec![vec![Hang]; 4], vec![vec![not_found]]].concat()).await;
     let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
     let client = UpstreamClient::new(&upstream_config(None), listen_address, clock.clone(), AccessRules::for_tests());
@@ -28,8 +28,8 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
     }
     let requests = origin.received_requests();
     let expected = |method| format!("{method} / HTTP/1.1\r\nHost: {}\r\nUser-Agent: test\r\n", origin.address);
-    assert_eq!(requests[6], expected("HEAD") + "\r\n");
-    assert_eq!(requests[8], expected("GET") + "Range: bytes=0-0\r\n\r\n");
+    assert_eq!(requests[3], expected("HEAD") + "\r\n");
+    assert_eq!(requests[4], expected("GET") + "Range: bytes=0-0\r\n\r\n");
 }
 
 #[tokio::test(start_paused = true)]

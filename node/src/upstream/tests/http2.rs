@@ -204,12 +204,21 @@ async fn server_that_does_not_speak_the_http2_that_it_offers_gets_http1() {
 }
 
 #[tokio::test]
-async fn stream_that_is_reset_refused_or_stalls_is_repeated_over_http1() {
-    for path in ["/reset", "/forbidden", "/stall"] {
+async fn stream_that_is_reset_or_refused_is_repeated_over_http1() {
+    for path in ["/reset", "/forbidden"] {
         let server = DualServer::start(Http2Behaviour::Correct).await;
         let (body, ()) = tokio::join!(server.get(path), server.assert_concurrent_requests_succeed(5));
         assert_eq!((body.unwrap().as_str(), server.is_http2_avoided()), (path, true));
     }
+}
+
+#[tokio::test]
+async fn stream_on_a_silent_connection_is_not_repeated() {
+    let server = DualServer::start(Http2Behaviour::Correct).await;
+    let mut request = server.request("/stall");
+    request.timeouts.head = Duration::from_secs(4);
+    assert_eq!(server.client.fetch(request).await.err().unwrap().cause_label(), "no-answer");
+    assert_eq!(server.connection_counts(), (1, 0));
 }
 
 #[tokio::test]

@@ -121,6 +121,21 @@ async fn server_that_ignores_pipelined_requests_gets_them_again() {
     assert_eq!(fetch_files_from(vec![forgetful, single_responses(&FILES[1..])]).await, (5, false));
 }
 
+#[tokio::test(start_paused = true)]
+async fn clients_own_pipeline_waits_for_a_slow_server() {
+    let origin = ScriptedServer::start(vec![pipeline_script(Hang)]).await;
+    let client = prepared_client(None, origin.url("/")).await;
+    let requests = FILES.map(|body| {
+        let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
+        let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
+        let requester = Requester::for_tests();
+        requester.set_early(body != FILES[0]);
+        client.fetch(Request { checksum, requester, ..get_request(origin.url("/")) })
+    });
+    assert!(tokio::time::timeout(Duration::from_secs(15), join_all(requests)).await.is_err());
+    assert_eq!(origin.accepted_connection_count(), 1);
+}
+
 #[tokio::test]
 async fn requests_that_a_parent_proxy_forwards_are_not_pipelined() {
     // A pipeline would reject these chunked responses.

@@ -1,12 +1,15 @@
-//! The transfers that run beside the one at the front: a second request if that one is silent, the ranges of readers
-//! that are far ahead, and the shares of further holders.
+//! The transfers that run beside the one at the front: a further attempt at its mirror, a request to another source if it
+//! is silent, the ranges of readers that are far ahead, and the shares of further holders.
 
+use alloc::vec::Vec;
 use core::ops::Range;
 use core::time::Duration;
 
 use super::{Scheduler, Transfer};
 use crate::comparison::{DECISION_INTERVAL, rate_of, time_for};
-use crate::download::{Body, Circumstances, DownloadKind, Identity, MirrorRole, Purpose, Source, timeouts};
+use crate::download::{
+    AttemptDecision, Body, Circumstances, DownloadKind, Identity, MirrorRole, Progress, Purpose, Source, timeouts,
+};
 use crate::identity::NodeId;
 use crate::time::Instant;
 use crate::transfer::VERIFICATION_BLOCK_BYTES;
@@ -77,7 +80,9 @@ impl Scheduler {
             return;
         }
         let others = self.transfers.iter().filter(|it| matches!(it.purpose, Purpose::Front | Purpose::Share)).count();
-        if let Some((source, range)) = self.second_request_if_silent(now, circumstances) {
+        let is_silent = self.is_front_silent(now, circumstances);
+        self.review_attempts(now, is_silent, circumstances);
+        if is_silent && let Some((source, range)) = self.request_to_other_source(circumstances) {
             match source {
                 Source::Peer(_) => self.open(now, source, range, Purpose::Share),
                 Source::Mirror(_) => self.open_second_attempt(now, source, range, Purpose::Front),
@@ -87,48 +92,78 @@ impl Scheduler {
         }
     }
 
-    /// Returns the request to send if all transfers at the front are silent. A silent holder is backed up only by
-    /// another holder, because a mirror would cost a copy on the uplink.
-    fn second_request_if_silent(
-        &mut self,
-        now: Instant,
-        circumstances: &Circumstances,
-    ) -> Option<(Source, Range<u64>)> {
+    /// Returns whether all transfers at the front are silent.
+    fn is_front_silent(&mut self, now: Instant, circumstances: &Circumstances) -> bool {
         let latest = |latest: Instant, transfer| Some(latest.max(silent_from(transfer, circumstances)?));
-        let silent_from = self.at_front().try_fold(Instant::default(), latest)?;
+        let Some(silent_from) = self.at_front().try_fold(Instant::default(), latest) else { return false };
         if now < silent_from {
             self.poll_again_at(silent_from);
-            return None;
         }
+        now >= silent_from
+    }
+
+    /// Describes the transfers from the mirror at the front to [`crate::download::Attempts`], and carries out its decision.
+    fn review_attempts(&mut self, now: Instant, is_silent: bool, circumstances: &Circumstances) {
+        for id in self.attempts.open().collect::<Vec<_>>() {
+            match self.transfers.iter().find(|transfer| transfer.id.0 == id) {
+                Some(transfer) if transfer.body.is_some() => self.attempts.record_position(id, transfer.at),
+                Some(_) => {}
+                None => self.attempts.end(id, false),
+            }
+        }
+        let Some(oldest) = self.at_front().next().filter(|transfer| transfer.source.peer().is_none()) else { return };
+        let (id, source, range) = (oldest.id, oldest.source, oldest.range.clone());
+        if self.attempts.open().next().is_none() {
+            self.attempts.begin(id.0);
+            self.deadline = now;
+        }
+
+        let progress = Progress {
+            is_silent,
+            front: self.front(),
+            remaining_bytes: self.remaining_bytes(),
+            is_self_limited: self.steering.is_self_limited,
+        };
+        let loser = match self.attempts.decide(now, &circumstances.clients, progress, self.next_id) {
+            Some(AttemptDecision::Start { replaces, .. }) => {
+                self.open_second_attempt(now, source, range, Purpose::Front);
+                replaces
+            }
+            Some(AttemptDecision::Cancel(loser)) => Some(loser),
+            None => None,
+        };
+        self.transfers.retain(|transfer| Some(transfer.id.0) != loser);
+    }
+
+    /// Returns the request that backs up the silent transfers at the front. A silent holder is backed up only by another
+    /// holder, because a mirror would cost a copy on the uplink.
+    fn request_to_other_source(&self, circumstances: &Circumstances) -> Option<(Source, Range<u64>)> {
         if self.at_front().count() >= PARALLEL_TRANSFERS_MAX {
             return None;
         }
         let oldest = self.at_front().next()?;
         let source = match oldest.source {
             Source::Peer(_) => Source::Peer(self.further_holder(circumstances)?),
-            Source::Mirror(index) => self.mirror_for_second_attempt(index, oldest.body.is_some())?,
+            Source::Mirror(index) => self.mirror_after(index, oldest.body.is_some())?,
         };
         Some((source, oldest.range.clone()))
     }
 
-    /// Returns the next mirror to ask while the one with the index `silent` sends nothing. That mirror itself gets a new
-    /// connection if it `has_responded`. Before that, the caller's HTTP client repeats the request.
-    fn mirror_for_second_attempt(&self, silent: usize, has_responded: bool) -> Option<Source> {
-        let identity = self.properties.identity;
-        let count = self.usable_mirror_count();
-        let others = (1..count).map(|step| (silent + step) % count);
-
-        // Another of the client's own mirrors helps whether the connection or the mirror is at fault.
-        let own = others.clone().find(|it| identity == Identity::Digest && self.mirrors[*it].1 == MirrorRole::Own);
-        let same = if has_responded { Some(silent) } else { None };
+    /// Returns the next mirror to ask while the one with the index `silent` sends nothing.
+    fn mirror_after(&self, silent: usize, has_responded: bool) -> Option<Source> {
         // Without a digest, another mirror can have another build, so it is not asked while a response is open.
-        let may_change = identity == Identity::Digest || !has_responded;
-        let order = own.into_iter().chain(same).chain(others.take(if may_change { count } else { 0 }));
-
-        let is_unasked = |source: Source| {
-            self.at_front().skip(1).all(|transfer| transfer.source != source) && !self.is_sending_rest(source)
+        if has_responded && self.properties.identity != Identity::Digest {
+            return None;
+        }
+        let count = self.usable_mirror_count();
+        let is_usable = |index: &usize| {
+            let source = Source::Mirror(*index);
+            let is_asked = self.at_front().any(|transfer| transfer.source == source) || self.is_sending_rest(source);
+            let is_permitted = self.mirrors[*index].1 == MirrorRole::Own || !self.properties.is_behind_proxy;
+            !is_asked && is_permitted && self.is_candidate(source)
         };
-        order.map(Source::Mirror).find(|source| is_unasked(*source) && self.is_candidate(*source))
+        let others = (1..count).map(|step| (silent + step) % count).filter(is_usable);
+        others.min_by_key(|index| self.mirrors[*index].1 != MirrorRole::Own).map(Source::Mirror)
     }
 
     /// Returns the best holder to read from beside the present ones. A holder on this node's wireless channel never joins
@@ -144,7 +179,7 @@ impl Scheduler {
         let repeated = transfer.range.start.saturating_sub(at);
         match transfer.purpose {
             // A silent transfer that recovers ends its second attempt, so only a dead one costs the repeated bytes.
-            Purpose::Front | Purpose::Trial | Purpose::ConnectionTrial | Purpose::VerifiedRest => true,
+            Purpose::Front | Purpose::Trial | Purpose::VerifiedRest => true,
             Purpose::Reader | Purpose::Share => repeated == 0,
             Purpose::Replacement => repeated <= self.repeated_bytes_worth_a_change(),
         }

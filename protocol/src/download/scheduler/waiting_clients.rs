@@ -8,6 +8,7 @@ use core::time::Duration;
 
 use super::Scheduler;
 use crate::comparison::{SAMPLE_TIME, SourceComparison, bytes_in, is_much_faster, rate_of};
+use crate::download::attempts::deciding_lead;
 use crate::download::{Action, Circumstances, DownloadKind, Identity, MirrorRole, Purpose, Source, timeouts};
 use crate::time::Instant;
 
@@ -117,8 +118,16 @@ impl Scheduler {
     /// Cancels each rest that the download has kept up with since its recovery, because both would cross the uplink.
     fn cancel_needless_rests(&mut self, now: Instant, comparison: &mut SourceComparison) {
         let front = self.front().unwrap_or(0);
+        let lead = deciding_lead(self.remaining_bytes().unwrap_or(front));
         let mut cancelled = Vec::new();
         self.transfers.retain_mut(|transfer| {
+            // After silence, a rest loses like a further attempt. It needs no measurement, because nobody has read ahead.
+            let was_silent = transfer.race.is_some_and(|race| race.faulty_rate == 0);
+            if was_silent && front >= transfer.range.start.saturating_add(lead) && transfer.at <= front {
+                cancelled.push(transfer.source);
+                return false;
+            }
+
             let Some(race) = transfer.race.filter(|race| now.since(race.sampled_at) >= SAMPLE_TIME) else {
                 return true;
             };

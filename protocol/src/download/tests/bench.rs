@@ -70,6 +70,8 @@ pub(super) struct Bench {
     pub(super) size: u64,
     pub(super) servers: Vec<Server>,
     pub(super) properties: DownloadProperties,
+    /// The number of clients apart from the one that has started the download.
+    pub(super) joined_clients: u64,
     /// The rate at which a prefetch or the client of a stream takes the bytes.
     pub(super) own_rate: u64,
     pub(super) wanted: Option<Range<u64>>,
@@ -116,8 +118,9 @@ impl Bench {
             identity: Identity::Digest,
             listed_size: None,
             trusts_peers: true,
+            is_behind_proxy: false,
         };
-        Self { size, servers: servers.into(), properties, own_rate: u64::MAX, wanted: None }
+        Self { size, servers: servers.into(), properties, joined_clients: 0, own_rate: u64::MAX, wanted: None }
     }
 
     /// Runs the download. Panics if it breaks a rule that holds for every download.
@@ -183,11 +186,17 @@ impl Run<'_> {
             }
             let holders = PeerDownloadPlan { sources: self.bench.holders().collect(), ..Default::default() };
             let has_readers = self.bench.properties.kind != DownloadKind::Replica;
+            let client = |id| WaitingClient {
+                id,
+                standing: if id == 0 { Standing::Requesting } else { Standing::Joined },
+                is_overdue: true,
+            };
             let circumstances = Circumstances {
                 holders,
                 lease: self.lease,
                 has_readers,
                 is_awaited: has_readers,
+                clients: (0..=self.bench.joined_clients).map(client).collect(),
                 is_throttled: !has_readers,
                 ..Default::default()
             };
@@ -216,12 +225,10 @@ impl Run<'_> {
         let Server { role, ignores_ranges, .. } = self.bench.servers[server];
         let is_permitted = match purpose {
             Purpose::Trial => role != Some(MirrorRole::Fallback),
-            Purpose::Replacement => {
-                role.is_none_or(|role| role == MirrorRole::Own) || self.scheduler.source() == Some(source)
-            }
+            Purpose::Replacement => role.is_none_or(|role| role == MirrorRole::Own),
             Purpose::Share => role.is_none(),
             Purpose::VerifiedRest => role == Some(MirrorRole::OtherClients),
-            Purpose::Front | Purpose::Reader | Purpose::ConnectionTrial => role != Some(MirrorRole::OtherClients),
+            Purpose::Front | Purpose::Reader => role != Some(MirrorRole::OtherClients),
         };
         assert!(is_permitted && !range.is_empty(), "{purpose:?} for {range:?} at {role:?}");
         let range = if ignores_ranges { 0..self.bench.size } else { range.start..range.end.min(self.bench.size) };

@@ -28,6 +28,13 @@ pub enum ClientId {
     SecondAttempts,
 }
 
+impl ClientId {
+    /// Returns whether this is another program or node, which would send a request of its own without this node.
+    pub(crate) fn is_real(self) -> bool {
+        !matches!(self, Self::Node | Self::SecondAttempts)
+    }
+}
+
 /// The number of downloads that a client's tool would run at once without a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Parallelism {

@@ -1,0 +1,309 @@
+//! Runs the attempts of a shared fetch until one of them has an outcome. [`Attempts`] takes every decision.
+//!
+//! Each attempt is a complete fetch with the request of a waiting client, so it follows its own redirects, and its response
+//! passes the usual checks. Once a download has started, its scheduler applies the same rules to the body.
+
+use std::future::{pending, poll_fn, ready};
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Either, select};
+use imirror_protocol::download::{
+    AttemptDecision, AttemptId, AttemptVerdict, Attempts, Progress, Standing, WaitingClient,
+};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep};
+
+use super::pending::SharedFetch;
+use super::{FetchOutcome, FetchRequest, Fetcher, SharedFetchKey, Sources};
+use crate::upstream::{Requester, UnadmittedRequester};
+
+/// How often the decision is repeated while requests have joined a fetch.
+const DECISION_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Performs one attempt for a request.
+pub(crate) type FetchWork = Arc<dyn Fn(FetchRequest) -> BoxFuture<'static, FetchOutcome> + Send + Sync>;
+
+type OutcomeFuture = BoxFuture<'static, FetchOutcome>;
+
+/// The part of a shared fetch that its attempts and the joining requests can reach.
+#[derive(Default)]
+pub(crate) struct SharedAttempts {
+    arrivals: Mutex<Vec<Waiter>>,
+    has_arrivals: Notify,
+    /// The sources of the oldest attempt. The winner takes over their lease and their place in the chain.
+    sources: Mutex<Weak<Sources>>,
+}
+
+/// A request that waits for a shared fetch from its own mirror.
+struct Waiter {
+    requester: UnadmittedRequester,
+    standing: Standing,
+    /// `None` for a peer, whose attempts repeat the first request.
+    job: Option<Job>,
+    /// Takes the request's outcome if that is not the one that all others get.
+    own_outcome: oneshot::Sender<OutcomeFuture>,
+}
+
+#[derive(Clone)]
+struct Job {
+    request: Arc<FetchRequest>,
+    work: FetchWork,
+}
+
+struct RunningAttempt {
+    id: AttemptId,
+    /// The request for which the attempt was started.
+    client: UnadmittedRequester,
+    requester: Requester,
+    outcome: OutcomeFuture,
+}
+
+struct AttemptRunner {
+    fetcher: Fetcher,
+    first_job: Job,
+    shared: Arc<SharedAttempts>,
+    attempts: Attempts,
+    began_at: Instant,
+    next_id: AttemptId,
+    /// Oldest first.
+    running: Vec<RunningAttempt>,
+    waiters: Vec<Waiter>,
+}
+
+impl Fetcher {
+    /// Joins the pending fetch for `key`, or else registers `fetch` under that key. Returns the request that has started
+    /// the joined fetch, if there is one, and a future for the outcome. `work` runs for each attempt of this request.
+    pub(super) fn share_attempts(
+        &self,
+        key: SharedFetchKey,
+        fetch: &FetchRequest,
+        work: FetchWork,
+    ) -> (Option<Arc<FetchRequest>>, OutcomeFuture) {
+        let attempts = Arc::new(SharedAttempts::default());
+        let shared = self.0.pending.join(key, &FetchRequest { attempts: Some(attempts.clone()), ..fetch.clone() });
+        let job = Job { request: Arc::new(fetch.clone()), work };
+        let joined = shared.joined().cloned();
+        let own_outcome = match &joined {
+            None => Some(attempts.add_waiter(fetch.requester.to_unadmitted(), Standing::Requesting, None)),
+            Some(joined) if fetch.has_other_mirror_than(joined) => None,
+            Some(joined) => joined.add_client(fetch.requester.to_unadmitted(), Some(job.clone())),
+        };
+        let fetcher = self.clone();
+        let run = async move { AttemptRunner::new(fetcher, job, attempts).run().await };
+        (joined, await_outcome(shared, run.boxed(), own_outcome).boxed())
+    }
+
+    /// Makes the request of a peer a client of the pending fetch for `key`, if there is one. Returns a future for the outcome.
+    pub(super) fn join_pending_fetch_for_peer(
+        &self,
+        key: SharedFetchKey,
+        peer: &UnadmittedRequester,
+    ) -> Option<OutcomeFuture> {
+        let shared = self.0.pending.join_existing(key)?;
+        let own_outcome = shared.joined()?.add_client(peer.clone(), None);
+        Some(await_outcome(shared, pending().boxed(), own_outcome).boxed())
+    }
+}
+
+/// Awaits the outcome of `shared`, unless the request gets an outcome of its own.
+async fn await_outcome(
+    shared: SharedFetch<FetchOutcome>,
+    work: OutcomeFuture,
+    own_outcome: Option<oneshot::Receiver<OutcomeFuture>>,
+) -> FetchOutcome {
+    let shared = shared.run(work).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed)).boxed();
+    let Some(own_outcome) = own_outcome else { return shared.await };
+    let outcome = match select(own_outcome, shared).await {
+        Either::Left((own, shared)) => own.unwrap_or(shared),
+        // The work can run within `shared`, and then sends both outcomes in the same poll.
+        Either::Right((outcome, mut own)) => own.try_recv().unwrap_or_else(|_| ready(outcome).boxed()),
+    };
+    outcome.await
+}
+
+impl FetchRequest {
+    /// Adds a client of the same mirror to the shared fetch that this request has started.
+    fn add_client(&self, client: UnadmittedRequester, job: Option<Job>) -> Option<oneshot::Receiver<OutcomeFuture>> {
+        client.join_as_client(&self.requester, Standing::Joined);
+        Some(self.attempts.as_ref()?.add_waiter(client, Standing::Joined, job))
+    }
+}
+
+impl SharedAttempts {
+    fn add_waiter(
+        &self,
+        requester: UnadmittedRequester,
+        standing: Standing,
+        job: Option<Job>,
+    ) -> oneshot::Receiver<OutcomeFuture> {
+        let (own_outcome, receiver) = oneshot::channel();
+        self.arrivals.lock().push(Waiter { requester, standing, job, own_outcome });
+        self.has_arrivals.notify_one();
+        receiver
+    }
+
+    /// Returns the sources of an earlier attempt that is still open.
+    pub(super) fn sources(&self) -> Option<Arc<Sources>> {
+        self.sources.lock().upgrade()
+    }
+
+    pub(super) fn set_sources(&self, sources: &Arc<Sources>) {
+        *self.sources.lock() = Arc::downgrade(sources);
+    }
+}
+
+impl AttemptRunner {
+    fn new(fetcher: Fetcher, first_job: Job, shared: Arc<SharedAttempts>) -> Self {
+        let mut attempts = Attempts::default();
+        attempts.begin(0);
+        Self {
+            fetcher,
+            first_job,
+            shared,
+            attempts,
+            began_at: Instant::now(),
+            next_id: 0,
+            running: Vec::new(),
+            waiters: Vec::new(),
+        }
+    }
+
+    async fn run(mut self) -> FetchOutcome {
+        self.start(self.first_job.clone(), self.first_job.request.requester.to_unadmitted());
+        loop {
+            self.decide();
+            let has_joiners = self.waiters.iter().any(|waiter| waiter.standing == Standing::Joined);
+            let next_outcome = poll_fn(|cx| {
+                let mut polls = self.running.iter_mut().map(|attempt| attempt.outcome.poll_unpin(cx)).enumerate();
+                polls
+                    .find(|(_, poll)| poll.is_ready())
+                    .map_or(Poll::Pending, |(index, poll)| poll.map(|it| (index, it)))
+            });
+            let (index, outcome) = tokio::select! {
+                biased;
+                ended = next_outcome => ended,
+                () = self.shared.has_arrivals.notified() => continue,
+                () = sleep(DECISION_INTERVAL), if has_joiners => continue,
+            };
+
+            let ended = self.running.remove(index);
+            self.update_waiters();
+            if !outcome.is_error_of_one_request() {
+                return self.finish(&ended, index, outcome);
+            }
+            let takes_error = |waiter: &mut Waiter| {
+                self.attempts.verdict(waiter.requester.id(), ended.id, true) == AttemptVerdict::Take
+            };
+            let failed: Vec<_> = self.waiters.extract_if(.., takes_error).collect();
+            self.attempts.end(ended.id, true);
+            self.decide();
+            if self.running.is_empty() {
+                return outcome;
+            }
+            for waiter in failed {
+                let _ = waiter.own_outcome.send(ready(outcome.clone()).boxed());
+            }
+        }
+    }
+
+    fn update_waiters(&mut self) {
+        self.waiters.append(&mut self.shared.arrivals.lock());
+        self.waiters.retain(|waiter| !waiter.own_outcome.is_closed());
+    }
+
+    fn decide(&mut self) {
+        self.update_waiters();
+        let clients: Vec<_> = self.waiters.iter().filter_map(Waiter::describe).collect();
+        let is_silent = self.running.iter().all(|attempt| attempt.requester.is_silent());
+        let progress = Progress { is_silent, ..Progress::default() };
+        let now = imirror_protocol::Instant::default() + self.began_at.elapsed();
+        let decision = self.attempts.decide(now, &clients, progress, self.next_id);
+        if let Some(AttemptDecision::Start { client, replaces }) = decision
+            && let Some(waiter) = self.waiters.iter().find(|waiter| waiter.requester.id() == client)
+        {
+            let job = waiter.job.clone().unwrap_or_else(|| self.first_job.clone());
+            self.running.retain(|attempt| Some(attempt.id) != replaces);
+            self.start(job, waiter.requester.clone());
+        }
+
+        // The download that an attempt starts learns from its requester which clients can still cause another.
+        for attempt in self.running.iter().filter(|attempt| attempt.id > 0) {
+            for waiter in &self.waiters {
+                let standing = match self.attempts.attempt_of(waiter.requester.id()) {
+                    Some(id) if id == attempt.id => Standing::Requesting,
+                    Some(_) => Standing::Tried,
+                    None => Standing::Joined,
+                };
+                waiter.requester.join_as_client(&attempt.requester, standing);
+            }
+        }
+    }
+
+    fn start(&mut self, Job { request, work }: Job, client: UnadmittedRequester) {
+        let mut request = FetchRequest { attempts: Some(self.shared.clone()), ..(*request).clone() };
+        let mut presence = None;
+        if !self.running.is_empty() {
+            let telemetry = &self.fetcher.components().telemetry;
+            telemetry.record_second_attempt(request.url.as_str(), "a client has joined a silent request");
+            request.requester = request.requester.to_second_attempt();
+            presence = Some(request.requester.presence());
+        }
+        let requester = request.requester.clone();
+        let outcome = work(request).inspect(|_| drop(presence)).boxed();
+        self.running.push(RunningAttempt { id: self.next_id, client, requester, outcome });
+        self.next_id += 1;
+    }
+
+    /// Ends the shared fetch with the `outcome` of `winner`, which had this `index` among the running attempts. An older
+    /// attempt continues for its own clients alone.
+    fn finish(mut self, winner: &RunningAttempt, index: usize, outcome: FetchOutcome) -> FetchOutcome {
+        let request = &self.first_job.request;
+        let Some(other) = self.running.pop() else { return outcome };
+        if index == 0 {
+            other.client.join_as_client(&winner.requester, Standing::Tried);
+            return outcome;
+        }
+
+        let components = self.fetcher.components();
+        components.telemetry.record_second_attempt_win(request.url.as_str());
+        // Other nodes must no longer be sent to the older attempt.
+        components.downloads.withdraw_announcement(&request.key);
+        if let Some(sources) = self.shared.sources() {
+            drop((sources.take_lease(), sources.take_chain()));
+        }
+
+        let own_outcome = select(other.outcome, wait_until_verified(outcome.clone()).boxed());
+        let own_outcome = own_outcome.map(|first| first.factor_first().0).boxed().shared();
+        for waiter in self.waiters {
+            if let AttemptVerdict::WaitFor(_) = self.attempts.verdict(waiter.requester.id(), winner.id, false) {
+                let _ = waiter.own_outcome.send(own_outcome.clone().boxed());
+            }
+        }
+        outcome
+    }
+}
+
+impl Waiter {
+    /// The first request is listed even if it is the node's own, because it has an attempt.
+    fn describe(&self) -> Option<WaitingClient> {
+        if self.standing == Standing::Joined {
+            return self.requester.as_waiting_client(Standing::Joined);
+        }
+        Some(WaitingClient { id: self.requester.id(), standing: self.standing, is_overdue: false })
+    }
+}
+
+/// Returns `outcome` once it is a complete file that has matched its digest. Never returns otherwise.
+async fn wait_until_verified(outcome: FetchOutcome) -> FetchOutcome {
+    if let FetchOutcome::Downloading(download) = &outcome
+        && download.object_metadata().digest.is_some()
+        && download.wait_until_stored().await.is_some()
+    {
+        return outcome;
+    }
+    pending().await
+}
