@@ -185,6 +185,7 @@ impl Download {
                 lease: self.lease,
                 invitation: self.invitation.take(),
                 has_turn_to_compare,
+                is_relayed_from_own_mirror: false,
                 has_readers: replica_of.is_none(),
                 is_awaited: replica_of.is_none(),
                 clients: Vec::from_iter(self.has_peer_readers.then_some(WaitingClient {

@@ -184,6 +184,11 @@ impl Fetcher {
         joined: &FetchRequest,
         outcome: BoxFuture<'_, FetchOutcome>,
     ) -> (FetchOutcome, bool) {
+        let sources = joined.attempts.as_ref().and_then(|attempts| attempts.sources());
+        if let Some((sources, mirror)) = sources.zip(fetch.own_mirror()) {
+            sources.report_other_mirror(mirror);
+        }
+
         let mut usable = pin!(outcome.map(|outcome| Some(outcome).filter(is_valid_for_all_servers)).fuse());
         let overdue = async {
             fetch.requester.wait_until_deadline().await;

@@ -21,7 +21,7 @@ pub struct ChainReport {
     pub rate: Option<u64>,
     /// The result of a survey: the nearest peers, each with its round-trip time in microseconds.
     pub round_trips: BoundedVec<(NodeId, u32), REPORTED_NEIGHBOURS_MAX>,
-    /// The hash of the origin of the client's mirror, for the download that lacks the most bytes. Older senders omit it.
+    /// A hash of the origins of the clients' mirrors, for the download that lacks the most bytes. Older senders omit it.
     pub mirror: OptionalTrailingField<Option<Key>>,
 }
 

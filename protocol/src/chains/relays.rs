@@ -27,7 +27,7 @@ const RELAYS_MAX: usize = 4096;
 pub(super) struct Relay {
     pub(super) link: Link,
     pub(super) place: Place,
-    /// The hash of the origin of its client's mirror.
+    /// A hash of the origins of its clients' mirrors.
     pub(super) mirror: Option<Key>,
     /// When the node began to download without a pause.
     pub(super) active_since: Instant,

@@ -1,7 +1,7 @@
 //! Reports this node's downloads to the tracker, and passes the tracker's assignments on. A node without downloads
 //! sends nothing and has no timers.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -36,6 +36,9 @@ const ASSIGNMENTS_PER_TAKEOVER: u32 = ASSIGNMENTS_PER_DOWNLOAD_MAX / 2;
 /// The number of assignments that a takeover counts as if the tracker has proposed it, which is no sign of a fault.
 const ASSIGNMENTS_PER_INVITED_TAKEOVER: u32 = ASSIGNMENTS_PER_DOWNLOAD_MAX / 8;
 
+/// The maximum number of later clients' mirrors that are recorded for one download.
+const MIRRORS_MAX: usize = 8;
+
 const LEAD: Assignment = Assignment::Lead { replaces: None };
 
 /// An event of one of this node's downloads of a file with a digest.
@@ -51,6 +54,8 @@ pub enum ChainInput {
         /// The hash of the origin of the client's mirror.
         mirror: Option<Key>,
     },
+    /// A later client of the download with the first key has named the mirror whose origin has the second as its hash.
+    OtherMirror(Key, Key),
     /// The peer that the download was told to follow has failed. The response is an [`Output::Assigned`].
     SourceFailed(Key, NodeId),
     /// The download has stopped following, and reads from a source outside the chain.
@@ -93,6 +98,8 @@ pub(crate) struct Reporter {
 #[derive(Debug)]
 struct OwnDownload {
     mirror: Option<Key>,
+    /// The hashes of the origins of the later clients' mirrors.
+    other_mirrors: BTreeSet<Key>,
     progress: DownloadProgress,
     assignment: Option<Assignment>,
     assignment_count: u32,
@@ -121,6 +128,15 @@ impl OwnDownload {
         }
     }
 
+    /// Combines the clients' mirrors into one value. The tracker only compares such values, and gives a node a turn if its
+    /// value differs from the leader's.
+    fn mirrors_hash(&self) -> Option<Key> {
+        let number = |mirror: &Key| u128::from_le_bytes(mirror.0);
+        let others = self.other_mirrors.iter().map(number).fold(0, |a, b| a ^ b);
+        // The rotation keeps the first mirror distinct, because the node would lead from that one.
+        Some(Key((number(&self.mirror?) ^ others.rotate_left(1)).to_le_bytes()))
+    }
+
     const fn leads(&self) -> bool {
         matches!(self.assignment, Some(Assignment::Lead { .. }))
     }
@@ -138,6 +154,11 @@ impl Reporter {
         }
         match input {
             ChainInput::Join { key, size, mirror } => self.join(now, key, size, mirror, out),
+            ChainInput::OtherMirror(key, mirror) => {
+                if let Some(download) = self.downloads.get_mut(&key).filter(|it| it.other_mirrors.len() < MIRRORS_MAX) {
+                    download.other_mirrors.insert(mirror);
+                }
+            }
             ChainInput::SourceFailed(key, peer) => self.report_failure(key, peer),
             ChainInput::TookLead(key) => {
                 let Some(download) = self.downloads.get_mut(&key) else { return };
@@ -168,6 +189,7 @@ impl Reporter {
         }
         let download = OwnDownload {
             mirror,
+            other_mirrors: BTreeSet::new(),
             progress: DownloadProgress { key, size: size.unwrap_or(0), received: 0, source: None },
             assignment: None,
             assignment_count: 0,
@@ -269,7 +291,7 @@ impl Reporter {
         let round_trips =
             if self.survey_started_at.is_none() { core::mem::take(&mut self.round_trips) } else { Vec::new() };
         let longest = self.downloads.values().max_by_key(|it| it.progress.size.saturating_sub(it.progress.received));
-        let mirror = OptionalTrailingField(longest.and_then(|download| download.mirror));
+        let mirror = OptionalTrailingField(longest.and_then(OwnDownload::mirrors_hash));
         ChainReport { events, rate: self.rate.take(), round_trips: BoundedVec::truncated(round_trips), mirror }
     }
 

@@ -92,6 +92,8 @@ pub struct Circumstances {
     pub invitation: Option<LeaderSource>,
     /// Whether it is this node's turn to compare its predecessor with upstream.
     pub has_turn_to_compare: bool,
+    /// Whether the source is a relay of bytes that were requested from this download's own mirror.
+    pub is_relayed_from_own_mirror: bool,
     /// Whether a client or a peer reads the download.
     pub has_readers: bool,
     /// Whether anybody reads the download or waits for its end.

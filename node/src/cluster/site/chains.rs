@@ -142,6 +142,11 @@ impl ChainLink {
         self.site.0.lock_state().cluster.may_compare_chain_with_upstream()
     }
 
+    /// Reports that a later client has named the mirror whose origin has this hash, so that this node gets a turn to try it.
+    pub fn report_other_mirror(&self, mirror: Key) {
+        self.report(ChainInput::OtherMirror(self.key, mirror));
+    }
+
     /// Requests a new assignment because the predecessor has failed. Does nothing if there already is a new one.
     pub fn report_failed_predecessor(&self) {
         let Some(peer) = self.predecessor() else { return };

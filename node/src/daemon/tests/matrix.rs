@@ -37,6 +37,7 @@ pub(super) const PEERS: &[&str] = &[
     "connection/no_body/package/url/2_servers,workstation_and_server",
     "other_mirror/no_connection,half_body,trickle,wrong_bytes/package/url/2_servers,2_workstations",
     "lagging_relay/later/unlisted/member/2_servers",
+    "other_mirror_on_both_nodes/no_body,half_body,trickle/package/url/2_servers",
     "relay/down/package/url/2_servers,2_workstations",
     "holder/down,half_body,trickle/package/url/2_servers,2_workstations",
     "coordinator/down/package/url/2_servers,2_workstations",
@@ -48,7 +49,7 @@ pub(super) const CROWDS: &[&str] = &[
     "crowd/none/update,unlisted/proxy/server",
     "crowd/late_mirror/package/url/3_servers",
     "crowd/outage/package/url/3_servers,3_workstations",
-    "crowd_mixed/outage/package/url/3_servers",
+    "crowd_mixed/outage/large/url/3_servers",
     "crowd_connection,crowd_other_mirror/no_headers,half_body/package/url/server,3_servers",
     "crowd_connection/trickle/package,unlisted/url/server",
 ];
@@ -107,6 +108,7 @@ fn scenario(name: &str) -> Scenario {
     let arrange = match situation.trim_start_matches("bare_") {
         "connection" => faulty_connection,
         "other_mirror" => faulty_other_mirror,
+        "other_mirror_on_both_nodes" => faulty_other_mirror_on_both_nodes,
         "idle_mirror" => faulty_idle_mirror,
         "first_upstream" => faulty_first_upstream,
         "own_mirror" => slow_own_mirror,
@@ -158,6 +160,13 @@ fn faulty_other_mirror(cell: &mut Scenario, client: Client, fault: &str) {
             cell.clients.push(Client { starts_at: Duration::from_secs(4), ..client });
         }
     }
+}
+
+/// The client's node follows its peer for an earlier client of the faulty mirror. The client waits for only one deadline.
+fn faulty_other_mirror_on_both_nodes(cell: &mut Scenario, client: Client, fault: &str) {
+    faulty_other_mirror(cell, client, fault);
+    cell.clients.insert(1, Client { starts_at: client.starts_at / 2, ..client.predecessor(0, Other) });
+    cell.added_duration_max = Duration::from_secs(4);
 }
 
 /// The node knows a faulty mirror from a client that needs only the index.

@@ -21,6 +21,8 @@ pub(super) struct Scenario {
     pub(super) known_metadata: &'static [File],
     pub(super) events: Vec<(Duration, Event)>,
     pub(super) clients: Vec<Client>,
+    /// How much later than a direct client a client may finish. The default includes the time to measure a slow source.
+    pub(super) added_duration_max: Duration,
     /// The limit on the bytes that the mirrors send of the requested files, as a multiple of those files' size.
     pub(super) copies_max: Option<f64>,
     /// The limit on the requests that the mirrors receive for the requested files.
@@ -42,6 +44,7 @@ impl Scenario {
             known_metadata: &[File::Release, File::Index],
             events: Vec::new(),
             clients: Vec::new(),
+            added_duration_max: Duration::from_secs(14),
             copies_max: None,
             requests_max: None,
             is_compared_as_a_whole: false,

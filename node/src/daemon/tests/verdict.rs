@@ -14,9 +14,6 @@ use super::scenario::{Client, Event, Expectation, Scenario};
 /// to the mirror.
 const ADDED_GAP_MAX: Duration = Duration::from_secs(7);
 
-/// How much later than a direct client a client may finish. This includes the time to measure a slow source.
-const ADDED_DURATION_MAX: Duration = Duration::from_secs(14);
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Grade {
     Passed,
@@ -38,7 +35,7 @@ pub(super) fn judge(scenario: &Scenario, results: &Results, direct: &[Option<Rec
             return Verdict { grade: Grade::Broken, details };
         }
         if client.expectation != Expectation::MayFail {
-            judged.push((number, reception, problem(reception, direct[number].as_ref())));
+            judged.push((number, reception, problem(scenario, reception, direct[number].as_ref())));
         }
     }
 
@@ -87,7 +84,7 @@ fn has_wrong_content(scenario: &Scenario, client: &Client, reception: &Reception
     }
 }
 
-fn problem(reception: &Reception, direct: Option<&Reception>) -> Option<&'static str> {
+fn problem(scenario: &Scenario, reception: &Reception, direct: Option<&Reception>) -> Option<&'static str> {
     if !reception.is_complete {
         return Some("incomplete");
     }
@@ -100,7 +97,7 @@ fn problem(reception: &Reception, direct: Option<&Reception>) -> Option<&'static
         Some("another version")
     } else if reception.gap > direct.gap + ADDED_GAP_MAX {
         Some("long gap")
-    } else if reception.duration > direct.duration + ADDED_DURATION_MAX {
+    } else if reception.duration > direct.duration + scenario.added_duration_max {
         Some("slow")
     } else {
         None

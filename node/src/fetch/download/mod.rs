@@ -383,6 +383,12 @@ impl Download {
         self.suppliers.lock().provenance.other_server().unwrap_or(&self.object_metadata().url).clone()
     }
 
+    /// Returns whether the bytes come from a peer that is still downloading them, and no other server is involved.
+    fn is_relayed_from_own_mirror(&self) -> bool {
+        let Suppliers { current, provenance, .. } = &*self.suppliers.lock();
+        current.peer.is_some() && current.block_hashes.is_none() && provenance.other_server().is_none()
+    }
+
     /// Gives this download from a peer the download lease that was granted for it, unless the download has ended.
     pub(super) fn adopt_lease(&self, lease: Option<DownloadLease>) {
         if self.ending.get().is_none() {

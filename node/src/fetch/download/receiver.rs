@@ -287,6 +287,7 @@ impl Receiver {
             lease: self.sources.held_lease(),
             invitation: chain.as_ref().and_then(|chain| chain.take_invitation()),
             has_turn_to_compare: chain.as_ref().is_some_and(|chain| chain.has_turn_to_compare()),
+            is_relayed_from_own_mirror: download.is_relayed_from_own_mirror(),
             has_readers: download.has_readers(),
             is_awaited: download.is_awaited(),
             clients: if self.is_stream { Vec::new() } else { download.options.requester.waiting_clients() },
@@ -538,6 +539,7 @@ impl Receiver {
             return;
         }
 
+        self.sources.report_other_mirror(&url);
         let mirror = Mirror { url, role: MirrorRole::OtherClients, sent_original_response: false };
         if let Some(index) = self.mirrors.iter().position(|known| *known == mirror) {
             self.scheduler.record_new_client_of(index);

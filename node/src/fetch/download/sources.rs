@@ -210,6 +210,13 @@ impl Sources {
         self.state.lock().chain = link.map(Arc::new);
     }
 
+    /// Tells the chain's tracker that a later client has named `mirror`.
+    pub(crate) fn report_other_mirror(&self, mirror: &Url) {
+        if let Some(chain) = self.chain() {
+            chain.report_other_mirror(origin_key(mirror));
+        }
+    }
+
     pub(crate) fn chain(&self) -> Option<Arc<ChainLink>> {
         self.state.lock().chain.clone()
     }

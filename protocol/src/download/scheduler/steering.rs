@@ -106,14 +106,21 @@ impl Scheduler {
             }
             return;
         }
-        let own = self.own_alternatives(circumstances);
-        if let Some(faster) = self.compare(now, &own, SourceOwner::ThisDownload, circumstances, comparison) {
-            return self.request_replacement(now, faster, false);
+
+        let mut owners = [SourceOwner::ThisDownload, SourceOwner::OtherClient];
+        if circumstances.is_relayed_from_own_mirror {
+            // The budget may allow only one trial, which should not go to the mirror that is already slow for the relay.
+            owners.reverse();
         }
-        let others = self.mirrors_for_rests();
-        if let Some(faster) = self.compare(now, &others, SourceOwner::OtherClient, circumstances, comparison) {
+        for owner in owners {
+            let is_own = owner == SourceOwner::ThisDownload;
+            let sources = if is_own { self.own_alternatives(circumstances) } else { self.mirrors_for_rests() };
+            let Some(faster) = self.compare(now, &sources, owner, circumstances, comparison) else { continue };
+            if is_own {
+                return self.request_replacement(now, faster, false);
+            }
             let rate = self.steering.measured.and_then(|(current, _)| comparison.rate(now, current));
-            self.request_rest(now, faster, rate.unwrap_or(0));
+            return self.request_rest(now, faster, rate.unwrap_or(0));
         }
     }
 
