@@ -5,7 +5,8 @@
 //! metadata still lists it. A node that is down receives the message when it is up again. Until then, its peers refuse
 //! its copies of the purged files.
 //!
-//! The parsed metadata of a repository ends with its top-level metadata, whether that is purged, evicted or long unused.
+//! The parsed metadata of a repository ends when an operator purges its top-level metadata, or when that has long been
+//! unused. A 404 does not end it, because the repository's cached packages would then be deleted too.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -87,7 +88,7 @@ impl Fetcher {
                     // A client is waiting for its response.
                     store.remove_without_waiting(keys.clone(), should_remove).await
                 };
-                self.drop_purged_repositories(move |url| keys.contains(&url.key_hash())).await;
+                self.retire_purged_repositories(cause, move |url| keys.contains(&url.key_hash())).await;
                 // Count the object once, however many keys it had.
                 removed.map(|removed| removed.min(1))
             }
@@ -113,7 +114,7 @@ impl Fetcher {
                 // The repository's files must stop being served even if the removal of imported packages was not saved.
                 let removed = store.remove_by_url_prefix(prefix.to_owned(), should_remove).await;
                 let prefix = prefix.to_owned();
-                self.drop_purged_repositories(move |url| url.as_str().starts_with(&prefix)).await;
+                self.retire_purged_repositories(cause, move |url| url.as_str().starts_with(&prefix)).await;
                 Ok(removed? + imported?)
             }
         }
@@ -131,10 +132,21 @@ impl Fetcher {
         self.drop_repositories_where(has_ended).await;
     }
 
-    /// Drops the repositories whose top-level metadata a purge has selected, unless that was too new to be purged.
-    async fn drop_purged_repositories(&self, is_selected: impl Fn(&Url) -> bool + Send + 'static) {
+    /// Retires the repositories whose top-level metadata a purge has selected, unless that was too new to be purged.
+    async fn retire_purged_repositories(
+        &self,
+        cause: message::PurgeCause,
+        is_selected: impl Fn(&Url) -> bool + Send + 'static,
+    ) {
         let store = self.components().store.clone();
-        self.drop_repositories_where(move |url, _| is_selected(url) && store.lacks(&url.key_hash())).await;
+        let is_purged = move |url: &Url| is_selected(url) && store.lacks(&url.key_hash());
+        match cause {
+            message::PurgeCause::Purged => self.drop_repositories_where(move |url, _| is_purged(url)).await,
+            message::PurgeCause::Gone => {
+                let generations = self.components().options.generations.clone();
+                let _ = tasks::run_blocking("mark repositories", move || generations.mark_gone_where(is_purged)).await;
+            }
+        }
     }
 
     async fn drop_repositories_where(&self, has_ended: impl Fn(&Url, Timestamp) -> bool + Send + 'static) {

@@ -259,6 +259,22 @@ impl MetadataGenerations {
         self.checksum_changes.fetch_add(1, Ordering::Release);
     }
 
+    /// Records that upstream lacks the top-level metadata that `is_gone` selects. Its indexes are then no longer served
+    /// without a confirmation, but its packages stay listed, because the mirror may be empty only for a while.
+    pub fn mark_gone_where(&self, is_gone: impl Fn(&Url) -> bool) {
+        for (url, _) in self.top_level_requests().into_iter().filter(|(url, _)| is_gone(url)) {
+            if let Some(top_level) = self.write_state().top_level_metadata_mut(&url) {
+                top_level.is_gone = true;
+            }
+            self.checksum_changes.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// Returns the publisher's date in the version `object` of the top-level metadata at `url`, in seconds since 1970.
+    pub fn publication_time(&self, url: &Url, object: &ContentId) -> Option<u64> {
+        self.read_state().top_level_metadata(url)?.generation_with_hash(Some(*object))?.listing.published
+    }
+
     /// Calls `visit` on the top-level metadata of the repositories that may contain `url` and returns the first result.
     /// Longer base URLs come first, and within one base URL the newest metadata comes first.
     fn find_in_repositories<T>(

@@ -82,7 +82,8 @@ impl MetadataGenerations {
         let (base, kind) = match root::locate_top_level_metadata(url) {
             Some(location) => {
                 let state = self.read_state();
-                let current = state.top_level_metadata(url).and_then(|top_level| top_level.generations.first());
+                let top_level = state.top_level_metadata(url).filter(|top_level| !top_level.is_gone);
+                let current = top_level.and_then(|top_level| top_level.generations.first());
                 if current.is_some_and(|current| current.object == object && current.are_parsed_indexes_intact()) {
                     return None;
                 }

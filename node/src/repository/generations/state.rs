@@ -86,6 +86,9 @@ pub(super) struct TopLevelMetadata {
     pub(super) generations: Vec<MetadataGeneration>,
     /// When a client last requested this metadata, in milliseconds since the Unix epoch.
     pub(super) requested_at: AtomicU64,
+    /// Whether upstream has responded with 404 for this metadata since it was last cached. It then lists only its
+    /// packages, so that they stay cached, and none of them counts as current.
+    pub(super) is_gone: bool,
 }
 
 /// One version of a top-level metadata file such as `InRelease`, with its package indexes.
@@ -165,7 +168,7 @@ impl GenerationsState {
         self.bases.get(&locate_top_level_metadata(url)?.base)?.get(url)
     }
 
-    fn top_level_metadata_mut(&mut self, url: &Url) -> Option<&mut TopLevelMetadata> {
+    pub(super) fn top_level_metadata_mut(&mut self, url: &Url) -> Option<&mut TopLevelMetadata> {
         self.bases.get_mut(&locate_top_level_metadata(url)?.base)?.get_mut(url)
     }
 
@@ -199,8 +202,10 @@ impl GenerationsState {
                 dir: location.dir,
                 generations: Vec::new(),
                 requested_at: generation.since.0.into(),
+                is_gone: false,
             }
         });
+        top_level.is_gone = false;
         let existing = top_level.generations.iter().position(|old| old.object == generation.object);
         let mut discarded: Vec<MetadataGeneration> =
             existing.map(|at| top_level.generations.remove(at)).into_iter().collect();
@@ -495,6 +500,7 @@ impl MetadataGeneration {
     /// its checksum is the only result. Otherwise, each package index that lists the path contributes a checksum.
     pub(super) fn checksums_for_path(&self, top_level: &TopLevelMetadata, path: &str) -> Vec<ExpectedChecksum> {
         match path.strip_prefix(&*top_level.relative_path).and_then(|file| self.listing.files.get(file)) {
+            Some(_) if top_level.is_gone => Vec::new(),
             Some(checksum) => vec![checksum.clone()],
             None => self.packages_at_path(path).filter_map(|(_, package)| package.checksum()).collect(),
         }
