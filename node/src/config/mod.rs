@@ -330,6 +330,9 @@ section! {
         /// Only releases are covered. Every other download without credentials is then cached too, but revalidated.
         Site keep_fresh: Option<Duration> = unset like "1d",
             |key| key.parse_optional(units::parse_nonzero_duration, "a duration above 0 in s, m, h or d, such as \"7d\"");
+        /// Refuse uploads to this repository. The node can then serve Maven's cached lists of versions while upstream
+        /// fails, because no deployment can write such a list back.
+        Site read_only: bool = false, ConfigKeyReader::parse_bool;
     }
 }
 

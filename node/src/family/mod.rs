@@ -48,7 +48,7 @@ pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
 pub use listing::{MetadataListing, by_hash_path, index_identity};
 pub use magic::{first_bytes_match_file_type, is_html};
-pub use maven::has_maven_layout;
+pub use maven::{has_maven_layout, is_maven_version_list};
 pub use name_pattern::SearchPattern;
 pub use naming::{file_name_has_version, package_name_from_path, package_name_with_arch};
 pub use npm::NpmTarball;

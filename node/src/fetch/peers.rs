@@ -250,7 +250,9 @@ impl Fetcher {
             let lease = UpstreamAccessLeases::default();
             return Some(SourceOutcome::NewTopLevel(Box::new(NewTopLevelMetadata { download, from, lease })));
         }
-        self.start_download(download).ok().map(|download| FetchOutcome::Downloading(download).into())
+        let download = self.start_download(download).ok()?;
+        download.mark_revalidated();
+        Some(FetchOutcome::Downloading(download).into())
     }
 
     /// Starts a download from a peer whose copy needs no revalidation. Returns `None` instead of going upstream.

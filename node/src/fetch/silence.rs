@@ -34,6 +34,11 @@ impl SilenceLimits {
 }
 
 impl Fetcher {
+    /// Returns how long upstream may be silent for the file with the cache URL `url`.
+    pub(crate) fn silence_limit_for(&self, url: &Url) -> Duration {
+        self.0.silence_limits.for_file(&url.key_hash())
+    }
+
     /// Awaits `work`, which asks upstream about a copy that `fetch` could fall back on. `has_joined` means that
     /// another request has chosen the mirror.
     ///

@@ -337,7 +337,13 @@ impl Proxy {
             FetchOutcome::Downloading(download) => {
                 let response = match after_revalidation(needed, download.facts(), upstream) {
                     Some(permit) => {
-                        let outcome = outcome_of_download(&download, has_joined, was_cached);
+                        // A peer's unconfirmed metadata is stale, whether or not this node can store it.
+                        let is_old_copy = permit.is_stale() && !download.facts().is_arriving;
+                        let outcome = if is_old_copy && needed.expected.class != ContentClass::Package {
+                            Outcome::Stale
+                        } else {
+                            outcome_of_download(&download, has_joined, was_cached)
+                        };
                         self.respond_from_running_download(request, &needed.expected, &download, permit, outcome)
                     }
                     None => self.serve_most_likely_build(request, needed).await,

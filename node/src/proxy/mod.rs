@@ -24,6 +24,8 @@ mod damaged;
 mod fail_fast;
 mod fast_path;
 mod generated;
+pub mod hook_target;
+mod kept;
 mod operator;
 mod outage;
 mod page_claims;

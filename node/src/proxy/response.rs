@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use http::header::{
-    ACCEPT_RANGES, AGE, CONTENT_LENGTH, CONTENT_TYPE, DATE, ETAG, EXPIRES, HeaderName, LOCATION, RETRY_AFTER,
+    ACCEPT_RANGES, AGE, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, DATE, ETAG, EXPIRES, HeaderName, LOCATION,
+    RETRY_AFTER,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
 use imirror_common::privacy::redact_login;
@@ -92,6 +93,13 @@ impl ProxyResponse {
         Self { status, headers, content: ResponseContent::Text(text.into()), outcome, from: None }
     }
 
+    /// Creates an error response that has `reason` in its body and in `Proxy-Status`.
+    pub fn from_reason(status: StatusCode, reason: &str) -> Self {
+        let mut response = Self::text(status, format!("{reason}\n"), Outcome::Error);
+        response.headers.extend(proxy_status_header_value(reason).map(|value| (PROXY_STATUS, value)));
+        response
+    }
+
     pub(super) fn only_if_cached_miss(request: &ClientRequest) -> Self {
         let text = format!(
             "Gateway Timeout\n\n{} is not cached, and the request allows only a cached response.\n",
@@ -142,16 +150,27 @@ impl ProxyResponse {
         if !is_error || is_final {
             return self;
         }
-        let Ok(location) = HeaderValue::try_from(url.as_str()) else { return self };
+        self.into_redirect_to(url)
+    }
+
+    /// Replaces a response that is of no use to the client with a redirect to `url`, and keeps the reason.
+    pub fn into_redirect_to(self, url: &Url) -> Self {
+        let Ok(location) = HeaderValue::try_from(url.as_str()) else {
+            return Self::from_reason(StatusCode::BAD_REQUEST, "the URL cannot be the target of a redirect");
+        };
         let proxy_status = self.headers.get(PROXY_STATUS).cloned();
         let proxy_status = proxy_status
             .or_else(|| proxy_status_header_value(&format!("{} responded with {}", url.host(), self.status)));
-        let headers = proxy_status
-            .map(|proxy_status| (PROXY_STATUS, proxy_status))
-            .into_iter()
-            .chain([(LOCATION, location)])
-            .collect();
-        Self { status: StatusCode::FOUND, headers, content: ResponseContent::Text(Bytes::new()), ..self }
+        // apt 2.6 confuses pipelined responses after one without a body.
+        let mut redirect = Self::text(StatusCode::FOUND, "Found\n", self.outcome);
+        redirect.headers.extend([(LOCATION, location), (CACHE_CONTROL, HeaderValue::from_static("no-store"))]);
+        redirect.headers.extend(proxy_status.map(|proxy_status| (PROXY_STATUS, proxy_status)));
+        Self { from: self.from, ..redirect }
+    }
+
+    /// Returns whether the response has the requested file or range, or shows that the client already has it.
+    pub fn delivers_file(&self) -> bool {
+        self.status.is_success() || matches!(self.status, StatusCode::NOT_MODIFIED | StatusCode::RANGE_NOT_SATISFIABLE)
     }
 }
 

@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderValue, Method};
 use imirror_common::by_digest::{self, DigestRequest};
 use imirror_common::privacy::redact_login;
 
+use super::hook_target::HookTarget;
 use crate::content::Url;
 use crate::fault::Fault;
 
@@ -28,6 +29,8 @@ pub enum ParsedTarget {
     /// `GET /-/list/SCHEME/HOST/PATH/-/rest?QUERY` for the repository whose mirror list is at
     /// `SCHEME://HOST/PATH?QUERY`. `rest` starts with a slash, and is just `/` in a request for the mirror list itself.
     MirrorList { list: Url, rest: String },
+    /// `GET /-/live/…` or `GET /-/kept/…`.
+    Hook(HookTarget),
     /// `GET /by-digest/ALGORITHM:HEX/HOST/PATH`, with the URL under which that file is cached.
     ByDigest(Url),
     /// `CONNECT host:port`.
@@ -80,6 +83,9 @@ pub fn parse_target(
         && let Some(target) = parse_mirror_list_path(path)
     {
         return target;
+    }
+    if let Some(target) = HookTarget::parse(path) {
+        return target.map(ParsedTarget::Hook);
     }
     let is_root = first.is_empty() && !rest.starts_with('/');
     if is_root || first == "-" {

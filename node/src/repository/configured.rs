@@ -48,6 +48,8 @@ pub struct KnownRepository {
     keyring: Option<PathBuf>,
     /// How long a package is served without revalidation.
     keep_fresh: Option<Duration>,
+    /// Whether the node refuses uploads.
+    is_read_only: bool,
     /// The base URLs, without a trailing slash, that are served from the mirrors but never contacted.
     aliases: BTreeSet<String>,
     mirrors: RwLock<MirrorListState>,
@@ -91,7 +93,8 @@ impl KnownRepository {
         let aliases =
             repo.aliases.iter().map(|alias| parse(alias).map(|url| url.as_str().trim_end_matches('/').to_owned()));
         let aliases = aliases.collect::<Result<_, _>>()?;
-        Ok(Self { name, keyring, keep_fresh: repo.keep_fresh, aliases, ..Self::new(base_url, list, mirrors) })
+        let Repo { keep_fresh, read_only: is_read_only, .. } = *repo;
+        Ok(Self { name, keyring, keep_fresh, is_read_only, aliases, ..Self::new(base_url, list, mirrors) })
     }
 
     fn new(base_url: Url, list: Option<Url>, mirrors: MirrorListState) -> Self {
@@ -101,6 +104,7 @@ impl KnownRepository {
             mirror_list_url: list,
             keyring: None,
             keep_fresh: None,
+            is_read_only: false,
             aliases: BTreeSet::new(),
             mirrors: RwLock::new(mirrors),
             used_at: AtomicU64::default(),
@@ -297,6 +301,11 @@ impl KnownRepositories {
         self.find_configured_for_url(url)?.1.keep_fresh
     }
 
+    /// Returns whether `url` belongs to a configured repository with `read_only`.
+    pub fn is_read_only(&self, url: &Url) -> bool {
+        self.find_configured_for_url(url).is_some_and(|(_, repo, _)| repo.is_read_only)
+    }
+
     /// Returns the number of `upstreams` that are configured for the repository that contains `url`.
     pub fn configured_upstream_count(&self, url: &Url) -> usize {
         let repo = self.find_configured_for_url(url).filter(|(_, repo, _)| repo.mirror_list_url.is_none());
@@ -381,6 +390,7 @@ mod tests {
             metalink: None,
             keyring: None,
             keep_fresh: None,
+            read_only: false,
         };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
         let resolved = repos.resolve_path("fedora", "/a/b?c").unwrap();
@@ -400,6 +410,7 @@ mod tests {
             metalink: None,
             keyring: keyring.map(Into::into),
             keep_fresh: None,
+            read_only: false,
         };
         let repos = KnownRepositories::new(&BTreeMap::from([
             ("all".to_owned(), repo("http://example.org/", None)),
@@ -429,6 +440,7 @@ mod tests {
             metalink: Some(metalink.clone()),
             keyring: None,
             keep_fresh: None,
+            read_only: false,
         };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
         let fedora = repos.repositories_with_mirror_lists().pop().unwrap();

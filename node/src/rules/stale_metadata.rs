@@ -1,66 +1,87 @@
-//! Decides whether a package manager gets stale top-level metadata or an error while its mirror fails.
+//! Decides whether a request for an ordinary URL gets stale metadata or an error while upstream fails.
 //!
-//! Without a hook, a client cannot recognise a stale copy. It would accept the copy, and miss the updates on its next
-//! mirror. **It therefore gets the error that a direct client gets, unless it has no mirror left to try.** Earlier
-//! requests from its address do not show that, because a proxy or a NAT router gives many clients one address.
+//! A client cannot recognise a stale copy. A package manager would accept it, and miss the updates on its next mirror. A
+//! Maven deployment would upload it again, and erase the newer versions. **Such a request therefore gets the error that a
+//! direct client gets, unless the administrator has ruled the harm out.** A hook asks for a stale copy by its URL instead.
 
-/// What a package manager does after an error for top-level metadata.
+use super::access::Route;
+use crate::family::Family;
+
+/// The files for which a stale copy can be worse than an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Failover {
-    /// It tries each mirror once, as pacman and zypper do. A repeated request belongs to another step or another run.
-    EachMirrorOnce,
-    /// It starts again after its last mirror, and keeps the connection for that, as dnf does.
-    StartsAgain,
+pub enum MetadataKind {
+    /// The top-level metadata of a package repository.
+    TopLevel(Family),
+    /// Maven's `maven-metadata.xml`.
+    VersionList,
 }
 
-impl Failover {
-    /// Returns `None` for a program that always gets the stale copy. apk has no other mirror, and apt rarely has one.
-    pub fn of_package_manager(name: &str) -> Option<Self> {
-        match name {
-            "dnf" => Some(Self::StartsAgain),
-            "pacman" | "zypper" => Some(Self::EachMirrorOnce),
-            _ => None,
-        }
-    }
-}
-
-/// A request for top-level metadata of which the node has only a stale copy.
+/// A request for metadata, and the settings that apply to it.
 #[derive(Debug, Clone, Copy)]
-pub struct StaleRequest {
-    pub failover: Failover,
-    /// Whether a proxy has forwarded the request, so that its address and its connection belong to many clients.
-    pub is_forwarded: bool,
-    /// Whether the same request has already failed on this connection.
-    pub is_repeated: bool,
-    /// Whether a hook has just learned that the copy is stale. It sends its client here only if no other mirror works.
-    pub is_chosen_by_hook: bool,
+pub struct MetadataRequest {
+    pub kind: MetadataKind,
+    pub route: Route,
+    /// Whether a hook has marked the request with the number of its run.
+    pub is_marked: bool,
+    pub always_serve_stale: bool,
+    /// Whether the node refuses uploads to the file's repository.
+    pub is_read_only: bool,
 }
 
-impl StaleRequest {
-    /// Returns whether the client has tried all its mirrors. If not, it gets the copy only while the uplink is down.
-    pub fn has_tried_all_mirrors(self) -> bool {
-        let has_started_again = self.failover == Failover::StartsAgain && self.is_repeated;
-        !self.is_forwarded && (self.is_chosen_by_hook || has_started_again)
+/// When a request gets a copy that upstream has not confirmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StaleCopyUse {
+    Always,
+    /// The client's other mirrors cannot work then either.
+    WhileUplinkIsDown,
+    Never,
+}
+
+impl MetadataRequest {
+    pub fn stale_copy_use(self) -> StaleCopyUse {
+        let MetadataKind::TopLevel(family) = self.kind else {
+            return if self.is_read_only { StaleCopyUse::Always } else { StaleCopyUse::Never };
+        };
+        // The hook takes this request for a direct one, but its proxy has forwarded it to the node.
+        if self.is_marked && self.route == Route::Proxy {
+            return StaleCopyUse::Never;
+        }
+
+        // apk has no failover, and apt rarely has another mirror. The node tries the mirrors in a list itself.
+        let has_no_other_mirror = matches!(family, Family::Deb | Family::Alpine) || self.route == Route::MirrorList;
+        if has_no_other_mirror || self.always_serve_stale {
+            StaleCopyUse::Always
+        } else {
+            StaleCopyUse::WhileUplinkIsDown
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use Failover::{EachMirrorOnce, StartsAgain};
+    use MetadataKind::{TopLevel, VersionList};
+    use StaleCopyUse::{Always, Never, WhileUplinkIsDown};
 
     use super::*;
 
     #[test]
-    fn only_a_hook_or_a_repetition_by_dnf_counts_and_never_through_a_proxy() {
-        for (failover, is_repeated, is_chosen_by_hook, expected) in [
-            (StartsAgain, false, false, false),
-            (StartsAgain, true, false, true),
-            (EachMirrorOnce, true, false, false),
-            (EachMirrorOnce, false, true, true),
+    fn stale_copy_is_served_only_if_it_hides_no_mirror_and_erases_no_version() {
+        for (kind, route, facts, expected) in [
+            (TopLevel(Family::Rpm), Route::Proxy, "", WhileUplinkIsDown),
+            (TopLevel(Family::Arch), Route::NamedRepository, "read-only", WhileUplinkIsDown),
+            (TopLevel(Family::Arch), Route::MirrorUrl, "marked", WhileUplinkIsDown),
+            (TopLevel(Family::Arch), Route::Proxy, "always", Always),
+            (TopLevel(Family::Rpm), Route::MirrorList, "marked", Always),
+            (TopLevel(Family::Deb), Route::Proxy, "", Always),
+            (TopLevel(Family::Alpine), Route::MirrorUrl, "", Always),
+            (TopLevel(Family::Deb), Route::Proxy, "marked always", Never),
+            (VersionList, Route::NamedRepository, "always", Never),
+            (VersionList, Route::NamedRepository, "read-only", Always),
         ] {
-            let request = StaleRequest { failover, is_forwarded: false, is_repeated, is_chosen_by_hook };
-            assert_eq!(request.has_tried_all_mirrors(), expected, "{request:?}");
-            assert!(!StaleRequest { is_forwarded: true, ..request }.has_tried_all_mirrors());
+            let [is_marked, always_serve_stale, is_read_only] =
+                ["marked", "always", "read-only"].map(|fact| facts.contains(fact));
+            let request = MetadataRequest { kind, route, is_marked, always_serve_stale, is_read_only };
+            assert_eq!(request.stale_copy_use(), expected, "{request:?}");
         }
     }
 }

@@ -106,8 +106,7 @@ pub struct ClientService {
     pub name: String,
     pub public_address: Option<config::HostPort>,
     pub clock: Clock,
-    pub recent_failures: super::freshness::RecentFailures,
-    pub failover_records: super::stale_metadata::FailoverRecords,
+    pub run_reports: super::run_reports::RunReports,
     pub hosts: HostIsNodeCache,
     pub read_ahead: ReadAheadLimiter,
     /// Each open CONNECT tunnel holds one permit.

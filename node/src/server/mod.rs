@@ -13,6 +13,7 @@ pub mod front;
 #[doc(hidden)]
 pub mod fuzzing;
 mod head_timer;
+mod hook_urls;
 #[cfg(test)]
 mod in_memory;
 pub mod lists;
@@ -25,6 +26,7 @@ pub mod peer;
 mod pipeline;
 pub mod redirected;
 mod routes;
+mod run_reports;
 mod stale_metadata;
 mod upload;
 mod upload_limit;

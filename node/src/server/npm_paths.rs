@@ -89,7 +89,17 @@ mod tests {
         ];
         let repos = upstreams.map(|(name, base)| {
             let upstreams = vec![format!("https://{base}")];
-            (name.to_owned(), Repo { upstreams, aliases: Vec::new(), metalink: None, keyring: None, keep_fresh: None })
+            (
+                name.to_owned(),
+                Repo {
+                    upstreams,
+                    aliases: Vec::new(),
+                    metalink: None,
+                    keyring: None,
+                    keep_fresh: None,
+                    read_only: false,
+                },
+            )
         });
         let repos = KnownRepositories::new(&repos.into()).unwrap();
         let stated = ("pacote-pkg-id", "registry:@lab/a@https://b.example.org/@lab/a/-/a-1.tgz");

@@ -48,7 +48,9 @@ impl ClientService {
 /// Returns whether `path` can belong to a repository or its mirror list, rather than to the web UI or the API.
 fn is_mirror_path(path: &str) -> bool {
     match path.trim_start_matches('/').split_once('/') {
-        Some(("-", rest)) => matches!(rest.split_once('/'), Some(("list" | "mirrorlist" | "metalink" | "mirrors", _))),
+        Some(("-", rest)) => {
+            matches!(rest.split_once('/'), Some(("list" | "live" | "kept" | "mirrorlist" | "metalink" | "mirrors", _)))
+        }
         other => other.is_some(),
     }
 }

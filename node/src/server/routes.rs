@@ -23,6 +23,7 @@ use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
 use crate::indexes;
 use crate::os::tasks;
+use crate::proxy::hook_target::parse_run;
 use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error, url_for_unqualified_host};
 use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::registries;
@@ -100,20 +101,16 @@ impl ClientService {
                     let (client_request, _) = self.admit_client_request(request, url, file, recorder)?;
                     return Ok(indexes::serve_python_index_page(&self.proxy, &client_request).await);
                 }
-                // Some package managers cannot fall back to upstream by themselves. If the node cannot get a file for
-                // such a client, it responds with a redirect to the upstream URL. A client that uses the node as its
-                // proxy is never redirected, because it would send the new request to the node again.
-                let needs_redirect = is_addressed_to_node
-                    && headers
-                        .get(USER_AGENT)
-                        .and_then(|agent| package_manager_for_user_agent(agent.as_bytes()))
-                        .is_some_and(|manager| !manager.falls_back);
-                let server = needs_redirect.then(|| url.clone());
-                let response = self.serve_through_cache(request, file, recorder).await;
-                let Some(server) = server else { return response };
-                let refusal = |fault| self.record_and_report_fault(&fault, recorder);
-                Ok(response.unwrap_or_else(refusal).or_redirect_to_upstream(&server))
+                if is_addressed_to_node {
+                    self.serve_mirror_url(request, file, recorder).await
+                } else {
+                    self.serve_through_cache(request, file, recorder).await
+                }
             }
+            ParsedTarget::Hook(_) if method != Method::GET && method != Method::HEAD => {
+                Ok(into_proxy_response(method_not_allowed("GET, HEAD", "Repositories support only GET and HEAD.\n")))
+            }
+            ParsedTarget::Hook(target) => self.serve_hook_url(request, target, recorder).await,
             ParsedTarget::Repo { name, rest } => {
                 let resolved = self.repos.resolve_path(&name, &rest)?;
                 self.serve_through_cache(request, NamedFile::in_named_repository(resolved), recorder).await
@@ -256,6 +253,12 @@ impl ClientService {
                 let ends = ConnectionEnds { client: client.address, node: client.local.map(|local| local.ip()) };
                 compare_addresses(target.query, lookup, ends).await
             }
+            Endpoint::LiveUrlCheck => text_response(StatusCode::OK, "text/plain", ""),
+            Endpoint::RunReport => {
+                let run = parse_run(target.subpath());
+                let run = run.ok_or_else(|| Fault::bad_request("a run must have up to 16 hexadecimal digits"))?;
+                return Ok(self.run_reports.report(run));
+            }
             Endpoint::BareSetupScript => setup::serve_setup_script(None).await,
             Endpoint::Binaries => binary::serve_binary_or_install_script(target.subpath(), &own_address).await,
             _ => {
@@ -326,6 +329,25 @@ impl ClientService {
         self.serve_through_cache(request, NamedFile { route: Route::MirrorUrl, named: url, resolved }, recorder).await
     }
 
+    /// Serves `/HOST/PATH`. If that fails, a package manager that cannot fall back by itself is redirected to upstream.
+    pub(super) async fn serve_mirror_url(
+        &self,
+        request: Request<Option<Incoming>>,
+        file: NamedFile,
+        recorder: &mut ResponseRecorder,
+    ) -> Result<ProxyResponse, Fault> {
+        let agent = request.headers().get(USER_AGENT);
+        let manager = agent.and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
+        if manager.is_none_or(|manager| manager.falls_back) {
+            return self.serve_through_cache(request, file, recorder).await;
+        }
+        let url = file.upstream_url();
+        let response = self.serve_through_cache(request, file, recorder).await;
+        Ok(response
+            .unwrap_or_else(|fault| self.record_and_report_fault(&fault, recorder))
+            .or_redirect_to_upstream(&url))
+    }
+
     async fn serve_through_cache(
         &self,
         request: Request<Option<Incoming>>,
@@ -333,7 +355,13 @@ impl ClientService {
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         let route = file.route;
+        let named = file.named.clone();
         let (client_request, body) = self.admit_client_request(request, file.upstream_url(), file, recorder)?;
+        let is_upload = matches!(client_request.method, Method::PUT | Method::PATCH | Method::DELETE);
+        if is_upload && self.repos.is_read_only(&client_request.key) {
+            let text = "This repository has `read_only = true` on the node. Deploy to upstream's own URL.\n";
+            return Ok(into_proxy_response(method_not_allowed("GET, HEAD, POST", text)));
+        }
         if let Some(repo) = self.repos.find_by_repomd_url(&client_request.key) {
             self.mirror_lists.refresh_if_stale(&repo).await;
         }
@@ -341,7 +369,7 @@ impl ClientService {
             return Ok(self.proxy.handle(client_request, Some(MinimumRateRequestBody::new(body).boxed_unsync())).await);
         }
         let url = client_request.url.clone();
-        let mut response = self.handle_preserving_failover(client_request, route, recorder.client().address).await;
+        let mut response = self.handle_withholding_stale_metadata(client_request, route, &named).await;
         if route == Route::NamedRepository && response.outcome == Outcome::Pass {
             translate_location(&mut response.headers, &url, &self.repos);
         }
@@ -425,7 +453,7 @@ impl ClientService {
     ///
     /// # Errors
     /// Fails if the access rules refuse the request.
-    fn admit_client_request(
+    pub(super) fn admit_client_request(
         &self,
         request: Request<Option<Incoming>>,
         url: Url,

@@ -1,192 +1,143 @@
-//! Applies the rule in `rules/stale_metadata.rs`: collects its evidence, and replaces a stale response with an error.
+//! Applies the rule in `rules/stale_metadata.rs`: replaces a stale response with an error.
 
 use std::cmp::Reverse;
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use http::StatusCode;
-use http::header::USER_AGENT;
-use quick_cache::sync::Cache;
+use http::header::CACHE_CONTROL;
+use http::{HeaderValue, StatusCode};
 
 use super::client::ClientService;
-use crate::content::{KeyHash, Url, is_same_origin};
-use crate::family::package_manager_for_user_agent;
+use super::run_reports::RunEvent;
+use crate::content::{Url, is_same_origin};
+use crate::family::is_maven_version_list;
 use crate::os::clock::Timestamp;
 use crate::proxy::{ClientRequest, ProxyResponse};
-use crate::repository::ResolvedUrl;
-use crate::repository::root;
+use crate::repository::{ResolvedUrl, root};
 use crate::rules::access::Route;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::stale_metadata::{Failover, StaleRequest};
-use crate::snapshots::ClientConnection;
+use crate::rules::stale_metadata::{MetadataKind, MetadataRequest, StaleCopyUse};
 use crate::telemetry::Outcome;
+use crate::upstream::run_of_request;
 
-/// The limit for each table in [`FailoverRecords`]. A client whose record is missing gets the direct client's error.
-const RECORDS_MAX: usize = 4096;
-
-/// The maximum number of errors that are remembered for one connection.
-const ERRORS_PER_CONNECTION_MAX: usize = 32;
-
-/// How long after a hook's query its package manager can get the stale copy. The node cannot see the end of that run.
-const HOOK_REPORT_LIFETIME: Duration = Duration::from_secs(60);
-
-/// The headers that reveal a proxy. Administrators often switch one of them off.
-const PROXY_HEADERS: [&str; 3] = ["via", "forwarded", "x-forwarded-for"];
-
-const WITHHELD_COPY_MESSAGE: &str = "The mirror is failing, and the cached copy of its metadata could hide the updates \
-    on the client's other mirrors. To use that copy, run the setup command on the client \
+const WITHHELD_METADATA_MESSAGE: &str = "The mirror is failing, and the cached copy of its metadata could hide the \
+    updates on the client's other mirrors. To use that copy, run the setup command on the client \
     (`curl -fsS --noproxy '*' --connect-timeout 5 http://NODE:3142/-/setup | sh`), or set \
     `[freshness] always_serve_stale = true` on the nodes.";
+
+const WITHHELD_VERSION_LIST_MESSAGE: &str = "Upstream is failing, and a deployment that reads the cached list of \
+    versions could erase newer versions. To serve that list, set `read_only = true` for the repository in `[repos]`.";
 
 /// How long a request waits for its response before the uplink is probed in parallel. pacman gives up after ten seconds,
 /// which is too short to wait for a peer, the mirror and the probes one after another.
 const WAIT_BEFORE_PROBING: Duration = Duration::from_secs(6);
 
-/// The user agents with which the hooks of all releases test a repository. The real programs add their full version.
-const HOOK_USER_AGENTS: [&str; 2] = ["pacman/7 libalpm/15", "ZYpp 17"];
-
-/// The evidence that a client has tried all its mirrors.
-pub struct FailoverRecords {
-    /// The URLs that have got an error in place of a stale copy, since the connection last got current metadata.
-    errors: Cache<ClientConnection, Vec<KeyHash>>,
-    /// When a hook at this address last learned that metadata of this host is stale. Hooks test one repository per host.
-    hook_reports: Cache<(IpAddr, String), Timestamp>,
-}
-
-impl Default for FailoverRecords {
-    fn default() -> Self {
-        Self { errors: Cache::new(RECORDS_MAX), hook_reports: Cache::new(RECORDS_MAX) }
-    }
-}
-
-impl FailoverRecords {
-    /// Records that a hook has been informed that the copy of `url` is stale.
-    pub(super) fn record_hook_report(&self, client: IpAddr, url: &Url, now: Timestamp) {
-        self.hook_reports.insert((client, url.authority().to_owned()), now);
-    }
-
-    fn has_hook_report(&self, client: IpAddr, url: &Url, now: Timestamp) -> bool {
-        let reported_at = self.hook_reports.get(&(client, url.authority().to_owned()));
-        reported_at.is_some_and(|at| now.since(at) < HOOK_REPORT_LIFETIME)
-    }
-
-    fn record_error(&self, connection: ClientConnection, url: &Url) {
-        let mut urls = self.errors.get(&connection).unwrap_or_default();
-        urls.insert(0, url.key_hash());
-        urls.truncate(ERRORS_PER_CONNECTION_MAX);
-        self.errors.insert(connection, urls);
-    }
-
-    fn remove_error(&self, connection: ClientConnection, url: &Url) {
-        if let Some(mut urls) = self.errors.get(&connection) {
-            urls.retain(|other| *other != url.key_hash());
-            self.errors.insert(connection, urls);
-        }
-    }
-
-    fn has_error(&self, connection: ClientConnection, url: &Url) -> bool {
-        self.errors.get(&connection).is_some_and(|urls| urls.contains(&url.key_hash()))
-    }
-}
-
-/// Returns what the client of `request` does after an error, or `None` if it always gets a stale copy.
-fn failover_of(request: &ClientRequest, route: Route) -> Option<Failover> {
-    let agent = request.headers.get(USER_AGENT)?;
-    let failover = Failover::of_package_manager(package_manager_for_user_agent(agent.as_bytes())?.name)?;
-    if !root::locate_top_level_metadata(&request.key)?.kind.lists_packages() {
-        return None;
-    }
-    let directives = RequestDirectives::from_headers(&request.headers);
-    // For a mirror list, the node has tried the client's other mirrors itself.
-    if directives.only_if_cached || route == Route::MirrorList {
-        return None;
-    }
-    // A hook queries the freshness after its test. dnf's hook has dnf's user agent, but only dnf sends `no-cache`.
-    let looks_like_hook = match failover {
-        Failover::StartsAgain => !directives.revalidate,
-        Failover::EachMirrorOnce => HOOK_USER_AGENTS.iter().any(|hook| agent == hook),
-    };
-    if route != Route::Proxy && looks_like_hook { None } else { Some(failover) }
-}
-
-/// Returns whether the client's mirror has responded to `request` with an older version than the cached one. That mirror
-/// works, so a direct client would not try another. For an alias, the first upstream counts as the client's mirror.
-fn is_own_mirror_lagging(request: &ClientRequest) -> bool {
+/// Returns whether `response` is a copy that upstream has not confirmed. That excludes a request whose mirror has
+/// responded with an older version, because a direct client would not try another mirror then.
+pub(super) fn is_unconfirmed(request: &ClientRequest, response: &ProxyResponse) -> bool {
+    // For an alias, the first upstream counts as the client's mirror.
     let names_upstream = request.sources.iter().any(|source| is_same_origin(source, &request.url));
     let mirror = if names_upstream { Some(&request.url) } else { request.sources.first() };
-    mirror.is_some_and(|mirror| request.requester.has_found_older_version(mirror))
+    response.outcome == Outcome::Stale && !mirror.is_some_and(|it| request.requester.has_found_older_version(it))
+}
+
+fn kind_of_metadata(url: &Url) -> Option<MetadataKind> {
+    if is_maven_version_list(url) {
+        return Some(MetadataKind::VersionList);
+    }
+    root::locate_top_level_metadata(url)?.kind.family().map(MetadataKind::TopLevel)
 }
 
 impl ClientService {
-    /// Serves a request without a body, but withholds stale metadata from a client that may have a working mirror.
-    pub(super) async fn handle_preserving_failover(
+    /// Serves a request without a body, but withholds a stale copy that could do harm. `named` is the client's URL for
+    /// the file or its mirror list.
+    pub(super) async fn handle_withholding_stale_metadata(
         &self,
         request: ClientRequest,
         route: Route,
-        client: IpAddr,
+        named: &Url,
     ) -> ProxyResponse {
-        match failover_of(&request, route).zip(request.client) {
-            Some((failover, connection)) if !self.proxy.components().options.freshness.always_serve_stale => {
-                Box::pin(self.handle_metadata_request(request, route, failover, client, connection)).await
+        match kind_of_metadata(&request.key) {
+            Some(kind) if !RequestDirectives::from_headers(&request.headers).only_if_cached => {
+                Box::pin(self.handle_metadata_request(request, kind, route, named)).await
             }
-            _ => self.handle_with_one_wait(request, client).await,
+            _ => self.proxy.handle(request, None).await,
         }
     }
 
     async fn handle_metadata_request(
         &self,
-        request: ClientRequest,
+        mut request: ClientRequest,
+        kind: MetadataKind,
         route: Route,
-        failover: Failover,
-        client: IpAddr,
-        connection: ClientConnection,
+        named: &Url,
     ) -> ProxyResponse {
-        let records = &self.failover_records;
-        let url = &request.url;
-        let facts = StaleRequest {
-            failover,
-            is_forwarded: PROXY_HEADERS.iter().any(|name| request.headers.contains_key(*name)),
-            is_repeated: records.has_error(connection, url),
-            // A hook always gives its package manager a URL on the node.
-            is_chosen_by_hook: route != Route::Proxy && records.has_hook_report(client, url, self.clock.now()),
+        let run = run_of_request(&request.headers);
+        let facts = MetadataRequest {
+            kind,
+            route,
+            is_marked: run.is_some(),
+            always_serve_stale: self.proxy.components().options.freshness.always_serve_stale,
+            is_read_only: self.clients.repositories_only || self.repos.is_read_only(&request.key),
         };
+        let stale_copy_use = facts.stale_copy_use();
+        if kind == MetadataKind::VersionList && stale_copy_use == StaleCopyUse::Never {
+            // The period of `[freshness] metadata` would hide the newer versions too.
+            request.headers.append(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
+        }
 
         // No probe is sent unless this future is awaited.
-        let is_uplink_down = self.is_uplink_down(&request).boxed().shared();
-        let early_probe = is_uplink_down.clone();
+        let may_be_stale = async {
+            match stale_copy_use {
+                StaleCopyUse::Always => true,
+                StaleCopyUse::WhileUplinkIsDown => self.is_uplink_down(&request).await,
+                StaleCopyUse::Never => false,
+            }
+        };
+        let may_be_stale = may_be_stale.boxed().shared();
+        let early_probe = may_be_stale.clone();
         let probe_if_late = async move {
             tokio::time::sleep(WAIT_BEFORE_PROBING).await;
             early_probe.await;
             std::future::pending::<Infallible>().await
         };
-        let handling = Box::pin(self.handle_with_one_wait(request.clone(), client));
+        let started_at = self.clock.now();
         let response = tokio::select! {
-            response = handling => response,
+            response = self.proxy.handle(request.clone(), None) => response,
             never = probe_if_late => match never {},
         };
 
-        if response.outcome != Outcome::Stale || is_own_mirror_lagging(&request) {
-            // This may be the client's next mirror, so a further request for the first would not follow the last.
-            if response.status.as_u16() < 400 {
-                records.errors.remove(&connection);
+        if !is_unconfirmed(&request, &response) {
+            if let Some(run) = run.filter(|_| self.is_update_held_back(&request, &response, started_at)) {
+                self.run_reports.record(run, RunEvent::Held(named));
             }
             return response;
         }
-        if facts.has_tried_all_mirrors() || is_uplink_down.await {
-            tracing::debug!(%url, ?facts, "serving stale metadata, because no mirror of the client works");
-            records.remove_error(connection, url);
+        if may_be_stale.await {
+            tracing::debug!(url = %request.url, ?facts, "serving stale metadata");
+            if let Some(run) = run {
+                self.run_reports.record(run, RunEvent::Kept(named));
+            }
             return response;
         }
 
-        tracing::info!(%url, "{WITHHELD_COPY_MESSAGE}");
-        records.record_error(connection, url);
-        ProxyResponse::text(
-            StatusCode::BAD_GATEWAY,
-            format!("Bad Gateway\n\n{WITHHELD_COPY_MESSAGE}\n"),
-            Outcome::Error,
-        )
+        let message = match kind {
+            MetadataKind::TopLevel(_) => WITHHELD_METADATA_MESSAGE,
+            MetadataKind::VersionList => WITHHELD_VERSION_LIST_MESSAGE,
+        };
+        tracing::info!(url = %request.url, "{message}");
+        ProxyResponse::text(StatusCode::BAD_GATEWAY, format!("Bad Gateway\n\n{message}\n"), Outcome::Error)
+    }
+
+    /// Returns whether `response` is the previous version, because the mirror lacks a file that its update lists.
+    pub(super) fn is_update_held_back(
+        &self,
+        request: &ClientRequest,
+        response: &ProxyResponse,
+        started_at: Timestamp,
+    ) -> bool {
+        response.outcome == Outcome::RefreshUnmodified && self.proxy.snapshots.has_held_update(&request.key, started_at)
     }
 
     async fn is_uplink_down(&self, request: &ClientRequest) -> bool {

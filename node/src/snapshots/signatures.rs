@@ -266,7 +266,7 @@ impl RepositorySnapshots {
         let upstream = outcome.upstream_result();
         Some(match (paired, outcome) {
             (None, outcome) | (_, outcome @ FetchOutcome::Unshared(..)) => Fetched(outcome, has_joined),
-            (Some(paired), FetchOutcome::Stale(_) | FetchOutcome::Failed(_)) => {
+            (Some(paired), FetchOutcome::Stale(_) | FetchOutcome::Failed(_) | FetchOutcome::SmallResponse(_)) => {
                 Paired(paired, upstream, Outcome::Stale)
             }
             (Some(paired), _) => Paired(paired, upstream, Outcome::RefreshUnmodified),

@@ -78,7 +78,8 @@ mod tests {
 
     fn store_id_for(url: &str) -> Option<String> {
         let upstreams = vec!["http://one.example.org/pub/lab".into(), "http://two.example.org/lab".into()];
-        let lab = Repo { aliases: Vec::new(), upstreams, metalink: None, keyring: None, keep_fresh: None };
+        let lab =
+            Repo { aliases: Vec::new(), upstreams, metalink: None, keyring: None, keep_fresh: None, read_only: false };
         let repos = KnownRepositories::new(&BTreeMap::from([("lab".to_owned(), lab)])).unwrap();
         store_id(&repos, &MetadataGenerations::default(), &Url::parse(url).unwrap())
     }

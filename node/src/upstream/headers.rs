@@ -17,7 +17,7 @@ pub(super) fn prepare_request_headers(headers: &mut HeaderMap, has_body: bool) {
     strip_hop_by_hop(headers);
     headers.remove(EXPECT);
     headers.remove(HOST);
-    if let Some(Ok(agent)) = split_user_agent(headers).map(|(agent, _)| split_run(agent).0.parse()) {
+    if let Some(Ok(agent)) = headers.get(USER_AGENT).and_then(|it| it.to_str().ok()).map(|it| split_run(it).0.parse()) {
         headers.insert(USER_AGENT, agent);
     }
     if !has_body && headers.get(CONTENT_LENGTH).is_some_and(|length| length != "0") {
@@ -46,14 +46,20 @@ fn split_user_agent(headers: &HeaderMap) -> Option<(&str, NonZeroU8)> {
     Some((agent, count.parse().ok()?))
 }
 
-/// Splits the first part of a `User-Agent` into the tool's own value and the number that a hook has given to this run.
+/// Splits a `User-Agent` into the tool's own value and the number that a hook has given to this run.
 fn split_run(agent: &str) -> (&str, Option<u64>) {
+    let agent = agent.rsplit_once(" imirror-parallel/").map_or(agent, |(agent, _)| agent);
     agent.rsplit_once(" imirror-run/").map_or((agent, None), |(agent, run)| (agent, u64::from_str_radix(run, 16).ok()))
 }
 
 /// Returns the number that a hook has given to the run of a package manager with this `User-Agent`.
 pub fn run_of_user_agent(user_agent: &[u8]) -> Option<u64> {
-    split_run(std::str::from_utf8(user_agent).ok()?.rsplit_once(" imirror-parallel/")?.0).1
+    split_run(std::str::from_utf8(user_agent).ok()?).1
+}
+
+/// Returns the number that a hook has given to the run that has sent these headers.
+pub fn run_of_request(headers: &HeaderMap) -> Option<u64> {
+    run_of_user_agent(headers.get(USER_AGENT)?.as_bytes())
 }
 
 /// Identifies the sender of a request, so that the machines and jobs behind one address do not wait for each other.
@@ -62,7 +68,7 @@ pub fn identify_client(address: IpAddr, connection: u64, headers: &HeaderMap) ->
     let manager = headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
     // Each run of apt opens a single connection to a server.
     let run_of_apt = manager.is_some_and(|manager| manager.name == "apt").then_some(connection);
-    let run = headers.get(USER_AGENT).and_then(|agent| run_of_user_agent(agent.as_bytes())).or(run_of_apt);
+    let run = run_of_request(headers).or(run_of_apt);
     run.map_or(ClientId::Address(address), |run| ClientId::Run(address, run))
 }
 

@@ -38,7 +38,9 @@ pub use byteranges::RangesReader;
 pub use connections::connect::NextHop;
 pub use connections::destination::ListenAddress;
 pub use connections::stream::UpstreamStream;
-pub use headers::{identify_client, original_parallelism, package_manager_user_agent, run_of_user_agent};
+pub use headers::{
+    identify_client, original_parallelism, package_manager_user_agent, run_of_request, run_of_user_agent,
+};
 pub use host_health::outages::host_and_port;
 pub use http_versions::exchange::RequestBody;
 pub use http_versions::http2::unless_starved;

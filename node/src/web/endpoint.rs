@@ -1,5 +1,5 @@
-//! The node's own endpoints under `/-/`, with the rules for who can use each. `/-/list/` is missing here, because it
-//! addresses repository content and is parsed by `proxy::target`.
+//! The node's own endpoints under `/-/`, with the rules for who can use each. The URLs of repository content, such as
+//! `/-/list/`, are missing here, because `proxy::target` parses them.
 
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
@@ -61,6 +61,8 @@ endpoints! {
     Metalink        "/-/metalink/*",      Offered("GET, HEAD"),               Network,  Any;
     AptMirrors      "/-/mirrors/*",       Offered("GET, HEAD"),               Network,  Any;
     Freshness       "/-/freshness/*",     Offered("GET, HEAD"),               Network,  Any;
+    LiveUrlCheck    "/-/live/",           Offered("GET, HEAD"),               Network,  Any;
+    RunReport       "/-/run/*",           Offered("GET, HEAD"),               Network,  Any;
     Resolves        "/-/resolves/*",      Offered("GET, HEAD"),               Network,  Any;
     Tunnels         "/-/tunnels/*",       Offered("GET, HEAD"),               Network,  Any;
 
@@ -204,7 +206,8 @@ impl<'a> EndpointTarget<'a> {
         match self.endpoint {
             Status => self.query != Some(MEMBERS_QUERY),
             Assets | StoreIds | HealthCheck | SetupScript | BareSetupScript | Binaries | SignedNodeList | Machine
-            | SetupReport | ProxyPac | Mirrorlist | Metalink | AptMirrors | Freshness | Resolves | Tunnels => false,
+            | SetupReport | ProxyPac | Mirrorlist | Metalink | AptMirrors | Freshness | LiveUrlCheck | RunReport
+            | Resolves | Tunnels => false,
             _ => true,
         }
     }

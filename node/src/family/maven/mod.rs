@@ -51,6 +51,11 @@ pub fn has_maven_layout(url: &Url) -> bool {
     artifact_name(url.path()).is_some()
 }
 
+/// Returns whether `url` is a list of versions or plugins, which a deployment reads, extends and uploads again.
+pub fn is_maven_version_list(url: &Url) -> bool {
+    url.path().ends_with("/maven-metadata.xml")
+}
+
 /// Returns `ARTIFACT` if `path` ends with `ARTIFACT/VERSION/ARTIFACT-VERSION…`. A time can replace the second `SNAPSHOT`.
 pub(super) fn artifact_name(path: &str) -> Option<&str> {
     let mut segments = path.rsplit('/');

@@ -264,6 +264,7 @@ impl ResolvedRepositoryPath {
             | ParsedTarget::ByDigest(_)
             | ParsedTarget::MirrorList { .. }
             | ParsedTarget::Tunnel { .. }
+            | ParsedTarget::Hook(_)
             | ParsedTarget::Server => Err(Fault::bad_request(
                 "a mirror list URL must end with a repository: HOST/PATH or the name of a [repos.NAME] section",
             )),

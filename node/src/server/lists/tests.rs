@@ -10,6 +10,7 @@ fn example_repositories() -> KnownRepositories {
         metalink: None,
         keyring: None,
         keep_fresh: None,
+        read_only: false,
     };
     KnownRepositories::new(&BTreeMap::from([("lab".to_owned(), repo)])).unwrap()
 }

@@ -1,0 +1,91 @@
+//! Chooses among the site's copies of one file from several mirrors, without contacting upstream.
+//!
+//! The mirror whose top-level metadata has the publisher's latest date comes first. The same order applies to the
+//! signature and the listed files, so that they match that metadata.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use http::Method;
+use http::header::LAST_MODIFIED;
+use imirror_protocol::download::timeouts;
+use tokio::time::timeout;
+
+use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
+use crate::content::Url;
+use crate::family::{ContentClass, classify_url};
+use crate::repository::signature::MetadataSignature;
+use crate::repository::{ResolvedUrl, root};
+use crate::rules::packages::RequestDirectives;
+use crate::rules::version::date_header;
+use crate::store::CacheEntry;
+use crate::telemetry::Outcome;
+
+impl Proxy {
+    /// Serves the best of `candidates`, which request the same file from different mirrors. Among equals, that is the
+    /// first. Returns `None` if the site has no copy.
+    pub(crate) async fn serve_latest_kept_copy(&self, candidates: Vec<ClientRequest>) -> Option<ProxyResponse> {
+        let dates = join_all(candidates.iter().map(|request| self.date_of_kept_metadata(request))).await;
+        let mut candidates: Vec<_> = candidates.into_iter().zip(dates).collect();
+        candidates.sort_by_key(|(_, date)| Reverse(*date));
+
+        for (request, _) in candidates {
+            if let Some(response) = self.serve_kept_copy(&ClientRequest { line: None, ..request }).await {
+                return Some(response);
+            }
+        }
+        None
+    }
+
+    async fn serve_kept_copy(&self, request: &ClientRequest) -> Option<ProxyResponse> {
+        let classification = classify_url(&request.key);
+        if !classification.class.is_repository_content() {
+            return None;
+        }
+        let directives = RequestDirectives::ONLY_IF_CACHED;
+        let needed = self.snapshots.requirement(&request.key, &classification, request.client, directives).await;
+        let mut response = self.serve_with_fallbacks(request, &needed).await.ok()?;
+        if classification.class == ContentClass::MutableMetadata {
+            response.outcome = Outcome::Stale;
+        }
+        response.delivers_file().then_some(response)
+    }
+
+    /// Returns the date of the site's copy of the top-level metadata to which the requested file belongs. A peer's copy
+    /// is cached first, because the publisher's date is inside the file.
+    async fn date_of_kept_metadata(&self, request: &ClientRequest) -> Option<SystemTime> {
+        let top_level = self.top_level_metadata_of(&request.key)?;
+        let ResolvedUrl { key, sources } = self.components().options.repos.resolve(&top_level);
+        let head = ClientRequest { method: Method::HEAD, key, sources, client: None, ..request.as_unconditional_get() };
+        let response = self.serve_kept_copy(&head).await?;
+
+        let entry = match &response.content {
+            ResponseContent::Stored(stored, ..) => Some(stored.entry.clone()),
+            content => timeout(timeouts::DEADLINE, content.download()?.wait_until_stored()).await.unwrap_or_default(),
+        };
+        if let Some(entry) = entry
+            && let Some(seconds) = self.publication_time(&head.key, &entry).await
+        {
+            return SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds));
+        }
+        date_header(&response.headers, LAST_MODIFIED)
+    }
+
+    async fn publication_time(&self, top_level: &Url, entry: &Arc<CacheEntry>) -> Option<u64> {
+        let generations = &self.components().options.generations;
+        if !generations.has_top_level_metadata(top_level) {
+            self.fetcher.parse_metadata_if_new(top_level, entry).await;
+        }
+        generations.publication_time(top_level, &entry.object.0)
+    }
+
+    fn top_level_metadata_of(&self, file: &Url) -> Option<Url> {
+        if root::locate_top_level_metadata(file).is_some() {
+            return Some(file.clone());
+        }
+        let listing = || self.components().options.generations.top_level_url_for_file(file);
+        MetadataSignature::metadata_url_for_signature(file).or_else(listing)
+    }
+}

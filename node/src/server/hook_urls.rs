@@ -1,0 +1,167 @@
+//! Serves the URLs with which a hook extends its package manager's list of mirrors.
+//!
+//! The list is `live(m1) … live(mN), m1 … mN, kept(m1 … mN)`. A live URL redirects a request for metadata to its mirror
+//! unless that mirror confirms the node's copy. Metadata thus follows the client's own order of mirrors, while a package
+//! is first sought on the node under all mirrors. Only the kept URL serves stale metadata.
+
+use std::time::Duration;
+
+use http::header::CACHE_CONTROL;
+use http::{HeaderValue, Method, Request, StatusCode};
+use hyper::body::Incoming;
+
+use super::admission::NamedFile;
+use super::client::ClientService;
+use super::meter::ResponseRecorder;
+use super::run_reports::RunEvent;
+use super::stale_metadata::is_unconfirmed;
+use crate::content::Url;
+use crate::family::{ContentClass, Family, classify_url};
+use crate::fault::Fault;
+use crate::proxy::hook_target::HookTarget;
+use crate::proxy::{ClientRequest, ProxyResponse};
+use crate::repository::root;
+use crate::rules::access::Route;
+use crate::rules::packages::RequestDirectives;
+use crate::telemetry::Outcome;
+
+/// How long a mirror may be silent before a request for its top-level metadata is redirected. pacman gives up after ten
+/// seconds, and would then skip a mirror that is silent only for the node.
+const SILENCE_BEFORE_REDIRECT: Duration = Duration::from_secs(8);
+
+/// Returns whether a client gets the mirror's refusal of `url` instead of a redirect. Many files are optional, and a client
+/// without internet access can continue only if it learns that they are missing.
+fn is_final_refusal(url: &Url, response: &ProxyResponse) -> bool {
+    if matches!(response.outcome, Outcome::Error | Outcome::Denied) {
+        return false;
+    }
+    // S3 responds with 403 for a missing file. The hook for apt tries the mirror itself after any error.
+    if classify_url(url).family == Some(Family::Deb) {
+        return response.status.is_client_error() && !response.delivers_file();
+    }
+    let is_missing = matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
+    is_missing && root::locate_top_level_metadata(url).is_none()
+}
+
+impl ClientService {
+    pub(super) async fn serve_hook_url(
+        &self,
+        request: Request<Option<Incoming>>,
+        target: HookTarget,
+        recorder: &mut ResponseRecorder,
+    ) -> Result<ProxyResponse, Fault> {
+        let (url, run) = match target {
+            HookTarget::Kept { urls, run } => return self.serve_kept_copy(&request, &urls, run, recorder).await,
+            HookTarget::Spare(url) if root::locate_top_level_metadata(&url).is_some() => {
+                recorder.set_own_page("/-/live/spare/".into());
+                return Ok(ProxyResponse::text(StatusCode::NOT_FOUND, "This URL has no metadata.\n", Outcome::Own));
+            }
+            HookTarget::Spare(url) => (url, None),
+            HookTarget::Live { url, run } => (url, run),
+        };
+
+        let file = self.file_on_mirror(url.clone());
+        if classify_url(&url).class == ContentClass::Package {
+            return self.serve_mirror_url(request, file, recorder).await;
+        }
+        Ok(match self.admit_client_request(request, file.upstream_url(), file, recorder) {
+            Ok((request, _)) => self.serve_confirmed_or_redirect(&request, &url, run).await,
+            Err(refusal) => self.record_and_report_fault(&refusal, recorder).into_redirect_to(&url),
+        })
+    }
+
+    fn file_on_mirror(&self, url: Url) -> NamedFile {
+        NamedFile { route: Route::MirrorUrl, resolved: self.repos.resolve(&url), named: url }
+    }
+
+    /// Serves the file at `url`, which is not a package. Only a request with a `run` accepts a held-back update, because
+    /// its hook can warn of that.
+    async fn serve_confirmed_or_redirect(&self, request: &ClientRequest, url: &Url, run: Option<u64>) -> ProxyResponse {
+        let redirect = |reason| {
+            tracing::debug!(%url, reason, "redirecting the client to its mirror");
+            ProxyResponse::from_reason(StatusCode::BAD_GATEWAY, reason).into_redirect_to(url)
+        };
+        if RequestDirectives::from_headers(&request.headers).only_if_cached {
+            return redirect("the request forbids a revalidation");
+        }
+
+        let started_at = self.clock.now();
+        let Some(response) = self.handle_unless_mirror_is_silent(request).await else {
+            return redirect("the mirror does not respond to the node");
+        };
+        // The node's own response is the redirect that keeps dnf waiting in a queue.
+        if response.outcome == Outcome::Own || is_final_refusal(url, &response) {
+            return response;
+        }
+        if !response.delivers_file() {
+            return response.into_redirect_to(url);
+        }
+        if is_unconfirmed(request, &response) {
+            return redirect("the mirror has not confirmed the cached copy");
+        }
+
+        let is_held_back = self.is_update_held_back(request, &response, started_at);
+        let Some(run) = run else {
+            return if is_held_back { redirect("the mirror has an incomplete update") } else { response };
+        };
+        if is_held_back {
+            self.run_reports.record(run, RunEvent::Held(url));
+        }
+        if let Some(target) = &self.proxy.components().upstreams.release_redirect(&request.key) {
+            self.run_reports.record(run, RunEvent::Moved { url, target });
+        }
+        response
+    }
+
+    /// Returns `None` if the request is for top-level metadata, and its mirror stays silent. The fetch then continues.
+    async fn handle_unless_mirror_is_silent(&self, request: &ClientRequest) -> Option<ProxyResponse> {
+        if let Some(repo) = self.repos.find_by_repomd_url(&request.key) {
+            self.mirror_lists.refresh_if_stale(&repo).await;
+        }
+        let handling = self.proxy.handle(request.clone(), None);
+        if root::locate_top_level_metadata(&request.key).is_none() {
+            return Some(handling.await);
+        }
+        let limit = SILENCE_BEFORE_REDIRECT.max(self.proxy.fetcher.silence_limit_for(&request.key));
+        request.requester.unless_silent_for(limit, handling).await
+    }
+
+    /// Serves the site's copy of one of `urls`, which name the same file on several mirrors.
+    async fn serve_kept_copy(
+        &self,
+        request: &Request<Option<Incoming>>,
+        urls: &[Url],
+        run: u64,
+        recorder: &mut ResponseRecorder,
+    ) -> Result<ProxyResponse, Fault> {
+        let mut candidates = Vec::new();
+        let mut refusal = None;
+        // The recorder keeps the last URL that it gets, which must be that of the first mirror.
+        for url in urls.iter().rev() {
+            let file = self.file_on_mirror(url.clone());
+            let mut copy = Request::new(None);
+            *copy.method_mut() = request.method().clone();
+            *copy.headers_mut() = request.headers().clone();
+            *copy.extensions_mut() = request.extensions().clone();
+            match self.admit_client_request(copy, file.upstream_url(), file, recorder) {
+                Ok((candidate, _)) => candidates.insert(0, candidate),
+                Err(fault) => refusal = Some(fault),
+            }
+        }
+        if let Some(fault) = refusal.filter(|_| candidates.is_empty()) {
+            return Err(fault);
+        }
+
+        let Some(mut response) = Box::pin(self.proxy.serve_latest_kept_copy(candidates)).await else {
+            let text = "Not Found\n\nThe site has no copy of this file from any of the listed mirrors.\n";
+            return Ok(ProxyResponse::text(StatusCode::NOT_FOUND, text, Outcome::Miss));
+        };
+        if let Some(url) = urls.first().filter(|url| root::locate_top_level_metadata(url).is_some())
+            && request.method() == Method::GET
+        {
+            self.run_reports.record(run, RunEvent::Kept(url));
+        }
+        response.headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        Ok(response)
+    }
+}

@@ -1,0 +1,81 @@
+//! Collects what a hook cannot see in its package manager's responses, until the hook queries `/-/run/RUN`. A report
+//! never affects what a client receives.
+
+use std::collections::VecDeque;
+
+use http::header::CACHE_CONTROL;
+use http::{HeaderValue, StatusCode};
+use parking_lot::Mutex;
+
+use crate::content::Url;
+use crate::proxy::ProxyResponse;
+use crate::telemetry::Outcome;
+
+/// The limit for the lines of all runs. The oldest line is dropped first.
+const LINES_MAX: usize = 8192;
+
+/// A longer line is reduced to its first word.
+const LINE_BYTES_MAX: usize = 2048;
+
+const LINES_PER_RESPONSE_MAX: usize = 64;
+
+/// What has happened to the top-level metadata at a URL.
+pub(super) enum RunEvent<'a> {
+    /// The run has received a stale copy.
+    Kept(&'a Url),
+    /// The run has received the previous version, because the node holds an update back.
+    Held(&'a Url),
+    /// Upstream has redirected the Release file to another server.
+    Moved { url: &'a Url, target: &'a Url },
+}
+
+#[derive(Default)]
+pub struct RunReports(Mutex<VecDeque<(u64, String)>>);
+
+impl RunReports {
+    pub(super) fn record(&self, run: u64, event: RunEvent<'_>) {
+        let (word, urls) = match event {
+            RunEvent::Kept(url) => ("kept", url.to_string()),
+            RunEvent::Held(url) => ("held", url.to_string()),
+            RunEvent::Moved { url, target } => ("moved", format!("{url} {target}")),
+        };
+        let line = if urls.len() < LINE_BYTES_MAX { format!("{word} {urls}\n") } else { format!("{word}\n") };
+
+        let entry = (run, line);
+        let mut lines = self.0.lock();
+        if lines.contains(&entry) {
+            return;
+        }
+        if lines.len() == LINES_MAX {
+            lines.pop_front();
+        }
+        lines.push_back(entry);
+    }
+
+    /// Responds with one line for each event of `run`, or with 204 if there was none.
+    pub(super) fn report(&self, run: u64) -> ProxyResponse {
+        let lines = self.0.lock();
+        let own = lines.iter().filter(|(other, _)| *other == run).take(LINES_PER_RESPONSE_MAX);
+        let text: String = own.map(|(_, line)| line.as_str()).collect();
+        let status = if text.is_empty() { StatusCode::NO_CONTENT } else { StatusCode::OK };
+        let mut response = ProxyResponse::text(status, text, Outcome::Own);
+        response.headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oldest_run_is_dropped_and_long_line_is_shortened() {
+        let reports = RunReports::default();
+        let url = Url::parse(&format!("http://example.org/{}", "a".repeat(LINE_BYTES_MAX))).unwrap();
+        for run in (0..=LINES_MAX as u64).chain([1]) {
+            reports.record(run, RunEvent::Kept(&url));
+        }
+        assert_eq!([0, 1].map(|run| reports.report(run).status.as_u16()), [204, 200]);
+        assert!(reports.0.lock().iter().all(|(_, line)| line == "kept\n"));
+    }
+}
