@@ -146,6 +146,7 @@ impl Components {
         let services =
             SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
         let proxy = Proxy::new(SharedComponents { mirror_lists: Some(mirror_lists.clone()), ..services });
+        proxy.snapshots.load_client_versions(&config.state_dir).await;
         let prefetcher = Prefetcher::new(
             config.prefetch.clone(),
             &config.state_dir,
@@ -298,6 +299,7 @@ impl Components {
         self.statistics.share_and_save_before_leaving().await;
         self.site.leave().await;
         self.statistics.save_traffic_history().await;
+        self.proxy.snapshots.save_client_versions(&self.config.state_dir).await;
         let store = self.proxy.components().store.clone();
         let _ = tasks::run_blocking("close the store", move || store.close()).await;
         if let Some(log) = self.telemetry.access_log() {

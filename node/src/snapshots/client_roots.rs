@@ -145,6 +145,20 @@ impl ClientMetadataVersions {
         record
     }
 
+    /// Returns the version that each address has last received.
+    pub(super) fn versions_by_address(&self) -> Vec<(IpAddr, KeyHash, ContentId)> {
+        let records = self.0.iter().filter(|((client, _), _)| client.is_proxied());
+        records.filter_map(|((client, key), (record, _))| Some((client.address, key, record.object()?))).collect()
+    }
+
+    /// Restores a result of [`Self::versions_by_address`]. The records belong to no running refresh.
+    pub(super) fn restore(&self, versions: Vec<(IpAddr, KeyHash, ContentId)>) {
+        for (address, key, object) in versions {
+            let record = VersionRecord(Arc::new(parking_lot::Mutex::new(ServedVersion::Settled(Some(object)))));
+            self.0.insert((ClientConnection { address, connection: None }, key), (record, Timestamp::default()));
+        }
+    }
+
     /// Returns whether the client has received the top-level metadata with the key `top_level` on this connection.
     pub(super) fn is_on_connection(&self, client: ClientConnection, top_level: KeyHash) -> bool {
         !client.is_proxied() && self.0.get(&(client, top_level)).is_some()

@@ -17,6 +17,7 @@ mod missing_files;
 mod package_signatures;
 mod patches;
 mod rechecks;
+mod restart;
 mod signatures;
 mod switch;
 mod withdrawal;

@@ -15,6 +15,7 @@ use crate::os::files::TEMPORARY_FILE_SUFFIX;
 /// The names that this version or an earlier one writes.
 const STATE_NAMES: &[&str] = &[
     "access.log",
+    "client-versions",
     "clients",
     "control.sock",
     "control.sock.public",
