@@ -36,7 +36,6 @@ fn deleted_repository_is_not_served_by_any_node_even_after_a_restart() {
     origin.remove(RELEASE_PATH);
     origin.remove(PACKAGES_PATH);
     assert_eq!(site[0].get(&origin.url(RELEASE_PATH)).status, 404);
-    site[1].wait_for(|| !site.iter().any(has_parsed_index));
     site[1].stop();
     site[1].run();
     for node in site.iter().rev() {

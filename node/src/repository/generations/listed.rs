@@ -66,7 +66,7 @@ impl MetadataGenerations {
             for (age, generation) in top_level.generations.iter().enumerate() {
                 let client = client
                     .filter(|(ClientGeneration::Known(it) | ClientGeneration::Guessed(it))| *it == generation.object);
-                let is_current = age == 0 && !generation.is_being_replaced() && !top_level.is_gone;
+                let is_current = age == 0 && !generation.is_being_replaced();
                 listings.extend(generation.checksums_for_file(top_level, path, classification).into_iter().map(
                     |checksum| Listing {
                         checksum,

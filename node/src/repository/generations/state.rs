@@ -87,7 +87,7 @@ pub(super) struct TopLevelMetadata {
     /// When a client last requested this metadata, in milliseconds since the Unix epoch.
     pub(super) requested_at: AtomicU64,
     /// Whether upstream has responded with 404 for this metadata since it was last cached. It then lists only its
-    /// packages, so that they stay cached, and none of them counts as current.
+    /// packages, so that they stay cached and available.
     pub(super) is_gone: bool,
 }
 
