@@ -9,7 +9,7 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::admission::NamedFile;
 use super::client::ClientService;
-use crate::family::{ContentClass, classify_url};
+use crate::family::{ContentClass, Family, classify_url};
 use crate::fault::Fault;
 use crate::proxy::target::ParsedTarget;
 use crate::proxy::{ClientRequest, ProxyResponse};
@@ -56,6 +56,10 @@ impl ClientService {
         let names_mirror = file.names_mirror();
         let ResolvedUrl { key, sources } = file.resolved;
         let classification = classify_url(&key);
+        // The other hooks still get stale metadata from the ordinary URLs.
+        if matches!(classification.family, Some(Family::Rpm | Family::Arch)) && file.route != Route::MirrorList {
+            self.telemetry.record_hook(self.clock.now(), client, true);
+        }
         let cached = self.proxy.components().find_cached_entry(&key, &classification.expected_content()).await;
         let may_be_stale = classification.class == ContentClass::MutableMetadata
             && cached.as_ref().is_some_and(|it| self.clock.now().since(it.revalidated_at()) > JUST_REVALIDATED_WINDOW);

@@ -253,7 +253,10 @@ impl ClientService {
                 let ends = ConnectionEnds { client: client.address, node: client.local.map(|local| local.ip()) };
                 compare_addresses(target.query, lookup, ends).await
             }
-            Endpoint::LiveUrlCheck => text_response(StatusCode::OK, "text/plain", ""),
+            Endpoint::LiveUrlCheck => {
+                self.telemetry.record_hook(self.clock.now(), client.address, false);
+                text_response(StatusCode::OK, "text/plain", "")
+            }
             Endpoint::RunReport => {
                 let run = parse_run(target.subpath());
                 let run = run.ok_or_else(|| Fault::bad_request("a run must have up to 16 hexadecimal digits"))?;

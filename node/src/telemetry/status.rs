@@ -67,6 +67,9 @@ pub struct Status {
     /// This node's latest requests for repository content, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recent_requests: Vec<RecentRequest>,
+    /// The addresses of this node's clients whose hook for dnf, pacman or zypper is that of release 0.14.0 or earlier.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_hooks: Vec<String>,
     /// This node's clients that have recently requested a server that has never worked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<ClientNote>,
@@ -199,6 +202,7 @@ impl Status {
             refused: vec![],
             permit: String::new(),
             recent_requests: vec![],
+            earlier_hooks: vec![],
             client_notes: vec![],
             slow_clients: vec![],
             upstream_rates: vec![],

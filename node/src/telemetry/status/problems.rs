@@ -218,7 +218,26 @@ impl Status {
             let summary = format!("{node} refused clients that are not in `[clients] allow`");
             Problem::new(ProblemKind::Refused, node, summary, "Run `imirror clients` on that machine for details")
         });
-        notes.chain(refusals).collect()
+        notes.chain(self.earlier_hook_problem()).chain(refusals).collect()
+    }
+
+    fn earlier_hook_problem(&self) -> Option<Problem> {
+        const NAMED_CLIENTS_MAX: usize = 5;
+        let at_peers = self.peer_status_reports().flat_map(|(_, report)| &report.earlier_hooks);
+        let mut clients: Vec<&str> = self.earlier_hooks.iter().chain(at_peers).map(String::as_str).collect();
+        clients.sort_unstable();
+        clients.dedup();
+
+        let first = *clients.first()?;
+        let names = clients[..clients.len().min(NAMED_CLIENTS_MAX)].join(", ");
+        let subject = match clients.len() {
+            1 => format!("{names} has"),
+            ..=NAMED_CLIENTS_MAX => format!("{names} have"),
+            count => format!("{names} and {} more have", count - NAMED_CLIENTS_MAX),
+        };
+        let summary = format!("{subject} a hook of imirror 0.14.0 or earlier");
+        let problem = Problem::new(ProblemKind::Client, first, summary, "Run the setup command there again");
+        Some(problem.because("that hook gets no cached metadata while only its mirrors are down"))
     }
 }
 

@@ -33,6 +33,8 @@ pub struct PeerStatusReport {
     pub popular: Vec<PopularPackage>,
     pub recent_requests: Vec<RecentRequest>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub earlier_hooks: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<ClientNote>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub slow_clients: Vec<SlowClient>,
@@ -117,6 +119,7 @@ impl PeerStatusReport {
             mut refused,
             popular,
             recent_requests,
+            earlier_hooks,
             client_notes,
             slow_clients,
             upstream_rates,
@@ -138,6 +141,7 @@ impl PeerStatusReport {
             refused,
             popular,
             recent_requests,
+            earlier_hooks,
             client_notes,
             slow_clients,
             upstream_rates,
