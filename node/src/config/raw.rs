@@ -438,7 +438,7 @@ mod tests {
             ("log", "flag --set: `log` is a section, not a key. Its keys are: log.access"),
             (
                 "repos.a",
-                "flag --set: `repos.a` is a section, not a key. Its keys are: repos.a.upstreams, repos.a.metalink, repos.a.aliases, repos.a.keyring, repos.a.keep_fresh",
+                "flag --set: `repos.a` is a section, not a key. Its keys are: repos.a.upstreams, repos.a.metalink, repos.a.aliases, repos.a.keyring, repos.a.keep_fresh, repos.a.read_only",
             ),
             ("lag", "flag --set: unknown key `lag`; did you mean `log`?"),
         ] {

@@ -195,7 +195,8 @@ mod tests {
     fn parallelism_is_read_from_the_user_agent_and_not_sent_upstream() {
         for (agent, expected, sent) in [
             ("libdnf (Fedora) imirror-parallel/3", Parallelism::Stated(3), "libdnf (Fedora)"),
-            ("pacman/7 imirror-parallel/0", Parallelism::PossiblyRaised, "pacman/7 imirror-parallel/0"),
+            ("pacman/7 imirror-parallel/0", Parallelism::PossiblyRaised, "pacman/7"),
+            ("pacman/7 imirror-run/0a1b", Parallelism::PossiblyRaised, "pacman/7"),
             ("pacman/7 imirror-run/0a1b imirror-parallel/5", Parallelism::Stated(5), "pacman/7"),
             ("curl/8", Parallelism::Unchanged, "curl/8"),
         ] {

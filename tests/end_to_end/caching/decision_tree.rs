@@ -63,7 +63,8 @@ fn unreachable_upstream_serves_the_cached_copy_with_its_age() {
 
 #[test]
 fn slow_upstream_serves_the_older_cached_copy() {
-    let (origin, node) = start_origin_and_node();
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "[freshness]\nalways_serve_stale = true");
     let old = pseudo_random_bytes(1, 20_000);
     let new = pseudo_random_bytes(2, 20_000);
     for path in ["/slow/dists/stable/InRelease", "/slow/extra.db"] {

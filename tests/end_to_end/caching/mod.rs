@@ -5,6 +5,7 @@ mod connections;
 mod decision_tree;
 mod differential;
 mod histories;
+mod hook_urls;
 mod patches;
 mod read_ahead;
 mod refresh;

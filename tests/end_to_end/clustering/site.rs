@@ -14,6 +14,7 @@ use imirror_tests::pseudo_random_bytes;
 
 pub(crate) const IMMUTABLE_PACKAGES: &str = "[freshness]\npackage = \"immutable\"\n";
 const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
+const ALWAYS_SERVE_STALE: &str = "[freshness]\nalways_serve_stale = true\n";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 const NODE_NAMES: [&str; 4] = ["lab1", "lab2", "lab3", "lab4"];
@@ -318,7 +319,7 @@ fn transfer_continues_from_another_source_when_the_sending_peer_dies_or_freezes(
 #[test]
 fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
     let origin = Origin::start();
-    let site = start_site(2, &origin);
+    let site = start_site_with_config(2, &origin, ALWAYS_SERVE_STALE);
     origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));
     let url = origin.url(REPOMD_PATH);
     assert_eq!(site[0].get(&url).body, b"<repomd>1</repomd>");
@@ -453,7 +454,7 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
 #[test]
 fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     let origin = Origin::start();
-    let site = start_site_with_config(2, &origin, IMMUTABLE_PACKAGES);
+    let site = start_site_with_config(2, &origin, &format!("{IMMUTABLE_PACKAGES}\nalways_serve_stale = true"));
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));
@@ -543,7 +544,7 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
 #[test]
 fn file_removed_upstream_is_removed_from_every_node() {
     let origin = Origin::start();
-    let mut site = start_site(3, &origin);
+    let mut site = start_site_with_config(3, &origin, ALWAYS_SERVE_STALE);
     origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));
     let url = origin.url(REPOMD_PATH);
     for node in &site {

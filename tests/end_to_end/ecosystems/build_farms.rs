@@ -21,6 +21,8 @@ const SNAPSHOT: &str = "/org/lib/2-SNAPSHOT/lib-2-SNAPSHOT.jar";
 const TARBALL: &str = "/@lab/lib/-/lib-1.0.0.tgz";
 const ASSET: &str = "/lab/tool/releases/download/v1.0/tool";
 
+const READ_ONLY_KEYS: &str = "keep_fresh = '1d'\nread_only = true";
+
 /// Starts two nodes with the repository `lab`, whose server has `paths`.
 fn start_site(paths: &[&str], repository_keys: &str) -> (Origin, Vec<Node>) {
     let origin = Origin::start();
@@ -71,7 +73,7 @@ fn keep_fresh_spares_upstream_only_the_requests_for_released_files() {
 fn rate_limit_pauses_the_revalidations_of_the_whole_site() {
     let cached = [JAR, POM, METADATA, TARBALL];
     let release = "/dists/stable/Release.gpg";
-    let (origin, site) = start_site(&[&cached[..], &[ASSET, release]].concat(), "");
+    let (origin, site) = start_site(&[&cached[..], &[ASSET, release]].concat(), "read_only = true");
     origin.put(POM, origin.page(POM).without_validators());
     cached.iter().chain([&release]).for_each(|path| assert_eq!(get_like_maven(&site[0], path).status, 200));
     wait_until_all_know_object_count(&site, 0, 5);
@@ -95,6 +97,27 @@ fn rate_limit_pauses_the_revalidations_of_the_whole_site() {
     assert_eq!(get_like_maven(&site[0], release).body, b"new", "a distribution's files are still revalidated");
     origin.put(METADATA, Page::new(b"new".into()));
     site.iter().for_each(|node| node.wait_for(|| get_like_maven(node, METADATA).body == b"new"));
+}
+
+#[test]
+fn old_list_of_versions_is_served_only_where_no_deployment_can_upload_it() {
+    for (keys, is_read_only) in [
+        ("keep_fresh = '1d'\n[freshness]\nmetadata = '1h'\nalways_serve_stale = true", false),
+        (READ_ONLY_KEYS, true),
+        ("[clients]\nrepositories_only = true", true),
+    ] {
+        let (origin, site) = start_site(&[METADATA], keys);
+        assert_eq!(get_like_maven(&site[0], METADATA).status, 200);
+        wait_until_all_know_object_count(&site, 0, 1);
+        let list = origin.page(METADATA);
+        origin.put(METADATA, list.clone().with_misbehaviour(Misbehaviour::Status(500)));
+        for node in &site {
+            let status = request(node, "GET", METADATA, "Accept: */*").status;
+            assert_eq!(status, if is_read_only { 200 } else { 502 }, "{keys}");
+        }
+        origin.put(METADATA, list);
+        assert_eq!(request(&site[0], "PUT", METADATA, "Content-Length: 0").status == 201, !is_read_only, "{keys}");
+    }
 }
 
 #[test]
@@ -212,7 +235,7 @@ fn cookie_from_an_anonymous_request_does_not_reach_the_build_tool() {
 
 #[test]
 fn node_with_older_metadata_serves_the_latest_version_in_the_site_while_upstream_fails() {
-    let (origin, site) = start_site(&[METADATA], "keep_fresh = \"1d\"");
+    let (origin, site) = start_site(&[METADATA], READ_ONLY_KEYS);
     assert_eq!(get_like_maven(&site[1], METADATA).body, METADATA.as_bytes());
     wait_until_all_know_object_count(&site, 1, 1);
     origin.put(METADATA, Page::new(b"new".into()));
@@ -291,7 +314,7 @@ fn recorded_404_does_not_hide_a_file_that_upstream_is_still_building() {
 
 #[test]
 fn metadata_from_a_peer_is_served_while_upstream_is_silent() {
-    let (origin, site) = start_site(&[METADATA], "keep_fresh = \"1d\"");
+    let (origin, site) = start_site(&[METADATA], READ_ONLY_KEYS);
     assert_eq!(get_like_maven(&site[0], METADATA).status, 200);
     wait_until_all_know_object_count(&site, 0, 1);
     origin.put(METADATA, origin.page(METADATA).with_misbehaviour(Misbehaviour::NoResponse));
@@ -440,7 +463,7 @@ fn single_error_hides_neither_a_new_version_nor_a_new_file() {
 #[test]
 fn node_without_a_copy_serves_the_latest_version_in_the_site_while_upstream_fails() {
     let origin = Origin::start();
-    let config = format!("[repos.lab]\nupstreams = [\"{}\"]\nkeep_fresh = \"1d\"", origin.url(""));
+    let config = format!("[repos.lab]\nupstreams = [\"{}\"]\n{READ_ONLY_KEYS}", origin.url(""));
     let site = start_site_with_config(3, &origin, &config);
     let paths = [METADATA, "/org/other/maven-metadata.xml", SNAPSHOT, "/tool.zip"];
     for (day, version) in ["old", "newer"].into_iter().enumerate() {

@@ -264,7 +264,7 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
 
 #[test]
 #[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
-fn dnf_gets_stale_metadata_from_its_proxy_only_if_it_has_no_other_mirror() {
+fn dnf_with_a_proxy_leaves_its_dead_mirror_although_the_node_has_a_copy() {
     let tree = TempDir::new().unwrap();
     let mirrors = [(); 2].map(|()| Origin::start());
     create_rpm_repository(tree.path());
@@ -283,7 +283,6 @@ fn dnf_gets_stale_metadata_from_its_proxy_only_if_it_has_no_other_mirror() {
         install(&mirrors);
         assert!(downloads() > before);
     }
-    install(&mirrors[..1]);
 }
 
 #[test]

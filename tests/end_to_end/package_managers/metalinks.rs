@@ -153,8 +153,10 @@ fn metadata_is_stale_while_its_metalink_cannot_be_refreshed() {
     let metalink = String::from_utf8_lossy(&metalink_page(&[origin.url("/r")]).body).replace("<resources>", &digest);
     origin.put(METALINK_PATH, Page::new(metalink.into()));
     origin.put("/r/repodata/repomd.xml", Page::new(repomd.into()));
-    let node =
-        Node::start(&[origin.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", origin.url(METALINK_PATH)));
+    let node = Node::start(
+        &[origin.address()],
+        &format!("[freshness]\nalways_serve_stale = true\n[repos.lab]\nmetalink = \"{}\"\n", origin.url(METALINK_PATH)),
+    );
     for (misbehaviour, status) in [(Misbehaviour::Status(500), 502), (Misbehaviour::None, 200)] {
         assert_eq!(get(&node, "/lab/repodata/repomd.xml").body, repomd);
         origin.put(METALINK_PATH, origin.page(METALINK_PATH).with_misbehaviour(misbehaviour));

@@ -97,18 +97,6 @@ fn hook_gets_the_update_from_its_next_mirror_after_a_silent_one() {
 }
 
 #[test]
-fn hook_learns_that_its_download_was_stale_directly_after_a_revalidation() {
-    let mirrors = [Origin::start()];
-    let node = start_node_for_mirrors(&mirrors, b"build");
-    let path = format!("/{}{RELEASE_PATH}", mirrors[0].address());
-    for (is_down, status) in [(false, 200), (true, 502), (false, 200)] {
-        mirrors[0].set_down(is_down);
-        assert_eq!(node.get(&path).status, 200);
-        assert_eq!(node.get(&format!("/-/freshness{path}")).status, status);
-    }
-}
-
-#[test]
 fn mirror_that_lacks_one_package_stays_the_first_choice() {
     let mirrors = [(); 2].map(|()| Origin::start());
     let packages: [(&str, &[u8]); 2] = [("first", b"one package"), ("second", b"another package")];
@@ -206,30 +194,24 @@ fn pacman_without_a_hook_gets_a_stale_database_only_if_the_administrator_chooses
 }
 
 #[test]
-fn dnf_gets_stale_metadata_only_if_it_repeats_its_request_on_its_own_connection() {
-    let [dead, working] = [(); 2].map(|()| Origin::start());
+fn no_user_agent_or_earlier_request_makes_the_node_serve_stale_metadata() {
+    let dead = Origin::start();
     let path = "/repodata/repomd.xml";
     let node = Node::start(&["127.0.0.1"], "");
-    for mirror in [&dead, &working] {
-        mirror.put(path, Page::new(b"<repomd></repomd>".into()));
-    }
+    dead.put(path, Page::new(b"<repomd></repomd>".into()));
     assert_eq!(node.get(&dead.url(path)).status, 200);
     node.wait_for_objects(1);
     dead.put(path, dead.page(path).with_misbehaviour(Misbehaviour::Status(500)));
 
-    let statuses = |header: &str, mirrors: &[&Origin]| -> Vec<_> {
-        let mut connection = Connection::open(&node.address());
-        let request = |mirror: &&Origin| {
-            let headers = format!("Host: {}\r\nUser-Agent: libdnf\r\n{header}", mirror.address());
-            connection.send(&format!("GET {} HTTP/1.1\r\n{headers}\r\n", mirror.url(path)));
-            connection.read_response(false).unwrap().status
-        };
-        mirrors.iter().map(request).collect()
-    };
-    assert_eq!(statuses("", &[&dead, &dead]), [502, 200]);
-    assert_eq!(statuses("", &[&dead, &working, &dead]), [502, 200, 502]);
-    for header in ["Via: 1.1 proxy.example.org\r\n", "X-Forwarded-For: unknown\r\n"] {
-        assert_eq!(statuses(header, &[&dead, &dead]), [502, 502], "{header}");
+    let path_on_node = format!("/{}{path}", dead.address());
+    node.wait_for(|| node.get(&format!("/-/freshness{path_on_node}")).status == 502);
+    let mut connection = Connection::open(&node.address());
+    for agent in ["libdnf", "libdnf", "curl/8", "ZYpp 17", "libdnf imirror-run/1 imirror-parallel/3"] {
+        for target in [&dead.url(path), &path_on_node] {
+            connection
+                .send(&format!("GET {target} HTTP/1.1\r\nHost: {}\r\nUser-Agent: {agent}\r\n\r\n", node.address()));
+            assert_eq!(connection.read_response(false).unwrap().status, 502, "{agent} {target}");
+        }
     }
 }
 
@@ -460,6 +442,50 @@ fn late_update_from_a_lagging_mirror_reaches_only_its_own_client() {
 #[test]
 fn client_of_a_silent_mirror_gets_the_update_at_its_second_attempt() {
     let (node, [silent, current]) = start_node_before_two_updates();
-    assert_eq!(node.get(&silent.url(DATABASE_PATH)).status, 200);
+    assert_eq!(node.get(&silent.url(DATABASE_PATH)).status, 502);
     assert_eq!(Some(node.get(&silent.url(DATABASE_PATH)).body), database_on(&current));
+}
+
+#[test]
+fn empty_mirror_costs_the_site_no_cached_package() {
+    let mirror = Origin::start();
+    let site = start_site_with_config(2, &mirror, "");
+    let package = pool_path("tool");
+    let publish = || publish_deb_repository(&mirror, 1, &[("tool", b"build")]);
+    let install = |node: &Node| assert_eq!(node.get(&mirror.url(&package)).body, b"build");
+    publish();
+    for node in &site {
+        fetch_metadata(node, &mirror);
+        node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
+        install(node);
+    }
+
+    [RELEASE_PATH, PACKAGES_PATH, &package].into_iter().for_each(|path| mirror.remove(path));
+    for node in &site {
+        assert_eq!([RELEASE_PATH, PACKAGES_PATH].map(|path| node.get(&mirror.url(path)).status), [404, 404]);
+    }
+    site.iter().for_each(install);
+
+    publish();
+    for node in &site {
+        fetch_metadata(node, &mirror);
+        install(node);
+    }
+    assert_eq!(mirror.body_bytes_sent(&package), b"build".len());
+}
+
+#[test]
+fn cached_package_is_recognised_under_a_new_mirror_after_a_restart() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let mut node = Node::start(&["127.0.0.1"], "");
+    let package = pool_path("tool");
+    mirrors.iter().for_each(|mirror| publish_deb_repository(mirror, 1, &[("tool", b"build")]));
+    fetch_metadata(&node, &mirrors[0]);
+    node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
+    assert_eq!(node.get(&mirrors[0].url(&package)).body, b"build");
+    node.wait_for_objects(3);
+    node.stop();
+    node.run();
+    assert_eq!(node.get(&mirrors[1].url(&package)).body, b"build");
+    assert!(mirrors[1].requests(&package).iter().all(|request| request.method == "HEAD"));
 }

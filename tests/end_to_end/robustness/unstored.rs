@@ -6,7 +6,9 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-use crate::caching::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+use crate::caching::repositories::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
+};
 use crate::clustering::site::{configure_site_node, live_node_count, start_site_for_origins};
 
 /// Starts a site of two nodes. The cache of the second is a small file system of its own.
@@ -192,4 +194,22 @@ fn node_with_a_full_disk_serves_new_metadata_after_the_old_release_file_is_purge
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         assert_body(&full.get(&origin.url(path)), &origin.page(path).body);
     }
+}
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn peers_unconfirmed_metadata_is_stale_on_a_node_with_a_full_disk() {
+    let origin = Origin::start();
+    let (peer, full) = site_with_small_disk(&origin);
+    let path = "/core/core.db";
+    publish_arch_repository(&origin, 1, b"build");
+    let database = origin.page(path);
+    fill_disk(&full);
+    assert_body(&peer.get(&origin.url(path)), &database.body);
+    origin.put(path, database.clone().with_misbehaviour(Misbehaviour::Status(500)));
+
+    let kept = format!("/-/kept/1/{}/-file-{path}", origin.address());
+    full.wait_for(|| full.get(&kept).body == *database.body);
+    assert_eq!(full.get(&origin.url(path)).status, 502);
+    assert_eq!(full.get(&format!("/-/live/{}{path}", origin.address())).status, 302);
 }

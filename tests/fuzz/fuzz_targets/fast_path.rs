@@ -1,11 +1,14 @@
-//! Checks that the fast path serves a request only if hyper would parse the request in the same way.
+//! Checks that the fast path serves a request only if hyper would parse the request in the same way. Also
+//! parses the target as a URL for hooks.
 #![cfg_attr(fuzzing, no_main)]
 
 use std::mem::MaybeUninit;
 
 use http::Version;
 use httparse::Status;
+use imirror::content::Url;
 use imirror::proxy::RequestLineRef;
+use imirror::proxy::hook_target::HookTarget;
 use imirror::server::fuzzing::FastPathRequest;
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;
@@ -29,4 +32,19 @@ fuzz_target!(|input: &[u8]| {
     assert_eq!(parsed.version, Version::HTTP_11);
     assert_eq!(RequestLineRef::from_request(&parsed.method, &parsed.uri, &parsed.headers), Some(request.line));
     assert_hyper_ends_request_at(input, len);
+    check_hook_target(parsed.uri.path_and_query().map_or("", |target| target.as_str()));
 });
+
+/// The mirrors of a live or kept URL are those in its text, and each is an unambiguous target for a redirect.
+fn check_hook_target(target: &str) {
+    let urls = match HookTarget::parse(target) {
+        Some(Ok(HookTarget::Live { url, .. } | HookTarget::Spare(url))) => vec![url],
+        Some(Ok(HookTarget::Kept { urls, .. })) => urls,
+        Some(Err(_)) | None => return,
+    };
+    assert!((1..=8).contains(&urls.len()));
+    for url in urls {
+        assert!(target.to_ascii_lowercase().replace("%3a", ":").contains(url.host()));
+        assert_eq!(Url::parse(url.as_str()), Ok(url));
+    }
+}
