@@ -7,6 +7,7 @@ mod installers;
 mod manual_recipes;
 mod metalinks;
 pub(crate) mod mirror_list_urls;
+mod mirror_matrix;
 mod node_lists;
 mod redirected;
 mod updates;
