@@ -5,7 +5,8 @@
 
 # Installs the wrapper in the directory that precedes the package manager in the most PATHs. Fails if a sudo rule would
 # block the wrapper.
-# Reads $family. Sets $place to the wrapper's directory, and $real_directory to the package manager's.
+# Reads $family. Sets $place to the wrapper's directory, $real_directory to the package manager's, and $forbidden to
+# the first path that a sudo rule would block.
 in_path() { # NAME
   real_directory=''
   for directory in /usr/bin /usr/sbin /bin /sbin; do
@@ -125,7 +126,7 @@ is_same_directory() { # DIRECTORY DIRECTORY
 # Reads $node. Sets $user_agent and $ready, and $why on failure.
 check_in_path() { # NAME USER-AGENT
   user_agent=$2
-  wrapper=$(sed -n "s,^$1 \\(/usr/.*bin/$1\\)\$,\\1,p" "$work/files")
+  wrapper=$(sed -n "s,^$1 \\(/usr/.*bin/$1\\)\$,\\1,p" "$work/files" | sed -n 1p)
   "$wrapper" --imirror >"$work/shown" 2>/dev/null </dev/null || {
     why="$wrapper cannot run on this machine"
     return 1

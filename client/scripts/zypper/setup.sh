@@ -11,6 +11,11 @@ zypper_files() {
   in_path zypper || return
   write /usr/lib/zypp/plugins/urlresolver/imirror 755 shell_program zypper-url
   zypper=$place/zypper
+  # A user's zypper accepts root's metadata only through the wrapper, and a user's PATH can lack the sbin directories.
+  if ! is_same_directory "$place" /usr/local/bin && [ "$forbidden" != /usr/local/bin/zypper ] &&
+    { ! exists "$root/usr/local/bin/zypper" || is_ours /usr/local/bin/zypper; }; then
+    write /usr/local/bin/zypper 755 shell_program zypper
+  fi
   ! has_library packagekit-backend/libpk_backend_zypp.so || zypper_for_packagekit
   for program in /usr/sbin/yast2 /usr/bin/myrlyn; do
     [ ! -e "$root$program" ] ||
