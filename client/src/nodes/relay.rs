@@ -4,6 +4,9 @@
 //! for pacman's other downloads. The pacman wrapper therefore disables the timeout, and this relay applies the same
 //! timeout to all connections together. The queue cannot be avoided: a distant mirror is fast only if pacman requests
 //! more files than it gets connections, so that the node can pipeline the small ones.
+//!
+//! pacman would follow a redirect without any timeout. The relay therefore ends instead of passing one on, and the
+//! wrapper runs pacman again with its mirrors.
 
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,7 +34,11 @@ const BUFFER_BYTES: usize = 256 * 1024;
 /// wait again.
 const TIMEOUT_RESPONSE: &[u8] = b"HTTP/1.1 504 Gateway Timeout\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
-/// Prints the address of a new loopback port, and relays its connections to `node` until the parent process exits.
+/// How a response begins with which the node sends pacman to the mirror.
+const REDIRECT_STATUS: &[u8] = b"HTTP/1.1 302";
+
+/// Prints the address of a new loopback port, and relays its connections to `node` until the parent process exits or
+/// the node redirects a request.
 pub(super) fn run(node: SocketAddr) -> io::Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -46,15 +53,23 @@ async fn relay_connections(listener: TcpListener, node: SocketAddr) {
     let received = AtomicU64::new(0);
     let slots = Semaphore::new(CONNECTIONS_MAX);
     let connect_and_relay = async |client: TcpStream| {
-        let Ok(_slot) = slots.try_acquire() else { return Ok(()) };
+        let Ok(_slot) = slots.try_acquire() else { return Ok(ConnectionEnd::Closed) };
         let node = timeout(Duration::from_secs(SILENT_SECONDS_MAX), TcpStream::connect(node)).await??;
         client.set_nodelay(true).and(node.set_nodelay(true))?;
         relay_connection(client, node, &received).await
     };
     // An error closes only its own connection, which the package manager reports.
     futures_util::stream::poll_fn(|context| listener.poll_accept(context).map(Result::ok))
-        .for_each_concurrent(CONNECTIONS_MAX + 1, |(client, _)| async { drop(connect_and_relay(client).await) })
+        .map(|(client, _)| connect_and_relay(client))
+        .buffer_unordered(CONNECTIONS_MAX + 1)
+        .any(|end| std::future::ready(matches!(end, Ok(ConnectionEnd::Redirected))))
         .await;
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum ConnectionEnd {
+    Closed,
+    Redirected,
 }
 
 /// Copies data in both directions until one side closes its connection or the node has been silent for too long.
@@ -64,7 +79,7 @@ async fn relay_connection(
     mut client: impl AsyncRead + AsyncWrite + Unpin,
     mut node: impl AsyncRead + AsyncWrite + Unpin,
     received: &AtomicU64,
-) -> io::Result<()> {
+) -> io::Result<ConnectionEnd> {
     let mut request = Vec::with_capacity(4096);
     let mut response = Vec::with_capacity(BUFFER_BYTES);
     let mut silent_seconds = 0;
@@ -77,7 +92,10 @@ async fn relay_connection(
             () = sleep(Duration::from_secs(1)) => false,
         };
         if is_closed {
-            return Ok(());
+            return Ok(ConnectionEnd::Closed);
+        }
+        if is_response_due && response.starts_with(REDIRECT_STATUS) {
+            return Ok(ConnectionEnd::Redirected);
         }
         received.fetch_add(response.len() as u64, Ordering::Relaxed);
         let is_silent = request.is_empty() && received.load(Ordering::Relaxed) == received_before;
@@ -88,7 +106,10 @@ async fn relay_connection(
         request.clear();
         response.clear();
     }
-    if is_response_due { client.write_all(TIMEOUT_RESPONSE).await } else { Ok(()) }
+    if is_response_due {
+        client.write_all(TIMEOUT_RESPONSE).await?;
+    }
+    Ok(ConnectionEnd::Closed)
 }
 
 #[cfg(test)]
@@ -145,6 +166,21 @@ mod tests {
             () = connect_too_often => {}
             () = relay_connections(relay, node.local_addr().unwrap()) => panic!("the relay has stopped"),
         }
+    }
+
+    #[tokio::test]
+    async fn redirect_ends_the_relay_and_never_reaches_pacman() {
+        let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(relay.local_addr().unwrap()).await.unwrap();
+        client.write_all(b"G").await.unwrap();
+        let redirect = async {
+            let (mut connection, _) = node.accept().await.unwrap();
+            connection.read_u8().await.unwrap();
+            connection.write_all(b"HTTP/1.1 302 Found\r\n\r\n").await.unwrap();
+        };
+        tokio::join!(relay_connections(relay, node.local_addr().unwrap()), redirect);
+        assert!(client.read_u8().await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
