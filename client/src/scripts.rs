@@ -46,7 +46,7 @@ const SETUP_SCRIPT_DEFINITIONS: &str = sources!(
 /// The name and text of each hook, plugin and wrapper script that the setup script can install. `environment.sh` and
 /// `client.sh` are the common prefix of all shell programs, and the setup script uses the functions of `client.sh` too.
 pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
-    ("client.sh", sources!("shared/client.sh", "shared/urls.sh", "shared/hosts.sh", "shared/freshness.sh")),
+    ("client.sh", sources!("shared/client.sh", "shared/urls.sh", "shared/hosts.sh", "shared/mirrors.sh")),
     ("environment.sh", sources!("shared/environment.sh")),
     (
         "apt.pl",
@@ -56,7 +56,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
             "apt/hosts.pl",
             "apt/nodes.pl",
             "apt/processes.pl",
-            "apt/freshness.pl",
+            "apt/metadata.pl",
             "apt/mirror_lists.pl",
             "apt/transport.pl"
         ),

@@ -128,21 +128,21 @@ add_repository() {
   repositories=$repositories$line$newline
 }
 
-accepted_servers=''
+stale_warnings=''
 # Succeeds if a repository can be fetched through a node, and then lists its indexes in the generated repository list.
-# Reads $is_signed, $kind. Sets $repositories, $accepted_servers, $at, $node, and $why if it fails.
+# Reads $is_signed, $kind. Sets $repositories, $stale_warnings, $at, $node, and $why if it fails.
 map_repository() { # URL [COMPONENT…]
-  map_to_node "$1" "$is_signed" || return
-  other_repositories=$repositories
+  other_repositories=$repositories at=$1
   add_indexes "$@"
-  first_index=${repositories#"$other_repositories#+ "}
-  first_index=${first_index%%"$newline"*}
-  set -- "${first_index% *}" "${first_index#* }"
-  # Each check can cost a round trip from the node to upstream, and a server's repositories usually fail together.
-  case $accepted_servers in *" $server "*) return 0 ;; esac
-  accept_node_metadata "$server" "${2%/*}" "${2##*/}" echo "${1%/*}" ||
-    { repositories=$other_repositories && return 1; }
-  accepted_servers="$accepted_servers $server "
+  first_index=${repositories#"$other_repositories#+ "} first_index=${first_index%% *} repositories=$other_repositories
+  # The URL of an index can also stand for its repository.
+  base=${1%/}
+  [ "$first_index" != "$base" ] || base=${base%/*}
+  may_request_from_node "$base" && find_working_entry "${first_index#"$base"/}" "$base" || return
+  [ "$working_kind" != direct ] || return
+  [ "$working_kind" != kept ] || stale_warnings=$stale_warnings$(print_stale_warning "$1")$newline
+  at=$working_url${1#"$base"}
+  add_indexes "$@"
 }
 
 # Substitutes each ${NAME} in TEXT, and stops at an unknown name.
@@ -280,18 +280,14 @@ run_with_node() { # ARGUMENT…
   rm -f "$list"
 }
 
-# Succeeds if apk failed because the node went down or cannot reach a server. apk may reach that server although the
-# probe has failed, because BusyBox's wget reads other proxy variables and cannot tunnel HTTPS. A second run is safe,
-# because apk does only the remaining work. The exception is `apk fix`, which would repeat the finished work too.
-# Reads $status, $is_interrupted, $command, $node, $unreachable_server. Sets $why.
+# Succeeds if apk failed because the node went down. A second run is safe, because apk does only the remaining work. The
+# exception is `apk fix`, which would repeat the finished work too.
+# Reads $status, $is_interrupted, $command, $node.
 needs_second_run() {
-  [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] || return
-  why="$node cannot reach $unreachable_server"
-  [ -z "$unreachable_server" ] || return 0
-  why="$node has stopped responding"
-  ! is_node "$node"
+  [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] && ! is_node "$node"
 }
 
+user_agent=libfetch/2.0
 if [ "$1" = --imirror ]; then
   program=false IMIRROR_CHECK=yes
   # The `--imirror` report works even if apk is not installed.
@@ -306,7 +302,7 @@ if parse_arguments "$@" && may_download && can_rename_indexes; then
   generate_repositories
   if run_with_node "$@"; then
     needs_second_run || exit "$status"
-    printf 'imirror: %s. Running apk again without the cache.\n' "$why" >&2
+    printf 'imirror: %s has stopped responding. Running apk again without the cache.\n' "$node" >&2
   fi
 fi
 exec_as_caller "$program" "$@"

@@ -13,6 +13,6 @@ sub node_resolves_alike {
     my $text = lc read_file($HOSTS_FILE);
     # The search for the plain name is much faster in a long file, such as a block list.
     my $addresses = index($text, $host) >= 0 && join q{,}, $text =~ /^\h*([^\s#]+)[^#\n]*\h\Q$host\E(?![^\s#])/gm;
-    !$addresses || run_probe(sub { response_matches($node, "/-/resolves/$host?$addresses", qr/\A\S+ 200/) });
+    !$addresses || query_node("/-/resolves/$host?$addresses", qr/\A\S+ 200/);
   };
 }

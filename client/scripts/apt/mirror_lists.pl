@@ -1,114 +1,76 @@
 
-# --- Mirror lists. For a `mirror:` source, apt tries its next mirror only after an error, and never goes back to an
-# earlier one. A stale copy is therefore replaced with an error if another mirror is known to be the better choice.
+# --- Mirror lists. For a `mirror:` source, apt's own method redirects each request to a list of URLs, which apt tries
+# one at a time. This program also runs around that method, and tells the transports what a URL's place in the list
+# requires. The mark has the form of a user name, which apt does not print, and which the transport removes.
+#   imirror-node      only the node is tried, because the same URL follows without the mark
+#   imirror-last-HEX  the last mirror for top-level metadata. HEX encodes the directories whose old copy may follow
 
-# The number of other mirrors that are tried.
-my $OTHER_MIRRORS_MAX = 7;
+# The number of mirrors that are tried through the node first. shared/mirrors.sh has the same limit.
+my $LIVE_ENTRIES_MAX = 8;
 
-# The routes on which a probe has timed out in this run: `node`, or the URL of a server.
-my %is_route_silent;
-
-# Returns whether the requested mirror fails for this machine too, and another mirror of its source works or has a more
-# recent copy on the node. $freshness is the node's response about the requested mirror's copy. The mirrors are tried one
-# at a time, because a copy that no client uses must not become the most recent one.
-sub has_better_mirror {
-  my ($request, $freshness) = @_;
-  my @others = urls_on_other_mirrors($request);
-  splice @others, $OTHER_MIRRORS_MAX if @others > $OTHER_MIRRORS_MAX;
-  # If only the node is cut off, each mirror would otherwise yield to another, and apt would be left with none.
-  return 0 if !@others || works_without_node(field($request, 'URI'), $request);
-  for my $uri (@others) {
-    return 1 if is_better_on_node($uri, $request, $freshness) || works_without_node($uri, $request);
+# Relays messages between apt and its `mirror` method.
+sub filter_mirror_method {
+  $upstream_transport = start_transport($apt_scheme);
+  while (1) {
+    while (defined(my $message = take_message($apt))) {
+      if ($message =~ /\A601/) {
+        $configuration = $message;
+        parse_settings();
+        drop_privileges();
+      }
+      queue_message($upstream_transport, $message);
+    }
+    while (defined(my $message = take_message($upstream_transport))) {
+      queue_message($apt, $message =~ /\A103/ ? translate_mirrors($message) : $message);
+    }
+    for my $peer (flush_and_wait()) { read_input($peer) or return }
   }
-  return 0;
 }
 
-sub is_better_on_node {
-  my ($uri, $request, $own_freshness) = @_;
-  my ($node_url) = route_request($uri, $request);
-  return 0 if !$node_url;
-  my $path = substr $node_url, length "http://$node";
-  my $response = probe_route('node', sub { response_matches($node, $path, qr/\r\n\r\n./s) // q{} });
-  my $freshness = query_freshness($node_url);
-  return revalidation_time($freshness) > revalidation_time($own_freshness) if $freshness =~ /\A\S+ 502/;
-  return $response =~ /\A\S+ 200/ && $response !~ /<html/i;
-}
+# Returns the method's redirect with the translated list of URLs.
+sub translate_mirrors {
+  my ($message) = @_;
+  my ($alternatives) = $message =~ /^Alternate-URIs: (.*(?:\n .*)*)/m;
+  my @urls = (field($message, 'New-URI'), split /\n /, $alternatives // q{});
+  my @first = @urls > $LIVE_ENTRIES_MAX ? @urls[0 .. $LIVE_ENTRIES_MAX - 1] : @urls;
 
-sub works_without_node {
-  my ($uri, $request) = @_;
-  my ($local_path) = $uri =~ /\A(?:file|copy):(.*)/;
-  return -e $local_path if $local_path;
-  my ($scheme, $server) = $uri =~ m{\A(https?)://(?:[^/]*@)?([^/]+)} or return 0;
-  return 0 if !can_reach_upstream("$scheme://$server");
-  my $file = field($request, 'Filename') . '.probe';
-  my $transport = start_upstream_transport($scheme);
-  queue_message($transport, "600 URI Acquire\nURI: $uri\nFilename: $file\nIndex-File: true\n");
-  flush_messages($transport);
-  my $is_working = probe_route("$scheme://$server", sub { begins_download($transport, $uri) });
-  stop_transport($transport);
-  unlink $file;
-  return $is_working;
-}
-
-# Returns whether the mirror works. A 401 counts if apt has credentials for the mirror, because the probe's transport
-# starts without privileges and cannot read them.
-sub begins_download {
-  my ($transport, $uri) = @_;
-  while (defined(my $message = receive_message($transport))) {
-    return 1 if $message =~ /^FailReason: HttpError401$/m && matching_prefixes($uri, keys %authenticated_prefixes);
-    return $message !~ /\A40/ if $message =~ /\A(?:103|20|40)/;
+  if ($urls[0] =~ m{/(?:In)?Release\z}) {
+    my $directories = join "\n", map { directory_of($_) } grep { can_carry_mark($_) } @first;
+    $urls[-1] = with_mark($urls[-1], 'last-' . unpack 'H*', $directories);
+  } elsif (@urls > 1 && $urls[0] !~ /[.]gpg\z/) {
+    splice @urls, 0, scalar @first, map({ with_mark($_, 'node') } @first), grep { can_carry_mark($_) } @first;
   }
-  return 0;
+  my $list = 'New-URI: ' . shift(@urls) . "\n" . (@urls ? 'Alternate-URIs: ' . join("\n ", @urls) . "\n" : q{});
+  return $message =~ s/^(?:New-URI|Alternate-URIs): .*\n(?: .*\n)*//gmr . $list;
 }
 
-# Runs a probe unless its route has been silent. During an outage, every Release file would otherwise wait again.
-sub probe_route {
-  my ($route, $function) = @_;
-  return q{} if $is_route_silent{$route};
-  my $result = run_probe($function, $UPSTREAM_TIMEOUT);
-  $is_route_silent{$route} = $? != 0;
-  return $result;
+# Returns whether the URL has no user name yet, and apt passes it to imirror's transport.
+sub can_carry_mark {
+  my ($scheme) = shift =~ m{\A(https?)://[^/@]+/} or return 0;
+  return index($setting{"dir::bin::methods::$scheme"} // q{}, "$HERE/") >= 0;
 }
 
-# A node of an earlier version does not state the time.
-sub revalidation_time {
-  my ($freshness) = @_;
-  return $freshness =~ /^Imirror-Revalidated-At: (\d+)/im ? $1 : 0;
+sub with_mark {
+  my ($url, $mark) = @_;
+  return can_carry_mark($url) ? $url =~ s{//}{//imirror-$mark\@}r : $url;
 }
 
-# Returns the requested file's URLs on the other mirrors in its source's list, sorted by priority.
-sub urls_on_other_mirrors {
+# Returns a request with its mark moved from the URL to a header, which apt's transports ignore.
+sub without_mark {
   my ($request) = @_;
-  my ($uri, $source) = map { field($request, $_) } qw(URI Target-Repo-URI);
-  return if $source !~ /\Amirror[+:]/;
-  my ($directory) = field($request, 'Target-Base-URI') =~ /\A\Q$source\E(.*)/ or return;
-  my $path = $directory . $uri =~ s{.*/}{}r;
-  my %priorities;
-  for my $line (split /\r?\n/, read_mirror_list($source =~ s{/\z}{}r)) {
-    my ($mirror) = $line =~ m{\A([\w+]+:/\S*?)/?(?:\s|\z)} or next;
-    next if !is_mirror_for($line, $request);
-    $priorities{"$mirror/$path"} = $line =~ /\spriority:(\d+)/ ? $1 : ~0;
-  }
-  delete $priorities{$uri};
-  my @urls = sort { $priorities{$a} <=> $priorities{$b} || $a cmp $b } keys %priorities;
-  return @urls;
+  return $request =~ s{^(URI: \w+://)imirror-(node|last-[0-9a-f]*)\@(.*)}{$1$3\nImirror-Mark: $2}mr;
 }
 
-# Returns whether the tags in a line of a mirror list let apt use that mirror for a Release file.
-sub is_mirror_for {
-  my ($line, $request) = @_;
-  my $release = field($request, 'Target-Release');
-  return 0 if $line =~ /\stype:/ && $line !~ /\stype:index\b/;
-  return $line !~ /\s(?:suite|codename|release):/ || $line =~ /\s(?:suite|codename|release):\Q$release\E(?!\S)/;
+# Returns whether a failure on the node sends apt to its next mirror. Only a checksum makes mirrors equivalent.
+sub is_only_for_node {
+  my ($request) = @_;
+  return field($request, 'Imirror-Mark') eq 'node' && $request =~ /^Expected-SHA/m;
 }
 
-# Returns the text of a local mirror list, or of the copy that apt has just downloaded.
-sub read_mirror_list {
-  my ($source) = @_;
-  my ($file) = $source =~ /\Amirror[+](?:file|copy):(.*)/;
-  my $name = $source =~ s{\A[^/]*//(?:[^/]*@)?}{}r =~ s/([\\|{}\[\]<>"^~_=!@#\$%&*])/sprintf '%%%02x', ord $1/ger;
-  $file =~ s/%([0-9a-f]{2})/chr hex $1/gie if $file;
-  $file //= configured_path(qw(state lists)) . '/auxfiles/' . $name =~ tr{/}{_}r;
-  # The list can be compressed.
-  return run_probe(sub { exec "$TRANSPORTS/../apt-helper", 'cat-file', $file });
+# Returns the directories whose old copy apt may get after this request has failed: none while it has another mirror.
+sub mirrors_of_old_copy {
+  my ($request) = @_;
+  my ($directories) = field($request, 'Imirror-Mark') =~ /\Alast-(.*)/;
+  return split /\n/, pack 'H*', $directories if defined $directories;
+  return field($request, 'Target-Repo-URI') =~ /\Amirror[+:]/ ? () : directory_of(field($request, 'URI'));
 }

@@ -2,7 +2,7 @@
 # --- Choosing and probing nodes
 
 # Timeouts in seconds. `imirror client choose` has its own timeout, so $CHOOSE_TIMEOUT only guards against a damaged
-# binary. After $FRESHNESS_TIMEOUT, apt gets the metadata that the node has served.
+# binary. After $FRESHNESS_TIMEOUT, apt gets the metadata that an earlier node has served.
 my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT, $FRESHNESS_TIMEOUT) = (2, 5, 10);
 
 # apt's timeout in seconds for a server that has failed a probe.
@@ -80,42 +80,23 @@ sub responds_as_node {
   return response_matches($address, '/-/proxy.pac', qr{\AHTTP/1[.]\d 200.*FindProxyForURL}s);
 }
 
-# Returns the node's HTTP response about the metadata that it has just served at this URL. A node of an earlier version
-# responds with 404.
-sub query_freshness {
-  my ($node_url) = @_;
-  my $query = sub { response_matches($node, freshness_path($node_url), qr/\A\S+ [^2]|\r\n\r\n.+\n/) };
-  return run_probe($query, $FRESHNESS_TIMEOUT);
+# Returns the start of the node's response for a path if it matches the pattern in time, or else an empty string.
+sub query_node {
+  my ($path, $pattern, $timeout) = @_;
+  return run_probe(sub { response_matches($node, $path, $pattern) }, $timeout);
 }
-
-sub freshness_path { return '/-/freshness' . substr shift, length "http://$node" }
 
 # Returns whether the node itself refuses this URL, for example because the server has a loopback address.
 sub is_refused_by_node {
   my ($node_url) = @_;
-  my $path = substr $node_url, length "http://$node";
-  return run_probe(sub { response_matches($node, $path, qr{\AHTTP/1[.]\d 403.*^Proxy-Status: imirror;}ims) });
-}
-
-# Returns whether the node can serve any of the pending requests without upstream.
-sub has_cached_pending_file {
-  my @paths = map { substr $_, length "http://$node" } keys %pending;
-  my $header = "Cache-Control: only-if-cached\r\n";
-  return run_probe(sub { scalar grep { response_matches($node, $_, qr{\AHTTP/1[.]\d 200}, $header) } @paths });
-}
-
-# Requests a path from HOST:PORT with any additional header lines, and returns the socket.
-sub send_request {
-  my ($address, $path, @headers) = @_;
-  my $socket = connect_to($address) or return;
-  syswrite $socket, "GET $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: Debian APT-HTTP/1.3\r\n@headers\r\n";
-  return $socket;
+  return query_node(path_on_node($node_url), qr{\AHTTP/1[.]\d 403.*^Proxy-Status: imirror;}ims);
 }
 
 # Returns the start of the response to a request as soon as it matches the pattern, or else nothing.
 sub response_matches {
-  my ($address, $path, $pattern, @headers) = @_;
-  my $socket = send_request($address, $path, @headers) or return;
+  my ($address, $path, $pattern) = @_;
+  my $socket = connect_to($address) or return;
+  syswrite $socket, "GET $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: $APT_USER_AGENT\r\n\r\n";
   my $response = q{};
   while (length $response < 65_536 && sysread $socket, $response, 4096, length $response) {
     return $response if $response =~ $pattern;

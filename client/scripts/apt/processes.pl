@@ -28,7 +28,7 @@ sub stop_transport {
 }
 
 sub end_session {
-  stop_transport($_) for grep { defined } $node_transport, $upstream_transport, $trial_transport;
+  stop_transport($_) for grep { defined } $node_transport, $upstream_transport;
   exit $SESSION_ENDED;
 }
 
@@ -56,14 +56,14 @@ my $BATCH_DELAY = 0.002;
 
 # Sends all queued messages, waits for input, and returns the peers (apt and the child transports) that have sent data.
 sub flush_and_wait {
-  my @peers = grep { defined } $apt, $node_transport, $upstream_transport, $trial_transport;
+  my @peers = grep { defined } $apt, $node_transport, $upstream_transport;
   my $readable = q{};
   for my $peer (@peers) {
     flush_messages($peer) if length $peer->{output};
     vec($readable, fileno $peer->{from}, 1) = 1;
   }
   select undef, undef, undef, $BATCH_DELAY if keys %pending > $QUEUE * 3 / 4;    ## no critic (SleepViaSelect)
-  return if select($readable, undef, undef, %pending || %held_responses ? 1 : undef) <= 0;
+  return if select($readable, undef, undef, %pending ? 1 : undef) <= 0;
   return grep { vec $readable, fileno $_->{from}, 1 } @peers;
 }
 

@@ -2,16 +2,13 @@
 # --- Deciding which requests go to the node
 
 my $UNSIGNED = 'only HTTPS protects this source, so its metadata comes from upstream';
-my $STALE = 'the node has only an old copy of its metadata';
+my $APT_USER_AGENT = 'Debian APT-HTTP/1.3';
 
 # Maps the URL prefixes of servers that require authentication to the reason for bypassing the cache.
 my %authenticated_prefixes;
 
 # The hosts and URL prefixes that the administrator has excluded.
 my @exclusions;
-
-# The directories whose Release file came from upstream because the node's copy is stale.
-my @stale_directories;
 
 # The URL prefixes of the apt sources that require a signature, and of the sources that apt accepts without one.
 my (@signed_prefixes, @unsigned_prefixes);
@@ -36,8 +33,7 @@ sub route_request {
     if $settings =~ /::allowredirect=(?:0|no|false|without|off|disable)$/im;
   return (undef, 'its host has other settings than the previous one') if $settings ne ($node_settings // $settings);
   return (undef, 'a .onion name must not be looked up in DNS') if $server =~ /[.]onion(?::\d+)?\z/i;
-  return (undef, $STALE) if matching_prefixes($uri, @stale_directories);
-  return (undef, 'its host does not respond to the node') if $has_timed_out{$uri};
+  return (undef, 'it has already failed on the node') if $has_failed_on_node{$uri};
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
   return (undef, $authenticated_prefixes{$prefix}) if $prefix;
   my $host = lc $server =~ s/:\d*\z//r;
@@ -49,7 +45,7 @@ sub route_request {
     $server .= ':80' if $server !~ /[.:]|\AHTTPS\z/;
     return "http://$node/$server$path";
   }
-  if (matching_prefixes($uri, @unsigned_prefixes)) {
+  if (is_from_source($uri, $request, @unsigned_prefixes)) {
     # For an unsigned source, apt fetched the package index directly over HTTPS. The digests in that index can be
     # trusted, so packages can be requested from the node by digest.
     my ($algorithm, $digest) = $request =~ /^Expected-(SHA256): (\w+)$/m;
@@ -58,8 +54,20 @@ sub route_request {
     return "http://$node/by-digest/\L$algorithm:$digest\E/$server$path";
   }
   return (undef, 'only HTTPS protects this file, so it is downloaded directly from upstream')
-    if $request !~ /^Expected-SHA/m && !is_signed_release_file($uri);
+    if $request !~ /^Expected-SHA/m && !is_signed_release_file($uri, $request);
   return "http://$node/HTTPS///$server$path";
+}
+
+# Returns the URL from which the node's transport downloads a request, or undef and the reason for using upstream.
+sub locate_on_node {
+  my ($uri, $request) = @_;
+  my ($node_url, $why) = route_request($uri, $request);
+  return ($node_url, $why) if !$node_url || !field($request, 'Index-File');
+  return live_url($node_url) if is_top_level_metadata($request);
+  my ($directory) = grep { index($uri, "$_/") == 0 } reverse sort keys %index_sources;
+  return is_unverified_metadata($request) ? live_url($node_url) : $node_url if !$directory;
+  return (undef, 'its Release file came from upstream') if !$index_sources{$directory};
+  return $index_sources{$directory} . substr $uri, length $directory;
 }
 
 sub is_by_digest {
@@ -72,12 +80,21 @@ sub matching_prefixes {
   return grep { index(lc $uri, $_) == 0 } @prefixes;
 }
 
-# Returns whether the URL is a Release file of a signed source. If any source is unsigned, a URL that matches no source
-# counts as unsigned, because the unsigned source may have redirected to that URL.
+# Returns whether a request belongs to one of these sources. Only the request names the source of a listed mirror.
+sub is_from_source {
+  my ($uri, $request, @prefixes) = @_;
+  return grep { matching_prefixes($_, @prefixes) } $uri, normalise_list(field($request, 'Target-Repo-URI'));
+}
+
+# apt drops the empty host from `mirror+file:///PATH`.
+sub normalise_list { return shift =~ s{:///}{:/}r }
+
+# Returns whether the URL is a Release file of a signed source. If any source is unsigned, a request that matches no
+# source counts as unsigned, because the unsigned source may have redirected to that URL.
 sub is_signed_release_file {
-  my ($uri) = @_;
+  my ($uri, $request) = @_;
   return $uri =~ m{/(?:InRelease|Release|Release[.]gpg)\z}
-    && (!@unsigned_prefixes || matching_prefixes($uri, @signed_prefixes));
+    && (!@unsigned_prefixes || is_from_source($uri, $request, @signed_prefixes));
 }
 
 # Caches the result of `contains_token` for each path component, because most requests share their directories.
@@ -116,11 +133,16 @@ sub count_class_changes {
 
 # --- apt's settings
 
-sub parse_configuration {
+sub parse_settings {
   while ($configuration =~ /^Config-Item: ([^=\n]*)=(.*)/gm) {
     my ($name, $value) = (lc $1, $2);
     $setting{$name} = $value =~ s/%([0-9a-f]{2})/chr hex $1/gier;
   }
+  return;
+}
+
+sub parse_configuration {
+  parse_settings();
   find_passwords();
   find_client_certificates();
   classify_sources();
@@ -159,11 +181,9 @@ sub classify_sources {
     my $text = read_file($file) =~ s/^\s*#.*\n?//gmr;
     for my $source (split $file =~ /[.]sources\z/ ? qr/\n\s*\n/ : qr/\n/, $text) {
       # Use each URL only up to its first variable.
-      my @prefixes = map { lc } $source =~ m{(https://[^\s\$]+)}g;
+      my @prefixes = map { lc normalise_list($_) } $source =~ m{((?:https:/|mirror(?:[+]\w+)?:)/[^\s\$]+)}g;
       my $is_unsigned = $source =~ m{\b(?:trusted|allow-(?:insecure|weak|downgrade-to-insecure))\s*[=:]\s*+
         (?!no|false|without|off|disable|0)}ix;
-      # The servers of a mirror list are unknown here, so any HTTPS URL may belong to it.
-      @prefixes = ('https://') if $is_unsigned && $source =~ /\bmirror[+:]/i;
       push @{$is_unsigned ? \@unsigned_prefixes : \@signed_prefixes}, @prefixes;
     }
   }
@@ -213,12 +233,21 @@ sub settings_for_server {
 # Returns the apt configuration for the upstream transport. imirror lengthens apt's request queue only for the benefit
 # of nodes, so the pipeline depth for mirrors is limited to what apt's default queue would allow.
 sub upstream_configuration {
-  my $message = defined $node ? $configuration : without_node_proxies($configuration);
+  my $message = defined $node ? with_marked_user_agent($configuration) : without_node_proxies($configuration);
   return $message if ($setting{'acquire::max-pipeline-depth'} // q{}) ne $QUEUE;
   my $limit = $DEFAULT_QUEUE - 1;
   $message =~ s/^Config-Item: Acquire::https?::(?:[^=\n]*::)?Pipeline-Depth=\K(\d+)$/$1 > $limit ? $limit : $1/gime;
   return $message if length $setting{'acquire::http::pipeline-depth'};
   return "${message}Config-Item: Acquire::http::Pipeline-Depth=$limit\n";
+}
+
+# Marks the requests to a proxy, which may have a node as its parent. That node then sends no old copy.
+sub with_marked_user_agent {
+  my ($message) = @_;
+  return $message if !may_use_proxy();
+  $message .= "Config-Item: Acquire::http::User-Agent=$APT_USER_AGENT\n" if !$setting{'acquire::http::user-agent'};
+  my $mark = '%20imirror-run/' . new_run_id();
+  return $message =~ s/^Config-Item: Acquire::http::(?:[^=\n]*::)?User-Agent=.+\K/$mark/gimr;
 }
 
 # Removes manually configured proxies that appear to be nodes, possibly under another name. Such proxies would prevent

@@ -4,12 +4,14 @@
 
 FAMILIES="$FAMILIES apt"
 apt_place=/etc/apt/apt.conf.d
+# The URL schemes for which apt runs imirror's transport.
+APT_SCHEMES='http https mirror mirror+file mirror+http mirror+https'
 
 # Stages imirror's apt transport, its launcher scripts and the apt settings that select it.
 # Reads $HERE.
 apt_files() {
   write "$HERE/apt/transport.pl" 644 program apt.pl
-  for scheme in http https; do write "$HERE/apt/$scheme" 755 apt_launcher "$scheme"; done
+  for scheme in $APT_SCHEMES; do write "$HERE/apt/$scheme" 755 apt_launcher "$scheme"; done
   # apt reads this name before all two-digit prefixes, so the administrator's settings override imirror's.
   write /etc/apt/apt.conf.d/0-imirror.conf 644 apt_settings
 }
@@ -46,12 +48,10 @@ END
 apt_settings() {
   cat <<END
 // $OURS; $SELF --undo deletes it.
-// If one of these two files is missing, apt prints a warning, skips the rest of this file and uses its own transports.
-#x-apt-configure-index "$HERE/apt/http";
-#x-apt-configure-index "$HERE/apt/https";
+// If one of these files is missing, apt prints a warning, skips the rest of this file and uses its own transports.
+$(for scheme in $APT_SCHEMES; do say "#x-apt-configure-index \"$HERE/apt/$scheme\";"; done)
 // The leading /../ components keep the paths valid when RootDir is set.
-Dir::Bin::Methods::http "/../../../../../../../..$HERE/apt/http";
-Dir::Bin::Methods::https "/../../../../../../../..$HERE/apt/https";
+$(for scheme in $APT_SCHEMES; do say "Dir::Bin::Methods::$scheme \"/../../../../../../../..$HERE/apt/$scheme\";"; done)
 // The number of requests that apt hands to a transport at once. imirror pipelines that many only to a node.
 Acquire::Max-Pipeline-Depth "32";
 END
@@ -69,6 +69,7 @@ Dir::Cache::pkgcache "";
 Dir::Cache::srcpkgcache "";
 #clear APT::Update;
 Acquire::Retries "0";
+Acquire::http::Timeout "$NODE_TIMEOUT";
 Debug::Acquire::imirror "yes";
 END
   apt-config dump Acquire::IndexTargets --format '%F%n' 2>/dev/null |
@@ -126,11 +127,12 @@ apt_report_source() { # URL MESSAGE
   fi
 }
 
-# Succeeds if apt got nothing from this entry of a mirror list, even without the node, and has tried the next entry.
+# Succeeds if this entry of a mirror list has failed even without the node, and apt has tried the next entry. A download
+# can begin before it fails, so only apt's last line counts.
 # Reads $work.
 apt_has_skipped_mirror() { # "URL SUITE"
   grep -q ' Mirrorlist' "$work/apt/output" &&
-    [ "$(grep -F " $1 " "$work/apt/output" | sed -n 's/^\(...\):[0-9].*/\1/p' | sort -u)" = Ign ]
+    [ "$(grep -F " $1 " "$work/apt/output" | sed -n 's/^\(...\):[0-9].*/\1/p' | sed -n '$p')" = Ign ]
 }
 
 # Succeeds if the node stores the files of a source, on the route that the transport's message in $why describes.
@@ -146,7 +148,7 @@ apt_node_stores() { # RELEASE_URL
     *:[0-9]*': '*)
       # apt reports only the status code, so repeat the request to get the node's reason.
       node=${why%%: *}
-      at_node "$1" && request 10 "$at"
+      live_at_node "$1" && request 10 "$at"
       false
       ;;
     *) false ;;

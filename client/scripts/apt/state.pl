@@ -3,6 +3,7 @@
 # apt runs this program instead of its `http` or `https` transport, and sends it messages that each end in an empty
 # line. The program relays the messages to two of apt's own transports: one for a node and one for upstream. Upstream is
 # used for private URLs, for requests that fail on the node, and for everything if no node responds.
+# apt also runs it around its `mirror` method, whose list of mirrors it translates.
 # To see these decisions, run: apt-get -o Debug::Acquire::imirror=1 update
 #
 # apt starts this program at least twice in every run. Loading a module takes longer than compiling this whole file, so
@@ -19,9 +20,6 @@ my $SESSION_ENDED = 42;
 
 # A node that sends nothing for this many seconds is probed again.
 my $SILENCE_TIMEOUT = 5;
-
-# How often that has happened.
-my $silent_periods = 0;
 
 # apt's timeout in seconds for a node, unless the administrator has set one. A node waits 30 seconds for upstream, as
 # apt does. If apt gave up at the same moment, it would repeat the request and wait twice.
@@ -57,12 +55,16 @@ my (%pending, $last_node_message);
 # The pending requests whose files the node's transport has begun to write.
 my %has_started;
 
-# The URLs whose server neither the node nor this machine has reached in time.
-my %has_timed_out;
+# apt's unfinished requests, keyed by their URL without a mark. Two sources can request one URL with different marks, so
+# each value is a list, of which only the first is being handled.
+my %requests;
+
+# The URLs that have failed on the node, and that apt will request again.
+my %has_failed_on_node;
 
 # The node's error responses for requests that are being retried upstream, keyed by the original URL.
 my %node_errors;
 
-# The node's responses that are held back while upstream is tried, keyed by the original URL, and the time by which
-# upstream must respond. These requests have a transport of their own, which is stopped at that time.
-my (%held_responses, $trial_deadline, $trial_transport);
+# The directories whose Release file is not the node's current one. Their signature and indexes must have the same
+# source, which is a URL on the node, or an empty string for upstream.
+my %index_sources;

@@ -11,6 +11,10 @@ sub main {
   local @SIG{qw(INT TERM HUP)} = (\&end_session) x 3;
   local $SIG{PIPE} = 'IGNORE';
   $apt = new_peer(\*STDIN, \*STDOUT);
+  if ($apt_scheme =~ /\Amirror/) {
+    eval { filter_mirror_method(); 1 } or print {*STDERR} "imirror: the apt transport failed: $@";
+    return end_session();
+  }
   start_node_transport();
   # apt's transports for HTTP and HTTPS are the same program, so the capabilities message of the HTTP transport is valid
   # for both schemes.
@@ -38,11 +42,7 @@ sub start_session {
   # root can read them.
   upstream() if %authenticated_prefixes;
   drop_privileges();
-  handle_apt_message($request);
-  return if !%pending || !is_mutable_metadata($request);
-  # A probe follows each Release file. Load the probes' modules once, while the node is waiting for upstream.
-  flush_messages($node_transport);
-  return eval { require Fcntl; require Socket };
+  return handle_apt_message($request);
 }
 
 sub relay_messages {
@@ -52,8 +52,6 @@ sub relay_messages {
     while ($upstream_transport && defined(my $message = take_message($upstream_transport))) {
       handle_upstream_message($message);
     }
-    while ($trial_transport && defined(my $message = take_message($trial_transport))) { handle_trial_message($message) }
-    end_overdue_trial();
     for my $peer (flush_and_wait()) {
       next if read_input($peer);
       return if !$node_transport || $peer != $node_transport;
@@ -67,19 +65,7 @@ sub relay_messages {
 # it keeps its connections open for some seconds.
 sub check_silent_node {
   return replace_node('the node stopped responding') if !is_node_up();
-  give_up_check() if $ENV{IMIRROR_CHECK} && ++$silent_periods >= 2;
   return $last_node_message = time;
-}
-
-# Fails the pending requests of the setup's test. Otherwise the setup would wait a minute for a node that cannot reach
-# upstream.
-sub give_up_check {
-  for my $uri (map { field($_, 'URI') } delete @pending{sort keys %pending}) {
-    my ($server) = $uri =~ m{\A\w+://([^/]+)};
-    debug("$uri: $node cannot reach $server within " . 2 * $SILENCE_TIMEOUT . ' seconds');
-    queue_message($apt, "400 URI Failure\nURI: $uri\nMessage: no response\nTransient-Failure: true\n");
-  }
-  return;
 }
 
 sub start_node_transport {
@@ -94,28 +80,49 @@ sub stop_node_transport {
 }
 
 # Returns the upstream transport, and starts it if necessary.
-sub upstream { return $upstream_transport //= start_upstream_transport($apt_scheme) }
-
-sub start_upstream_transport {
-  my ($scheme) = @_;
-  my $transport = start_transport($scheme);
-  receive_message($transport) // die "$TRANSPORTS/$scheme did not start\n";
-  queue_message($transport, upstream_configuration() . upstream_timeout_settings());
-  return $transport;
+sub upstream {
+  return $upstream_transport if $upstream_transport;
+  $upstream_transport = start_transport($apt_scheme);
+  receive_message($upstream_transport) // die "$TRANSPORTS/$apt_scheme did not start\n";
+  queue_message($upstream_transport, upstream_configuration() . upstream_timeout_settings());
+  return $upstream_transport;
 }
 
 sub handle_apt_message {
   my ($message) = @_;
   return queue_message(upstream(), $message) if $message !~ /\A600/;
-  my $uri = field($message, 'URI');
-  my ($node_url, $why) = route_request($uri, $message);
-  if (!$node_url) {
-    debug("$uri: $why");
-    return queue_message(upstream(), $message);
-  }
+  my $request = without_mark($message);
+  my $count = push @{$requests{field($request, 'URI')}}, $message;
+  return $count > 1 || start_request($request);
+}
+
+sub start_request {
+  my ($request) = @_;
+  return reply(held_error($request)) if held_error($request);
+  my $uri = field($request, 'URI');
+  my ($node_url, $why) = locate_on_node($uri, $request);
+  return request_from_node($node_url, $request) if $node_url;
+  debug("$uri: $why");
+  return queue_message(upstream(), $request);
+}
+
+sub request_from_node {
+  my ($node_url, $request) = @_;
   $last_node_message = time if !%pending;
-  $pending{$node_url} = $message;
-  return queue_message($node_transport, with_uri($message, $node_url) =~ s/^Proxy:.*\n//mr);
+  $pending{$node_url} = $request;
+  return queue_message($node_transport, with_uri($request, $node_url) =~ s/^Proxy:.*\n//mr);
+}
+
+# Sends apt a message, with the URL as apt has requested it. The node's old copy can still take the place of an error.
+sub reply {
+  my ($message) = @_;
+  my $uri = field($message, 'URI');
+  my $waiting = $requests{$uri} or return queue_message($apt, $message);
+  return if $message =~ /\A400/ && request_old_copy(without_mark($waiting->[0]), $message);
+  queue_message($apt, with_uri($message, field($waiting->[0], 'URI')));
+  return if $message !~ /\A(?:103|201|400)/;
+  shift @{$waiting};
+  return @{$waiting} ? start_request(without_mark($waiting->[0])) : delete $requests{$uri};
 }
 
 sub handle_node_message {
@@ -126,43 +133,56 @@ sub handle_node_message {
   return queue_message($apt, $message) if !$node_url;
   my $request = $pending{$node_url} or return;
   my ($status, $uri) = (substr($message, 0, 3), field($request, 'URI'));
+  my $response = with_uri($message, $uri);
   $has_started{$node_url} = 1 if $status eq '200';
   my $why =
       $status eq '201' ? find_file_problem($message, $request)
     : $status eq '400' ? field($message, 'Message') || 'the request failed'
     : $status eq '103' ? 'the node responded with a redirect'
-    : return queue_message($apt, with_uri($message, $uri));
+    : return reply($response);
   return replace_node($why) if field($message, 'FailReason') eq 'ConnectionRefused';
+
   delete $pending{$node_url};
-  return handle_metadata($node_url, $request, with_uri($message, $uri)) if !$why && is_mutable_metadata($request);
-  my $hides_error = $why && is_hidden_error($uri, $node_url, $message);
-  if (!$why || !can_reach_upstream($uri) && !$hides_error) {
-    debug("$uri: from $node") if !$why;
-    return queue_message($apt, with_uri($message, $uri));
-  }
+  return $why ? reply(held_error($request)) : accept_old_copy($node_url, $response) if held_error($request);
+  return handle_node_failure($node_url, $request, $response, $why) if $why;
+  return handle_metadata($node_url, $request, $response) if is_top_level_metadata($request);
+  debug("$uri: from $node");
+  return reply($response);
+}
+
+sub handle_node_failure {
+  my ($node_url, $request, $response, $why) = @_;
+  my ($uri, $reason) = (field($request, 'URI'), field($response, 'FailReason'));
+  my $hides_error = is_only_for_node($request) || is_hidden_error($uri, $node_url, $response);
+  return reply($response) if !is_only_for_node($request) && !can_reach_upstream($uri) && !$hides_error;
+
   debug("$uri: $node: $why");
-  return try_upstream($request, with_uri($message, $uri))
-    if field($message, 'FailReason') eq 'HttpError404' && is_mutable_metadata($request);
-  unlink field($message, 'Filename') if $status eq '201';
-  $node_errors{$uri} = with_uri($message, $uri) if $status eq '400' && !$hides_error;
-  # apt retries a failed request three times, and each retry would wait for the node's timeout again.
-  $has_timed_out{$uri} = 1
-    if field($message, 'FailReason') =~ /\A(?:HttpError504|Timeout)/ && !can_reach_upstream($uri);
-  retry_upstream($node_url, $request);
+  unlink field($response, 'Filename') if $response =~ /\A201/;
+  if (is_only_for_node($request)) {
+    discard_unverified_part($node_url, $request);
+    $has_failed_on_node{$uri} = 1;
+    reply("400 URI Failure\nURI: $uri\nMessage: imirror: $node: $why\n");
+  } else {
+    $node_errors{$uri} = $response if $response =~ /\A400/ && !$hides_error;
+    # apt retries a failed request three times, and each retry would wait for the node's timeout again.
+    $has_failed_on_node{$uri} = 1
+      if $reason =~ /\A(?:HttpError504|Timeout)/ && !can_reach_upstream($uri) && !is_top_level_metadata($request);
+    retry_upstream($node_url, $request);
+  }
+
   # If the node is down, stop using it now. Otherwise each pending request would time out in turn.
-  my $is_network_error = field($message, 'FailReason') =~ /\A(?:Connection|Timeout|ResolveFailure|TmpResolve)/;
-  return abandon_node($why) if $is_network_error && !is_node_up();
-  # The other sources on a server that is gone would time out in turn too, unless the node has their metadata.
-  return stop_using_node($why) if $has_timed_out{$uri} && is_mutable_metadata($request) && !has_cached_pending_file();
-  return;
+  return if $reason !~ /\A(?:Connection|Timeout|ResolveFailure|TmpResolve)/ || is_node_up();
+  return abandon_node($why);
 }
 
 # Returns whether apt must never see this failure of the node, even if upstream is unreachable. Older nodes reject all
 # requests by digest. After a gateway error, a network error or a refusal by the node, only apt's own error names the
-# server and the cause. A server's own 403 is not hidden, because some servers use that status for a missing file.
+# server and the cause. A server's own 403 is not hidden, because some servers use that status for a missing file. apt
+# must not get a rejected file, and would take the node's redirect to the requested URL for a loop.
 sub is_hidden_error {
   my ($uri, $node_url, $message) = @_;
   my $reason = field($message, 'FailReason');
+  return 1 if $message =~ /\A201/ || $message =~ /\A103/ && path_on_node($node_url) =~ m{\A/-/live/};
   return 1 if is_by_digest($node_url) || $message =~ /\A400/ && $reason !~ /\AHttpError(?!50[24])/;
   return $reason eq 'HttpError403' && !can_reach_upstream($uri) && is_refused_by_node($node_url);
 }
@@ -171,15 +191,17 @@ sub is_hidden_error {
 # too, apt receives the node's error instead.
 sub handle_upstream_message {
   my ($message) = @_;
-  my $node_error = $message =~ /\A(?:201|400)/ && delete $node_errors{field($message, 'URI')};
+  my $uri = field($message, 'URI');
+  $index_sources{directory_of($uri)} = q{} if $message =~ /\A201/ && $uri =~ m{/(?:In)?Release\z};
+  my $node_error = $message =~ /\A(?:201|400)/ && delete $node_errors{$uri};
   my $is_unreachable = $node_error && $message =~ /\A400/ && field($message, 'FailReason') !~ /\AHttpError/;
-  return queue_message($apt, $is_unreachable ? $node_error : $message);
+  return reply($is_unreachable ? $node_error : $message);
 }
 
 sub retry_upstream {
   my ($node_url, $request) = @_;
   discard_unverified_part($node_url, $request);
-  return queue_message(upstream(), $request);
+  return held_error($request) ? reply(held_error($request)) : queue_message(upstream(), $request);
 }
 
 # Deletes a partial file that was requested from the node by digest, so that no other download resumes from its bytes.
@@ -201,9 +223,10 @@ sub replace_node {
   discard_unverified_part($_, $pending{$_}) for keys %pending;
   my @requests = delete @pending{sort keys %pending};
   $node = $next;
+  %index_sources = ();
   receive_message(start_node_transport()) // die "$TRANSPORTS/http did not start\n";
   queue_message($node_transport, node_configuration($first_uri));
-  handle_apt_message($_) for @requests;
+  start_request($_) for @requests;
   return;
 }
 
@@ -211,11 +234,6 @@ sub replace_node {
 sub abandon_node {
   my ($why) = @_;
   post_no_node_notice() if @listed_nodes == 1;
-  return stop_using_node($why);
-}
-
-sub stop_using_node {
-  my ($why) = @_;
   debug("Skipping $node for the rest of this run: $why");
   stop_node_transport();
   retry_upstream($_, delete $pending{$_}) for sort keys %pending;

@@ -66,6 +66,7 @@ run_dnf5() { # ARGUMENT…
   for_each_cache unfold_links
   run_and_wait exec_dnf5 "$@"
   for_each_cache fold_links
+  sort -u "$caches" | while IFS= read -r cache; do "$HERE/dnf-cache" --after-loading "$cache"; done
 }
 
 # A step may have replaced its package manager with a script, which must get the original arguments.

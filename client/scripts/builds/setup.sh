@@ -16,7 +16,7 @@ RUNTIME_DIRECTORIES='/usr/bin /usr/sbin /usr/local/bin /usr/local/sbin /sbin /bi
 # name such as `*.pl` or `*dnf*`. Each is therefore named after its position in this list: imirror1, imirror2 and so on.
 # src/build_step.rs knows the first three. A name must come before any name that is a prefix of it.
 STEP_FILES='apt.conf functions bash-env run apt/https apt/http apt/transport.pl apk dnf-cache dnf-copies
-  dnf-repositories dnf4-launcher dnf4-plugin microdnf'
+  dnf-repositories dnf4-launcher dnf4-plugin microdnf apt/mirror+https apt/mirror+http apt/mirror+file apt/mirror'
 
 # Stages the hooks, and the wrappers for each builder whose runtime has its default settings.
 # Reads $binary, $alive. Sets $builders, and $obstacle if the hooks cannot work.

@@ -7,9 +7,8 @@
 #   query     it downloads no packages
 #   download  it downloads outside a transaction, whatever is cached. So can any other program that uses dnf's library
 #   other     anything else
-# Sets $is_refreshing if the command may renew metadata that has not expired.
 classify_command() { # PROCESS
-  command_kind=download words=''
+  command_kind=download words='' is_refreshing=''
   # shellcheck disable=SC2046
   set -- $(tr '\0 ' '\n_' <"/proc/$1/cmdline")
   # Skip an interpreter and its options.
@@ -39,5 +38,4 @@ classify_command() { # PROCESS
     *) command_kind=other ;;
   esac
   case $is_refreshing$command_kind in yesquery | yesother) command_kind=download ;; esac
-  case $words in makecache/* | mc/*) is_refreshing=yes ;; esac
 } 2>/dev/null

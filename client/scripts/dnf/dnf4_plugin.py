@@ -28,7 +28,12 @@ def describe(repo: Any) -> str:
         repo.metadata_expire = lifetime
     if repo._repo.getSyncStrategy() != dnf.repo.SYNC_TRY_CACHE:
         sync = 'lazy'
-    return f'{repo.dump()}sync={sync}\n'
+    return f'{repo.dump()}sync={sync}\nhttp_headers={"yes" if has_headers(repo) else ""}\n'
+
+
+def has_headers(repo: Any) -> bool:
+    """Returns whether another plugin adds headers to the repository's requests. They can contain a login."""
+    return hasattr(repo, 'get_http_headers') and bool(repo.get_http_headers())
 
 
 class Imirror(dnf.Plugin):
@@ -39,9 +44,11 @@ class Imirror(dnf.Plugin):
     def config(self) -> None:
         """Runs after dnf has read the repositories and applied the command-line options."""
         self.handled: 'set[str]' = set()
-        if 'IMIRROR_CHECK' in os.environ:
-            self.redirect_repositories('')
+        self.original_urls: 'dict[str, tuple[list[str], str, str]]' = {}
         with contextlib.suppress(AttributeError):
+            if 'IMIRROR_CHECK' in os.environ:
+                # By then, all other plugins have changed the repositories.
+                self.redirect_before('close', '')
             self.redirect_before('update_cache', 'loading')
             self.redirect_before('fill_sack', 'loading')
             self.redirect_before('_download_remote_payloads', 'packages')
@@ -58,15 +65,27 @@ class Imirror(dnf.Plugin):
         setattr(self.base, name, wrapper)
 
     def sack(self) -> None:
-        """Runs after dnf has loaded the metadata, and removes the node from the mirror lists that dnf has saved."""
-        if not self.handled or not any(repo.metalink or repo.mirrorlist for repo in self.base.repos.iter_enabled()):
+        """Runs after dnf has loaded the metadata, warns of old copies, and repairs dnf's saved mirror lists."""
+        if not self.handled:
             return
         with contextlib.suppress(OSError):
-            subprocess.run([CACHE_PROGRAM, '--restore-lists', self.base.conf.cachedir], check=False)
+            subprocess.run([CACHE_PROGRAM, '--after-loading', self.base.conf.cachedir], check=False)
+
+    def change(self, repo: Any, key: str, value: str) -> None:
+        """Changes a setting, and saves the repository's original URLs."""
+        self.original_urls.setdefault(repo.id, (list(repo.baseurl), repo.metalink or '', repo.mirrorlist or ''))
+        setattr(repo, key, value.split(',') if key == 'baseurl' else value)
+
+    def restore_private_repositories(self) -> None:
+        """Takes the node away from each repository to which a plugin has added headers since it was redirected."""
+        for repo in self.base.repos.iter_enabled():
+            if repo.id in self.original_urls and has_headers(repo):
+                repo.baseurl, repo.metalink, repo.mirrorlist = self.original_urls.pop(repo.id)
 
     def redirect_repositories(self, stage: str) -> None:
         """Redirects the enabled repositories that no earlier call has handled."""
         try:
+            self.restore_private_repositories()
             conf = self.base.conf
             repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in self.handled}
             if self.handled and not repos or conf.cacheonly or not os.access(PROGRAM, os.X_OK):
@@ -90,7 +109,7 @@ class Imirror(dnf.Plugin):
                 if key == 'no_proxy':
                     os.environ[key] = value
                 else:
-                    setattr(repos[repo_id], key, value.split(',') if key == 'baseurl' else value)
+                    self.change(repos[repo_id], key, value)
             if 'IMIRROR_CHECK' in os.environ:
                 print('imirror: done', file=sys.stderr)
         except Exception:

@@ -4,7 +4,6 @@
 # process ID.
 
 set -f
-is_refreshing=''
 if [ $# -gt 0 ] && [ -z "${IMIRROR_CHECK:-}" ]; then
   classify_command "$1"
   case $command_kind in urls | local) exit ;; esac

@@ -25,4 +25,10 @@ if [ -n "$overrides" ]; then
 fi
 
 find_dnf5_options "$@"
-exec_dnf5 "$@"
+[ -n "$options" ] || exec_dnf5 "$@"
+# dnf5 runs in the foreground, because a background process would ignore Ctrl-C.
+trap : INT
+(exec_dnf5 "$@")
+status=$?
+"$HERE/dnf-cache" --after-loading "$cache" </dev/null
+[ "$status" = 0 ] || exit "$status"

@@ -7,6 +7,7 @@
 
 set -f
 basearch='' releasever='' cachedir='' system_cachedir='' reposdir='' optional_metadata_types='' sets_no_proxy=''
+is_service='' repository_count=0
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
@@ -15,7 +16,7 @@ NODE_DOWNLOADS=15
 # Parses standard input and runs COMMAND at the end of each section.
 # Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
 # first section $basearch, $releasever, $cachedir, $system_cachedir, $reposdir, $optional_metadata_types,
-# $sets_no_proxy and $user_agent.
+# $sets_no_proxy, $is_service and $user_agent.
 for_each_section() { # COMMAND
   id=''
   while IFS= read -r line || [ -n "$line" ]; do
@@ -34,25 +35,25 @@ for_each_section() { # COMMAND
       enabled | baseurl | metalink | mirrorlist | gpgcheck | repo_gpgcheck | sslcacert | sslverify | countme | proxy | \
         proxy_username | proxy_password | proxy_auth_method | fastestmirror | metadata_expire | basearch | cachedir | \
         releasever | system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror | reposdir | \
-        optional_metadata_types | sets_no_proxy | sync)
+        optional_metadata_types | sets_no_proxy | is_service | sync)
         eval "$key=\$value"
         ;;
       pkg_gpgcheck) gpgcheck=$value ;;
-      username | sslclientcert) has_credentials=yes ;;
+      username | sslclientcert | http_headers) has_credentials=yes ;;
       throttle) case $value in *[1-9]*) is_throttled=yes ;; esac ;;
     esac
   done
   [ -z "$id" ] || "$1"
 }
 
-# Prints the planned setting changes for one repository. If the node has to be probed for the repository, the probe runs
-# in the background, so that all repositories are probed in parallel.
-# Reads the variables of `for_each_section`. Sets $changes, $at, $list_copy, $proxy, $usable.
+# Prints the planned setting changes for one repository. The work for a cacheable repository runs in the
+# background, so that all mirror lists are downloaded in parallel.
+# Reads the variables of `for_each_section`. Sets $changes, $entries, $list_copy, $proxy, $usable, $repository_count.
 plan_repository() {
   [ "$enabled" = 1 ] || return 0
   # The output is separated by spaces, so it cannot represent an ID that contains white space.
   case $id in *[[:space:]]*) echo '- direct' && return 0 ;; esac
-  changes='' at='' list_copy=''
+  changes='' entries='' list_copy='' repository_count=$((repository_count + 1))
   expire_unconfirmed_metadata
   may_use_node || usable=''
   case $proxy in
@@ -64,56 +65,61 @@ plan_repository() {
       fi
       ;;
   esac
-  if [ -z "$usable" ] || ! choose_node || { load_result && { [ -z "$at" ] || ! may_refresh; }; }; then
-    copy_root_metadata
-    mark_unconfirmed_run
-    print_changes
-  else
-    check_and_print &
-  fi
+  if [ -n "$usable" ] && choose_node; then map_and_print & else print_changes; fi
 }
 
-# Prints the repository's planned setting changes after checking the node.
-# Sets $at.
-check_and_print() {
-  check_repository || at=''
-  if [ -n "${IMIRROR_CHECK:-}" ] && [ -n "$at" ]; then
-    url_of_file "$at" $REPOMD
-    node_stores "$file_url" || at=''
-  fi
-  copy_root_metadata
-  mark_unconfirmed_run
-  print_changes
-}
-
-# Succeeds if the node can serve the repository, and its metadata does not hide updates. Runs in a background process.
-# Reads $id, $list, $proxy, $cachedir. Sets $at and the variables of `map_list`, and $why if it fails.
-check_repository() {
+# Maps the repository to the node, and prints its planned setting changes. Runs in a background process.
+# Reads $list, $upstream_urls, $cachedir, $repository_count. Sets $entries, $run_id and the variables of `map_list`.
+map_and_print() {
   use_network_settings
   # In a build step, builds/run.sh cleans the directories in this list afterwards.
   [ ! -w "$RUN/step-directories" ] || printf '%s\n' "$cachedir" >>"$RUN/step-directories"
-  # A saved result can name a later base URL, although the first one has recovered.
-  case $list:$upstream_urls in :*' '*) failover_urls=$upstream_urls at='' ;; esac
-  if [ -n "$list" ] || [ -z "$at" ]; then
-    if [ -n "$list" ]; then map_list || return; fi
-    probe_repository || at=''
-    save_result
+  # Each repository has its own ID, so that the node's report concerns only that repository.
+  run_id=$run_id$repository_count
+  # shellcheck disable=SC2086
+  if [ -n "$list" ]; then map_list; else translate_mirrors $upstream_urls; fi || entries=''
+  if [ -n "$entries" ] && [ -n "${IMIRROR_CHECK:-}" ]; then check_repository || entries=''; fi
+  if [ -n "$entries" ]; then
+    link_cache_directory
+    copy_root_metadata
   fi
-  [ -n "$at" ] || return
-  probed_url=$at
-  accept_node_metadata "repository $id" "$at" $REPOMD echo "$upstream_urls" || at=''
-  [ "${at:-$probed_url}" = "$probed_url" ] || save_result
-  ! is_list_server_down || is_confirmed=''
-  # Make the next run check again while the node's copy may be stale.
-  [ -n "$is_confirmed" ] || rm -f "$cachedir/imirror-$id" 2>/dev/null
-  printf %s "$stale_warnings" >&2
+  print_changes
+}
+
+# Translates a list of mirrors. After a timeout, librepo swaps the entry with the last one. That must be the last
+# mirror, as without a node, and not the old copy.
+# Sets $entries, separated by spaces, $kept_url, and $why if it fails.
+translate_mirrors() { # MIRROR…
+  entries=''
+  for_each_entry add_entry "$@" && entries="${entries# } $last_mirror"
+}
+
+# Appends to $entries. Sets $last_mirror, $kept_url.
+add_entry() { # KIND URL
+  repeated=$2
+  case $1 in
+    live) repeat_for_connections "$2" && last_mirror=$2 ;;
+    direct) last_mirror=$2 ;;
+    kept) kept_url=$2 ;;
+  esac
+  entries="$entries $repeated"
+}
+
+# The setup's test: succeeds if the node serves the repository's metadata and stores it.
+# Reads $entries, $kept_url, $upstream_urls. Sets $why if it fails.
+check_repository() {
+  url_of_file "${entries%% *}" $REPOMD
+  # shellcheck disable=SC2086 # Only a translated list has an old copy.
+  [ -z "${kept_url:-}" ] || find_url_to_check $REPOMD $upstream_urls
+  node_stores "$file_url" || return
+  case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
 }
 
 # Copies root's metadata to a user's cache if it is newer. dnf5 does that itself only if root has a directory of the same
 # name, which depends on the URL that the hook sets.
-# Reads $id, $at, $original, $stage, $cachedir, $system_cachedir.
+# Reads $id, $original, $stage, $cachedir, $system_cachedir.
 copy_root_metadata() (
-  [ -n "$at" ] && [ "$stage" != packages ] && is_root_cache_shared || exit
+  [ "$stage" != packages ] && is_root_cache_shared || exit
   cache_name=$id-$(print_url_hash "$original")
   set +f
   set -- "$cachedir/$cache_name"/repodata/*primary*
@@ -125,39 +131,17 @@ copy_root_metadata() (
   done
 ) 2>/dev/null
 
-# Leaves a marker file if this run uses the node without a confirmation that the node's metadata is current.
-# Reads $id, $at, $is_confirmed, $cachedir, $directory.
-mark_unconfirmed_run() {
-  marker=$cachedir/imirror-$id.unconfirmed
-  if [ -n "$cachedir" ] && [ -n "$at" ] && [ -z "$is_confirmed" ]; then
-    printf '%s\n' "$directory" >"$marker"
-  elif [ -e "$marker" ]; then
-    rm -f "$marker"
-  fi
-} 2>/dev/null
-
-# Expires metadata that dnf has downloaded or revalidated since `mark_unconfirmed_run`. dnf would otherwise trust an old
-# copy for hours after an outage. It takes the age of the metadata from the modification time of the primary index.
+# Expires the metadata unless `dnf-cache` has found that the previous run used no old copy. dnf would otherwise trust an
+# old copy for hours after an outage. It takes the age of the metadata from the modification time of the primary index.
 # Reads $id, $cachedir, $metadata_expire.
 expire_unconfirmed_metadata() {
-  marker=$cachedir/imirror-$id.unconfirmed
-  [ -f "$marker" ] && read -r marked_directory <"$marker" || return 0
+  [ -s "$cachedir/imirror-$id" ] && read -r _ _ marked_directory <"$cachedir/imirror-$id" || return 0
   set +f
   set -- "$cachedir/$marked_directory"/repodata/*primary*
   set -f
-  # shellcheck disable=SC3013 # Every supported shell has -nt. It saves a process, but may compare only whole seconds.
-  if [ ! -e "$1" ] || [ "$marker" -nt "$1" ] || ! is_any_newer_than "$marker" "$@"; then return 0; fi
   touch -c -d "$metadata_expire seconds ago 1 minute ago" "$@"
-  rm -f "$cachedir/imirror-$id"
+  true >"$cachedir/imirror-$id"
 } 2>/dev/null
-
-# Succeeds if dnf is likely to download the repository's metadata in this run. Other runs do not wait for a check of the
-# node's copy: it was current when the result of the last probe was saved, which is at most an hour ago.
-# Reads $is_refreshing, $metadata_expire, $cachedir, $directory.
-may_refresh() {
-  case $metadata_expire in [0-9] | [0-9][0-9] | [0-9][0-9][0-9] | [1-3][0-9][0-9][0-9]) return 0 ;; esac
-  [ -n "$is_refreshing" ] || [ ! -e "$cachedir/$directory/repodata/repomd.xml" ]
-}
 
 # Appends an `ID KEY VALUE` line to the planned setting changes of the current repository.
 # Reads $id. Sets $changes.
@@ -169,15 +153,18 @@ add_change() { # KEY VALUE
 # repositories at the same time. Besides `ID KEY VALUE`, the plan can have these lines:
 #   ID cached URL…  the repository uses the node, and falls back to these base URLs
 #   ID agent TEXT   the repository has dnf's default limits, and this user agent
+#   ID marked TEXT  the repository's user agent, which is TEXT, must carry the ID of this run
 #   ID direct       the repository bypasses the node
 #   ID limited      the administrator has chosen the repository's limits, or they are unknown
-# Reads $at, $node, $list, $list_key, $list_copy, $upstream_urls, $changes, $why and the repository's limits.
+# Reads $entries, $node, $list, $list_key, $list_copy, $upstream_urls, $changes, $why and the repository's limits.
 print_changes() {
-  if [ -z "$at" ]; then
+  if [ -z "$entries" ]; then
     case $list:$upstream_urls in :file:*' '*) add_change direct '' ;; :file:*) ;; *) add_change direct '' ;; esac
   else
     why="comes from $node"
-    if [ -n "$sets_no_proxy" ] && is_node_proxied; then add_change no_proxy "$proxy_exceptions"; fi
+    if is_node_proxied && [ -n "$sets_no_proxy" ]; then add_change no_proxy "$proxy_exceptions"; fi
+    # The mark keeps a node behind the proxy from responding with an old copy.
+    [ -z "$effective_proxy" ] || add_change marked "${user_agent:-libdnf}"
     if has_default_limits; then add_change agent "${user_agent:-libdnf}"; else add_change limited ''; fi
     if [ -n "$list_copy" ]; then
       add_change cached ''
@@ -185,9 +172,9 @@ print_changes() {
       add_change countme 0
     else
       add_change cached "$upstream_urls"
-      repeat_for_connections "$at,"
-      for url in $upstream_urls; do repeated=$repeated$url,; done
-      add_change baseurl "${repeated%,}"
+      urls=''
+      for url in $entries; do urls=$urls,$url; done
+      add_change baseurl "${urls#,}"
       [ -z "$list" ] || { add_change metalink '' && add_change mirrorlist ''; }
     fi
     # `fastestmirror` would time all servers and might rank a mirror above the node.
@@ -197,36 +184,40 @@ print_changes() {
   printf %s "$changes"
 }
 
-# Succeeds if the administrator has not changed the repository's limits.
+# Succeeds if the administrator has not changed the repository's limits, and the node lets the hook raise them.
 # Reads the variables of `for_each_section`.
 has_default_limits() {
+  node_has_live_urls || return
   [ "$is_throttled$max_parallel_downloads $max_downloads_per_mirror" = "$DEFAULT_DOWNLOADS $DEFAULT_DOWNLOADS" ]
 }
 
-# Repeats the node's entry in a list of mirrors until it can take all parallel downloads. dnf limits its connections for
-# each entry, and sends further downloads to the next one.
-# Reads the repository's limits. Sets $repeated.
-repeat_for_connections() { # ENTRY
-  repeated='' downloads=${max_parallel_downloads:-$DEFAULT_DOWNLOADS}
+# Repeats one of the node's entries until it can take all parallel downloads. dnf limits its connections for each entry,
+# and sends further downloads to the next one. A `spare` entry refuses repomd.xml at once, so that dnf waits only once
+# for a silent mirror. An earlier node would take a repetition for dnf's last attempt, and send its old copy.
+# Reads the repository's limits. Sets $repeated, separated by spaces.
+repeat_for_connections() { # NODE_URL
+  repeated=$1 downloads=${max_parallel_downloads:-$DEFAULT_DOWNLOADS}
+  node_has_live_urls || return 0
   ! has_default_limits || downloads=$NODE_DOWNLOADS
-  while [ "$downloads" -gt 0 ]; do
-    repeated=$repeated$1 downloads=$((downloads - (max_downloads_per_mirror > 0 ? max_downloads_per_mirror : 1)))
+  case $1 in */-/live/*) set -- "http://$node/-/live/spare/${1#*/-/live/}" ;; esac
+  while [ $((downloads -= max_downloads_per_mirror > 0 ? max_downloads_per_mirror : 1)) -gt 0 ]; do
+    repeated="$repeated $1"
   done
 }
 
 # Converts the planned changes on standard input to the final `ID KEY VALUE` lines. dnf applies `max_parallel_downloads`
 # to all repositories together. That limit is therefore raised only if every download goes to the node, and no two base
 # URLs are on the same server, which would receive more connections than usual if the node failed.
-# Uses no variables.
+# Reads $run_id.
 apply_plan() {
-  hosts=' ' limits='' may_raise=yes run=''
-  read -r run 2>/dev/null </proc/sys/kernel/random/uuid
+  hosts=' ' limits='' may_raise=yes
   while read -r id key value; do
     case $key in
       direct | limited) may_raise='' ;;
+      marked) printf '%s\n' "$id user_agent $value imirror-run/$run_id" ;;
       agent)
         limits="$limits$id max_parallel_downloads $NODE_DOWNLOADS$newline"
-        limits="$limits$id user_agent $value imirror-run/${run%%-*} imirror-parallel/$DEFAULT_DOWNLOADS$newline"
+        limits="$limits$id user_agent $value imirror-run/$run_id imirror-parallel/$DEFAULT_DOWNLOADS$newline"
         ;;
       cached)
         for url in $value; do
@@ -263,7 +254,7 @@ may_use_node() {
     upstream_urls="$upstream_urls${upstream_urls:+ }$url"
   done
   original=${list:-${upstream_urls%% *}}
-  why='its host requires a password or a client certificate, which is never sent to a node'
+  why='its host requires a password, a client certificate or a header from a plugin, which is never sent to a node'
   [ -z "$has_credentials" ] || return
   case $gpgcheck$repo_gpgcheck in *1*) is_signed=yes ;; *) is_signed='' ;; esac
   # A repository bypasses the cache if any of its URLs is excluded, or if it is unsigned and has any HTTPS URL.
@@ -283,39 +274,24 @@ choose_node() {
   if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi || return
   dnf_reaches_node || return
   # shellcheck disable=SC2086
-  node_resolves_alike $list $upstream_urls
+  node_resolves_alike $list $upstream_urls || return
+  # The background processes inherit this result.
+  node_has_live_urls || :
 }
 
-# Succeeds if dnf's cache directory has a recent result of probing the node for this repository. A success is valid for
-# an hour, and a failure for ten minutes. Results are saved because most dnf runs download nothing and should not wait
-# for a probe. No result is reused with a copy of a mirror list, because the copy must be renewed.
-# Reads $id, $cachedir, $original, $list, $node, $IMIRROR_CHECK. Sets $at, $directory.
-load_result() {
-  [ -z "${IMIRROR_CHECK:-}" ] && [ -f "$cachedir/imirror-$id" ] || return
-  read_age "$cachedir/imirror-$id" && [ "$age" -lt 3600 ] || return
-  { IFS= read -r known && IFS= read -r directory && IFS= read -r saved_url; } <"$cachedir/imirror-$id" || return
-  { [ "$age" -lt 600 ] || { [ -n "$saved_url" ] && [ -z "$list" ]; }; } &&
-    case $known:$saved_url in
-      "$countme$original:http://$node/"*) [ -e "$cachedir/$directory" ] && at=$saved_url ;;
-      *) [ "$known:$saved_url" = "$countme$original:" ] ;;
-    esac
-}
-
-# Saves in dnf's cache directory whether the node can serve the current repository, and which URL dnf gets for it.
-# Reads $id, $cachedir, $original, $at, $list_copy.
-save_result() {
+# dnf uses a separate cache directory for each repository URL. This links the directory for the new URL to the directory
+# for the upstream URL, so that dnf still finds the downloaded files when it runs without the node. The file imirror-ID
+# names the node, the run and that directory until `dnf-cache` has found no old copy in the node's report.
+# Reads $id, $cachedir, $original, $entries, $list_copy, $node, $run_id, $stage.
+link_cache_directory() {
   [ -n "$cachedir" ] || return 0
-  directory='' url=$at
-  if [ -n "$at" ]; then
-    [ -z "$list_copy" ] || url=file://$list_copy
-    # dnf uses a separate cache directory for each repository URL. Link the directory for the new URL to the
-    # directory for the upstream URL, so that dnf still finds the downloaded files when it runs without the node.
-    original_directory=$id-$(print_url_hash "$original") directory=$id-$(print_url_hash "$url")
-    [ -d "$cachedir/$original_directory" ] || mkdir -p "$cachedir/$original_directory" || return 0
-    [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
-  fi
-  [ -d "$cachedir" ] || mkdir -p "$cachedir"
-  printf '%s\n' "$countme$original" "$directory" "$url" >"$cachedir/imirror-$id"
+  url=${list_copy:+file://$list_copy}
+  original_directory=$id-$(print_url_hash "$original") directory=$id-$(print_url_hash "${url:-${entries%% *}}")
+  [ -d "$cachedir/$original_directory" ] || mkdir -p "$cachedir/$original_directory" || return 0
+  [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
+  if [ "$stage" != packages ] && [ -z "${IMIRROR_CHECK:-}" ] && node_has_live_urls; then
+    printf '%s\n' "$node $run_id $original_directory"
+  fi >"$cachedir/imirror-$id"
 } 2>/dev/null
 
 # Prints the hash that dnf uses in the names of its cache directories.
@@ -324,34 +300,11 @@ print_url_hash() { # TEXT
   printf %.16s "$(printf %s "$1" | sha256sum)"
 }
 
-# Succeeds if the node can serve the repository. Tries each base URL, because the first one may be down. If none
-# responds in time, dnf waits for the first slow one with its own timeout.
-# Reads $list, $upstream_urls, $node. Sets $at (the base URL on the node), and $why if it fails.
-probe_repository() {
-  if [ -n "$list" ]; then serves_repomd 10 || is_upstream_slow "$list"; return; fi
-  slow_url=''
-  for url in $upstream_urls; do
-    at_node "$url" || continue
-    ! serves_repomd 10 || return 0
-    ! is_upstream_slow "$url" || slow_url=${slow_url:-$at}
-  done
-  at=$slow_url
-  [ -n "$at" ]
-}
-
-# Succeeds if the node serves a repomd.xml under $at.
-# Reads $at, $freshness_probe. Sets the variables of `request`.
-serves_repomd() { # SECONDS
-  url_of_file "$at" $REPOMD
-  [ "$freshness_probe" != "current $file_url" ] || return 0
-  request "$1" "$file_url" || return
-  case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
-}
-
-is_refreshing='' stage=${2:-} sections=$(cat)
+stage=${2:-} sections=$(cat)
 is_download_due "${1:-}" "$stage" || exit 3
 # The dnf5 wrapper may already have waited for the nodes in vain.
 [ -z "${_imirror_no_node:-}" ] || has_chosen_node=yes node=''
+choose_run_id
 bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")
 printf '%s\n' "$sections" | { for_each_section plan_repository; wait; } | apply_plan

@@ -1,10 +1,11 @@
 
 # --- dnf ignores or ranks last a base URL beside a metalink or mirror list. It therefore gets a local copy of the list
-# with the node as the first mirror. An old copy would hide updates, so a run gets a new copy or the original URL.
+# with the node's entries. An old copy would hide updates, so a run gets a new copy or the original URL.
 
 # Maps a repository with a list to the node, and renews the copy of the list. Without a new copy, this fails unless no
 # mirror works for this machine either. The node is then the repository's only source.
-# Reads $list, $countme, $basearch, $releasever. Sets $at, $upstream_urls, $list_key, $list_copy, and $why on failure.
+# Reads $list, $countme, $basearch, $releasever. Sets $entries, $upstream_urls, $list_key, $list_copy, the variables
+# of `use_list_entry` and `use_only_node`, and $why on failure.
 map_list() {
   is_cacheable "$list" yes list && list_at_node "$list" || return
   # The node sends dnf's weekly `countme` request, unless the URL forbids it.
@@ -16,8 +17,7 @@ map_list() {
 }
 
 # Makes one attempt for `map_list`.
-# Reads $list_on_node, $base_urls and the variables of `map_list`. Sets those of `map_list`, $list_text and
-# $freshness_probe.
+# Reads $list_on_node, $base_urls and the variables of `map_list`. Sets those of `map_list`, and $list_text.
 map_list_within() { # CONNECT_SECONDS SECONDS
   # The node is queried while this machine downloads the list. In $lists, a `|` separates the two results.
   # A final dot protects the newlines at the end of the list, which dnf saves in its cache.
@@ -26,8 +26,6 @@ map_list_within() { # CONNECT_SECONDS SECONDS
     cat && printf '|%s' "$text"
   })
   node_mirrors=${lists%%|*} list_text=${lists#*|} list_text=${list_text%.}
-  url_of_file "$list_on_node" $REPOMD
-  case $node_mirrors in *' current') freshness_probe="current $file_url" ;; esac
   why='its mirror list cannot be downloaded or has no usable mirror'
   [ -n "$list_text" ] || case $node_mirrors in
     '') return 1 ;;
@@ -41,26 +39,59 @@ map_list_within() { # CONNECT_SECONDS SECONDS
   esac
   # shellcheck disable=SC2086
   node_resolves_alike $upstream_urls || return
+
+  # dnf also reads a `mirrorlist` as a metalink if its URL contains that word.
+  case $list$list_text in *metalink*'<metalink'*) list_key=metalink ;; *) list_key=mirrorlist ;; esac
+  [ -z "$metalink" ] || list_key=metalink
+  [ -n "$upstream_urls" ] || return
+  list_entry=''
+  # A service can request another release with the same settings, so it needs the URL of the list too.
+  [ "$list_key$is_service" = mirrorlist ] || use_list_entry || return
+  [ -n "$list_text" ] || { use_only_node; return; }
+  [ -n "$list_entry" ] || split_lines "$upstream_urls" translate_mirrors || return
+  write_list_copy
+}
+
+# Lets the node choose among the list's mirrors. A metalink's checksum makes them equivalent.
+# Reads $list_on_node, $upstream_urls, $node_mirrors. Sets $list_entry, $entries.
+use_list_entry() {
   at=$list_on_node
   # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
   # directories above the repository, which the node's /-/list/ URLs cannot address.
   first=${upstream_urls%%"$newline"*}
-  { [ "$first" != "$upstream_urls" ] && node_knows_a_listed_mirror; } || at_node "$first" || return
-  if [ -n "$list_text" ]; then write_list_copy; return; fi
-  ! print_working_mirror $REPOMD echo "$upstream_urls" >/dev/null && upstream_urls=$base_urls
+  { [ "$first" != "$upstream_urls" ] && node_knows_a_listed_mirror; } || live_at_node "$first" || return
+  list_entry=$at
+  repeat_for_connections "$at" && entries=$repeated
 }
 
-# Prints the mirrors in the node's version of the list, and the HTTP status of that request. Appends `current` if the
-# node serves a current repomd.xml from those mirrors, which saves a probe after the list has arrived.
-# Reads $list_on_node and the variables of `request`. Sets $at, $mirrors and those of `request`.
+# Makes the node the only source of a repository whose list this machine cannot download. Fails if a mirror works for
+# this machine, because dnf must then not lose the metalink's checksum. The metadata is an old copy unless a mirror works
+# for the node.
+# Reads $upstream_urls, $base_urls, $list_entry. Sets $entries, $upstream_urls, and $run_id to `-` for an old copy.
+use_only_node() {
+  metadata_path=$REPOMD
+  ! printf '%s\n' "$upstream_urls" | sed 8q | find_first_passing mirror_serves || return
+  # The list can have another order each time, so begin with the mirrors that this machine has used.
+  earlier_mirrors=$(print_mirrors "$(sed '/^# imirror$/{N;d;}' "$(print_list_copy_path)" 2>/dev/null)" | sed 4q)
+  [ -z "$list_entry" ] || earlier_mirrors=''
+  split_lines "$earlier_mirrors$newline$upstream_urls" find_working_entry $REPOMD
+  if [ "$working_kind$list_entry" = kept ]; then entries=$working_url; else use_list_entry || return; fi
+  if [ "$working_kind" != live ]; then
+    url_of_file "${entries%% *}" $REPOMD
+    request $NODE_TIMEOUT "$file_url" || return
+    print_stale_warning "repository $id" >&2
+    run_id=-
+  fi
+  entries=$entries${base_urls:+ $base_urls} upstream_urls=$base_urls
+}
+
+# Prints the mirrors in the node's version of the list, and the HTTP status of that request.
+# Reads $list_on_node and the variables of `request`. Sets $mirrors and those of `request`.
 query_node_for_list() { # SECONDS
-  at=$list_on_node mirrors=''
-  url_of_file "$at" ''
+  mirrors=''
+  url_of_file "$list_on_node" ''
   ! request "$1" "$file_url" || mirrors=$(print_mirrors "$answer")
   printf %s "${mirrors:+$mirrors$newline}$code"
-  # dnf requests a list's only mirror by that mirror's own URL, so a probe of the list's URL would be wasted.
-  case $mirrors in *"$newline"*) ;; *) return ;; esac
-  serves_repomd 2 && probe_node "/-/freshness${file_url#"http://$node"}" && printf ' current'
 }
 
 # Succeeds if the node's version of the list shares a mirror with this machine's.
@@ -72,30 +103,31 @@ node_knows_a_listed_mirror() {
   return 1
 }
 
-# Succeeds if `map_list` got no list because of an outage, in which the node confirms its copy against an old metalink.
-# A machine that has never had a copy of the list may just have no internet access, so the node decides in that case.
-# Reads $id, $list, $list_text, $cachedir.
-is_list_server_down() {
-  [ -n "$list" ] && [ -z "$list_text" ] || return
-  [ -e "$cachedir/imirror-$(print_url_hash "$id $list").list" ] || { server_of "$list" && ! node_reaches "$server"; }
+# Reads $cachedir, $id, $list.
+print_list_copy_path() {
+  printf %s "$cachedir/imirror-$(print_url_hash "$id $list").list"
 }
 
-# Writes the list with the node as its first mirror. `dnf-cache` recognises the node's entries by their comments.
-# Reads $list, $list_text, $metalink, $at, $cachedir. Sets $list_key, $list_copy, and $why if it fails.
+# Writes the list with the node's entries. `dnf-cache` recognises the added entries by their comments.
+# Reads $list_key, $list_text, $list_entry, $cachedir and the variables of `translate_mirrors`.
+# Sets $list_copy, and $why if it fails.
 write_list_copy() {
   why="a copy of its mirror list cannot be written to $cachedir"
   case $cachedir in '' | *[!A-Za-z0-9/._@+-]*) return 1 ;; esac
-  list_copy=$cachedir/imirror-$(print_url_hash "$id $list").list
-  # dnf also reads a `mirrorlist` as a metalink if its URL contains that word.
-  if [ -n "$metalink" ] || case $list$list_text in *metalink*'<metalink'*) ;; *) false ;; esac; then
-    list_key=metalink url=$(printf %s "$at" | sed -e 's/&/&amp;/g' -e 's/[\\&|]/\\&/g')
-    repeat_for_connections "<url protocol=\"http\" type=\"http\" preference=\"100\">$url</url>"
-    list_text=$(printf %s. "$list_text" | sed "s|<resources[^>]*>|&\\n$repeated<!-- imirror -->\\n|")
+  list_copy=$(print_list_copy_path) first_lines='' last_lines=''
+  if [ "$list_key" = metalink ]; then
+    # shellcheck disable=SC2086
+    urls=$(printf '<url protocol="http" type="http" preference="100">%s</url>' $entries |
+      sed -e 's/&/&amp;/g' -e 's/[\\&|]/\\&/g')
+    list_text=$(printf %s. "$list_text" | sed "s|<resources[^>]*>|&\\n$urls<!-- imirror -->\\n|")
     list_text=${list_text%.}
   else
-    repeat_for_connections "# imirror$newline$at$newline"
-    list_key=mirrorlist list_text=$repeated$list_text
+    # The list's own lines take the place of the mirrors between the last `live` entry and the old copy.
+    urls=${entries% "${kept_url:--} "*} last_node_url=${urls##*"http://$node/"}
+    # shellcheck disable=SC2086
+    first_lines=$(printf '# imirror\n%s\n' ${urls%"$last_node_url"}${last_node_url%% *})$newline
+    [ -n "$list_entry" ] || last_lines=$(printf '\n# imirror\n%s' "$kept_url" "$last_mirror")$newline
   fi
   [ -d "$cachedir" ] || mkdir -p "$cachedir"
-  printf %s "$list_text" >"$list_copy.$$" && mv -f "$list_copy.$$" "$list_copy"
+  printf %s "$first_lines$list_text$last_lines" >"$list_copy.$$" && mv -f "$list_copy.$$" "$list_copy"
 } 2>/dev/null

@@ -1,5 +1,5 @@
 
-# Deletes one repository's saved probe result, and the symbolic links for the repository's URLs on all nodes. The
+# Deletes the hook's file for one repository, and the symbolic links for the repository's URLs on all nodes. The
 # downloaded files stay in the directory for the upstream URL.
 # Uses no variables.
 dnf_remove_result() ( # FILE

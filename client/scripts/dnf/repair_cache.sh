@@ -5,8 +5,25 @@
 # It records the real path but searches for the path with the symbolic link that `dnf-repositories` has created.
 downloads=$2/temporary_files.toml
 
+# Warns of each old copy that dnf has just loaded. That repository's file from `link_cache_directory` stays, with `-` as
+# its run, so that the next run expires the metadata.
+# Sets $node.
+report_old_copies() { # CACHE
+  for file in "$1"/imirror-*; do
+    case $file in *.list | *.solv | *.solvx) continue ;; esac
+    if [ ! -f "$file" ] || ! read -r node run directory <"$file" || [ "${run:--}" = - ]; then continue; fi
+    if copies=$(print_old_copies "$run") && [ -z "$copies" ]; then
+      true >"$file"
+    else
+      printf '%s\n' "$node - $directory" >"$file"
+      [ -z "$copies" ] || print_stale_warning "repository ${file#"$1"/imirror-}" >&3
+    fi
+  done
+} 3>&2 2>/dev/null
+
+[ "$1" != --after-loading ] || report_old_copies "$2"
 case $1 in
-  --restore-lists)
+  --restore-lists | --after-loading)
     # dnf saves each mirror list with the metadata, and prints package URLs with the first mirror of the saved list.
     grep -l -e '^# imirror$' -e '<!-- imirror -->' "$2"/*/mirrorlist "$2"/*/metalink.xml | while IFS= read -r file; do
       sed -i -e '/^# imirror$/{N;d;}' -e '/<resources[^>]*>$/{N;N;s/\n.*<!-- imirror -->\n//;}' "$file"

@@ -10,11 +10,11 @@
 
 # Prints the sed commands that point each cacheable repository to the node. libdnf tries the servers from `mirrorlist`
 # first, then `metalink`, then `baseurl`.
-# Reads $work, $sets_no_proxy.
+# Reads $work, $sets_no_proxy, $is_service.
 print_edits() {
   print_repositories >"$work/read" && print_variable_edits >"$work/variables" && mkdir -p "$work/lists" || return
   sed -e 's/^\(enabled\|gpgcheck\|repo_gpgcheck\|countme\)=\([1yYtT]\|[oO][nN]\).*/\1=1/' \
-    -e "1i sets_no_proxy=${sets_no_proxy:-}" -f "$work/variables" "$work/read" |
+    -e "1i sets_no_proxy=${sets_no_proxy:-}" -e "1i is_service=${is_service:-}" -f "$work/variables" "$work/read" |
     "$HERE/dnf-repositories" | while read -r id key urls; do
     case $key:$urls in
       baseurl:*) ;;
@@ -23,19 +23,21 @@ print_edits() {
       *:file://*) urls=$(print_mirrors "$(cat "${urls#file://}")" | uniq | tr '\n' ,) urls=${urls%,} ;;
       *) continue ;;
     esac
-    # Record the node, so that its URLs are never written back to the original files.
-    node=${urls#http://}
-    grep -qsxF -e "${node%%/*}" "$work/nodes" || printf '%s\n' "${node%%/*}" >>"$work/nodes"
     head="^\\[$(escape_for_sed "$id")\\]"
     section="/$head/,/^\\[/"
     places=$(sed -n "$section{/^\\(baseurl\\|metalink\\|mirrorlist\\)=/p;}" "$work/read")
-    url=$(print_with_variables "${urls%%,*}" "$places")
+    # Record the node, so that its URLs are never written back to the original files. That needs it as the first URL.
+    ! printf '%s\n' "$places" | sed -f "$work/variables" | grep -qF -e "${urls%%,*}" || continue
+    address=${urls#http://} address=${address%%/*}
+    grep -qsxF -e "$address" "$work/nodes" || printf '%s\n' "$address" >>"$work/nodes"
+    url=$(print_with_variables "$urls" "$places")
     case $newline$places in
       *"${newline}metalink="*)
         # Keep the metalink, which contains the metadata checksum. The generated mirror list is named after a hash of
         # the repository ID, because libdnf would treat a path that contains `metalink` as a metalink.
         list=$work/lists/$(printf %s "$id" | sha256sum | cut -c 1-16)
         # librepo reads that list, and expands only plain variables.
+        url=${url%%,*}
         case $url in *\{*:[+-]*) url=${urls%%,*} ;; esac
         printf '%s\n' "$url" >"$list" || continue
         printf '%ss/^mirrorlist/#&/\ns/%s.*/&\\nmirrorlist=%s/\n' "$section" "$head" \
@@ -43,30 +45,30 @@ print_edits() {
         ;;
       *"${newline}mirrorlist="*)
         printf '%ss/^\\(baseurl\\|mirrorlist\\)/#&/\ns/%s.*/&\\nbaseurl=%s/\n' "$section" "$head" \
-          "$(escape_for_sed "$url${urls#"${urls%%,*}"}")"
+          "$(escape_for_sed "$url")"
         ;;
       *) printf '%ss/^baseurl[[:space:]]*=[[:space:]]*/baseurl=%s /\n' "$section" "$(escape_for_sed "$url")" ;;
     esac
   done
 }
 
-# Prints a node URL with variables such as $releasever unexpanded, because PackageKit reads the same files with the next
-# $releasever during a system upgrade.
-# The second argument holds the repository's URLs as they appear in its file.
+# Prints the translated URLs with variables such as $releasever unexpanded, because PackageKit reads the same files with
+# the next $releasever during a system upgrade. The second argument holds the repository's URLs as they appear in its
+# file.
 # Reads $work. Sets $node, $at.
-print_with_variables() { # NODE_URL "KEY=URL…"
+print_with_variables() { # "URL,…" "KEY=URL…"
   set -f
-  node=${1#http://} expanded=${1%[?&]countme=0}
-  node=${node%%/*}
-  for place in $(printf '%s\n' "$2" | sed -e 's/^[a-z]*=//' -e '/[?]/!s/,/ /g'); do
-    for locate in at_node list_at_node; do
-      if "$locate" "$place" && [ "$(printf '%s\n' "$at" | sed -f "$work/variables")" = "$expanded" ]; then
-        printf '%s\n' "$at${1#"$expanded"}"
-        return
-      fi
+  node=${1#http://} node=${node%%/*} replacements=''
+  for place in $(printf '%s\n' "$2" | sed -e '/[$]/!d' -e 's/^[a-z]*=//' -e '/[?]/!s/,/ /g'); do
+    for locate in : at_node list_at_node; do
+      at=$place
+      "$locate" "$place" || continue
+      at=${at#"http://$node"} expanded=$(printf '%s\n' "$at" | sed -f "$work/variables")
+      pattern="$(escape_for_sed "$expanded")\\([,/?&]\\|\$\\)"
+      replacements="${replacements}s/$pattern/$(escape_for_sed "$at")\\1/g$newline"
     done
   done
-  printf '%s\n' "$1"
+  printf '%s\n' "$1" | sed -e "$replacements"
 }
 
 # Escapes TEXT for use in a sed command.
@@ -149,7 +151,7 @@ has_moved_repositories() {
 
 case ${1:-} in
   --service)
-    work=${2%/*}
+    work=${2%/*} is_service=yes
     # If no node responds, PackageKit starts with the original files. If PackageKit is already running, its copies must
     # still be updated.
     rm -f "$2"

@@ -112,7 +112,7 @@ print_dnf5_actions() {
   else
     say "repos_configured:::mode=json:$HERE/dnf5"
   fi
-  say "repos_loaded::::$HERE/dnf-cache --restore-lists \${conf.cachedir}
+  say "repos_loaded::::$HERE/dnf-cache --after-loading \${conf.cachedir}
 pre_transaction::::$HERE/dnf-cache --record-links \${conf.cachedir}"
 }
 

@@ -1,8 +1,8 @@
 
-# --- The pacman wrapper reads the effective configuration, including mirror lists, from `pacman-conf`. In each
-# repository, it inserts a `Server` before a mirror that fetches the same mirror through the node. pacman tries the next
-# server when one fails, and skips a server that keeps failing. `CacheServer` is unsuitable: pacman never skips a cache
-# server, and would wait for a node that is down on every package.
+# --- The pacman wrapper reads the effective configuration, including mirror lists, from `pacman-conf`. It replaces
+# each repository's servers with the list from shared/mirrors.sh. pacman tries the next server when one fails, and skips
+# a server that keeps failing. `CacheServer` is unsuitable: pacman never skips a cache server, and would wait for a node
+# that is down on every package.
 
 # Parses pacman's arguments. $flags holds the operation as short options; the letter `p` marks any command that the
 # wrapper must pass to pacman unchanged, such as one whose configuration file is missing or is a pipe.
@@ -87,17 +87,20 @@ read_settings() {
 
 # Generates a pacman.conf with the node as the first server, and fails if no repository uses the node. A `#+` comment
 # marks a cached repository, and a `#-` comment gives the reason why a repository is not cached.
-# Reads the variables of `read_settings`. Sets $settings, $node.
+# Reads the variables of `read_settings`. Sets $settings, $node, $run_id, $has_direct_server.
 generate_settings() {
-  settings='' root_directory='' section=options level='' default_level='' is_first_server='' omitted='' key=''
+  settings='' root_directory='' section=options level='' default_level='' omitted='' key=''
+  servers='' unsigned_servers='' has_direct_server=''
+  choose_run_id
   read_settings || return
   for_each_line "$original_settings" add_setting
+  add_servers
   case $settings in *"$newline#+ "*) ;; *) return 1 ;; esac
 }
 
 # Appends one line from `pacman-conf` to the generated configuration.
-# Reads $line. Sets $settings, and the parser's state: $section, $key, $level, $default_level, $is_first_server,
-# $omitted, $root_directory, $unsigned_servers.
+# Reads $line. Sets $settings, and the parser's state: $section, $key, $level, $default_level, $servers,
+# $omitted, $root_directory.
 add_setting() {
   # If the previous line was an omitted default directory and this line has the same key, restore the omitted line.
   # Otherwise this value would replace the default instead of adding to it.
@@ -115,91 +118,52 @@ add_setting() {
       fi
       ;;
     \[*\])
+      add_servers
       [ "$section" != options ] || default_level=$level
-      section=${line#?} section=${section%?} level='' is_first_server=yes
+      section=${line#?} section=${section%?} level=''
       ;;
     'SigLevel = '*) level="$level ${line#*= }" ;;
-    'Server = '*)
-      if [ -n "$is_first_server" ]; then add_first_server "${line#*= }"; else add_next_server; fi
-      [ -n "$is_signed" ] || unsigned_servers=${unsigned_servers:-}$line
-      ;;
+    'Server = '*) servers=$servers${line#*= }$newline && return 0 ;;
   esac
   key=${line%%=*} settings=$settings$line$newline
 }
 
-# Inserts the node before a repository's first server, or adds a `#-` comment with the reason why the repository
-# bypasses the cache.
-# Reads $section, $level, $default_level, $flags. Sets $settings, $is_first_server, $is_signed, $repository_name, $node,
-# $mirror, $zeros.
-add_first_server() { # URL
-  is_first_server='' is_signed='' repository_name=$section mirror=$1 zeros=''
-  ! requires_signatures "${level:-$default_level}" || is_signed=yes
-  if case $flags in '' | *y*) choose_mirror "$1" ;; *) map_to_node "$1" "$is_signed" ;; esac; then
-    settings="$settings#+ $section $at/$section.db${newline}Server = $at$newline" zeros=0
+# Appends the translated servers of the repository that has just ended, after its `#+` or `#-` comment.
+# Reads $section, $level, $default_level, $IMIRROR_CHECK. Sets $settings, $is_signed, $repository_name, $node and
+# $unsigned_servers, and clears $servers.
+add_servers() {
+  [ -n "$servers" ] || return 0
+  is_signed=yes repository_name=$section server_lines='' file_url=''
+  requires_signatures "${level:-$default_level}" || is_signed='' unsigned_servers=$unsigned_servers$servers
+  if split_lines "$servers" for_each_entry add_server; then
+    [ -z "${IMIRROR_CHECK:-}" ] || split_lines "$servers" find_url_to_check "$section.db"
+    settings="$settings#+ $section $file_url$newline$server_lines"
   else
-    settings="$settings#- $section: $why$newline"
+    settings="$settings#- $section: $why$newline$server_lines"
   fi
+  servers=''
 }
 
-# Inserts the node before one of the next ten mirrors, so that a file which the earlier mirrors lack is cached too.
-# pacman skips a HOST:PORT after three errors, so each entry spells the node's port with another number of zeros.
-# Reads $line, $mirror, $is_signed, $node. Sets $settings, $zeros.
-add_next_server() {
-  [ -n "$zeros" ] && [ ${#zeros} -le 10 ] && [ "${line#*= }" != "$mirror" ] || return 0
-  may_request_from_node "${line#*= }" "$is_signed" && at_node "${line#*= }" || return 0
-  settings="${settings}Server = http://${node%:*}:$zeros${node##*:}/${at#*//*/}$newline" zeros=0$zeros
-}
-
-# How many seconds the node may take to download a database from a mirror that works. pacman itself would bypass the
-# node after ten seconds without data. The node reports a silent mirror much earlier than this.
-DATABASE_TIMEOUT=300
-
-chosen_mirrors=''
-# Chooses the mirror whose database pacman gets through the node: the one at URL, or else the first one that works, or
-# else the one with the most recent copy. Fails if that mirror works only without the node. A mirror's repositories
-# usually fail together, so the choice is reused for the other repositories that have the same first mirror.
-# Reads $section, $is_signed. Sets $mirror, $at, $node, $chosen_mirrors, and $why if it fails.
-choose_mirror() { # URL
-  may_request_from_node "$1" "$is_signed" || return
-  base=$1/ base=${base%/"$section"/*}
-  case $chosen_mirrors in
-    *" $base=$base "*) at_node "$1" && return ;;
-    *" $base="*)
-      mirror=${chosen_mirrors#*" $base="}
-      mirror=$(print_servers | grep -F -m 1 -e "${mirror%% *}")
-      may_request_from_node "$mirror" "$is_signed" && at_node "$mirror" && return
+port_spellings=' ' next_zeros=''
+# Appends a `Server` line. pacman skips a HOST:PORT after three errors, so that one mirror's errors would end the use of
+# the node for all. The node's port is therefore spelled with another number of zeros for each mirror.
+# Reads $node, $mirror, $position. Sets $server_lines, $port_spellings, $next_zeros, $has_direct_server.
+add_server() { # KIND URL
+  case $1:$2 in
+    live:* | kept:*)
+      server_of "$mirror"
+      [ "$1" = live ] || server=kept position=0
+      case $port_spellings in
+        *" $position$server="*) ;;
+        *) port_spellings="$port_spellings$position$server=$next_zeros " next_zeros=0$next_zeros ;;
+      esac
+      zeros=${port_spellings#*" $position$server="}
+      set -- "$1" "http://${node%:*}:${zeros%% *}${node##*:}/${2#*//*/}"
       ;;
+    direct:file:*) ;;
+    direct:*) [ "$position" -gt $LIVE_ENTRIES_MAX ] || has_direct_server=yes ;;
   esac
-  mirror=$1
-  if has_current_database 10; then
-    :
-  elif working_mirror=$(print_working_mirror "$section.db" print_servers); then
-    mirror=$working_mirror
-    [ "$mirror" != "$1" ] || is_upstream_slow "$1" || return
-    may_request_from_node "$mirror" "$is_signed" && has_current_database $DATABASE_TIMEOUT || return
-  else
-    # This machine may have no internet access of its own.
-    failover_urls=$(print_servers)
-    if choose_mirror_on_node "$at" "$section.db" || is_upstream_slow "$1"; then
-      ! has_current_database $DATABASE_TIMEOUT || why=''
-    fi
-    [ "$why" != "$STALE" ] || warn_of_stale_metadata "repository $section"
-  fi
-  chosen=$mirror/ chosen_mirrors="$chosen_mirrors $base=${chosen%/"$section"/*} "
-  at_node "$mirror"
-}
-
-# Succeeds if the node serves the current database of the repository's mirror.
-# Reads $mirror, $section. Sets $at, and $why if it fails.
-has_current_database() { # SECONDS
-  at_node "$mirror" && node_serves "$mirror" "$at/$section.db" "$1" || return
-  ! has_stale_metadata "repository $section" "$at/$section.db" || { why=$STALE && return 1; }
-}
-
-# Prints the current repository's servers.
-# Reads $original_settings, $section.
-print_servers() {
-  printf '%s\n' "${original_settings#*"[$section]"}" | sed -n -e '/^\[/q' -e 's/^Server = //p'
+  server_lines="${server_lines}Server = $2$newline"
 }
 
 # Succeeds if this SigLevel requires trusted signatures on the packages or on the database.
@@ -223,9 +187,30 @@ exec_with_settings() { # ARGUMENT…
     previous=$word
   done
   if can_run_in_parallel "$@" && write_parallel_settings; then run_in_parallel "$@"; fi
+  case $flags in *y*) ;; *) exec_with_all_servers "$@" ;; esac
+
+  # The mark keeps a node behind this machine's proxy from responding with an old copy.
+  [ -z "${http_proxy:-}${all_proxy:-}${ALL_PROXY:-}" ] || mark_user_agent ''
+  run_and_wait exec_with_all_servers "$@"
+  for url in $(print_old_copies "$run_id"); do
+    url=${url##*/}
+    print_stale_warning "repository ${url%.*}" >&2
+  done
+  exit "$status"
+}
+
+# Reads $settings, $node.
+exec_with_all_servers() { # ARGUMENT…
   exec_with_server "$node" --config /dev/fd/9 "$@" 9<<END
 $settings
 END
+}
+
+# Appends the ID of this run and TEXT to pacman's user agent.
+# Reads $run_id, $user_agent. Sets $imirror_caller.
+mark_user_agent() { # TEXT
+  imirror_caller="$imirror_caller
+    export HTTP_USER_AGENT=\"\${HTTP_USER_AGENT:-$user_agent} imirror-run/$run_id$1\""
 }
 
 # --- More parallel downloads hide the round trips between the node and a distant mirror. `ParallelDownloads` applies to
@@ -248,9 +233,11 @@ can_run_in_parallel() { # ARGUMENT…
 
 # Writes $work/pacman.conf, which has the node as the only server and a higher `ParallelDownloads`. Fails if parallel
 # downloads are off or already high enough, or if any download would bypass the node.
-# Reads $settings, $node. Sets $work and the variables of `start_relay`.
+# Reads $settings, $node, $has_direct_server. Sets $work and the variables of `start_relay`.
 write_parallel_settings() {
-  is_cached='' limit=1 has_timeout=yes
+  limit=1 has_timeout=yes
+  # An earlier node does not redirect, so pacman would skip a mirror that fails only for the node.
+  [ -z "$has_direct_server" ] && node_has_live_urls || return
   for_each_line "$settings" check_parallel_setting && [ "$limit" -gt 1 ] && [ "$limit" -lt $SUFFICIENT_DOWNLOADS ] &&
     make_run_directory pacman && mkfifo "$work/stderr" "$work/relay" || return
   start_relay
@@ -258,15 +245,11 @@ write_parallel_settings() {
 } 2>/dev/null
 
 # Fails if a line of the configuration makes downloads bypass the node.
-# Reads $line, $node. Sets $limit, $is_cached, $has_timeout.
+# Reads $line. Sets $limit, $has_timeout.
 check_parallel_setting() {
   case $line in
-    \[*\]) is_cached='' ;;
-    '#+ '*) is_cached=yes ;;
     'ParallelDownloads = '*) limit=${line#*= } ;;
     DisableDownloadTimeout) has_timeout='' ;;
-    'Server = file:'*) ;;
-    'Server = '*) [ -n "$is_cached" ] ;;
     'CacheServer = '* | 'XferCommand = '*) return 1 ;;
   esac
 }
@@ -288,8 +271,7 @@ print_parallel_setting() {
   case $line in
     '[options]') line=$line${relay_pid:+${newline}DisableDownloadTimeout} ;;
     'ParallelDownloads = '*) line="ParallelDownloads = $PARALLEL_DOWNLOADS" ;;
-    "Server = http://$node/"*) line="Server = http://$address/${line#*//*/}" ;;
-    "Server = http://${node%:*}:0"*)
+    "Server = http://${node%:*}:"*/-/live/*)
       zeros=${line#*//"${node%:*}":}
       line="Server = http://${address%:*}:${zeros%%[1-9]*}${address##*:}/${line#*//*/}"
       ;;
@@ -304,10 +286,8 @@ print_parallel_setting() {
 # Reads $work, $node, $address, $relay_pid, $program, $config, $noconfirm, $limit. Sets $status.
 run_in_parallel() { # ARGUMENT…
   (trap '' HUP TERM && exec tee "$work/errors") <"$work/stderr" >&2 &
-  caller_environment=$imirror_caller run=''
-  read -r run 2>/dev/null </proc/sys/kernel/random/uuid
-  imirror_caller="$imirror_caller
-    export HTTP_USER_AGENT=\"\${HTTP_USER_AGENT:-$user_agent} imirror-run/${run%%-*} imirror-parallel/$limit\""
+  caller_environment=$imirror_caller
+  mark_user_agent " imirror-parallel/$limit"
   run_and_wait exec_with_server "$address" --config "$work/pacman.conf" "$@" 2>"$work/stderr"
   { [ -z "$relay_pid" ] || kill "$relay_pid"; wait; } 2>/dev/null
   has_failed='' imirror_caller=$caller_environment
@@ -323,26 +303,40 @@ run_in_parallel() { # ARGUMENT…
   exec_as_caller "$program" ${config:+--config "$config"} "$@"
 }
 
-# --- pamac's service gets a copy of the mirror list with the node in its first line. The copy is bind-mounted, so it
-# must be updated in place.
+# --- pamac's service gets a copy of the mirror list with the node's entries, each after a comment that marks it. The
+# copy is bind-mounted, so it must be updated in place.
 
 MIRROR_LIST=/etc/pacman.d/mirrorlist
 
-# Writes pamac's copy of the mirror list, with the node as the first server. Creates no copy if no node responds.
+# Collects the node's entries for the start and the end of pamac's list. The list's own lines stay in one piece, so no
+# `live` entry may follow one of them.
+# Sets $first_lines, $last_lines, $is_list_reached and the variables of `add_server`.
+add_listed_server() { # KIND URL
+  server_lines="# imirror$newline"
+  add_server "$@"
+  case $1:$is_list_reached in
+    live:) first_lines=$first_lines$server_lines ;;
+    kept:*) last_lines=$newline$server_lines ;;
+    *) is_list_reached=yes ;;
+  esac
+}
+
+# Writes pamac's copy of the mirror list. Creates no copy if no node responds.
 # Sets the variables of `generate_settings`.
 copy_mirror_list() { # COPY
   # If pamac has regenerated the mirror list in the copy, write the new list back to the real file.
   if [ -s "$1" ] && [ -s "$1.written" ] && ! is_same "$1" "$1.written"; then
-    grep -vxF -e "$(sed q "$1.written")" "$1" | write_back $MIRROR_LIST || return
+    grep -vxF -e "$(sed -n -e 1p -e '/^# imirror$/{N;p;}' "$1.written")" "$1" | write_back $MIRROR_LIST || return
   fi
+
   parse_arguments && generate_settings
-  mirror=$(sed -n 's/^[[:space:]]*Server[[:space:]]*=[[:space:]]*\([^[:space:]]*\).*/\1/p' $MIRROR_LIST |
-    while read -r url; do case $chosen_mirrors in *"=${url%%/\$*}"*) echo "$url" && break ;; esac; done)
+  servers=$(sed -n 's/^[[:space:]]*Server[[:space:]]*=[[:space:]]*\([^[:space:]]*\).*/\1/p' $MIRROR_LIST)
+  mirror=${servers%%"$newline"*} last_lines='' is_list_reached='' repository_name=''
+  first_lines="# A copy by imirror.$newline"
   require_node "$mirror" || [ -e "$1" ] || return
-  first_line='# No node can serve these repositories at the moment.' is_signed=''
-  case $unsigned_servers in *"${mirror%%\$*}"*) ;; *) is_signed=yes ;; esac
-  ! map_to_node "$mirror" "$is_signed" || first_line="Server = $at"
-  { printf '%s\n' "$first_line" && cat $MIRROR_LIST; } >"$1.new" || return
+  case $unsigned_servers in *"${mirror%%\$*}"*) is_signed='' ;; *) is_signed=yes ;; esac
+  split_lines "$servers" for_each_entry add_listed_server
+  { printf %s "$first_lines" && cat $MIRROR_LIST && printf %s "$last_lines"; } >"$1.new" || return
   # COPY.written holds the content that this script last wrote. Remove that file first, so that a partially written copy
   # is not mistaken for a change by pamac.
   is_same "$1" "$1.new" || { rm -f "$1.written" && cat "$1.new" >"$1"; } || return
@@ -377,9 +371,6 @@ esac
 parse_arguments "$@"
 if may_download; then
   unset_node_proxy
-  if [ -d /dev/fd ] && generate_settings; then
-    printf %s "$stale_warnings" >&2
-    exec_with_settings "$@"
-  fi
+  if [ -d /dev/fd ] && generate_settings; then exec_with_settings "$@"; fi
 fi
 exec_as_caller "$program" "$@"

@@ -76,7 +76,7 @@ request() { # SECONDS URL
       print_headers_with_apt "$@"
     elif wget --version | grep -q Wget2; then
       # wget2 ignores -S if the file goes to standard output.
-      run_wget "$1" -q --save-headers --content-on-error -U "$user_agent" -O - "$2"
+      run_wget "$1" -q --save-headers --content-on-error --max-redirect 0 -U "$user_agent" -O - "$2"
     else
       run_wget "$1" -qS -U "$user_agent" -O - "$2" 2>&1
     fi </dev/null 2>/dev/null | head -c 65536 | tr -cd ' -~\n'
@@ -120,6 +120,7 @@ explain_silence() { # SECONDS URL
   why="$node does not respond"
   set -- "$1" "${2#"http://$node/"}"
   set -- "$1" "${2#-/list/*/}"
+  set -- "$1" "${2#-/live/}"
   set -- "$1" "${2#HTTPS///}"
   case $2 in -/* | by-digest/* | http:*) return ;; esac
   [ "$1" -lt 10 ] || ! is_node "$node" || why="$node cannot reach ${2%%/*} within $1 seconds"
@@ -195,47 +196,25 @@ find_node() { # [URL]
     esac
   fi
   node=''
-  find_first_passing is_node 64 <"$HERE/nodes" && node=$first_passing
+  find_first_passing is_node <"$HERE/nodes" && node=$first_passing
 } 2>/dev/null
 
-freshness_probe=''
-# Requests PATH from the node with the imirror binary, which starts faster than curl. Returns 0 if the node responds
-# with 200, 3 if it does not respond within two seconds, and 5 after any other response. Any other status means that the
-# binary cannot send the request, for example because it is an earlier version. If the metadata at NODE_URL will be
-# checked next, the same process also queries its freshness.
-# Reads $HERE, $node, $user_agent, $is_binary_working. Sets $freshness_probe for `has_stale_metadata`.
-probe_node() { # PATH [NODE_URL]
-  [ -n "${is_binary_working:-}" ] || return
-  "$HERE/imirror" client probe ${user_agent:+--user-agent "$user_agent"} "$node" "$1" \
-    ${2:+"/-/freshness${2#"http://$node"}"}
-  set -- $? "${2:-}"
-  case $1 in
-    0) freshness_probe="current $2" ;;
-    6) freshness_probe="unconfirmed $2" ;;
-    *) return "$1" ;;
-  esac
-} </dev/null >/dev/null 2>&1
-
 # Succeeds if the node confirms within two seconds that it can reach the upstream server.
-# Reads the variables of `probe_node`.
+# Reads the variables of `node_confirms`.
 node_reaches() { # SCHEME://HOST[:PORT]
   node_confirms "$PROBE?$1/"
 }
 
-# Succeeds if the node responds to PATH with 200 within two seconds.
-# Reads the variables of `probe_node`.
+# Succeeds if the node responds to PATH with 200 within two seconds. The imirror binary starts faster than curl. Its
+# other exit statuses mean that it cannot send the request, for example because it is an earlier version.
+# Reads $HERE, $node, $is_binary_working.
 node_confirms() { # PATH
-  probe_node "$1"
-  case $? in 0) ;; 3 | 5) return 1 ;; *) get 2 "http://$node$1" >/dev/null ;; esac
-}
-
-# Succeeds if the last request got no response although the node is up and knows of no outage of URL's server. On a
-# congested uplink, a single TLS connection can take ten seconds, and a direct connection would be no faster. A report
-# must name only repositories that the node has served, so this always fails with $IMIRROR_CHECK.
-# Reads $code, $IMIRROR_CHECK and the variables of `request`.
-is_upstream_slow() ( # URL
-  [ -z "${code:-}${IMIRROR_CHECK:-}" ] && server_of "$1" && request 2 "http://$node$PROBE?$server/"
-)
+  if [ -n "${is_binary_working:-}" ]; then
+    "$HERE/imirror" client probe "$node" "$1"
+    case $? in 0) return 0 ;; 3 | 5) return 1 ;; esac
+  fi
+  get 2 "http://$node$1"
+} </dev/null >/dev/null 2>&1
 
 has_chosen_node=''
 # Chooses a node with `find_node` on the first call, and returns the same result on later calls.
@@ -246,12 +225,12 @@ require_node() { # [URL]
   [ -n "$node" ] || { why='no node responds' && return 1; }
 }
 
-# Runs TEST for the first COUNT lines of the input in parallel, and then for larger batches, until a line passes.
+# Runs TEST in parallel for batches of the input's lines, until a line passes.
 # Sets $first_passing to the first such line in the order of the input. It is empty if the function fails.
-find_first_passing() { # TEST COUNT
-  parallel_test=$1 batch_size=$2 first_passing=''
+find_first_passing() { # TEST
+  parallel_test=$1 first_passing=''
   set --
-  while [ $# -lt $((2 * batch_size)) ] && { read -r candidate || [ -n "$candidate" ]; }; do
+  while [ $# -lt 128 ] && { read -r candidate || [ -n "$candidate" ]; }; do
     "$parallel_test" "$candidate" &
     set -- "$@" "$candidate" $!
   done
@@ -261,19 +240,31 @@ find_first_passing() { # TEST COUNT
     ! wait "$2" || first_passing=${first_passing:-$1}
     shift 2
   done
-  [ -n "$first_passing" ] || find_first_passing "$parallel_test" 64
+  [ -n "$first_passing" ] || find_first_passing "$parallel_test"
 } >/dev/null 2>&1
 
-# Runs COMMAND for each line of TEXT that is not empty, and stops if COMMAND fails. This avoids `read`, which makes a
-# system call for each byte.
-# Sets $line.
-for_each_line() { # TEXT COMMAND
+# Runs COMMAND with each line of TEXT that is not empty as a further argument. This avoids `read`, which makes a system
+# call for each byte.
+# Uses no variables.
+split_lines() { # TEXT COMMAND…
   case $- in *f*) glob_option=-f ;; *) glob_option=+f && set -f ;; esac
-  IFS=$newline
+  split_text=$1 IFS=$newline
+  shift
   # shellcheck disable=SC2086
-  set -- "$2" $1
+  set -- "$@" $split_text
   unset IFS
   set "$glob_option"
+  "$@"
+}
+
+# Runs COMMAND for each line of TEXT that is not empty, and stops if COMMAND fails.
+# Sets $line.
+for_each_line() { # TEXT COMMAND
+  split_lines "$1" run_for_each_argument "$2"
+}
+
+# Sets $line.
+run_for_each_argument() { # COMMAND ARGUMENT…
   line_command=$1
   shift
   for line; do "$line_command" || return; done

@@ -91,56 +91,6 @@ run_and_wait() { # COMMAND…
   trap - HUP INT QUIT TERM
 }
 
-checked_servers=' ' unreachable_server=''
-# Succeeds if the node can reach the upstream server of URL. Also succeeds if neither the node nor this machine can
-# reach that server, because the node may have the files cached.
-# Reads $node. Sets $server, $checked_servers, which caches the results, and $unreachable_server in the second case.
-node_can_serve() { # URL
-  server_of "$1"
-  case $checked_servers in
-    *" +$server "*) return 0 ;;
-    *" -$server "*) return 1 ;;
-  esac
-  if node_reaches "$server"; then
-    checked_servers="$checked_servers +$server "
-  elif ! is_reachable "$server/"; then
-    checked_servers="$checked_servers +$server " unreachable_server=$server
-  else
-    checked_servers="$checked_servers -$server "
-    return 1
-  fi
-}
-
-# Succeeds if the node serves the metadata at NODE_URL, which belongs to the repository at URL.
-# Reads $node. Sets the variables of `probe_node` and `request`.
-node_serves() { # URL NODE_URL SECONDS
-  probe_node "${2#http://"$node"}" "$2"
-  case $? in
-    0) return 0 ;;
-    3) code='' why="$node does not respond" ;;
-    # After an error response, `request` finds out the reason.
-    *) request 2 "$2" && return ;;
-  esac
-  [ -z "$code" ] && node_can_serve "$1" && request "$3" "$2"
-}
-
-# Succeeds if URL may be requested from a node. The node is chosen when the first cacheable URL is found.
-# Sets $node, and $why if it fails.
-may_request_from_node() { # URL IS_SIGNED
-  is_cacheable "$1" "$2" && require_node "$1" && node_resolves_alike "$1"
-}
-
-# Succeeds if a repository can be fetched through a node.
-# Reads $IMIRROR_CHECK. Sets $node, $at, and $why if it fails.
-map_to_node() { # URL IS_SIGNED
-  may_request_from_node "$1" "$2" || return
-  at_node "$1" || { why='unsupported URL scheme or format' && return 1; }
-  node_can_serve "$1" && return
-  why="$node cannot reach the upstream host"
-  [ -z "${IMIRROR_CHECK:-}" ] || request 10 "$at/"
-  return 1
-}
-
 # Runs the package manager with the server added to `no_proxy`, because a proxy may be unable to reach a node. Both
 # spellings are set, since programs differ in which they prefer.
 # Reads $program, $no_proxy, $NO_PROXY.

@@ -122,7 +122,7 @@ copy_repo_file() {
 print_section() {
   # The section header must come first.
   printf '%s' "${body%%"$newline"*}${body:+$newline}"
-  query=${selected#*"$newline$alias$tab"}
+  query=${selected#*"$newline$alias$tab"} last_urls=''
   if [ -n "$alias" ] && [ "$query" != "$selected" ]; then
     query=${query%%"$newline"*}
     split_proxy_query "${query#*=}"
@@ -143,17 +143,18 @@ print_section() {
   elif [ -n "$alias" ]; then
     case $newline$excluded in *"$newline$alias: "*) disable_dead_proxy ;; *) printf '%s' "$proxy_setting" ;; esac
   fi
-  printf '%s' "${body#*"$newline"}"
+  printf '%s' "${body#*"$newline"}$last_urls"
 }
 
 # Passes the current repository's further base URLs to the URL resolver. They are not part of the `plugin:` URL, because
 # libzypp rebuilds its cache when that changes.
-# Reads $further_urls, $alias, $url, $is_signed, $work.
+# Reads $further_urls, $alias, $url, $is_signed, $work. Sets $url_count.
 save_further_urls() {
-  [ -n "$further_urls" ] || return 0
-  printf %s "$further_urls" | while IFS=$tab read -r owner further_url; do
-    [ "$owner" != "$alias" ] || printf '%s\t%s\t%s\n' "$url" "$further_url" "$is_signed"
-  done >>"$work/further-urls"
+  url_count=1 rest=$newline$further_urls
+  while [ "${rest#*"$newline$alias$tab"}" != "$rest" ]; do
+    rest=${rest#*"$newline$alias$tab"} url_count=$((url_count + 1))
+    printf '%s\t%s\t%s\n' "$url" "${rest%%"$newline"*}" "$is_signed" >>"$work/further-urls"
+  done
 }
 
 # Prints the line that disables zypper's proxy for a repository that cannot be cached, if that proxy is a node that is
@@ -183,16 +184,28 @@ resolves_to_node() {
 }
 
 # Prints the `baseurl` and `gpgkey` lines that make libzypp get a repository's URL from imirror's URL resolver plugin.
-# Reads $query, $url, $proxy_query, $connections, $has_keys, $path.
+# Reads $query, $url, $url_count, $proxy_query, $connections, $has_keys, $path. Sets $last_urls to the lines that must
+# follow the repository's own URLs.
 print_base_urls() {
   encode_parameter "$query"
   printf 'baseurl=plugin:imirror?%s\n' "$text"
-  # libzypp uses a different base URL for each parallel connection if it can, so list the resolver once per connection.
+  # libzypp uses a different base URL for each parallel connection if it can, so list the resolver once per connection
+  # for each mirror.
   number=1
-  while [ "$number" -lt "$connections" ]; do
+  while [ "$number" -lt $((connections * (url_count < LIVE_ENTRIES_MAX ? url_count : LIVE_ENTRIES_MAX))) ]; do
     number=$((number + 1))
     printf ' plugin:imirror?again=%s&%s\n' "$number" "$text"
   done
+  # These URLs keep libzypp from requesting openSUSE's mirrors itself. A `mirrorlist` key would not be the same: while
+  # that list is unreachable, libzypp warns and requests it again for each package.
+  find_host "$url"
+  case $url_count:${query%%=*}:$checked_host in
+    1:url:download.opensuse.org | 1:url:cdn.opensuse.org)
+      for number in 1 2 3 4 5 6 7 8; do
+        last_urls="${last_urls}baseurl=plugin:imirror?mirror=$number&$text$newline"
+      done
+      ;;
+  esac
   # libzypp looks for the signing key under the first base URL, so set the upstream location explicitly.
   case $has_keys$query in
     url=*) printf 'gpgkey=%s%s/repodata/repomd.xml.key%s\n' "$url" "${path:+/${path#/}}" "$proxy_query" ;;

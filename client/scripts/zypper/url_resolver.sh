@@ -1,126 +1,155 @@
 
 # --- The URL resolver that libzypp runs for `plugin:imirror?url=URL` and `plugin:imirror?list=URL`. It returns the
-# repository's URL on a node if the node can serve it, and the upstream URL otherwise. Results are cached in the
+# first entry of the repository's translated list that works. With `again=NUMBER`, it cycles through that entry and the
+# node's entries after it. With `mirror=NUMBER`, it returns one of openSUSE's mirrors. Results are cached in the
 # directory of the current run. Only the name of that directory is taken from `ZYPP_CONF`, because the full path
 # resolves only in libzypp's process. PackageKit sets no variables and uses a fixed directory.
 
 work=${ZYPP_CONF%/*}
 work=${work##*/}
-work=$RUN/${work:-packagekit} url='' list='' again='' proxy='' user_agent='ZYpp 17' why='no node responds' tab='	'
+work=$RUN/${work:-packagekit} url='' list='' again='' mirror_number='' proxy=''
+user_agent='ZYpp 17' why='no node responds' tab='	' is_signed=yes
+read_uptime && search_began_at=$uptime
 while IFS= read -r line && [ -n "$line" ]; do
   case $line in
     url:*) url=${line#url:} ;;
     list:*) list=${line#list:} ;;
     again:*) again=${line#again:} ;;
+    mirror:*) mirror_number=${line#mirror:} ;;
     proxy:*) proxy=${line#proxy:} ;;
   esac
 done
-requested_url=$url$list
+requested_url=${mirror_number:+mirrors of }$url$list
 split_proxy_query "$url"
-url=$plain_url base_urls=''
+url=$plain_url
 
 # Succeeds if the current zypper run has already resolved the same URL.
-# Reads $work, $requested_url. Sets $result, $why.
+# Reads $work, $requested_url. Sets $results, which are separated by spaces, and $why.
 load_result() {
-  while IFS=$tab read -r known result why; do [ "$known" != "$requested_url" ] || return 0; done <"$work/results"
+  while IFS=$tab read -r known results why; do [ "$known" != "$requested_url" ] || return 0; done <"$work/results"
   return 1
 } 2>/dev/null
 
 # Chooses the node once per zypper run. After a probe has failed, the rest of the run uses no node. The chosen node is
 # probed again when libzypp retries after a failed URL, and when the last probe is over a minute old, for example
 # because zypper has waited at a prompt.
-# Reads $work, $again, $url, $list, $proxy_query. Sets $node, $is_binary_working.
+# Reads $work, $again, $url, $list, $proxy_query, $uptime. Sets $node, $is_binary_working.
 load_node() {
   [ ! -e "$work/gone" ] || return
-  IFS=. read -r now _ </proc/uptime
   if read -r node probed_at is_binary_working <"$work/node"; then
-    if [ "$again" != 2 ] && { [ -n "$again" ] || [ $((${now:-0} - ${probed_at:-0})) -lt 60 ]; }; then return; fi
+    if [ "$again" != 2 ] && { [ -n "$again" ] || [ $((uptime - ${probed_at:-0})) -lt 60 ]; }; then return; fi
+    # PackageKit can run for days, and must not stay with one result.
+    [ -n "$ZYPP_CONF$again" ] || rm -f "$work/results"
     is_node "$node"
   elif [ -e "$work/proxy" ] || [ -n "$proxy_query" ]; then
     find_node
   else
     find_node "$url$list"
-  fi && printf '%s %s %s\n' "$node" "$now" "${is_binary_working:-}" >"$work/node" && return
+  fi && printf '%s %s %s\n' "$node" "$uptime" "${is_binary_working:-}" >"$work/node" && return
   true >"$work/gone"
   return 1
 } 2>/dev/null
 
-# Sets $base_urls to the repository's base URLs, one on each line, if it has several. Also sets $is_signed.
-# Reads $work, $url.
-load_base_urls() {
-  [ -e "$work/further-urls" ] || return 0
-  while IFS=$tab read -r first_url further_url has_signatures; do
-    [ "$first_url" != "$url" ] || base_urls=${base_urls:-$url}$newline$further_url is_signed=$has_signatures
+# Finds the repository's base URLs, or the mirrors in its metalink or mirror list. The node is always queried for the
+# list too, so that it has a copy during an outage.
+# Reads $work, $url, $list, $node. Sets $mirrors, one on each line, and $is_signed.
+load_mirrors() {
+  mirrors=$url
+  if [ -n "$list" ]; then
+    if [ -n "$node" ] && node_resolves_alike "$list" && list_at_node "$list"; then
+      url_of_file "$at" '' && mirrors=$(get $UPSTREAM_TIMEOUT "$file_url")
+    fi
+    text=$(download_list "$list") && mirrors=$text
+    mirrors=$(print_mirrors "$mirrors")
+  fi
+  [ ! -e "$work/further-urls" ] || while IFS=$tab read -r first_url further_url has_signatures; do
+    [ "$first_url" != "$url$list" ] || mirrors=$mirrors$newline$further_url is_signed=$has_signatures
   done <"$work/further-urls"
 }
 
-# Succeeds if the node serves the repository's repomd.xml, and that file does not hide updates. libzypp gives a
-# plugin only 30 seconds, so a slow download is left to its own timeout.
-# Reads $work, $node, $url, $list. Sets $at, and $why if it fails.
-node_has_repository() {
-  node_resolves_alike "$url$list" || return
-  if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
-  url_of_file "$at" $REPOMD
-  # Wait only once in each run for a server that is silent.
-  server_of "$url$list" && set -- "$server" "$work/silent-${server#*://}"
-  load_base_urls
-  failover_urls=$base_urls
-  [ ! -e "$2" ] || [ -n "$failover_urls" ] || return 0
-  node_serves "$url$list" "$file_url" 10 || choose_mirror_on_node "$at" $REPOMD || choose_working_base_url ||
-    is_upstream_slow "$url$list" || return
-  accept_node_metadata "$url$list" "$at" $REPOMD print_upstream_urls || return
-  [ -z "$stale_warnings" ] || [ -n "$base_urls" ] || is_reachable "$1/" || true >"$2"
+# Reads the variables of `run_curl`.
+download_list() { # URL
+  if command -v curl >/dev/null; then
+    run_curl -fL -m $UPSTREAM_TIMEOUT --max-filesize 1048576 "$1"
+  else
+    run_wget $UPSTREAM_TIMEOUT -q -O - "$1" </dev/null
+  fi
 }
 
-# Chooses the first base URL that works for this machine, provided that it also works through the node. Fails at once if
-# the request for the first base URL has timed out, because further probes could exceed libzypp's plugin timeout.
-# Reads $at, $code, $has_failover and the variables of `print_upstream_urls`. Sets $working_mirror, $at.
-choose_working_base_url() {
-  [ -n "${code:-}" ] && [ -n "$has_failover" ] &&
-    working_mirror=$(print_working_mirror $REPOMD print_upstream_urls) && use_working_mirror_on_node "$at"
+# Appends the mirror in $line with the repository's proxy.
+# Reads $line, $proxy, $proxy_query. Sets $results.
+add_upstream_url() {
+  case $proxy:$proxy_query:$line in
+    _none_::*\?*) results="$results $line&proxy=_none_" ;;
+    _none_::*) results="$results $line?proxy=_none_" ;;
+    *) results="$results $line$proxy_query" ;;
+  esac
 }
 
-# Prints the repository's base URLs, or the mirrors in its metalink or mirror list.
-# Reads $url, $base_urls, $list.
-print_upstream_urls() {
-  set -- "${base_urls:-$url}"
-  printf '%s\n' "${1:-$(print_mirrors "$(run_curl -fL -m 30 "$list" || run_wget 30 -q -O - "$list")")}"
-} 2>/dev/null </dev/null
-
-# Appends `proxy=_none_` to the resolved URL, which makes libzypp bypass its proxy.
-# Sets $result.
-disable_proxy() {
-  case $result in *\?*) result="$result&proxy=_none_" ;; *) result="$result?proxy=_none_" ;; esac
+# Finds the URLs of a repository while a node responds.
+# Reads $work, $mirrors and the proxy variables. Sets $results, which stays empty if no entry works, and $why.
+resolve_with_node() {
+  why='its mirror list cannot be downloaded or has no usable mirror'
+  split_lines "$mirrors" find_working_entry $REPOMD || return 0
+  case $working_kind in
+    kept)
+      print_stale_warning "$url$list" >>"$work/warnings"
+      # The wrapper's `expire_unconfirmed_metadata` looks for this marker.
+      true >"$RUN/zypper-unconfirmed"
+      live_urls=$working_url
+      ;;
+    direct)
+      # The mirror's `live` entry comes first and redirects, but libzypp would follow that without its proxy.
+      case ${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:$live_urls in
+        :http://"$node"/-/live/*"${working_url#*://}"*) ;;
+        *) line=$working_url && add_upstream_url && return ;;
+      esac
+      ;;
+  esac
+  # zypper's proxy may be unable to reach the node.
+  for live_url in $live_urls; do results="$results $live_url?proxy=_none_"; done
 }
 
-# Makes the repository's upstream URL the resolver's result, so that zypper bypasses the node.
-# Reads $url, $list, $proxy, $proxy_query. Sets $result.
-use_upstream() {
-  result=${url:-$(print_upstream_urls | sed q)}$proxy_query
-  [ "$proxy" != _none_ ] || [ -n "$proxy_query" ] || disable_proxy
+# Finds the mirrors that libzypp itself requests from openSUSE's hosts, but only for a repository with one base URL.
+# Reads $url. Sets $results.
+resolve_opensuse_mirrors() {
+  strings=$(download_list "${url%/}/?mirrorlist" | tr -d '\134' | tr '"' '\n')
+  for_each_line "$(print_mirrors "$strings" | sed 8q)" add_upstream_url
 }
 
+# Prints the result that libzypp has requested. A path that cannot be a repository stands for a missing mirror, because
+# libzypp skips it at once.
+# Reads $results, $again, $mirror_number, $url, $list.
+print_result() {
+  # shellcheck disable=SC2086
+  set -- $results
+  if [ -n "$mirror_number" ]; then
+    if [ $# -ge "$mirror_number" ]; then shift $((mirror_number - 1)); else set -- dir:/dev/null; fi
+  elif [ -z "$list" ] && [ $# -gt 0 ]; then
+    shift $(((${again:-1} - 1) % $#))
+  fi
+  printf 'RESOLVEDURL\n\n%s\0' "${1:-}"
+}
+
+set -f
 # If libzypp has started this resolver, wait for the probes that the wrapper is still running in the background.
 # Repeating the probes would take longer, so the wait can last almost as long as libzypp's 30-second plugin timeout.
 case $ZYPP_CONF in
   /proc/*) [ ! -e "$work/resolving" ] || load_result || flock -s -w 27 "$work/resolving" true 2>/dev/null ;;
 esac
-if ! load_node; then
+if [ -n "$mirror_number" ] || ! load_node; then node=''; fi
+has_chosen_node=yes
+if [ -z "$node$mirror_number" ] || ! load_result; then
+  results=''
   use_zypper_proxy
-  use_upstream
-elif ! load_result; then
-  use_zypper_proxy
-  if node_has_repository; then
-    [ -z "$stale_warnings" ] || printf %s "$stale_warnings" >>"$work/warnings"
-    # The wrapper's `expire_unconfirmed_metadata` looks for this marker.
-    [ -n "$is_confirmed" ] || true >"$RUN/zypper-unconfirmed"
-    # Connect to the node directly, because zypper's proxy may be unable to reach it.
-    result=$at
-    disable_proxy
+  if [ -n "$mirror_number" ]; then
+    resolve_opensuse_mirrors
   else
-    use_upstream
+    load_mirrors
+    [ -z "$node" ] || resolve_with_node
+    [ -n "$results" ] || for_each_line "$mirrors" add_upstream_url
   fi
-  printf '%s\t%s\t%s\n' "$requested_url" "$result" "$why" >>"$work/results"
+  printf '%s\t%s\t%s\n' "$requested_url" "${results:- }" "$why" >>"$work/results"
 fi 2>/dev/null
 # libzypp only logs a plugin's standard error, so write warnings to that of zypper. They wait in a file if the caller is
 # the wrapper, which is a shell like this program and hides its errors.
@@ -128,4 +157,4 @@ if [ -e "$work/warnings" ] && [ "$(readlink "/proc/$PPID/exe")" != "$(readlink "
   { cat "$work/warnings" >>"/proc/$PPID/fd/2" && rm "$work/warnings"; } 2>/dev/null
 fi
 [ -z "${IMIRROR_CHECK:-}" ] || printf '%s\n' "$why" >&2
-printf 'RESOLVEDURL\n\n%s\0' "$result"
+print_result

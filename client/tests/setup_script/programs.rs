@@ -142,21 +142,128 @@ fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(code), Stdio::null()), "1 2 Timeout");
 }
 
+/// Perl code that stands in for apt and both transports. `step` prints and clears the URL and the status of each message
+/// that the transport has queued, with the node's random run IDs as `RUN`.
+const APT_PEERS_PERL: &str = r#"
+    ($node, $configuration, $has_live_urls{'node:1'}) = ('node:1', '', 1);
+    ($apt, $node_transport, $upstream_transport) = map { new_peer() } 1 .. 3;
+    $setting{'dir::bin::methods::http'} = "$HERE/apt/http";
+    $is_server_reachable{"$_.example.org:80"} = 1 for qw(a b);
+    sub step {
+      my %peers = (apt => $apt, node => $node_transport, upstream => $upstream_transport);
+      for my $name (sort keys %peers) {
+        my $output = $peers{$name}{output} =~ s/\b[0-9a-f]{16}\b/RUN/gr =~ s/last-\w+/last/gr;
+        print "$name $1 $2\n" while $output =~ /^(\d+).*\nURI: (.*)/gm;
+        $peers{$name}{output} = '';
+      }
+    }
+    sub from_node { handle_node_message("$_[0]\nURI: " . (keys %pending)[0] . "\nFailReason: HttpError403\n"); step() }
+    sub translated {
+      my $list = "New-URI: http://a.example.org/$_[0]\nAlternate-URIs: http://b.example.org/$_[0]\n";
+      return translate_mirrors("103 Redirect\n$list") =~ /(http:.*)/g;
+    }
+"#;
+
 #[test]
-fn apt_repeats_a_request_at_the_node_after_an_update_and_accepts_an_unanswered_freshness_query() {
+fn apt_gets_an_old_copy_only_after_the_last_mirror_of_its_list() {
     let code = r#"
-        ($node, $configuration) = ('node:1', '');
-        $is_server_reachable{'example.org:80'} = 1;
-        for my $updates (0, 1, 9) {
-          ($apt, $node_transport, $trial_transport) = map { new_peer() } 1 .. 3;
-          my @responses = ("HTTP/1.0 200 OK\r\n\r\nupdated\n") x $updates;
-          no warnings 'redefine';
-          *query_freshness = sub { shift @responses // '' };
-          handle_apt_message("600 URI Acquire\nURI: http://example.org/$updates/Release\nIndex-File: true\n");
-          handle_node_message("201 URI Done\nURI: http://node:1/example.org/$updates/Release\n") while %pending;
-          print join(' ', map { scalar(() = $_->{output} =~ /^URI/gm) } $node_transport, $trial_transport, $apt), ';';
+        for my $url (translated('Release')) {
+          handle_apt_message("600 URI Acquire\nURI: $url\nIndex-File: true\nTarget-Repo-URI: mirror+file:/list/\n");
+          step();
+          from_node('103');
+          handle_upstream_message("400 URI Failure\nURI: " . $url =~ s/imirror.*@//r . "\n");
+          step();
+        }
+        from_node('201');"#;
+    let expected = "node 600 http://node:1/-/live/run-RUN/a.example.org/Release
+upstream 600 http://a.example.org/Release
+apt 400 http://a.example.org/Release
+node 600 http://node:1/-/live/run-RUN/b.example.org/Release
+upstream 600 http://b.example.org/Release
+node 600 http://node:1/-/kept/RUN/a.example.org/-or-/b.example.org/-file-/Release
+apt 104 http://imirror-last@b.example.org/Release
+apt 201 http://imirror-last@b.example.org/Release
+";
+    let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
+    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), expected);
+}
+
+#[test]
+fn apt_seeks_a_package_on_the_node_under_all_mirrors_before_it_uses_one_directly() {
+    let code = r#"
+        for my $url (translated('a.deb')) {
+          handle_apt_message("600 URI Acquire\nURI: $url\nExpected-SHA256: 00\n");
+          step();
+          from_node('400') if %pending;
         }"#;
-    assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(code), Stdio::null()), "1 0 1;2 0 1;3 0 1;");
+    let expected = "node 600 http://node:1/a.example.org/a.deb
+apt 400 http://imirror-node@a.example.org/a.deb
+node 600 http://node:1/b.example.org/a.deb
+apt 400 http://imirror-node@b.example.org/a.deb
+upstream 600 http://a.example.org/a.deb
+upstream 600 http://b.example.org/a.deb
+";
+    let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
+    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), expected);
+}
+
+#[test]
+fn apt_gets_a_response_for_each_mark_of_a_url_and_other_transports_get_no_mark() {
+    let code = r#"
+        handle_apt_message("600 URI Acquire\nURI: http://${_}a.example.org/a.deb\n") for 'imirror-node@', '';
+        from_node('201') while %pending;
+        $setting{'dir::bin::methods::http'} = '/usr/lib/apt/methods/other';
+        print "@{[translated('a.deb'), translated('Release')]}" =~ /@/ ? 'marked' : 'unmarked';"#;
+    let output =
+        run_with_interpreter(&["perl"], &apt_transport_with_main(&[APT_PEERS_PERL, code].concat()), Stdio::null());
+    assert!(output.matches("apt 201").count() == 2 && output.ends_with("unmarked"), "{output}");
+}
+
+#[test]
+fn unsigned_apt_source_does_not_keep_a_signed_mirror_list_from_the_node() {
+    let sources = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&sources, "deb mirror+file:///signed s main\ndeb [trusted=yes] mirror+file:/signed2 s main\n").unwrap();
+    let code = format!(
+        r#"($node, $node_transport, $configuration, $setting{{'dir::etc::sourcelist'}}) = ('node:1', 1, '', '{}');
+        classify_sources();
+        print defined((route_request('https://example.org/InRelease', "600\nTarget-Repo-URI: mirror+file:/$_/\n"))[0])
+          ? 'node ' : 'upstream ' for qw(signed signed2 unknown);"#,
+        sources.path().display()
+    );
+    let output = run_with_interpreter(&["perl"], &apt_transport_with_main(&code), Stdio::null());
+    assert_eq!(output, "node upstream upstream ");
+}
+
+#[test]
+#[ignore = "needs dash and busybox"]
+fn translated_list_keeps_the_order_of_the_mirrors_with_any_version_of_the_node() {
+    let current = "live http://node:1/-/live/a.example.org/x
+direct https://me@b.example.org
+live http://node:1/-/live/HTTPS///c.example.org
+fallback http://a.example.org/x
+fallback https://c.example.org
+direct http://d.example.org
+kept http://node:1/-/kept/1f/a.example.org/x/-or-/HTTPS///c.example.org/-file-
+";
+    let earlier = "live http://node:1/a.example.org/x
+fallback http://a.example.org/x
+direct https://me@b.example.org
+live http://node:1/HTTPS///c.example.org
+fallback https://c.example.org
+direct http://d.example.org
+kept http://node:1/a.example.org/x
+";
+    for (has_live_urls, expected) in [(true, current), (false, earlier)] {
+        let code = format!(
+            "{}HERE=/nonexistent node=node:1 has_chosen_node=yes is_signed=yes run_id=1f LIVE_ENTRIES_MAX=3
+             node_confirms() {{ {has_live_urls}; }}
+             for_each_entry echo http://a.example.org/x https://me@b.example.org https://c.example.org http://d.example.org",
+            installable_script_text("client.sh")
+        );
+        for shell in SHELLS {
+            assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), expected, "{shell:?}");
+        }
+    }
 }
 
 /// The two downloads meet at a named pipe, so neither ends unless both are running.

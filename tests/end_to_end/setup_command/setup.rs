@@ -349,14 +349,14 @@ fn apt_settings_for_a_single_host_apply() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn apt_tries_a_silent_mirror_once_and_then_uses_the_stale_metadata() {
+fn apt_tries_a_silent_mirror_itself_and_then_uses_the_stale_metadata() {
     let lab = AptFixture::new();
     let path = "/dists/stable/InRelease";
     lab.client.sh("apt-get update; rm -r /var/lib/apt/lists");
     lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::NoResponse));
-    let output = lab.client.sh("apt-get -o Acquire::http::Timeout=3600 update 2>&1; apt-cache show imirror-hello");
+    let output = lab.client.sh("apt-get -o Acquire::http::Timeout=8 update 2>&1; apt-cache show imirror-hello");
     assert!(output.contains("Updates may be missing"), "{output}");
-    assert_eq!(lab.origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count(), 1);
+    assert!(lab.origin.requests(path).iter().any(|seen| !seen.headers.contains_key("via")));
 }
 
 #[test]

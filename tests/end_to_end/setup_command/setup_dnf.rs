@@ -3,7 +3,7 @@
 
 use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::node::{Node, reserve_loopback_port};
-use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::origin::{Origin, Page};
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
@@ -292,7 +292,11 @@ fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_re
     ] {
         let copies =
             lab.client.sh(&format!("{change}; cat $(/usr/local/lib/imirror/dnf-copies | cut -d , -f 1)/lab.repo"));
-        assert_eq!(copies.matches(&lab.node.address()).count(), by_node, "{change}: {copies}");
+        assert_eq!(
+            copies.lines().filter(|line| line.contains(&lab.node.address())).count(),
+            by_node,
+            "{change}: {copies}"
+        );
     }
 }
 
@@ -332,22 +336,48 @@ fn mirrorlist_repository_uses_the_node_and_falls_back_when_it_is_down() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn dnf_hook_probes_the_node_before_the_mirror_list_arrives() {
-    let lab = DnfFixture::new(ClientDistribution::Stable);
-    let list = Page::new(format!("{}\n{}\n", lab.origin.url(""), lab.origin.url("/other")).into_bytes());
-    lab.origin.put("/list", list.clone());
-    lab.client.sh(&format!("printf '[lab]\\nmirrorlist={}' >/etc/yum.repos.d/lab.repo", lab.origin.url("/list")));
-    assert!(!lab.bypasses_node_with_empty_cache(""));
+fn dnf_follows_its_mirror_list_through_the_node_and_gets_an_old_copy_in_an_outage() {
+    for system in ClientDistribution::BOTH {
+        let lab = DnfFixture::new(system);
+        let list = format!("{}\n{}\n", lab.origin.url("/gone"), lab.origin.url(""));
+        lab.origin.put("/list", Page::new(list.into_bytes()));
+        lab.client.sh(&format!("printf '[lab]\\nmirrorlist={}' >/etc/yum.repos.d/lab.repo", lab.origin.url("/list")));
+        assert!(!lab.bypasses_node_with_empty_cache(""), "{system:?}");
+        assert!(!lab.client.sh("cat /var/cache/*dnf*/lab-*/mirrorlist").contains("/-/"), "{system:?}");
 
-    lab.origin.put("/list", list.with_misbehaviour(Misbehaviour::NoResponse));
-    let counts = || (lab.origin.requests("/list").len(), lab.origin.requests(REPOMD_PATH).len());
-    let (list_requests, repomd_requests) = counts();
-    std::thread::scope(|scope| {
-        scope.spawn(|| lab.client.sh("dnf --releasever=1 makecache --refresh"));
-        lab.node.wait_for(|| counts().1 > repomd_requests);
-        lab.origin.release_stalled_responses();
-    });
-    assert_eq!(counts().0, list_requests + 1, "the hook's request has not timed out");
+        lab.origin.set_down(true);
+        lab.node
+            .wait_for(|| lab.node.get(&format!("/-/live/HTTPS///{}{REPOMD_PATH}", lab.origin.address())).status == 302);
+        let output = lab.client.sh("dnf --releasever=1 --setopt=skip_if_unavailable=0 makecache --refresh 2>&1");
+        assert_eq!(output.matches("Updates may be missing").count(), 1, "{system:?}: {output}");
+
+        lab.origin.set_down(false);
+        let list_requests = lab.origin.requests("/list").len();
+        lab.client.sh("dnf --releasever=1 repoquery");
+        assert!(lab.origin.requests("/list").len() > list_requests, "{system:?}: the old copy has expired");
+    }
+}
+
+/// The plugin's name sorts after imirror's, so its `config` hook runs later.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn header_from_a_dnf_plugin_never_reaches_the_node() {
+    for hook in ["config", "sack"] {
+        let lab = DnfFixture::new(ClientDistribution::Stable);
+        let plugin = format!(
+            "import dnf\nclass Login(dnf.Plugin):\n name = 'login'\n def {hook}(self):\n  \
+             self.base.repos['lab1'].set_http_headers(['X-Login: secret'])\n"
+        );
+        std::fs::write(lab.client.path("/usr/lib/python3/dist-packages/dnf-plugins/login.py"), plugin).unwrap();
+        let output = lab.client.sh(
+            "dnf -y --releasever=1 --repo=lab1 --setopt=lab1.gpgcheck=0 install --downloadonly imirror-hello",
+        );
+        let requests = lab.origin.requests("/Packages/imirror-hello-1.0-1.noarch.rpm");
+        let is_from_node: Vec<_> = requests.iter().map(|seen| seen.headers.contains_key("via")).collect();
+        assert_eq!(is_from_node, [false], "{hook}: {output}");
+        let report = lab.client.sh("imirror-setup --status");
+        assert!(hook == "sack" || report.contains("[lab1]: its host requires a password"), "{report}");
+    }
 }
 
 #[test]
@@ -386,7 +416,8 @@ fn dnf_keeps_the_mirrors_and_the_checksum_of_a_metalink() {
             lab.client.sh("! dnf --releasever=1 makecache --refresh");
         }
         lab.origin.set_down(true);
-        lab.client.sh("rm -r /var/cache/*dnf*; dnf --releasever=1 makecache");
+        let output = lab.client.sh("rm -r /var/cache/*dnf*; dnf --releasever=1 makecache 2>&1");
+        assert_eq!(output.matches("Updates may be missing").count(), 1, "{system:?}: {output}");
     }
 }
 

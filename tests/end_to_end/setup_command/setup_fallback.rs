@@ -25,6 +25,11 @@ fn direct_downloads(lab: &HooksFixture, path: &str) -> usize {
     requests.iter().filter(|seen| ["via", "range"].iter().all(|name| !seen.headers.contains_key(*name))).count()
 }
 
+/// Waits until the node serves the mirror's metadata at `path` (200), or redirects the client to the mirror (302).
+fn wait_for_live_status(lab: &HooksFixture, path: &str, status: u16) {
+    lab.node.wait_for(|| lab.node.get(&format!("/-/live/{}{path}", lab.origin.address())).status == status);
+}
+
 /// Returns a newer version of a Release file whose package indexes the mirror does not have yet.
 fn with_unpublished_indexes(metadata: &Page) -> Page {
     let words = str::from_utf8(&metadata.body).unwrap().split_inclusive(' ');
@@ -42,11 +47,6 @@ fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_i
     let lab = HooksFixture::new("dash");
     for (command, path) in REFRESH_COMMANDS {
         let refresh = || lab.client.sh(&format!("{command} 2>&1"));
-        let get = |prefix: &str| {
-            lab.node
-                .request("GET", &format!("{prefix}/{}{path}", lab.origin.address()), &lab.node.address(), &[])
-                .status
-        };
         let direct_downloads = || direct_downloads(&lab, path);
         let page = lab.origin.page(path);
         let before = direct_downloads();
@@ -56,24 +56,23 @@ fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_i
         // Only this repository overwrites its index under the same name, which makes the node check it.
         if path.ends_with("InRelease") {
             lab.origin.put(path, with_unpublished_indexes(&page));
-            lab.node.wait_for(|| get("/-/freshness") == 409);
+            wait_for_live_status(&lab, path, 302);
             let output = refresh();
             assert_eq!(output.matches("not fully cached yet").count(), 1, "{command}: {output}");
             assert_eq!(direct_downloads(), before, "{command}: {output}");
         }
 
         lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::FailsForNodes));
-        lab.node.wait_for(|| get("/-/freshness") == 502);
+        wait_for_live_status(&lab, path, 302);
         let output = refresh();
         assert!(direct_downloads() > before && !output.contains(STALE_WARNING), "{command}: {output}");
-        assert_eq!(get(""), 200, "clients without a hook are served the stale copy");
 
         lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::Status(500)));
         let output = refresh();
         assert_eq!(output.matches(STALE_WARNING).count(), 1, "{command}: {output}");
 
         lab.origin.put(path, page);
-        lab.node.wait_for(|| get("/-/freshness") == 200);
+        wait_for_live_status(&lab, path, 200);
     }
 }
 
@@ -90,8 +89,7 @@ fn pacman_uses_later_mirrors_through_the_node() {
     // The node has a stale database from the first mirror. The fifth has the database, and only the sixth the package.
     lab.origin.put("/1/lab.db", database.clone().with_misbehaviour(Misbehaviour::Status(500)));
     lab.origin.put("/5/lab.db", database);
-    let freshness = format!("/-/freshness/{}/1/lab.db", lab.origin.address());
-    lab.node.wait_for(|| lab.node.request("GET", &freshness, &lab.node.address(), &[]).status == 502);
+    wait_for_live_status(&lab, "/1/lab.db", 302);
     let output = lab.client.sh("pacman -Syyw --noconfirm imirror-hello 2>&1");
     assert!(!output.contains(STALE_WARNING), "{output}");
     for path in ["/5/lab.db", package] {
@@ -102,6 +100,24 @@ fn pacman_uses_later_mirrors_through_the_node() {
     assert!(!output.contains("Running pacman again"), "{output}");
     let output = lab.client.sh("sed -i 's,^Server.*,&/missing,' /etc/pacman.conf; ! pacman -Sy 2>&1");
     assert!(!output.contains(STALE_WARNING), "the node has no copy: {output}");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn pacman_takes_only_the_refused_database_from_its_second_mirror() {
+    let lab = HooksFixture::new("dash");
+    for path in ["/first/lab.db", "/other.db"] {
+        lab.origin.put(path, lab.origin.page("/lab.db"));
+    }
+    lab.client.sh(&format!(
+        "sed -i '/^.lab/,$d' /etc/pacman.conf
+         for name in other lab; do printf '[%s]\\nServer = {0}/first\\nServer = {0}\\n' $name; done >>/etc/pacman.conf",
+        lab.origin.url("")
+    ));
+    let paths = ["/other.db", "/first/lab.db", "/lab.db"];
+    let before = lab.origin.requests("/lab.db").len();
+    lab.client.sh("pacman -Syy");
+    assert_eq!(paths.map(|path| request_counts(&lab, path)), [(1, 0), (1, 0), (before, 0)]);
 }
 
 /// Returns metadata that passes the hooks' tests of its format, but with which no package manager can succeed.
@@ -127,7 +143,7 @@ fn hooks_leave_a_dead_first_mirror_through_the_node_and_use_the_latest_copy_in_a
         let page = lab.origin.page(path);
         let wait_until_stale = |path: &str| {
             lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::Status(500)));
-            lab.node.wait_for(|| lab.node.get(&format!("/-/freshness/{}{path}", lab.origin.address())).status == 502);
+            wait_for_live_status(&lab, path, 302);
         };
         let refresh = || {
             lab.client.sh(&format!(
@@ -155,7 +171,7 @@ fn hooks_leave_a_dead_first_mirror_through_the_node_and_use_the_latest_copy_in_a
                  apt-get update 2>&1 || true; rm $file"
             ));
             let has_password = lab.origin.requests(path).last().unwrap().headers.contains_key("authorization");
-            assert!(has_password && !output.contains(STALE_WARNING), "the next mirror needs a password: {output}");
+            assert!(has_password, "the next mirror needs a password: {output}");
 
             for path in [path_on_first.as_str(), *path] {
                 lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::FailsForNodes));
@@ -180,13 +196,16 @@ fn dnf_uses_a_base_url_after_a_silent_one_through_the_node() {
     assert_eq!(lab.node.get(&lab.origin.url(&dead)).status, 200);
     lab.origin.put(&dead, page.clone().with_misbehaviour(Misbehaviour::Status(500)));
     lab.origin.put(&silent, page.with_misbehaviour(Misbehaviour::NoResponse));
-    lab.node.wait_for(|| lab.node.get(&format!("/-/freshness/{}{dead}", lab.origin.address())).status == 502);
+    wait_for_live_status(&lab, &dead, 302);
 
-    lab.client.sh(&format!("sed -i 's,^baseurl=,&{0}/dead {0}/silent ,' /etc/yum.repos.d/*", lab.origin.url("")));
+    lab.client.sh(&format!(
+        "sed -i 's,^baseurl=,timeout=10\\n&{0}/dead {0}/silent ,' /etc/yum.repos.d/*",
+        lab.origin.url("")
+    ));
     let output = lab.client.sh(&format!("{command} 2>&1"));
     assert!(!output.contains(STALE_WARNING), "{output}");
     assert!(lab.origin.requests(path).last().unwrap().headers.contains_key("via"), "{output}");
-    assert_eq!(lab.client.sh("find /var/cache -name 'imirror-*.unconfirmed'").trim(), "");
+    assert_eq!(lab.client.sh("find /var/cache -name imirror-lab -size +0").trim(), "");
 }
 
 /// Returns how often the node and the client have requested `path` from the mirror.
@@ -294,7 +313,7 @@ fn read_only_hook_skips_one_package_manager_and_a_directory_of_a_user_stops_the_
 
 /// A curl whose requests time out at once if they depend on the uplink and allow at most ten seconds.
 const CONGESTED_CURL_SCRIPT: &str = r#"#!/bin/sh
-case "$*" in */-/proxy.pac*) ;; *' -m 2 '* | *' -m 10 '*) exit 28 ;; esac
+case "$*" in */-/proxy.pac* | */-/live/ | */-/run/*) ;; *' -m 2 '* | *' -m 10 '*) exit 28 ;; esac
 exec /usr/bin/curl "$@"
 "#;
 

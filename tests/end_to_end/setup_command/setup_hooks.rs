@@ -87,7 +87,7 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
         // apt reaches the node directly, so its proxy setting matters only for a fallback.
         lab.client.sh("http_proxy=invalid://example.org apt-get update --error-on=any");
         for wrapper in ["zypper", "pacman", "apk"] {
-            let report = format!("\"$(command -v {wrapper})\" --imirror 2>&1");
+            let report = format!("\"$(command -v {wrapper})\" --imirror 2>&1 | grep -v /-/kept/");
             let usual = lab.client.sh(&report);
             assert!(usual.contains("#+ "), "{shell}: {usual}");
             assert_eq!(lab.client.sh(&format!("{unusual} SHELLOPTS=errexit:nounset {report}")), usual, "{shell}");

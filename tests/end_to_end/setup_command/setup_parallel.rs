@@ -73,7 +73,8 @@ impl ConcurrencyCountingServer {
             });
             for (name, number) in requests {
                 let mut body = match name.as_str() {
-                    "proxy.pac" => Some(b"FindProxyForURL".to_vec()),
+                    // The empty name ends `/-/live/`.
+                    "proxy.pac" | "" => Some(b"FindProxyForURL".to_vec()),
                     _ => std::fs::read(self.directory.join(name)).ok(),
                 };
                 if let Some(number) = number {

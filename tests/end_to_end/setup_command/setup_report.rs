@@ -128,12 +128,11 @@ fn node_that_waits_for_a_silent_mirror_is_not_blamed() {
     std::thread::scope(|scope| {
         for manager in ["apt", "dnf"] {
             let node = &node;
-            let mirror = &mirror;
             let files = &files;
             scope.spawn(move || {
                 let output =
                     run_setup_script(&Machine::with_distribution(ClientDistribution::Stable, files), node, manager);
-                assert!(output.contains(&format!("{} cannot reach {mirror} within", node.address())), "{output}");
+                assert!(output.contains("the mirror does not respond to the node"), "{output}");
             });
         }
     });

@@ -450,8 +450,8 @@ fn packagekit_uses_the_node_with_current_pacman_settings() {
         lab.client.shell(&format!("systemctl stop packagekit; {change}"));
         let mirror = format!("{}/{server}", lab.origin.address());
         assert_eq!(
-            lab.run_in_service_namespace("packagekit", "grep ^Server /etc/pacman.conf"),
-            format!("Server = http://{}/{mirror}\nServer = http://{mirror}\n", lab.node.address())
+            lab.run_in_service_namespace("packagekit", "grep -m 2 ^Server /etc/pacman.conf"),
+            format!("Server = http://{}/-/live/{mirror}\nServer = http://{mirror}\n", lab.node.address())
         );
     }
 }

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::node::{Node, reserve_loopback_port};
-use imirror_tests::origin::{Misbehaviour, Origin, RecordedRequest};
+use imirror_tests::origin::{Misbehaviour, Origin, Page, RecordedRequest};
 use imirror_tests::sha256_hex;
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
@@ -363,6 +363,43 @@ fn zypper_reports_a_missing_repository() {
     assert!(output.contains("Valid metadata not found") && output.ends_with("status 4\n"), "{output}");
 }
 
+/// libzypp requests this list itself only for a repository with one base URL.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn zypper_keeps_the_mirrors_of_opensuse_while_no_node_responds() {
+    const REPOSITORY_URL: &str = "http://download.opensuse.org/oss";
+    let mut lab = WrapperFixture::with_distribution(ClientDistribution::Today, signed_rpm_repository);
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE, EMPTY_ZYPP_SYSTEM_CHECK_FILE]);
+    lab.node.stop();
+    // The proxy stands in for openSUSE's host, which has the metadata and the list, but not the package.
+    let proxy = Origin::start();
+    for file in std::fs::read_dir(lab.tree.path().join("repo/repodata")).unwrap() {
+        let path = format!("/repodata/{}", file.unwrap().file_name().display());
+        proxy.put(&format!("{REPOSITORY_URL}{path}"), lab.origin.page(&path));
+    }
+    let list = format!(r#"[{{"url":"{}"}},{{"url":"{}"}}]"#, lab.origin.url("/gone/"), lab.origin.url("/"));
+    proxy.put(&format!("{REPOSITORY_URL}/?mirrorlist"), Page::new(list.replace('/', "\\/").into_bytes()));
+    client.sh(&format!("sed -i 's,^baseurl=.*,type=rpm-md\\nbaseurl={REPOSITORY_URL},' {}", ZYPPER_REPO_FILE.0));
+    client.sh(&format!("http_proxy={} {ZYPPER_COMMAND} install --download-only imirror-hello", proxy.url("")));
+    assert_eq!(lab.package_download_counts(), (1, 0));
+}
+
+/// On openSUSE, sudo's PATH has nothing under /usr/local, and a user's PATH has no sbin directory.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn user_finds_the_metadata_that_zypper_has_refreshed_under_sudo() {
+    let lab = WrapperFixture::new(signed_rpm_repository);
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
+    client.sh(&format!(
+        "imirror-setup --undo; sed -i /autorefresh/d {}; export PATH=/usr/sbin:/usr/bin
+         curl -fsS http://{}/-/setup | SUDO_USER=user sh -s -- --no-binary --family zypper
+         test -e /usr/sbin/zypper; {ZYPPER_COMMAND} refresh; useradd -m user
+         su user -c 'PATH=/usr/local/bin:/usr/bin zypper --non-interactive search imirror-hello'",
+        ZYPPER_REPO_FILE.0,
+        lab.node.address()
+    ));
+}
+
 // --- pacman
 
 const PACMAN_SETTINGS: (&str, &str) = (
@@ -628,8 +665,7 @@ fn apk_falls_back_when_only_apk_itself_reaches_the_server() {
     // Nothing listens at this address, so only the proxy can deliver the index.
     let url = format!("http://{}", reserve_loopback_port());
     proxy.put(&format!("{url}/x86_64/APKINDEX.tar.gz"), lab.origin.page("/v3.20/main/x86_64/APKINDEX.tar.gz"));
-    let output = client.sh(&format!("echo {url} >/etc/apk/repositories; HTTP_PROXY={} apk update", proxy.url("")));
-    assert!(output.contains("Running apk again without the cache"), "{output}");
+    client.sh(&format!("echo {url} >/etc/apk/repositories; HTTP_PROXY={} apk update", proxy.url("")));
 }
 
 #[test]

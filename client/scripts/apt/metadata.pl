@@ -1,0 +1,105 @@
+
+# --- Metadata without a checksum, which is mainly the Release file. It comes from the node only if the mirror has just
+# confirmed it, then from the mirror itself, and last as the node's old copy. shared/mirrors.sh describes the URLs.
+
+# The nodes' results of `node_has_live_urls`.
+my %has_live_urls;
+
+# The errors that apt receives if the node has no old copy either, keyed by the original URL.
+my %held_errors;
+
+# Returns whether apt requests metadata whose checksum it does not know.
+sub is_unverified_metadata {
+  my ($request) = @_;
+  return field($request, 'Index-File') && $request !~ /^Expected-SHA/m;
+}
+
+# Returns whether that metadata determines the version of other files. A signature follows its Release file.
+sub is_top_level_metadata {
+  my ($request) = @_;
+  return is_unverified_metadata($request) && field($request, 'URI') !~ /[.]gpg\z/;
+}
+
+# Returns false for a node of version 0.14.0 or earlier, which has only the plain URLs.
+sub node_has_live_urls {
+  return $has_live_urls{$node} //= !!query_node('/-/live/', qr/\A\S+ 200/);
+}
+
+sub new_run_id { return sprintf '%08x%08x', rand 2**32, rand 2**32 }
+
+sub path_on_node { return substr shift, length "http://$node" }
+
+sub directory_of { return shift =~ s{/[^/]*\z}{}r }
+
+# Returns the URL under which the node serves a file only if its mirror has just confirmed it.
+sub live_url {
+  my ($node_url) = @_;
+  return node_has_live_urls() ? "http://$node/-/live/run-" . new_run_id() . path_on_node($node_url) : $node_url;
+}
+
+# Returns the node's report about the metadata that it has just served: `held` for the version before an incomplete
+# update, `moved URL TARGET` if the mirror redirects the file to another host, and from an earlier node `stale`.
+sub query_report {
+  my ($node_url) = @_;
+  my ($run_id) = path_on_node($node_url) =~ m{\A/-/live/run-(\w+)};
+  return query_node("/-/run/$run_id", qr/\A\S+ (?!200)\d|\r\n\r\n.+\n/) if $run_id;
+  my $response = query_node('/-/freshness' . path_on_node($node_url), qr/\r\n\r\n/, $FRESHNESS_TIMEOUT);
+  return "stale\n" if $response =~ /\A\S+ 502/;
+  return "held\n" if $response =~ /\A\S+ 409/;
+  return $response =~ /^Location: (\S+)/im ? "moved - $1\n" : q{};
+}
+
+# Forwards top-level metadata that the node has served to apt.
+sub handle_metadata {
+  my ($node_url, $request, $response) = @_;
+  my $uri = field($request, 'URI');
+  my $report = query_report($node_url);
+  return handle_node_failure($node_url, $request, $response, 'its copy is old') if $report eq "stale\n";
+  debug("$uri: from $node");
+  warn_of_stale_metadata($uri, 'has an update that is not fully cached yet') if $report =~ /^held\b/m;
+
+  # apt takes all indexes from the mirror to which the Release file is redirected, so that they match each other.
+  my ($scheme, $name) = $uri =~ m{\A(\w+).*/(.*)};
+  my ($target) = $report =~ m{^moved \S+ ((?:https|$scheme)://[!-~]+/\Q$name\E)$}m;
+  return reply($response) if !$target;
+  unlink field($request, 'Filename');
+  return reply("103 Redirect\nURI: $uri\nNew-URI: $target\n");
+}
+
+# Requests the node's old copy of top-level metadata that has failed on its last mirror, and holds the error back.
+# Returns false if that is not possible.
+sub request_old_copy {
+  my ($request, $error) = @_;
+  my $uri = field($request, 'URI');
+  return 0 if !is_top_level_metadata($request) || delete $held_errors{$uri};
+  my $name = substr $uri, length directory_of($uri);
+  my @node_urls = grep { defined } map { (route_request("$_$name", $request))[0] } mirrors_of_old_copy($request);
+  return 0 if !@node_urls;
+
+  my $mirrors = join '/-or-', map { directory_of(path_on_node($_)) } @node_urls;
+  my $kept_url = "http://$node/-/kept/" . new_run_id() . "$mirrors/-file-$name";
+  $held_errors{$uri} = $error;
+  unlink field($request, 'Filename');
+  request_from_node(node_has_live_urls() ? $kept_url : $node_urls[0], $request);
+  return 1;
+}
+
+# Returns the error that apt receives if the request for an old copy fails, or undef for any other request.
+sub held_error { return $held_errors{field(shift, 'URI')} }
+
+# Forwards an old copy to apt with a warning. Its signature and indexes must come from the same copy.
+sub accept_old_copy {
+  my ($node_url, $response) = @_;
+  my $uri = field($response, 'URI');
+  delete $held_errors{$uri};
+  $index_sources{directory_of($uri)} = directory_of($node_url);
+  debug("$uri: from $node");
+  warn_of_stale_metadata($uri, 'is unavailable');
+  return reply($response);
+}
+
+sub warn_of_stale_metadata {
+  my ($uri, $reason) = @_;
+  return reply("104 Warning\nURI: $uri\nMessage: imirror: The repository $reason, so an old copy of its metadata from "
+      . "$node is used. Updates may be missing.\n");
+}

@@ -1,0 +1,172 @@
+
+# --- Shared by all imirror shell programs: a repository's mirrors on the node. A hook turns the package manager's list
+# into a longer one, and the package manager fails over as usual. Each entry has one of these kinds:
+#   live      a mirror on the node, which redirects to the mirror for metadata that the mirror has not just confirmed
+#   fallback  the mirror of a `live` entry itself
+#   direct    a mirror that has no `live` entry
+#   kept      the node's latest copy from any of these mirrors, which may be old
+# Metadata thus follows the order of the mirrors, while a package is first sought on the node under all of them.
+
+# The number of mirrors that get a `live` entry. apt/mirror_lists.pl has the same limit.
+LIVE_ENTRIES_MAX=8
+run_id='' examined_node=''
+
+# Runs `COMMAND KIND URL` for each entry of the translated list. Fails if no entry is on the node.
+# Reads $is_signed, $run_id. Sets $node, $mirror and $position for COMMAND, and $why if it fails.
+for_each_entry() { # COMMAND MIRROR…
+  entry_command=$1 position=0 redirecting=' ' kept_mirrors=''
+  shift
+  for mirror; do
+    [ $((position += 1)) -le $LIVE_ENTRIES_MAX ] || break
+    if ! may_request_from_node "$mirror" || ! live_at_node "$mirror"; then
+      "$entry_command" direct "$mirror"
+    elif node_has_live_urls; then
+      redirecting="$redirecting$position " kept_mirrors=$kept_mirrors/-or-/${at#*/-/live/}
+      "$entry_command" live "$at"
+    else
+      # An earlier node does not redirect, so the mirror must follow at once.
+      kept_mirrors=${kept_mirrors:-$at}
+      "$entry_command" live "$at"
+      "$entry_command" fallback "$mirror"
+    fi
+  done
+
+  position=0
+  for mirror; do
+    case $redirecting in *" $((position += 1)) "*) "$entry_command" fallback "$mirror" ;; esac
+    [ $position -le $LIVE_ENTRIES_MAX ] || "$entry_command" direct "$mirror"
+  done
+
+  [ -n "$kept_mirrors" ] || return
+  ! node_has_live_urls || kept_mirrors=http://$node/-/kept/$run_id/${kept_mirrors#/-or-/}/-file-
+  "$entry_command" kept "$kept_mirrors"
+  return 0
+}
+
+# Succeeds if URL may be requested from a node. The node is chosen when the first cacheable URL is found.
+# Reads $is_signed. Sets $node, and $why if it fails.
+may_request_from_node() { # URL
+  is_cacheable "$1" "${is_signed:-}" && require_node "$1" && node_resolves_alike "$1"
+}
+
+# Maps a mirror to its `live` entry. Fails in the same cases as `at_node`.
+# Reads $node. Sets $at, or $why if it fails.
+live_at_node() { # MIRROR
+  at_node "$1" || { why='unsupported URL scheme or format' && return 1; }
+  ! node_has_live_urls || at=http://$node/-/live${at#"http://$node"}
+}
+
+# Fails for a node of version 0.14.0 or earlier, which has only the plain URLs.
+# Reads $node. Sets $examined_node, which caches the result.
+node_has_live_urls() {
+  if [ "${examined_node#?}" != "$node" ]; then
+    if node_confirms /-/live/; then examined_node=+$node; else examined_node=-$node; fi
+  fi
+  [ "$examined_node" = "+$node" ]
+}
+
+# Sets $run_id to a random number, under which the node records the old copies that it serves.
+choose_run_id() {
+  read -r run_id </proc/sys/kernel/random/uuid || run_id=$(od -An -N4 -tx4 /dev/urandom | tr -d ' ')
+  run_id=${run_id%%-*}
+} 2>/dev/null
+
+# Prints the URL of each top-level metadata file of which a run has received an old copy. Fails without a response.
+# Reads $node.
+print_old_copies() { # RUN_ID
+  run_report=$(get 2 "http://$node/-/run/$1") || return
+  [ -z "$run_report" ] || printf '%s\n' "$run_report" | sed -n 's/^kept \([!-~]*\)$/\1/p'
+}
+
+# Reads $node, $IMIRROR_CHECK.
+print_stale_warning() { # NAME
+  [ -n "${IMIRROR_CHECK:-}" ] || printf '%s\n' \
+    "imirror: warning: $1 is unavailable, so an old copy of its metadata from $node is used. Updates may be missing."
+}
+
+# --- zypper and apk cannot fail over, so their hooks try the entries for them. The setup's test does the same.
+
+# Timeouts in seconds. The node redirects a request for a silent mirror within $NODE_TIMEOUT. libzypp gives a plugin 30
+# seconds, so no request may end later than $SEARCH_TIMEOUT after the search has begun.
+NODE_TIMEOUT=10 UPSTREAM_TIMEOUT=5 SEARCH_TIMEOUT=26
+
+# Finds the first entry that serves the top-level metadata file PATH, and fails if there is none.
+# Reads $search_began_at if the caller has set it. Sets $working_kind, $working_url, $live_urls (the `live` entries from
+# that mirror on), $first_live_url, the variables of `for_each_entry`, and $why unless the kind is `live`.
+find_working_entry() { # PATH MIRROR…
+  metadata_path=$1 working_kind='' working_url='' live_urls='' first_live_url='' node_error=''
+  shift
+  [ -n "$run_id" ] || choose_run_id
+  read_uptime && search_deadline=$((${search_began_at:-$uptime} + SEARCH_TIMEOUT))
+  for_each_entry try_entry "$@"
+  why=${node_error:-${why:-}}
+  [ -n "$working_kind" ]
+}
+
+# Tries one entry for `find_working_entry`, unless an earlier one works. A `live` entry is followed by its mirror, to
+# which the node redirects.
+# Reads $mirror, $position, $metadata_path. Sets the variables of `find_working_entry`, and $node_error.
+try_entry() { # KIND URL
+  case $working_kind:$1 in
+    :live)
+      first_live_url=${first_live_url:-$2} live_urls=$2
+      if has_time_for $NODE_TIMEOUT && node_serves "$2"; then
+        working_kind=live working_url=$2
+      else
+        node_error=${node_error:-$why}
+        try_entry direct "$mirror"
+      fi
+      ;;
+    ?*:live) live_urls="$live_urls $2" ;;
+    :direct) if has_time_for $UPSTREAM_TIMEOUT && mirror_serves "$2"; then working_kind=direct working_url=$2; fi ;;
+    :kept)
+      url_of_file "$2" "$metadata_path"
+      if request 2 "$file_url"; then working_kind=kept working_url=$2; fi
+      ;;
+  esac
+}
+
+# Succeeds if a `live` entry serves the metadata. A response that is only slow is left to the package manager's own
+# timeout, because a direct connection on a congested uplink would be no faster.
+# Reads $node, $metadata_path. Sets the variables of `request`.
+node_serves() { # NODE_URL
+  url_of_file "$1" "$metadata_path"
+  # An earlier node can serve an old copy under the plain URL.
+  if ! node_has_live_urls && ! request $NODE_TIMEOUT "http://$node/-/freshness${file_url#"http://$node"}"; then
+    [ "$code" != 502 ] || { why='the node has only an old copy of its metadata' && return 1; }
+  fi
+  request $NODE_TIMEOUT "$file_url" || [ -z "$code" ]
+}
+
+# Succeeds if a mirror begins to send the metadata to this machine in time. The mark in the user agent keeps a node
+# behind this machine's proxy from responding with an old copy. Only the package manager can test other schemes.
+# Reads $metadata_path, $run_id, the variables of `run_curl`, and the proxy variables in the environment.
+mirror_serves() { # MIRROR
+  case $1 in http://* | https://*) ;; *) return 0 ;; esac
+  url_of_file "$1" "$metadata_path"
+  set -- "$user_agent imirror-run/$run_id" "$file_url"
+  if command -v curl >/dev/null; then
+    [ "$(run_curl -fL --connect-timeout 2 -m $UPSTREAM_TIMEOUT -r 0-0 -A "$@" | head -c 1 | wc -c)" = 1 ]
+  else
+    run_wget $UPSTREAM_TIMEOUT -q --spider -U "$@" </dev/null 2>/dev/null
+  fi
+}
+
+# Succeeds if a request of this duration would end in time.
+# Reads $search_deadline.
+has_time_for() { # SECONDS
+  read_uptime && [ $((uptime + $1)) -le "$search_deadline" ]
+}
+
+# Sets $uptime to the seconds since this machine has started, or to 0 without /proc.
+read_uptime() {
+  IFS=. read -r uptime _ </proc/uptime || uptime=0
+} 2>/dev/null
+
+# Finds the URL on the node with which the setup tests a repository: the one that works, or else the one whose response
+# explains why the repository bypasses the cache.
+# Sets $file_url and the variables of `find_working_entry`.
+find_url_to_check() { # PATH MIRROR…
+  find_working_entry "$@"
+  case $working_kind in live | kept) url_of_file "$working_url" "$1" ;; *) url_of_file "$first_live_url" "$1" ;; esac
+}
