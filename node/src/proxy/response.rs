@@ -163,8 +163,9 @@ impl ProxyResponse {
             .or_else(|| proxy_status_header_value(&format!("{} responded with {}", url.host(), self.status)));
         // apt 2.6 confuses pipelined responses after one without a body.
         let mut redirect = Self::text(StatusCode::FOUND, "Found\n", self.outcome);
-        redirect.headers.extend([(LOCATION, location), (CACHE_CONTROL, HeaderValue::from_static("no-store"))]);
+        // BusyBox's wget reads no header after `Location`.
         redirect.headers.extend(proxy_status.map(|proxy_status| (PROXY_STATUS, proxy_status)));
+        redirect.headers.extend([(CACHE_CONTROL, HeaderValue::from_static("no-store")), (LOCATION, location)]);
         Self { from: self.from, ..redirect }
     }
 
