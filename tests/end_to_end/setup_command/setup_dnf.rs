@@ -369,9 +369,9 @@ fn header_from_a_dnf_plugin_never_reaches_the_node() {
              self.base.repos['lab1'].set_http_headers(['X-Login: secret'])\n"
         );
         std::fs::write(lab.client.path("/usr/lib/python3/dist-packages/dnf-plugins/login.py"), plugin).unwrap();
-        let output = lab.client.sh(
-            "dnf -y --releasever=1 --repo=lab1 --setopt=lab1.gpgcheck=0 install --downloadonly imirror-hello",
-        );
+        let output = lab
+            .client
+            .sh("dnf -y --releasever=1 --repo=lab1 --setopt=lab1.gpgcheck=0 install --downloadonly imirror-hello");
         let requests = lab.origin.requests("/Packages/imirror-hello-1.0-1.noarch.rpm");
         let is_from_node: Vec<_> = requests.iter().map(|seen| seen.headers.contains_key("via")).collect();
         assert_eq!(is_from_node, [false], "{hook}: {output}");
