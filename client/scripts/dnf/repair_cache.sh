@@ -10,7 +10,7 @@ downloads=$2/temporary_files.toml
 # Sets $node.
 report_old_copies() { # CACHE
   for file in "$1"/imirror-*; do
-    case $file in *.list | *.solv | *.solvx) continue ;; esac
+    case $file in *.list | *.list.* | *.solv | *.solvx) continue ;; esac
     if [ ! -f "$file" ] || ! read -r node run directory <"$file" || [ "${run:--}" = - ]; then continue; fi
     if copies=$(print_old_copies "$run") && [ -z "$copies" ]; then
       true >"$file"

@@ -149,7 +149,7 @@ if [ -z "$node$mirror_number" ] || ! load_result; then
     [ -z "$node" ] || resolve_with_node
     [ -n "$results" ] || for_each_line "$mirrors" add_upstream_url
   fi
-  printf '%s\t%s\t%s\n' "$requested_url" "${results:- }" "$why" >>"$work/results"
+  [ -z "$node$mirror_number" ] || printf '%s\t%s\t%s\n' "$requested_url" "${results:- }" "$why" >>"$work/results"
 fi 2>/dev/null
 # libzypp only logs a plugin's standard error, so write warnings to that of zypper. They wait in a file if the caller is
 # the wrapper, which is a shell like this program and hides its errors.
