@@ -120,9 +120,10 @@ fn pacman_takes_only_the_refused_database_from_its_second_mirror() {
     assert_eq!(paths.map(|path| request_counts(&lab, path)), [(1, 0), (1, 0), (before, 0)]);
 }
 
-/// Returns metadata that passes the hooks' tests of its format, but with which no package manager can succeed.
+/// Returns old metadata that begins like `metadata`, but with which no package manager can succeed.
 fn with_useless_content(metadata: &Page) -> Page {
     Page::new(metadata.body[..metadata.body.len().min(100)].to_vec())
+        .with_last_modified("Mon, 01 Jan 2001 10:00:00 GMT")
 }
 
 #[test]

@@ -132,7 +132,8 @@ fn node_that_waits_for_a_silent_mirror_is_not_blamed() {
             scope.spawn(move || {
                 let output =
                     run_setup_script(&Machine::with_distribution(ClientDistribution::Stable, files), node, manager);
-                assert!(output.contains("the mirror does not respond to the node"), "{output}");
+                let blames_node = output.contains(&format!("{} does not respond", node.address()));
+                assert!(output.contains("not respond") && !blames_node, "{output}");
             });
         }
     });
