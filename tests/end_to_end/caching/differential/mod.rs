@@ -200,7 +200,8 @@ const CONCURRENT_SCENARIO_GROUPS: u64 = 16;
 fn client_gets_the_same_result_with_and_without_the_node() {
     let origins: Vec<QuirkyOrigin> = (0..CONCURRENT_SCENARIO_GROUPS).map(|_| QuirkyOrigin::start()).collect();
     let addresses: Vec<&str> = origins.iter().map(QuirkyOrigin::address).collect();
-    let node = &Node::start(&addresses, "");
+    // Otherwise, the node would replace both a stale database and upstream's error with its own 502.
+    let node = &Node::start(&addresses, "[freshness]\nalways_serve_stale = true");
     let seeds = seeds_to_run();
     assert!(!seeds.is_empty(), "no seeds");
     let run_group = |(group, origin): (u64, &QuirkyOrigin)| -> Vec<(u64, String)> {
