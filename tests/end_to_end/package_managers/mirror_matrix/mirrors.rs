@@ -98,9 +98,10 @@ impl Publisher {
     }
 }
 
-/// The package managers only download these packages, so each needs no more than its format's magic number.
+/// The package managers only download these packages, so each needs only its format's magic number. The padding
+/// makes it longer than an error page, to which pacman applies the package's size as a limit.
 fn package(magic: &[u8], repository: &str, edition: u8, name: &str) -> Vec<u8> {
-    [magic, format!("\n{PACKAGE_MARK} {repository} {edition} {name}\n").as_bytes()].concat()
+    [magic, format!("\n{PACKAGE_MARK} {repository} {edition} {name}\n").as_bytes(), &[b'\n'; 2000]].concat()
 }
 
 fn deb_repository(repository: &str, edition: u8, key: &SigningKey) -> Files {

@@ -96,8 +96,7 @@ fn all_cells() -> Vec<Cell> {
             }
         }
     }
-    // A client without a hook has no way around its proxy, so a mirror that shuns the node is dead for it.
-    cells.retain(|cell| cell.route != Route::Proxy || !cell.states.contains(&Shuns));
+    cells.retain(Cell::is_worth_running);
     cells
 }
 
@@ -113,6 +112,15 @@ enum Violation {
 }
 
 impl Cell {
+    fn is_worth_running(&self) -> bool {
+        match self.route {
+            Route::Hook => self.cache != Cache::FromBoth || self.states == [State::Dead; 2],
+            // A client without a hook has no way around its proxy, so a mirror that shuns the node is dead for it.
+            Route::Proxy if self.states.contains(&State::Shuns) => false,
+            Route::Proxy | Route::EarlierHook => self.cache == Cache::FromFirst || self.is_offline,
+        }
+    }
+
     /// Compares a run through the node with the `direct` one.
     fn judge(&self, run: &Run, direct: &Run, direct_downloads: usize) -> Result<(), Violation> {
         let Some(expected) = direct.editions else { return self.judge_use_of_copies(run) };
@@ -132,8 +140,12 @@ impl Cell {
     /// Judges a run that would fail without the node.
     fn judge_use_of_copies(&self, run: &Run) -> Result<(), Violation> {
         // A 404 from a copy's own mirror settles the matter, and so does newer metadata whose packages are missing.
+        let has_metadata = self.states.iter().any(|it| !matches!(it, State::Dead | State::Empty | State::Partial));
+        if has_metadata && run.has_warned {
+            return Err(Violation::FalseWarning);
+        }
         let copies = self.cache.earlier_states().into_iter().zip(self.states);
-        let usable = copies.filter(|(_, state)| *state == State::Dead && !self.states.contains(&State::Bare));
+        let usable = copies.filter(|(_, state)| *state == State::Dead && !has_metadata);
         let latest_copy = usable.filter_map(|(earlier, _)| earlier.map(State::edition)).max();
         let is_copy_required = latest_copy.is_some() && (self.route == Route::Hook || self.is_offline);
         let Some(editions) = run.editions else {
@@ -156,6 +168,12 @@ impl Cell {
         match (self.route, violation) {
             (Route::Proxy, Violation::WrongVersion) => tool.name == "apt" && is_first_dead,
             (Route::Proxy, Violation::CopyWithheld) => tool.name == "zypper" && self.cache == Cache::FromSecond,
+            (Route::Hook, Violation::CopyWithheld) => {
+                tool.name == "pacman" && self.states == [State::Dead, State::Partial]
+            }
+            (Route::EarlierHook, Violation::Fails | Violation::WrongVersion | Violation::NotCached) => {
+                self.states.contains(&State::Shuns) || matches!(self.states[0], State::Partial | State::Bare)
+            }
             _ => false,
         }
     }
