@@ -370,7 +370,7 @@ fn header_from_a_dnf_plugin_never_reaches_the_node() {
         );
         std::fs::write(lab.client.path("/usr/lib/python3/dist-packages/dnf-plugins/login.py"), plugin).unwrap();
         // After dnf has imported a key, it ignores further changes of that repository's URLs.
-        lab.client.sh("dnf -y --releasever=1 --repo=lab1 makecache; rm -r /var/cache/dnf/lab1-*/repodata/");
+        lab.client.sh("dnf -y --releasever=1 --repo=lab1 makecache; rm -rf /var/cache/dnf/lab1-*/repodata/");
         let output = lab
             .client
             .sh("dnf -y --releasever=1 --repo=lab1 --setopt=lab1.gpgcheck=0 install --downloadonly imirror-hello");
