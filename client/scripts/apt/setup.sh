@@ -128,11 +128,11 @@ apt_report_source() { # URL MESSAGE
 }
 
 # Succeeds if this entry of a mirror list has failed even without the node, and apt has tried the next entry. A download
-# can begin before it fails, so only apt's last line counts.
+# can begin before it fails, so only apt's last line about the Release file counts.
 # Reads $work.
 apt_has_skipped_mirror() { # "URL SUITE"
   grep -q ' Mirrorlist' "$work/apt/output" &&
-    [ "$(grep -F " $1 " "$work/apt/output" | sed -n 's/^\(...\):[0-9].*/\1/p' | sed -n '$p')" = Ign ]
+    [ "$(grep -F " $1 " "$work/apt/output" | sed -n '/Release[.]gpg/!s/^\(...\):[0-9].*/\1/p' | sed '$!d')" = Ign ]
 }
 
 # Succeeds if the node stores the files of a source, on the route that the transport's message in $why describes.

@@ -460,6 +460,21 @@ fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
 }
 
 #[test]
+fn listed_apt_mirror_counts_as_skipped_only_if_its_release_file_has_failed() {
+    let setup = &read_script_sources()["apt/setup.sh"];
+    for (lines, expected) in [("Get InRelease Ign InRelease", "0"), ("Ign InRelease Get Release Ign Release.gpg", "1")]
+    {
+        let work = tempfile::tempdir().unwrap();
+        let script = format!(
+            "{setup}work='{}'; mkdir $work/apt; printf '%s:1 URL SUITE %s\\n' Get Mirrorlist {lines} |
+               sed 1s/SUITE// >$work/apt/output; apt_has_skipped_mirror 'URL SUITE'; printf $?",
+            work.path().display()
+        );
+        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), expected, "{lines}");
+    }
+}
+
+#[test]
 fn report_omits_passwords_with_slashes() {
     let messages = &read_script_sources()["setup/messages.sh"];
     let work = tempfile::tempdir().unwrap();
