@@ -200,7 +200,8 @@ fn metadata_is_verified_against_its_detached_signature() {
             publish_file(&origin, &signature_path, day, key.sign_detached(&body(day)));
         };
         put_both(1, &key);
-        let mut node = start_node_with_keyring(&origin, &armoured);
+        let config = format!("[freshness]\nalways_serve_stale = true\n{}", repo_config(&origin, &armoured));
+        let mut node = Node::start(&[origin.address()], &config);
         let first = [path, &signature_path].map(|path| get(&node, &origin, path).body);
         assert_eq!(first, [path, &signature_path].map(|path| published_body(&origin, path)));
         put_both(2, &unknown_key);

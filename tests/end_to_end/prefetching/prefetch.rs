@@ -484,7 +484,8 @@ fn dnf_installs_prepopulated_packages_while_upstream_is_down() {
     run_command(Command::new("sh").args(["-c", collect]).current_dir(tree.path()));
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
-    let node = Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"imirror-hello\"]\n"));
+    let config = format!("{PREFETCHER_CONFIG}prepopulate = ['imirror-hello']\n[freshness]\nalways_serve_stale = true");
+    let node = Node::start(&[origin.address()], &config);
     let lines = format!("baseurl=http://{}/\nproxy=http://{}\n", origin.address(), node.address());
     // The first client downloads only the metadata.
     let mut first_client = dnf_install(&lines, &tree.path().join("first"));
