@@ -108,6 +108,8 @@ resolve_with_node() {
   esac
   # zypper's proxy may be unable to reach the node.
   for live_url in $live_urls; do results="$results $live_url?proxy=_none_"; done
+  # Of the repository's own URLs, libzypp may try only the first.
+  [ "$working_kind" != direct ] || { line=$working_url && add_upstream_url; }
 }
 
 # Finds the mirrors that libzypp itself requests from openSUSE's hosts, but only for a repository with one base URL.
