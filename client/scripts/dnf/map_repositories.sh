@@ -210,12 +210,16 @@ repeat_for_connections() { # NODE_URL
 # URLs are on the same server, which would receive more connections than usual if the node failed.
 # Reads $run_id.
 apply_plan() {
-  hosts=' ' limits='' may_raise=yes
+  hosts=' ' limits='' may_raise=yes spare_lines='' default_id=''
   while read -r id key value; do
+    case $key:$id:$value in
+      baseurl:"$default_id":*/-/live/spare/*) spare_lines="$spare_lines$id $key $value$newline" && continue ;;
+    esac
     case $key in
       direct | limited) may_raise='' ;;
       marked) printf '%s\n' "$id user_agent $value imirror-run/$run_id" ;;
       agent)
+        default_id=$id
         limits="$limits$id max_parallel_downloads $NODE_DOWNLOADS$newline"
         limits="$limits$id user_agent $value imirror-run/$run_id imirror-parallel/$DEFAULT_DOWNLOADS$newline"
         ;;
@@ -228,7 +232,12 @@ apply_plan() {
       *) printf '%s %s %s\n' "$id" "$key" "$value" ;;
     esac
   done
-  printf %s "${may_raise:+$limits}"
+  if [ -n "$may_raise" ]; then
+    printf %s "$spare_lines$limits"
+  elif [ -n "$spare_lines" ]; then
+    # The default limit needs no spare entries, and each would repeat the timeout of a mirror that ignores the node.
+    printf %s "$spare_lines" | sed 's|,[^,]*/-/live/spare/[^,]*||g'
+  fi
 }
 
 # Fails if the repository must bypass the cache.
