@@ -90,6 +90,11 @@ run_with_sudo() { # ARGUMENT…
   fi
   trap - EXIT HUP INT PIPE TERM
   [ -z "$json" ] || exec >&8
+  # A sudo rule may permit only the installed script, and neither `env` nor `sh`.
+  case $1 in /*/"${SELF##*/}")
+    if [ -x "$1" ] && [ -z "${IMIRROR_NODE:-}${IMIRROR_SITE:-}${IMIRROR_SITE_KEY:-}" ]; then exec sudo -u root "$@"; fi
+    ;;
+  esac
   say "$script" | sudo env _imirror_under_sudo=yes IMIRROR_NODE="${IMIRROR_NODE:-}" IMIRROR_SITE="${IMIRROR_SITE:-}" \
     IMIRROR_SITE_KEY="${IMIRROR_SITE_KEY:-}" sh "$@"
   exit

@@ -129,6 +129,11 @@ fn documented_checks_pass_on_hardened_machines_and_fail_only_during_a_fault() {
         assert!(!status["site"]["servers"].to_string().contains(DEAD_MIRROR), "{status}");
     }
 
+    let sudoers = client.shell("cat /etc/sudoers");
+    client.shell("echo 'ann ALL=(root) NOPASSWD: /usr/local/sbin/imirror-setup --status' >/etc/sudoers");
+    expect(client, "/usr/local/sbin/imirror-setup --status", 0, "dnf: cached by");
+    std::fs::write(client.path("/etc/sudoers"), sudoers).unwrap();
+
     let cut_uplink = "nft 'add table inet uplink; add chain inet uplink in { type filter hook input priority 0; }
         add rule inet uplink in ip saddr 10.77.0.1-10.77.0.2 tcp dport 80 reject with tcp reset'";
     lan.shell(cut_uplink, &[]);
