@@ -1,7 +1,8 @@
 //! Reads the proxy and the repositories that this machine's own programs use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::Read;
 use std::net::ToSocketAddrs;
 use std::path::Path;
 
@@ -22,13 +23,13 @@ pub(super) const ENVIRONMENT_FILE: &str = "/etc/environment";
 const APT_DEFAULT_PROXY_PORT: u16 = 80;
 
 /// The files, and the directories of files, that list the repositories of package managers other than dnf.
-const SOURCE_LISTS: [&str; 5] = [
-    "/etc/apt/sources.list",
-    "/etc/apt/sources.list.d",
-    "/etc/apt/mirrors",
-    "/etc/zypp/repos.d",
-    "/etc/pacman.d/mirrorlist",
-];
+const SOURCE_LISTS: [&str; 4] =
+    ["/etc/apt/sources.list", "/etc/apt/sources.list.d", "/etc/zypp/repos.d", "/etc/pacman.conf"];
+
+/// The texts that precede the path of a local mirror list in the sources of apt, of dnf and zypper, and of pacman.
+const MIRROR_LIST_PREFIXES: [&str; 3] = ["mirror+file:", "mirrorlist=file:", "Include="];
+
+const SOURCE_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A mirror list can have hundreds of servers, and a few show whether the machine has direct internet access.
 const REPOSITORY_SERVERS_MAX: usize = 8;
@@ -109,9 +110,31 @@ pub(super) fn repository_servers() -> Vec<Url> {
         let entries = fs::read_dir(path).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).chain([path.to_owned()])
     });
-    let mut sources: Vec<String> = files.filter_map(|file| fs::read_to_string(file).ok()).collect();
-    sources.extend(DnfSettings::read().urls().map(str::to_owned));
-    servers_in(&sources.join("\n"))
+    let mut sources: Vec<String> = files.filter_map(|file| read_source_file(&file)).collect();
+    sources.extend(DnfSettings::read().urls().map(|url| format!("mirrorlist={url}")));
+    let sources = sources.join("\n");
+    let mirror_lists = local_mirror_lists(&sources).into_iter().filter_map(|path| read_source_file(Path::new(&path)));
+    servers_in(&mirror_lists.fold(sources.clone(), |text, list| text + "\n" + &list))
+}
+
+fn read_source_file(path: &Path) -> Option<String> {
+    if !path.is_file() {
+        return None;
+    }
+    std::io::read_to_string(fs::File::open(path).ok()?.take(SOURCE_FILE_BYTES_MAX)).ok()
+}
+
+/// Returns the paths of the mirror lists that `sources` name.
+fn local_mirror_lists(sources: &str) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    for line in sources.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        let line = Vec::from_iter(line.split('=').map(str::trim)).join("=");
+        for word in line.split_whitespace() {
+            let path = MIRROR_LIST_PREFIXES.iter().find_map(|prefix| word.strip_prefix(prefix));
+            paths.extend(path.map(|path| format!("/{}", path.trim_start_matches('/'))));
+        }
+    }
+    paths
 }
 
 pub(super) fn servers_in(sources: &str) -> Vec<Url> {
@@ -120,6 +143,7 @@ pub(super) fn servers_in(sources: &str) -> Vec<Url> {
     for (scheme, rest) in lines.flat_map(|line| line.split([' ', '\t', '='])).filter_map(|word| word.split_once("://"))
     {
         let server = rest.split('/').next().and_then(|authority| authority.rsplit('@').next()).unwrap_or_default();
+        let scheme = scheme.trim_start_matches("mirror+");
         let url = Url::parse(&format!("{scheme}://{server}/")).ok();
         servers.extend(url.filter(|url| !servers.contains(url) && servers.len() < REPOSITORY_SERVERS_MAX));
     }
@@ -149,6 +173,14 @@ mod tests {
         );
         assert_eq!(proxies[1].url_for_display(), "http://USER:PASSWORD@dnf.example.org:3128");
         assert!(MachineProxy::parse("", "_none_", &BTreeMap::new(), "http_proxy=").is_empty());
+    }
+
+    #[test]
+    fn mirror_list_can_be_in_any_file_or_on_a_server() {
+        let sources = "deb [arch=amd64] mirror+file:/a stable main\nURIs: mirror+file:///b\n# deb mirror+file:/old x y\n\
+                       mirrorlist = file:///c\ngpgkey=file:///key\nInclude = /d\ndeb mirror+http://example.org/list x y";
+        assert_eq!(Vec::from_iter(local_mirror_lists(sources)), ["/a", "/b", "/c", "/d"]);
+        assert_eq!(Vec::from_iter(servers_in(sources).iter().map(ToString::to_string)), ["http://example.org/"]);
     }
 
     #[test]
