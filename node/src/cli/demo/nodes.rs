@@ -65,8 +65,12 @@ pub(super) async fn start_missing_nodes(
 
 /// Stops the last node as systemd would, and waits until the others have noticed.
 pub(super) async fn stop_last_node(nodes: &mut Vec<DemoNode>) -> anyhow::Result<()> {
-    let Some(node) = nodes.pop() else { return Ok(()) };
+    let Some(mut node) = nodes.pop() else { return Ok(()) };
     kill_process(Pid::from_child(&node.process), Signal::TERM)?;
+    // Dropping the node would kill it before it has saved its hits.
+    while node.process.try_wait()?.is_none() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     wait_until_connected(nodes).await
 }
 
