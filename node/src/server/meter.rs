@@ -11,6 +11,7 @@ use crate::content::Url;
 use crate::fault::Fault;
 use crate::fetch::Download;
 use crate::os::clock::Timestamp;
+use crate::os::tasks;
 use crate::proxy::privacy::name_failed_private_request;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
 use crate::telemetry::status::WaitCause;
@@ -219,6 +220,22 @@ impl ResponseRecorder {
         service.telemetry.record_client_wait(self.client.address, response);
     }
 
+    /// Adds a hit on a running download to the hits of the cached file, which exists only once the download has ended.
+    fn count_hit_on_download(&self) {
+        if !self.outcome.avoided_upstream_download() {
+            return;
+        }
+        let Some(download) = self.download.clone() else { return };
+        let service = self.client.service.clone();
+        tasks::spawn("count a hit", async move {
+            let Some(entry) = download.wait_until_stored().await else { return };
+            // Once another request has opened the file, its hits are counted in that request's copy of the entry.
+            let store = &service.proxy.components().store;
+            let open = store.lookup_open_object(&entry.key).filter(|open| open.entry.object == entry.object);
+            store.record_hit(open.as_ref().map_or(&entry, |open| &open.entry), service.clock.now());
+        });
+    }
+
     fn is_denied_by_proxy(&self, response: &ProxyResponse) -> bool {
         let upstreams = &self.client.service.proxy.components().upstreams;
         self.target
@@ -308,6 +325,7 @@ impl Drop for ResponseRecorder {
             self.outcome = Outcome::Miss;
             self.from = Some(server.into());
         }
+        self.count_hit_on_download();
         let service = &self.client.service;
         service.telemetry.count_request(self.outcome, self.content_kind, !self.ended, self.fault);
         if !matches!(self.outcome, Outcome::Own | Outcome::Denied) {

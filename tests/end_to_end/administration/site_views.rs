@@ -85,7 +85,7 @@ fn list_and_why_commands_find_files_on_all_nodes_by_package_name() {
     };
     nodes[0].wait_for(|| list(&["--sort", "size"], "bytes") == json!([4004, 3000, 2000, 1000]));
     assert_eq!(list(&["--sort", "size", "--reverse", "--limit", "2"], "bytes"), json!([1000, 2000]));
-    assert_eq!(list(&["VLC", "--sort", "hits"], "hits"), json!([4, 0]));
+    nodes[0].wait_for(|| list(&["VLC", "--sort", "hits"], "hits") == json!([5, 0]));
     assert_eq!(list(&["vlc:amd64"], "copies"), json!([2]));
     assert_eq!(list(&["*.whl"], "name"), json!(["NumPy_Extra-2.1-py3-none-any.whl"]));
     assert!(output_of(&nodes[0], &["list", "--limit", "1"]).contains("Showing 1 of at least 4 files"));
