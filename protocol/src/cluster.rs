@@ -408,6 +408,7 @@ impl Cluster {
             Input::Imported => self.schedule_status_update(),
             Input::Removed(key) => self.record_cache_change(key, false),
             Input::Load { load, free_space, bytes } => self.update_load_and_cache_usage(load, free_space, bytes),
+            Input::DiskProblem(has_problem) => self.record_disk_problem(has_problem),
             Input::UsesUplink(is_used) => {
                 self.uplink.set_own_downloading(is_used, self.peers.handshaken_peers(), &mut self.out)
             }

@@ -304,7 +304,7 @@ pub struct ZoneReport {
     pub is_configured: bool,
     /// Whether the sender's zone has the nodes of another zone download for it, instead of contacting upstream itself.
     pub has_parent: bool,
-    /// The rate at which the sender can serve clients, in Mbit/s.
+    /// The rate at which the sender can serve clients, in Mbit/s, or 0 if its disk is full or failing.
     pub weight: u32,
     /// The speed of the sender's network interface, in Mbit/s.
     pub interface_speed: Option<u32>,

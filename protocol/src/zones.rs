@@ -273,7 +273,7 @@ impl Zones {
             zone: self.view.name.as_str().into(),
             is_configured: self.configured.is_some(),
             has_parent: self.view.downloads_through_other_zone(),
-            weight: self.capacity.estimated_serving_mbits(now),
+            weight: if self.capacity.has_disk_problem { 0 } else { self.capacity.estimated_serving_mbits(now) },
             interface_speed: self.capacity.interface.speed,
             upstream_rate: self.upstream.get(now),
             version: version.into(),
@@ -313,8 +313,12 @@ impl Zones {
     }
 
     /// Returns the weight (serving rate in Mbit/s) by which clients should choose `node`, given the weight that `node`
-    /// has reported. A node that has reported no weight gets the highest weight in its zone.
+    /// has reported. A node that has reported no weight gets the highest weight in its zone. A node that cannot cache
+    /// gets the lowest possible weight, so that it remains a last resort.
     pub(crate) fn load_balancing_weight(&self, node: NodeId, reported: Option<u32>) -> u32 {
+        if reported == Some(0) {
+            return 1;
+        }
         let highest = self.zone_of(node).map_or(0, |zone| zone.weight_max);
         reported.unwrap_or(highest).max(highest / LOAD_BALANCING_WEIGHT_RATIO_MAX).max(1)
     }

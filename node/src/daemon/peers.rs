@@ -94,6 +94,7 @@ impl SiteCallbacks for ClusterCallbacks {
             load: scale_fraction_to_byte(self.cpu_load.current()),
             free_space: scale_fraction_to_byte(free),
             bytes: usage.bytes,
+            has_disk_problem: store.has_disk_problem(),
         }
     }
 

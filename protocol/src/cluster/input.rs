@@ -136,6 +136,8 @@ pub enum Input {
     /// divide the site's upstream bandwidth limit among themselves, so the input is needed only if such a limit is
     /// configured.
     UsesUplink(bool),
+    /// Whether this node's disk is full or failing. Clients then prefer the other nodes.
+    DiskProblem(bool),
     /// An upstream has rate-limited this node. The backoff applies to all nodes, because they share one public address.
     BackOff {
         /// Identifies the upstream server. All nodes derive the same key for the same server.

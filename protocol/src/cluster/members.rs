@@ -437,6 +437,8 @@ impl Cluster {
 
     /// Handles a peer's announcement that it is leaving.
     pub(super) fn handle_peer_goodbye(&mut self, from: NodeId, incarnation: Incarnation) {
+        // This comes before `MemberDown`, so that the receiver can tell a shutdown from a failure.
+        self.out.push(Output::Goodbye(from));
         if let Some(identity) =
             self.membership.live_members().get(&from).copied().filter(|known| known.incarnation == incarnation)
         {
@@ -445,7 +447,6 @@ impl Cluster {
             self.handle_membership_events(events);
         }
         self.dialler.postpone_dials(from, self.now + REDIAL_DELAY_AFTER_PEER_SHUTDOWN);
-        self.out.push(Output::Goodbye(from));
     }
 
     pub(super) fn leave_site(&mut self) {

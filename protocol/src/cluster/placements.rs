@@ -25,12 +25,14 @@ pub(super) struct ClientAssignments {
 impl Cluster {
     /// Returns the nodes to offer to a client that is being set up, with the client's assigned node first. Unlike
     /// [`Self::nodes_by_load`], this ignores the current load, because the client will keep its first node for a long
-    /// time. Every node gets about the same number of clients, and a returning client keeps its node.
+    /// time. Every node gets about the same number of clients, and a returning client keeps its node. Nodes that
+    /// cannot cache come last.
     pub fn nodes_for_new_client(&mut self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = strip_load_values(self.nodes_accepting_clients());
         let ids: Vec<NodeId> = nodes.iter().map(|(node, _)| *node).collect();
         let first = self.client_assignments.assign_node(client, &ids, node_index_for_client(client, ids.len()));
         nodes.rotate_left(first);
+        nodes.sort_by_key(|(node, _)| self.has_disk_problem(*node));
         nodes
     }
 }

@@ -197,7 +197,7 @@ impl Cluster {
 
     /// Returns the nodes to offer to a client, least loaded first, each with the address at which it serves clients.
     /// The list has all live nodes that are not draining, including this node. `client` is any number that identifies
-    /// the client, and rotates the order of nodes with similar load.
+    /// the client, and rotates the order of nodes with similar load. Nodes that cannot cache come last.
     pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = self.nodes_accepting_clients();
         nodes.sort_by_key(|(load, ..)| *load / LOAD_COMPARISON_STEP);
@@ -206,6 +206,7 @@ impl Cluster {
         {
             similar_load.rotate_left(node_index_for_client(client, similar_load.len()));
         }
+        nodes.sort_by_key(|(_, node, _)| self.has_disk_problem(*node));
         strip_load_values(nodes)
     }
 

@@ -481,3 +481,17 @@ fn only_a_server_dials_an_absent_server() {
         assert_eq!(take_outputs(&mut cluster).contains(&Output::Dial(address)), !is_workstation);
     }
 }
+
+#[test]
+fn node_with_a_disk_problem_has_the_lowest_weight_and_is_listed_last() {
+    let mut cluster = cluster_with_peer();
+    let own = NodeId([1; 16]);
+    cluster.handle(instant_at(2), Input::DiskProblem(true));
+    assert_eq!(cluster.node_network_info(own).weight, 1);
+    for client in 0..4 {
+        assert_eq!(cluster.nodes_by_load(client).last().unwrap().0, own);
+        assert_eq!(cluster.nodes_for_new_client(client).last().unwrap().0, own);
+    }
+    cluster.handle(instant_at(3), Input::DiskProblem(false));
+    assert!(cluster.node_network_info(own).weight > 1);
+}

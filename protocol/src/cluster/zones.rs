@@ -284,6 +284,21 @@ impl Cluster {
         }
     }
 
+    pub(super) fn record_disk_problem(&mut self, has_problem: bool) {
+        if core::mem::replace(&mut self.zones.capacity.has_disk_problem, has_problem) != has_problem {
+            self.zone_report_at = self.now;
+            self.send_due_zone_messages();
+        }
+    }
+
+    /// Returns whether `node`, which can be this node or a peer, cannot cache new files.
+    pub(super) fn has_disk_problem(&self, node: NodeId) -> bool {
+        if node == self.own {
+            return self.zones.capacity.has_disk_problem;
+        }
+        self.zones.zone_report_of(node).is_some_and(|report| report.weight == 0)
+    }
+
     /// Returns what the network interface of `node` permits, which can be this node or a peer.
     pub(super) fn link_of(&self, node: NodeId) -> Link {
         let reported = |it: &ZoneReport| NetworkInterface { speed: it.interface_speed, is_wireless: it.is_wireless.0 };

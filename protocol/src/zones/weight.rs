@@ -19,6 +19,7 @@ const BUSY_LINK_TTL: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServingRateEstimator {
     pub(crate) interface: NetworkInterface,
+    pub(crate) has_disk_problem: bool,
     sent: PeakTransferRate,
     sent_while_saturated: PeakTransferRate,
     busy_until: Instant,

@@ -198,7 +198,8 @@ impl Site {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let LoadAndCacheUsage { load, free_space, bytes } = callbacks.load();
+                    let LoadAndCacheUsage { load, free_space, bytes, has_disk_problem } = callbacks.load();
+                    self.0.feed_state_machine(Input::DiskProblem(has_disk_problem));
                     self.0.feed_state_machine(Input::Load { load, free_space, bytes });
                     let sharing_nodes = self.0.lock_state().cluster.nodes_sharing_uplink();
                     self.0.feed_state_machine(Input::UsesUplink(callbacks.share_upstream_bandwidth_limit(sharing_nodes)));

@@ -162,7 +162,12 @@ impl SiteInner {
                 self.publish_membership_change(state);
             }
             Output::MemberDown(peer) => {
-                tracing::info!(node = %name_for_log(state, peer), "a node has left");
+                let node = name_for_log(state, peer);
+                if state.left.contains(&peer) || state.cluster.node_network_info(peer).is_workstation {
+                    tracing::info!(%node, "a node has left");
+                } else {
+                    tracing::warn!(%node, "a node has left without announcing a shutdown");
+                }
                 self.publish_membership_change(state);
             }
             Output::ZonesChanged { zones: 1, .. } => tracing::info!("all nodes of the site are now in one zone"),

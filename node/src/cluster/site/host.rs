@@ -41,4 +41,5 @@ pub struct LoadAndCacheUsage {
     pub load: u8,
     pub free_space: u8,
     pub bytes: u64,
+    pub has_disk_problem: bool,
 }
