@@ -140,6 +140,9 @@ pub(super) enum Command {
         /// A package (`vlc`), a Python project (`numpy`), an image (`alpine:3.20`), a file name or a URL. Letter case
         /// is ignored. If no name matches exactly, names that contain this text are shown.
         name: String,
+        /// Also show the node's debug events for each file.
+        #[arg(long)]
+        verbose: bool,
         #[command(flatten)]
         output: OutputFormat,
     },

@@ -175,8 +175,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             readers::show_clients(&socket_for_read_only_command()?, &query, output)?
         }
         Command::List(arguments) => readers::list_files(&socket_for_read_only_command()?, arguments)?,
-        Command::Why { name, output } => {
-            return readers::show_why_output(&socket_for_read_only_command()?, &name, output);
+        Command::Why { name, verbose, output } => {
+            return readers::show_why_output(&socket_for_read_only_command()?, &name, verbose, output);
         }
         Command::Top => return top::run(&socket_for_read_only_command()?),
         Command::Site { command: SiteCommand::New { force, output } } => {

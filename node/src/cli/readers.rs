@@ -150,11 +150,16 @@ pub(super) fn count_cached_files(socket: &Path, status: &Status) -> BTreeMap<Str
     listings
 }
 
-pub(super) fn show_why_output(socket: &Path, name: &str, output: OutputFormat) -> anyhow::Result<ExitCode> {
+pub(super) fn show_why_output(
+    socket: &Path,
+    name: &str,
+    is_verbose: bool,
+    output: OutputFormat,
+) -> anyhow::Result<ExitCode> {
     let explanation: WhyCommandResult =
         request_node_api(socket, "GET", &Endpoint::Why.with_query(&percent_encode(name)))?;
     print_text_or_json(&explanation, output, |explanation| {
-        screen::format_why_output(explanation, Clock::system().now(), terminal_width())
+        screen::format_why_output(explanation, is_verbose, Clock::system().now(), terminal_width())
     })?;
     let is_visitor = socket.extension().is_some_and(|extension| extension == "public");
     if is_visitor && explanation.found.iter().flat_map(|file| &file.requests).any(|request| request.client.is_empty()) {

@@ -25,7 +25,12 @@ fn format_download(download: &DownloadProgress) -> String {
 }
 
 /// Formats the output of `imirror why`, with one section per matching file.
-pub(super) fn format_why_output(explanation: &WhyCommandResult, now: Timestamp, width: usize) -> String {
+pub(super) fn format_why_output(
+    explanation: &WhyCommandResult,
+    is_verbose: bool,
+    now: Timestamp,
+    width: usize,
+) -> String {
     if explanation.found.is_empty() {
         return format!(
             "No client has requested {}, and no known repository lists it. Check the spelling.\n",
@@ -35,7 +40,7 @@ pub(super) fn format_why_output(explanation: &WhyCommandResult, now: Timestamp, 
     let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
     let file = |found: &FileStateAndHistory| {
         let lines = found
-            .describe_as_labelled_lines(ago, format_bytes)
+            .describe_as_labelled_lines(is_verbose, ago, format_bytes)
             .into_iter()
             .map(|(name, line)| wrap_lines(&format!("  {name:<13} {}", replace_control_characters(&line)), width, 18));
         format!("{}\n\n{}", replace_control_characters(&found.now.url), lines.collect::<String>())

@@ -18,6 +18,9 @@ use crate::web::setup;
 /// The width of the label column.
 const LABEL_COLUMN_WIDTH: usize = 12;
 
+/// The columns that remain beside the labels in a terminal of 80 columns.
+const SENTENCES_WIDTH: usize = 80 - LABEL_COLUMN_WIDTH - 2;
+
 /// The text of `imirror status` while it is being built. Each line either starts with a label or continues the row
 /// above it.
 struct StatusScreen {
@@ -91,19 +94,23 @@ pub(super) fn format_status(
 /// Adds the site's problems, which come first in the output.
 fn add_problems(screen: &mut StatusScreen, problems: &[Problem], is_service: bool) {
     let mut problems = Vec::from_iter(problems);
-    problems.sort_by_key(|problem| (problem.kind, problem.hint));
-    // The last hint shares its line with the reference to `doctor`.
-    let mut hint = String::new();
-    for similar in problems.chunk_by(|a, b| (a.kind, a.hint) == (b.kind, b.hint)) {
-        if !hint.is_empty() {
-            screen.add_row("", hint.trim_end());
-        }
-        screen.add_list(&similar[0].kind.label(), 2, similar, ToString::to_string);
-        hint = similar[0].hint.map(|hint| format!("{hint}. ")).unwrap_or_default();
+    problems.sort_by_key(|problem| (problem.kind, problem.effect, problem.hint));
+    // The last hint can share its line with the reference to `doctor`.
+    let mut sentences = Vec::new();
+    for similar in problems.chunk_by(|a, b| (a.kind, a.effect, a.hint) == (b.kind, b.effect, b.hint)) {
+        screen.add_sentences(&sentences);
+        let first = similar[0];
+        screen.add_list(&first.kind.label(), 2, similar, ToString::to_string);
+        sentences = first.effect.split_terminator(". ").chain(first.hint).collect();
     }
     if problems.iter().any(|problem| !problem.advice.is_empty()) {
-        screen.add_row("", &format!("{hint}Run `{}imirror doctor` for advice.", if is_service { "sudo " } else { "" }));
+        sentences.push(if is_service {
+            "Run `sudo imirror doctor` for advice"
+        } else {
+            "Run `imirror doctor` for advice"
+        });
     }
+    screen.add_sentences(&sentences);
 }
 
 impl StatusScreen {
@@ -114,6 +121,20 @@ impl StatusScreen {
         );
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.text, "  {name:<LABEL_COLUMN_WIDTH$}{text}");
+    }
+
+    /// Continues the row above with `sentences`, as many on each line as fit into 80 columns.
+    fn add_sentences(&mut self, sentences: &[&str]) {
+        let mut line = String::new();
+        for sentence in sentences {
+            if !line.is_empty() && line.len() + sentence.len() >= SENTENCES_WIDTH {
+                self.add_row("", std::mem::take(&mut line).trim_end());
+            }
+            line += &format!("{sentence}. ");
+        }
+        if !line.is_empty() {
+            self.add_row("", line.trim_end());
+        }
     }
 
     /// Adds up to `lines_max` items under the label `name`, followed by a count of any remaining items.
@@ -252,7 +273,7 @@ fn format_popular_package(popular: &PopularPackage) -> String {
         copies => format!(", {copies} copies"),
     };
     let times = if popular.demand < 1.5 { "once".into() } else { format!("{:.0} times", popular.demand) };
-    format!("{:<34} requested {times}{copies}", truncate(&popular.name, 34))
+    format!("{:<34} requested {times}{copies}", truncate(popular.display_name(), 34))
 }
 
 fn format_upstream_server_row(server: &UpstreamServerTraffic) -> String {

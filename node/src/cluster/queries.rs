@@ -49,6 +49,12 @@ pub(crate) enum PeerQuery {
     RequestedPackages(Vec<ShortKey>),
     /// Requests the peer's [`crate::config::SiteSettings`], for a server that joins the site.
     SiteSettings,
+    /// Requests the peer's `public_address`, or `None` if that key is not set.
+    PublicAddress,
+    /// Makes a server repeat its connection tests now, for `imirror doctor`. The results are in its next status.
+    TestConnections,
+    /// Requests the bytes that the peer has cached under each of these base URLs.
+    RepositorySizes(Vec<String>),
 }
 
 impl PeerQuery {
@@ -58,6 +64,9 @@ impl PeerQuery {
         Ok(match self {
             Self::Status => "now".into(),
             Self::SiteSettings => "settings".into(),
+            Self::PublicAddress => "address".into(),
+            Self::TestConnections => "test".into(),
+            Self::RepositorySizes(bases) => format!("sizes {}", json(bases)?),
             Self::TransferRates(span) => span.name().into(),
             Self::TrafficTotals(totals) => format!("counted {}", json(totals)?),
             Self::RosterAndStatistics(message) => format!("records {}", json(message)?),
@@ -82,6 +91,7 @@ impl PeerQuery {
             | Self::TransferRates(_)
             | Self::MatchingFiles(_)
             | Self::FileHits(_)
+            | Self::RepositorySizes(_)
             | Self::Clients(_)
             | Self::PackageRequestCounts
             | Self::RequestedPackages(_) => Some(self),
@@ -92,6 +102,8 @@ impl PeerQuery {
             Self::ClientActivity(_) => None,
             // A workstation's settings would make a server refuse all clients.
             Self::SiteSettings => None,
+            // These queries concern only servers.
+            Self::PublicAddress | Self::TestConnections => None,
         }
     }
 
@@ -101,6 +113,8 @@ impl PeerQuery {
         match text.split_once(' ') {
             None if text == "now" => Some(Self::Status),
             None if text == "settings" => Some(Self::SiteSettings),
+            None if text == "address" => Some(Self::PublicAddress),
+            None if text == "test" => Some(Self::TestConnections),
             None if text == "popularity" => Some(Self::PackageRequestCounts),
             None => ChartTimeSpan::from_name(text).map(Self::TransferRates),
             Some(("counted", totals)) => json(totals).ok().map(Self::TrafficTotals),
@@ -108,6 +122,7 @@ impl PeerQuery {
             Some(("why", name)) => Some(Self::FileHistory(name.into(), Audience::Operator)),
             Some(("public-why", name)) => Some(Self::FileHistory(name.into(), Audience::Visitor)),
             Some(("list", query)) => json(query).ok().map(Self::MatchingFiles),
+            Some(("sizes", bases)) => json(bases).ok().map(Self::RepositorySizes),
             Some(("use", keys)) => json(keys).ok().map(Self::FileHits),
             Some(("clients", after)) => json(after).ok().map(Self::Clients),
             Some(("client", client)) => client.parse().ok().map(Self::ClientActivity),
@@ -211,6 +226,9 @@ mod tests {
             "month",
             "popularity",
             "requested [7]",
+            "address",
+            "test",
+            "sizes [\"http://example.org/\"]",
             "counted {}",
             "why g++ 12",
             "clients null",

@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::connection_tests::ConnectionTests;
 use super::drain::DrainState;
 use super::role::RoleSettings;
 use super::service;
@@ -60,6 +61,7 @@ pub(super) struct Components {
     pub(super) site: Site,
     pub(super) drain: DrainState,
     pub(super) statistics: SiteStatistics,
+    pub(super) connection_tests: ConnectionTests,
     pub(super) host_names: ClientHostNames,
     pub(super) search: FileSearch,
     pub(super) prefetcher: Prefetcher,
@@ -182,6 +184,7 @@ impl Components {
             site,
             drain: DrainState::default(),
             statistics,
+            connection_tests: ConnectionTests::default(),
             host_names: ClientHostNames::with_system_resolver(),
             search,
             prefetcher,

@@ -86,9 +86,14 @@ impl Components {
         blocked.retain(|(hop, ..)| outages.iter().all(|(host, _)| host != hop));
         let mut unreachable = describe(outages, cause_and_details);
         unreachable.extend(blocked.into_iter().map(|(hop, fault, server)| {
-            format!("{hop}: {}; downloading through {}", cause_and_details(&fault), self.site.node_display_name(server))
+            format!("{hop}: {}{}{}", cause_and_details(&fault), Health::DETOUR, self.site.node_display_name(server))
         }));
         unreachable.extend(alarms.iter().map(|(server, why)| format!("{server}: {why}")));
+        if let Some(address) = &self.config.central_proxy.address
+            && let Some(fault) = &*self.connection_tests.central_proxy_fault.lock()
+        {
+            unreachable.push(format!("{}{address}: {}", Health::CENTRAL_PROXY_PREFIX, cause_and_details(fault)));
+        }
         Health {
             degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
             unreachable,
@@ -105,6 +110,7 @@ impl Components {
             local: self.site_settings.local.clone(),
             copy: if self.config.is_workstation() { None } else { self.config_sources.copy_record() },
             has_no_uplink: !self.config.upstream.uplink,
+            is_service_disabled: super::service::is_disabled(),
             is_invalid: changed.is_none(),
             awaiting_restart: changed.unwrap_or_default(),
         }

@@ -2,6 +2,7 @@
 //! them down in order.
 
 mod components;
+mod connection_tests;
 mod control;
 mod drain;
 mod health;
@@ -113,7 +114,8 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     join_site(&components);
     let (stop, stopping) = watch::channel(false);
     let client_service = components.client_service();
-    let front_end = CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy);
+    let latest_fault = components.connection_tests.central_proxy_fault.clone();
+    let front_end = CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy, latest_fault);
     let serve_front_end = match (front_end, front_listener) {
         (Some(front_end), Some(listener)) => Some(front_end.serve(listener, stopping.clone())),
         _ => None,
@@ -140,6 +142,8 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     } else {
         let upstreams = components.proxy.components().upstreams.clone();
         tasks::spawn("close idle upstream connections", upstreams.run_idle_connection_cleanup());
+        tasks::spawn("test the other servers", components.clone().test_addresses_periodically());
+        tasks::spawn("test the central proxy", components.clone().test_central_proxy_while_it_fails());
     }
     tasks::spawn("sample statistics", sampling::sample_periodically(components.clone(), stopping));
     let prefetcher = tasks::spawn("prefetcher", components.prefetcher.clone().run());

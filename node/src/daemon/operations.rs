@@ -1,6 +1,6 @@
 //! Implements the queries and commands that the command line and the web UI send to the running node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use futures_util::future::BoxFuture;
@@ -105,6 +105,7 @@ impl NodeQueries for Components {
             upstream_limits: self.proxy.components().upstreams.learned_limits(None),
             weak_mirrors: self.proxy.components().upstreams.weak_mirrors(),
             settings: self.settings_status(),
+            address_tests: self.connection_tests.addresses.lock().clone(),
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
         status.slow_clients.iter_mut().for_each(|slow| self.statistics.name_own_machine(&mut slow.client));
@@ -172,6 +173,15 @@ impl NodeQueries for Components {
         self.statistics.site_hourly_traffic()
     }
 
+    fn interval_traffic(&self, span: ChartTimeSpan) -> Vec<(Timestamp, TrafficTotals)> {
+        self.statistics.site_interval_traffic(span)
+    }
+
+    fn repository_sizes(&self) -> BoxFuture<'_, BTreeMap<String, u64>> {
+        let names = self.status().site_repos().into_iter().map(|repo| repo.name.clone()).collect();
+        Box::pin(self.search.site_repository_sizes(names))
+    }
+
     fn events(&self) -> &EventBroadcaster {
         &self.events
     }
@@ -209,18 +219,9 @@ impl NodeQueries for Components {
 impl OperatorCommands for Components {
     fn check_uplink(&self) -> BoxFuture<'_, status::UplinkCheck> {
         Box::pin(async move {
-            self.refresh_peer_status_reports().await;
-            let status = self.status();
-            if !self.config.upstream.uplink && !status.has_peers() {
-                let download = Some(Err("it has no uplink, and is connected to no other node".to_owned()));
-                let upstreams = &self.proxy.components().upstreams;
-                return status::UplinkCheck { download, ..upstreams.check_uplink(&self.config.upstream, &[]).await };
-            }
-            // A peer's repositories count only if this node trusts its peers.
-            let repos = if self.config.is_workstation() { status.repos.iter().collect() } else { status.site_repos() };
-            let urls = repos.into_iter().flat_map(RepositoryStatus::urls);
-            let urls: Vec<_> = urls.filter_map(|url| Url::parse(url).ok()).collect();
-            self.proxy.components().upstreams.check_uplink(&self.config.upstream, &urls).await
+            let (uplink, ()) = tokio::join!(self.test_uplink(), self.test_connections_of_site());
+            self.statistics.expire_peer_status_reports().await;
+            uplink
         })
     }
 
@@ -318,6 +319,21 @@ impl OperatorCommands for Components {
 }
 
 impl Components {
+    async fn test_uplink(&self) -> status::UplinkCheck {
+        self.refresh_peer_status_reports().await;
+        let status = self.status();
+        let upstreams = &self.proxy.components().upstreams;
+        if !self.config.upstream.uplink && !status.has_peers() {
+            let download = Some(Err("it has no uplink, and is connected to no other node".to_owned()));
+            return status::UplinkCheck { download, ..upstreams.check_uplink(&self.config.upstream, &[]).await };
+        }
+        // A peer's repositories count only if this node trusts its peers.
+        let repos = if self.config.is_workstation() { status.repos.iter().collect() } else { status.site_repos() };
+        let urls = repos.into_iter().flat_map(RepositoryStatus::urls);
+        let urls: Vec<_> = urls.filter_map(|url| Url::parse(url).ok()).collect();
+        upstreams.check_uplink(&self.config.upstream, &urls).await
+    }
+
     /// Returns the site's most requested packages as far as this node knows them without the peers' status reports.
     pub(super) fn own_popular_packages(&self) -> Vec<PopularPackage> {
         let packages = self.site.popular_packages(POPULAR_PACKAGES_SHOWN_MAX).into_iter();

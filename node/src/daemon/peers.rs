@@ -128,6 +128,12 @@ impl Components {
                 ..PeerStatusReport::from_status(self.status(), self.health())
             })),
             PeerQuery::SiteSettings => json(&self.site_settings),
+            PeerQuery::PublicAddress => json(self.config.public_address.as_ref().map(ToString::to_string)),
+            PeerQuery::TestConnections => {
+                self.test_own_connections().await;
+                json(())
+            }
+            PeerQuery::RepositorySizes(bases) => json(search.own_repository_sizes(bases).await.ok()?),
             PeerQuery::TransferRates(span) => json(statistics.own_transfer_rates(span)),
             PeerQuery::TrafficTotals(totals) => json(statistics.respond_to_traffic_totals(totals)),
             PeerQuery::RosterAndStatistics(message) => json(statistics.respond_to_roster_exchange(message)),

@@ -2,6 +2,7 @@
 //! This module also builds the instructions that are logged at startup.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
@@ -12,6 +13,28 @@ use crate::web::setup;
 /// The minimum interval between updates of the status line that `systemctl status` shows. The line is sent only when it
 /// has changed.
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The directories in which a link can make systemd start a unit at boot.
+const UNIT_DIRS: [&str; 4] =
+    ["/etc/systemd/system", "/run/systemd/generator", "/usr/lib/systemd/system", "/lib/systemd/system"];
+
+/// Returns whether this process is the system service, and systemd will not start it at boot. The links are read
+/// directly, because running `systemctl` would be too slow for every status.
+pub(super) fn is_disabled() -> bool {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let is_service = groups.lines().any(|group| group.ends_with("/system.slice/imirror.service"));
+    is_service && !UNIT_DIRS.iter().any(|dir| may_enable_service(Path::new(dir)))
+}
+
+/// Returns whether `unit_dir` has a link that enables the service or its socket, or cannot be read.
+fn may_enable_service(unit_dir: &Path) -> bool {
+    let entries = match std::fs::read_dir(unit_dir) {
+        Ok(entries) => entries.flatten().map(|entry| entry.path()),
+        Err(error) => return error.kind() != std::io::ErrorKind::NotFound,
+    };
+    let mut link_dirs = entries.filter(|path| path.extension().is_some_and(|it| it == "wants" || it == "requires"));
+    link_dirs.any(|dir| ["imirror.service", "imirror.socket"].iter().any(|unit| dir.join(unit).is_symlink()))
+}
 
 pub(super) fn notify_ready() {
     notify_systemd(&[NotifyState::Ready]);

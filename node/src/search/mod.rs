@@ -8,6 +8,7 @@
 mod list;
 mod lookup;
 mod scan;
+mod sizes;
 mod user_input;
 mod why;
 
@@ -22,6 +23,7 @@ use crate::fetch::SharedComponents;
 use crate::proxy::Proxy;
 use crate::telemetry::status::Audience;
 use list::RecentIndexScans;
+use sizes::SizeScan;
 
 /// The maximum number of searches that the visitors of one node can run at the same time. An operator's search
 /// therefore waits for only a few others.
@@ -36,6 +38,7 @@ pub(crate) struct FileSearch {
     /// The address on which this node serves clients.
     listen: SocketAddr,
     recent_scans: RecentIndexScans,
+    latest_size_scan: Arc<Mutex<Option<SizeScan>>>,
     /// Ensures that only one `imirror why` search runs at a time.
     why_scan: Arc<Mutex<()>>,
     visitor_searches: Semaphore,
@@ -47,6 +50,7 @@ impl FileSearch {
             proxy,
             listen,
             recent_scans: RecentIndexScans::default(),
+            latest_size_scan: Arc::default(),
             why_scan: Arc::default(),
             visitor_searches: Semaphore::new(VISITOR_SEARCHES_MAX),
         }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::FileSearch;
 use super::scan::run_exclusive_scan;
 use crate::cluster::queries::PeerQuery;
-use crate::family::SearchPattern;
+use crate::family::{SearchPattern, display_name};
 use crate::fault::Fault;
 use crate::proxy::spelling::canonical_spelling;
 use crate::statistics::member_name;
@@ -76,6 +76,7 @@ impl FileSearch {
             let Ok(state) = self.look_up_url(&url, audience).await else { continue };
             result.found.push(FileStateAndHistory { now: state, requests, reasons });
         }
+        put_cached_copies_first(&mut result.found);
         Ok(result.hidden())
     }
 
@@ -112,6 +113,15 @@ impl FileSearch {
         })
         .await
     }
+}
+
+/// Moves a cached file before the same file's URLs at other mirrors, such as a dead one that a client has tried first.
+fn put_cached_copies_first(files: &mut [FileStateAndHistory]) {
+    let names: Vec<String> = files.iter().map(|file| display_name(&file.now.url)).collect();
+    files.sort_by_cached_key(|file| {
+        let name = display_name(&file.now.url);
+        (names.iter().position(|other| *other == name), !file.is_cached())
+    });
 }
 
 /// Merges the request histories that peers reported for `imirror why` into this node's histories, so that each file
@@ -151,6 +161,21 @@ fn sort_histories(files: &mut [FileRequestHistory]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cached_file_comes_before_its_url_at_a_dead_mirror_but_not_before_a_newer_file() {
+        let file = |(url, nodes): (&str, usize)| {
+            let now = crate::telemetry::status::UrlLookupResult {
+                url: format!("http://{url}.rpm"),
+                nodes: vec!["lab2".into(); nodes],
+                ..Default::default()
+            };
+            FileStateAndHistory { now, requests: Vec::new(), reasons: Vec::new() }
+        };
+        let mut files = [("dead/a-2", 0), ("dead/a-1", 0), ("live/a-1", 1)].map(file);
+        put_cached_copies_first(&mut files);
+        assert_eq!(files, [("dead/a-2", 0), ("live/a-1", 1), ("dead/a-1", 0)].map(file));
+    }
 
     #[test]
     fn peer_results_are_merged_by_url_and_sorted() {

@@ -21,7 +21,7 @@ use crate::os::clock::Timestamp;
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 use crate::telemetry::history::TrafficTotals;
-use crate::telemetry::status::RemovedNode;
+use crate::telemetry::status::{DownNode, RemovedNode};
 
 /// How long to wait for peers when sending them the list of known nodes and the statistics outside the periodic
 /// exchange: before this node shuts down, or after `imirror nodes remove`.
@@ -144,8 +144,12 @@ impl SiteStatistics {
 
     /// Returns the names of the known nodes that are down.
     pub(crate) fn names_of_down_nodes(&self) -> BTreeSet<String> {
+        self.down_nodes().into_iter().map(|(_, node)| node.name).collect()
+    }
+
+    pub(crate) fn down_nodes(&self) -> Vec<(NodeId, DownNode)> {
         self.update_roster();
-        self.records.roster.lock().down_nodes(self.clock.now()).into_iter().map(|(_, node)| node.name).collect()
+        self.records.roster.lock().down_nodes(self.clock.now())
     }
 
     fn find_down_node(&self, name: &str) -> Result<NodeId, Fault> {

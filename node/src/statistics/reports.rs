@@ -79,6 +79,11 @@ impl SiteStatistics {
         true
     }
 
+    /// Makes the next [`Self::refresh_peer_status_reports`] request new reports.
+    pub(crate) async fn expire_peer_status_reports(&self) {
+        *self.reports.refresh_lock.lock().await = None;
+    }
+
     /// Requests new status reports from the servers whose last report is not very recent. This is for the metrics,
     /// which are scraped day and night, and so must neither wake workstations nor write to the disk.
     pub(crate) async fn refresh_server_status_reports(&self) {
@@ -161,7 +166,8 @@ impl SiteStatistics {
             self.own_hourly_traffic(HOURS_PER_MONTH).into_iter().collect();
         let statistics = self.records.statistics.lock();
         let reports = self.reports.lock_reports();
-        let recorded = statistics.values().flat_map(|statistics| statistics.traffic.hourly_totals());
+        let recorded =
+            statistics.values().flat_map(|statistics| statistics.traffic.interval_totals(ChartTimeSpan::Month));
         // Peers that run older imirror versions send no copy of their statistics, so use the 24 hours of traffic
         // history in their status reports instead.
         let unrecorded = reports.iter().filter(|(node, _)| !statistics.contains_key(*node));
@@ -170,6 +176,13 @@ impl SiteStatistics {
             *sum = sum.plus(&totals);
         }
         totals_by_hour.into_iter().rev().collect()
+    }
+
+    /// Returns the intervals of `span` that the nodes have recorded. Each node has its own entry for an interval.
+    pub(crate) fn site_interval_traffic(&self, span: ChartTimeSpan) -> Vec<(Timestamp, TrafficTotals)> {
+        let mut intervals = self.recorder.with_history(|history| history.interval_totals(span));
+        intervals.extend(self.records.statistics.lock().values().flat_map(|it| it.traffic.interval_totals(span)));
+        intervals
     }
 
     /// Adds this node's traffic history to its status `report`, for a peer that has requested the status.

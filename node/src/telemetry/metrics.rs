@@ -29,7 +29,7 @@ pub fn render_metrics(
 ) -> String {
     let mut page = MetricsPage::default();
     write_node_status_metrics(&mut page, status, health);
-    write_problem_metrics(&mut page, &status.problems(health, now));
+    write_problem_metrics(&mut page, &status.problems_by_node(health, now));
     write_bypass_metrics(&mut page, status);
     write_repository_metrics(&mut page, status);
     write_peer_metrics(&mut page, peer_counters);

@@ -14,7 +14,7 @@ use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-use super::status::UrlLogEvent;
+use super::status::{LogEventKind, UrlLogEvent};
 use crate::os::clock::Clock;
 
 /// The maximum number of log events that are kept in memory for `imirror why`. The limit applies separately to events
@@ -59,14 +59,17 @@ impl<S: Subscriber> Layer<S> for UrlLogRecordingLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut recorded = LogEventFields::default();
         event.record(&mut recorded);
-        let text: String = [recorded.message, recorded.details].concat().chars().take(LOG_MESSAGE_CHARS_MAX).collect();
-        let reason = UrlLogEvent { at: SYSTEM_CLOCK.now(), url: recorded.url, why: text };
-        let mut latest = if event.metadata().target() == DOWNLOAD_SOURCE_LOG_TARGET {
-            &RECENT_DOWNLOAD_SOURCE_EVENTS
+        let is_about_source = event.metadata().target() == DOWNLOAD_SOURCE_LOG_TARGET;
+        let kind = if is_about_source || *event.metadata().level() < Level::DEBUG {
+            LogEventKind::Notice
+        } else if recorded.has_reason {
+            LogEventKind::Reason
         } else {
-            &RECENT_URL_LOG_EVENTS
-        }
-        .lock();
+            LogEventKind::Debug
+        };
+        let text: String = [recorded.message, recorded.details].concat().chars().take(LOG_MESSAGE_CHARS_MAX).collect();
+        let reason = UrlLogEvent { at: SYSTEM_CLOCK.now(), url: recorded.url, why: text, kind };
+        let mut latest = if is_about_source { &RECENT_DOWNLOAD_SOURCE_EVENTS } else { &RECENT_URL_LOG_EVENTS }.lock();
         // A repeated event replaces its earlier occurrence.
         latest.retain(|known| (&known.url, &known.why) != (&reason.url, &reason.why));
         latest.push_front(reason);
@@ -79,6 +82,7 @@ struct LogEventFields {
     url: String,
     message: String,
     details: String,
+    has_reason: bool,
 }
 
 impl Visit for LogEventFields {
@@ -86,7 +90,10 @@ impl Visit for LogEventFields {
         match field.name() {
             "url" => self.url = format!("{value:?}"),
             "message" => self.message = format!("{value:?}"),
-            "fault" | "reason" | "error" => self.details += &format!(": {value:?}"),
+            "fault" | "reason" | "error" => {
+                self.has_reason = true;
+                self.details += &format!(": {value:?}");
+            }
             name => self.details += &format!(", {name} {value:?}"),
         }
     }
@@ -113,6 +120,7 @@ mod tests {
             tracing::trace!(url = %"http://reasons.example.org/a", "a detail");
         });
         let recorded = recent_log_events_for_urls(|url| url == "http://reasons.example.org/a");
+        assert_eq!(Vec::from_iter(recorded.iter().map(|it| it.kind)), [LogEventKind::Notice, LogEventKind::Reason]);
         let recorded: Vec<_> = recorded.iter().map(|reason| reason.why.as_str()).collect();
         assert_eq!(recorded, ["passed on without storing: too large", "not stored: private"]);
     }

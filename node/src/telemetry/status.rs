@@ -1,10 +1,12 @@
 //! The output of `imirror status --json` and `/-/api/status`. The JSON field names are a stable public interface.
 
+mod address_tests;
 mod bypass;
 mod client_activity;
 mod client_list;
 mod listing;
 mod members;
+mod outages;
 mod problems;
 mod results;
 mod settings;
@@ -20,12 +22,14 @@ use serde::{Deserialize, Serialize};
 use super::Outcome;
 use super::history::TrafficTotals;
 use crate::os::clock::Timestamp;
+pub use address_tests::{AddressFailure, AddressKind, AddressTest};
 pub use bypass::{BYPASS_ADVICE, BYPASS_REASONS, BypassReason, RepositoryReport};
 pub(super) use client_activity::start_of_minute;
 pub use client_activity::{ClientActivity, ClientError, ClientNote, RequestsInMinute};
 pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput, RemovedClient};
 pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
 pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode, SiteMembers};
+pub use outages::RepositoryState;
 pub use problems::{Problem, ProblemKind};
 pub use results::{
     CacheVerificationProgress, ChecksumInRepositoryMetadata, DrainProgress, ImportProgress, PrefetchPackageStatus,
@@ -35,7 +39,7 @@ pub use settings::SettingsStatus;
 pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
 pub use slowness::{SlowClient, SlowDownload, UpstreamRate, WaitCause};
 pub use uplink::{MirrorWeakness, ParentProxyCheck, UplinkCheck, WeakMirror};
-pub use why::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
+pub use why::{Audience, FileStateAndHistory, LogEventKind, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
 /// The complete status of a running node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -86,6 +90,9 @@ pub struct Status {
     pub weak_mirrors: Vec<WeakMirror>,
     #[serde(default, skip_serializing_if = "SettingsStatus::is_unknown")]
     pub settings: SettingsStatus,
+    /// This node's latest attempts to connect to the other servers as a client would.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub address_tests: Vec<AddressTest>,
 }
 
 /// The number of concurrent downloads that an upstream server or the parent proxy accepts from this node.
@@ -209,6 +216,7 @@ impl Status {
             upstream_limits: vec![],
             weak_mirrors: vec![],
             settings: SettingsStatus::default(),
+            address_tests: vec![],
         }
     }
 }
@@ -492,6 +500,13 @@ pub struct PopularPackage {
     /// node is known.
     #[serde(default)]
     pub copies: u64,
+}
+
+impl PopularPackage {
+    /// Returns the name without an architecture that stands for all architectures.
+    pub fn display_name(&self) -> &str {
+        [":all", ":noarch", ":any"].iter().find_map(|suffix| self.name.strip_suffix(suffix)).unwrap_or(&self.name)
+    }
 }
 
 /// A repository that is either configured or known from metadata that clients have requested.

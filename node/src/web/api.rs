@@ -1,6 +1,8 @@
 //! Serves the pages of the web UI and the HTTP API, to network clients and on the two Unix sockets that `imirror`
 //! subcommands use. `endpoint.rs` decides who can use each endpoint.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use http::{Method, Response, StatusCode};
@@ -11,7 +13,7 @@ use super::endpoint::{Caller, Endpoint, EndpointTarget, MEMBERS_QUERY, Refusal};
 use super::events::EVENT_STREAMS_MAX;
 use super::queries::{form_parameter, parse_client_query, parse_file_list_query, percent_decode};
 use super::response::{html_response, json_or_error_response, json_response, text_response};
-use super::web_ui::{self, AutoUpdatingPage, SiteSnapshot};
+use super::web_ui::{self, ActivityFilter, AutoUpdatingPage, SiteSnapshot};
 use crate::fault::Fault;
 use crate::telemetry::history::ChartTimeSpan;
 use crate::telemetry::status::{Audience, FileListing, Health, SiteMembers, WhyCommandResult};
@@ -64,7 +66,11 @@ pub(crate) async fn serve_authorised_request(
                 Some(span) if page.has_traffic_chart() => Some((span, backend.series(span).await)),
                 _ => None,
             };
-            html_response(with_site_snapshot(backend, |snapshot| page.render(snapshot, traffic)))
+            let sizes = if page.has_repository_sizes() { backend.repository_sizes().await } else { BTreeMap::new() };
+            let filter = if page.has_traffic_chart() { ActivityFilter::parse(query) } else { ActivityFilter::NONE };
+            html_response(with_site_snapshot(backend, |snapshot| {
+                page.render(&SiteSnapshot { repository_sizes: &sizes, filter: &filter, ..*snapshot }, traffic)
+            }))
         }
         Endpoint::SetupPage => {
             let status = backend.status();
@@ -80,7 +86,8 @@ pub(crate) async fn serve_authorised_request(
                 "" => Ok(WhyCommandResult::default()),
                 name => backend.explain_how_files_were_served(name.into(), Audience::Visitor).await,
             };
-            html_response(web_ui::render_why_page(&backend.status(), &name, &explanation, backend.now()))
+            let is_verbose = form_parameter(query, "verbose").is_some();
+            html_response(web_ui::render_why_page(&backend.status(), &name, is_verbose, &explanation, backend.now()))
         }
         Endpoint::FilesPage => {
             let listing = list_files(backend, query, audience).await;
@@ -198,9 +205,11 @@ fn with_site_snapshot(backend: &dyn NodeQueries, render: impl FnOnce(&SiteSnapsh
     // Read the hourly traffic before the status. The counters keep growing, so in the opposite order the hours could
     // add up to more than the totals in the status.
     let hours = backend.hourly_traffic();
+    let five_minutes = &backend.interval_traffic(ChartTimeSpan::Days);
+    let ten_seconds = &backend.interval_traffic(ChartTimeSpan::Hour);
     let status = backend.status();
     let health = backend.health();
-    render(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: backend.now() })
+    render(&SiteSnapshot { five_minutes, ten_seconds, ..SiteSnapshot::new(&status, &health, &hours, backend.now()) })
 }
 
 fn health_response(health: &Health) -> Response<Bytes> {
@@ -265,6 +274,12 @@ pub(crate) mod tests {
         fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
             self.history.hourly_totals(self.now(), 24)
         }
+        fn interval_traffic(&self, span: ChartTimeSpan) -> Vec<(Timestamp, TrafficTotals)> {
+            self.history.interval_totals(span)
+        }
+        fn repository_sizes(&self) -> BoxFuture<'_, BTreeMap<String, u64>> {
+            Box::pin(std::future::ready(BTreeMap::new()))
+        }
         fn events(&self) -> &EventBroadcaster {
             &self.events
         }
@@ -299,7 +314,12 @@ pub(crate) mod tests {
                 would: "get it from lab2".into(),
                 ..UrlLookupResult::default()
             };
-            let reason = UrlLogEvent { at, url: request.url.clone(), why: "not stored: <private>".into() };
+            let reason = UrlLogEvent {
+                at,
+                url: request.url.clone(),
+                why: "not stored: <private>".into(),
+                kind: LogEventKind::Reason,
+            };
             let found = vec![FileStateAndHistory { now, requests: vec![request], reasons: vec![reason] }];
             let is_known = name == "vlc";
             Box::pin(async move {

@@ -1,6 +1,7 @@
 //! The operations of the running node that the web UI and the HTTP API use. The server for network clients receives
 //! only [`NodeQueries`], so it cannot run an operator's command even if an access rule were wrong.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use futures_util::future::BoxFuture;
@@ -35,6 +36,10 @@ pub trait NodeQueries: Send + Sync {
     fn latest_traffic_rates(&self) -> TrafficRateSeries;
     /// Returns the site's traffic in each hour of the last month, newest first.
     fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)>;
+    /// Returns each node's traffic in the intervals of `span`, in no particular order.
+    fn interval_traffic(&self, span: ChartTimeSpan) -> Vec<(Timestamp, TrafficTotals)>;
+    /// Returns the bytes that all nodes have cached of each repository, by its name in the status.
+    fn repository_sizes(&self) -> BoxFuture<'_, BTreeMap<String, u64>>;
     /// Returns the event broadcaster for the web UI.
     fn events(&self) -> &EventBroadcaster;
     /// Returns the keys that sign the node list.
@@ -55,7 +60,8 @@ pub trait NodeQueries: Send + Sync {
 
 /// The commands that only root and the node's user can run.
 pub trait OperatorCommands: Send + Sync {
-    /// Tests the route to upstream with a repository that the site knows.
+    /// Tests the route to upstream with a repository that the site knows, and makes all servers repeat their
+    /// connection tests.
     fn check_uplink(&self) -> BoxFuture<'_, UplinkCheck>;
     /// Removes the node with this name, address or ID from the site's list of nodes. `None` stands for this node.
     fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>>;

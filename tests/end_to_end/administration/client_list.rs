@@ -187,7 +187,7 @@ fn server_that_has_never_worked_is_a_note_and_one_that_stops_working_is_an_alarm
     // While no server has worked, the node probably has no internet access.
     assert_eq!(node.get(&format!("http://{retired}/a_1_all.deb")).status, 502);
     for output in [page_text(&node, "/-/"), output_of(&node, &["status"])] {
-        assert!(output.contains("[upstream] proxy") && !output.contains("never worked"), "{output}");
+        assert!(output.contains("uplink may be down") && !output.contains("never worked"), "{output}");
     }
     let responds_once = std::thread::spawn(move || {
         let (mut stream, _) = server.accept().unwrap();

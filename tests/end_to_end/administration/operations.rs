@@ -313,6 +313,9 @@ fn dead_mirrors_raise_no_alarm_while_the_last_one_works() {
     origin.put("/p_3.deb", Page::new(pseudo_random_bytes(3, 2048)));
     assert_eq!(download("/own/p_3.deb"), 200);
     node.wait_for(|| !has_alarm());
+
+    assert!(download("/own/missing_1.deb") >= 400);
+    node.wait_for(has_alarm);
 }
 
 #[test]
@@ -353,6 +356,8 @@ fn why_command_reports_location_source_and_errors_of_a_file() {
             assert!(output.contains(part), "{part}: {output}");
         }
     }
+    let line_count = |arguments| output_of(&nodes[0], arguments).lines().count();
+    assert!(line_count(&["why", "--verbose", "vlc"][..]) > line_count(&["why", "vlc"][..]));
     // Wait until `imirror lookup` on the second node reports that the file would come from the first node.
     nodes[1].wait_for(|| output_of(&nodes[1], &["lookup", &url]).contains("next time get it from lab1"));
     assert!(

@@ -6,7 +6,7 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-use crate::clustering::site::{send_get_without_reading, start_site};
+use crate::clustering::site::{send_get_without_reading, start_site, start_site_with_config};
 
 /// A script that finds text with a contrast ratio below 4.5:1 (WCAG 2.2, criterion 1.4.3).
 const LOW_CONTRAST_SCRIPT: &str = "(() => {
@@ -198,7 +198,7 @@ fn tables_are_rendered_without_javascript() {
     ] {
         assert!(browser.element_text(part).contains(text), "{part}: {}", browser.element_text(part));
     }
-    assert_eq!(browser.eval("document.querySelectorAll('.days rect.saved').length"), 24);
+    assert!(browser.element_text("#month .legend").contains("saved"));
     browser.screenshot("overview-without-scripts");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }
@@ -258,6 +258,28 @@ fn setup_page_shows_the_node_address_that_the_browser_used() {
     assert_eq!(browser.eval("window.copied").as_str().unwrap().trim(), recipe.trim());
     assert_eq!(browser.console_errors(), Vec::<String>::new());
     assert!(browser.requested_urls().iter().all(|url| url.starts_with(&format!("http://{address}/"))));
+}
+
+#[test]
+fn activity_is_filtered_and_a_repository_shows_its_state_size_and_savings() {
+    let origin = Origin::start();
+    let settings = format!("[repos.own]\nupstreams = [\"{}\"]\n", origin.url("/debian"));
+    let site = start_site_with_config(2, &origin, &settings);
+    let page = |path: &str| String::from_utf8(site[0].request("GET", path, &site[0].address(), &[]).body).unwrap();
+    assert!(page("/-/repositories").contains(">unused<"));
+    for (name, size, times) in [("vlc", 2048, 3), ("gimp", 1024, 1)] {
+        origin.put(&format!("/debian/{name}_1_all.deb"), Page::new(pseudo_random_bytes(1, size)));
+        (0..times)
+            .for_each(|_| assert!(!site[1].get(&origin.url(&format!("/debian/{name}_1_all.deb"))).body.is_empty()));
+    }
+    site[0].wait_for(|| page("/-/activity?search=GIMP").contains("gimp_1_all.deb"));
+    assert!(!page("/-/activity?search=GIMP").contains("vlc_1_all.deb"));
+    assert!(!page("/-/activity?source=cache").contains("gimp_1_all.deb"));
+
+    site[0].wait_for(|| {
+        let page = page("/-/repositories");
+        [">working<", ">3.0 KiB<", ">4.0 KiB<"].iter().all(|cell| page.contains(cell))
+    });
 }
 
 #[test]

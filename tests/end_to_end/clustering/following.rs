@@ -23,13 +23,13 @@ fn client_statistics(node: &Node, host: &Host) -> serde_json::Value {
 
 /// The `imirror client` program on one simulated host, with its own settings and state directory. It accepts only the
 /// nodes of one site.
-struct SiteBoundClient<'a> {
+pub(crate) struct SiteBoundClient<'a> {
     host: &'a Host,
     directory: TempDir,
 }
 
 impl<'a> SiteBoundClient<'a> {
-    fn bound_to_site_of(node: &Node, host: &'a Host) -> Self {
+    pub(crate) fn bound_to_site_of(node: &Node, host: &'a Host) -> Self {
         let pin = host.command(imirror_binary()).args(["client", "pin", &node.address()]).output().unwrap();
         assert!(pin.status.success(), "{pin:?}");
         let directory = TempDir::new().unwrap();
@@ -37,7 +37,7 @@ impl<'a> SiteBoundClient<'a> {
         Self { host, directory }
     }
 
-    fn choose_node(&self, options: &[&str]) -> Option<String> {
+    pub(crate) fn choose_node(&self, options: &[&str]) -> Option<String> {
         let mut command = self.host.command(imirror_binary());
         command.args(["client", "choose", "--directory"]).arg(self.directory.path()).args(options);
         let output = command.output().unwrap();

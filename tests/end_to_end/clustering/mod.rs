@@ -5,7 +5,7 @@ mod combined_failures;
 mod corrupt_peer;
 mod crowds;
 mod discovery;
-mod following;
+pub(crate) mod following;
 mod lan;
 pub(crate) mod lan_site;
 mod multi_source;

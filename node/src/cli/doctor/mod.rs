@@ -24,6 +24,7 @@ use crate::os::disk::{self, DiskSpace};
 use crate::repository::signature;
 use crate::rules::access::AccessRules;
 use crate::server::front::CentralProxyClient;
+use crate::telemetry::status::{ProblemKind, SiteStatus};
 use crate::telemetry::text::replace_control_characters;
 use crate::upstream::{ListenAddress, UpstreamClient};
 pub(super) use uplink::check_parent_proxy;
@@ -88,9 +89,10 @@ impl Finding {
             .then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
     }
 
-    /// Like [`Self::describe_problem`], but includes the note about a firewall, which a new node has yet to open.
+    /// Like [`Self::describe_problem`], but includes the notes about a firewall, which a new node has yet to open, and
+    /// about a site that it could join.
     pub(super) fn describe_for_new_node(&self) -> Option<String> {
-        if self.what == "firewall" && self.verdict == Verdict::Note {
+        if ["firewall", ProblemKind::OtherSite.name()].contains(&self.what) && self.verdict == Verdict::Note {
             return Some(format!("{}: {}. {}", self.what, self.found, self.advice));
         }
         self.describe_problem()
@@ -113,7 +115,7 @@ pub(super) fn run_checks_as_caller(loaded: &LoadedConfig) -> Vec<Finding> {
     };
     let skipped = warning_finding("user", reason, "The checks of this machine were skipped.");
     let of_node = match readers::socket_for_read_only_command(Ok(config.socket.clone()), true) {
-        Ok(socket) if UnixStream::connect(&socket).is_ok() => running::check_running_node(&socket),
+        Ok(socket) if UnixStream::connect(&socket).is_ok() => running::check_running_node(&socket).0,
         _ if Path::new(install::SYSTEMD_UNIT_PATH).exists() && !is_running() => vec![stopped_service_finding()],
         _ => Vec::new(),
     };
@@ -143,6 +145,8 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         name_servers_finding(config, &servers, &unresponsive),
     ];
     findings.extend(uplink::check_uplink(config, is_service));
+    let (of_running_node, site) =
+        if is_running { running::check_running_node(&config.socket) } else { Default::default() };
     findings.extend([
         check_udp_buffers(
             std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default().trim().parse().ok(),
@@ -152,13 +156,12 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         if config.is_workstation() {
             ok_finding("UDP to nodes", "not checked, because a workstation's peers may all be off")
         } else {
-            check_udp_to_nodes(&known_node_addresses(config))
+            check_udp_to_nodes(&known_node_addresses(config), site.as_ref())
         },
     ]);
     findings.extend(check_central_proxy(config));
-    if is_running {
-        findings.extend(running::check_running_node(&config.socket));
-    } else if is_service {
+    findings.extend(of_running_node);
+    if is_service && !is_running {
         findings.insert(0, stopped_service_finding());
     }
     findings.extend(
@@ -462,25 +465,28 @@ pub(super) fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
 
 /// Checks that other nodes respond over UDP. Nodes communicate over QUIC, so a firewall that allows only TCP lets
 /// clients through but cuts the nodes off from each other.
-fn check_udp_to_nodes(others: &[SocketAddr]) -> Finding {
+///
+/// `site` supplies the names of the nodes. A node that is down there is skipped, because it has its own finding.
+fn check_udp_to_nodes(known: &[SocketAddr], site: Option<&SiteStatus>) -> Finding {
+    let (running, down) = site.map_or((&[][..], &[][..]), |site| (&site.nodes, &site.down));
+    let others = Vec::from_iter(known.iter().filter(|other| down.iter().all(|it| it.address != other.to_string())));
+    let (responsive, unresponsive): (Vec<&SocketAddr>, Vec<_>) =
+        others.iter().partition(|other| responds_over_udp(***other, &quic_probe_packet()));
+
     let responds_over_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, NETWORK_PROBE_TIMEOUT).is_ok();
-    let (responsive, unresponsive): (Vec<_>, Vec<_>) =
-        others.iter().partition(|other| responds_over_udp(**other, &quic_probe_packet()));
     match unresponsive.into_iter().find(responds_over_tcp) {
         Some(other) => {
+            let name = running.iter().find(|node| node.address == other.to_string());
+            let name = name.map(|node| format!("{} at ", node.name)).unwrap_or_default();
             let advice = "Allow UDP to and from that address and port in the firewall. Until then, the nodes \
-                cannot share their caches.";
-            warning_finding("UDP to nodes", format!("{other} responds over TCP but not over UDP"), advice)
+                may be unable to share their caches.";
+            warning_finding("UDP to nodes", format!("{name}{other} responds over TCP but not over UDP"), advice)
         }
-        None if others.is_empty() => ok_finding("UDP to nodes", "no other node known"),
+        None if others.is_empty() => ok_finding("UDP to nodes", "no other running node known"),
         None if responsive.is_empty() => {
-            let advice = "Start the other nodes. If they were removed permanently, delete the file `peers` in the state \
-             directory, or correct `[site] seeds`.";
-            let found = format!(
-                "none of {} known node addresses responds, so the nodes cannot share their caches",
-                others.len()
-            );
-            warning_finding("UDP to nodes", found, advice)
+            let advice = "Start the other nodes, and open TCP and UDP in their firewalls. If they no longer exist, \
+                correct `[site] seeds`, or delete the file `peers` in the state directory.";
+            warning_finding("UDP to nodes", format!("none of {} known node addresses responds", others.len()), advice)
         }
         None => ok_finding("UDP to nodes", format!("{} of {} known addresses respond", responsive.len(), others.len())),
     }
@@ -575,8 +581,8 @@ mod tests {
         assert!(notes.iter().all(|note| note.verdict == Verdict::Note && !note.advice.is_empty()), "{notes:?}");
         let warnings = [
             name_servers_finding(&direct, &servers, &servers[1..]),
-            check_udp_to_nodes(&unresponsive),
-            check_udp_to_nodes(&[closed]),
+            check_udp_to_nodes(&unresponsive, None),
+            check_udp_to_nodes(&[closed], None),
             stopped_service_finding(),
         ];
         for finding in &warnings {
@@ -591,7 +597,7 @@ mod tests {
             name_servers_finding(&config, &[], &[]),
             name_servers_finding(&direct, &servers, &[]),
             check_udp_buffers(Some(8 << 20)),
-            check_udp_to_nodes(&[]),
+            check_udp_to_nodes(&[], None),
         ];
         for finding in &passed {
             assert!(finding.verdict == Verdict::Ok && finding.advice.is_empty(), "{finding:?}");

@@ -6,14 +6,15 @@ use std::time::Duration;
 use super::{Finding, Verdict, failure_finding, ok_finding};
 use crate::cli::control;
 use crate::os::clock::Clock;
-use crate::telemetry::status::{Health, Problem, ProblemKind, Status};
+use crate::telemetry::status::{Health, Problem, ProblemKind, SiteStatus, Status};
 use crate::web::endpoint::Endpoint;
 
 /// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
 const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Queries the node at the control socket `socket` for its status and health, and returns a finding for each problem.
-pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
+/// Queries the node at the control socket `socket` for its status and health. Returns a finding for each problem, and
+/// the state of the site.
+pub(super) fn check_running_node(socket: &Path) -> (Vec<Finding>, Option<SiteStatus>) {
     let get = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_REQUEST_TIMEOUT));
     let fetch_status = || {
         let status: Status = crate::cli::parse_node_response(get(Endpoint::Status.path())?)?;
@@ -21,10 +22,10 @@ pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
         anyhow::Ok((status, health))
     };
     match fetch_status() {
-        Ok((status, health)) => health_findings(&status, &health),
+        Ok((status, health)) => (health_findings(&status, &health), Some(status.site)),
         Err(error) => {
             let advice = "Check `sudo journalctl -u imirror` for errors, and restart the node with `sudo systemctl restart imirror`.";
-            vec![failure_finding("running node", format!("{error:#}"), advice)]
+            (vec![failure_finding("running node", format!("{error:#}"), advice)], None)
         }
     }
 }
@@ -47,12 +48,11 @@ fn finding_for(problem: &Problem) -> Finding {
         Mismatch if problem.is_own => ("upstream", Verdict::Warn),
         Identity => ("identity", Verdict::Fail),
         Clone => ("identity", by_severity),
-        Degraded | Down => ("node", by_severity),
+        Degraded | Down | Address | Disabled => ("node", by_severity),
         Unreachable | Mismatch => ("upstream", by_severity),
         kind => (kind.name(), by_severity),
     };
-    let advice = if problem.advice.is_empty() { String::new() } else { format!("{}.", problem.advice) };
-    Finding { what, verdict, found: problem.in_full(), advice }
+    Finding { what, verdict, found: problem.in_full(), advice: problem.effect_and_advice() }
 }
 
 #[cfg(test)]
@@ -112,6 +112,6 @@ mod tests {
         let socket = dir.path().join("control.sock");
         let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         std::thread::spawn(move || drop(listener.accept()));
-        assert_eq!(check_running_node(&socket)[0].verdict, Verdict::Fail);
+        assert_eq!(check_running_node(&socket).0[0].verdict, Verdict::Fail);
     }
 }

@@ -43,6 +43,10 @@ use takeover::{ManuallyStartedNode, Takeover};
 const SERVICE_UNIT_NAME: &str = "imirror.service";
 const SOCKET_UNIT_NAME: &str = "imirror.socket";
 
+/// These polls outlast a second mDNS query, because a node responds at most once per second.
+const DISCOVERY_POLLS: usize = 6;
+const DISCOVERY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
+
 /// The service's configuration, state and cache directories.
 const SERVICE_DIRS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imirror"];
 
@@ -315,6 +319,9 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
             if client_setup_lock.is_some() {
                 workstation::finish_installation(&loaded.config)?;
             }
+            if previous.token.is_none() && token.is_none() && loaded.config.site.mdns {
+                wait_for_other_nodes(&loaded.config);
+            }
             Ok(installation_summary(&loaded, token.as_ref(), &notes.into_iter().flatten().collect::<String>()))
         }
         Err(error) => {
@@ -442,6 +449,17 @@ fn ensure_listen_port_is_free(config: &Config, options: &InstallArgs) -> anyhow:
 /// Returns whether the service or its socket unit is active. `systemctl is-active` succeeds if either one is.
 fn is_service_active() -> bool {
     command_output("systemctl", &["is-active", SERVICE_UNIT_NAME, SOCKET_UNIT_NAME]).is_some()
+}
+
+/// Gives a node that has founded a site the time to find other nodes, so that the summary can mention their site.
+fn wait_for_other_nodes(config: &Config) {
+    let has_found_node = |status: Status| status.has_peers() || !status.site.neighbours.is_empty();
+    for _ in 0..DISCOVERY_POLLS {
+        if parent_proxy::running_node_status(config).is_none_or(has_found_node) {
+            return;
+        }
+        std::thread::sleep(DISCOVERY_POLL_INTERVAL);
+    }
 }
 
 /// Returns the summary that is printed after a successful installation, including the next steps.

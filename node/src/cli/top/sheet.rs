@@ -225,7 +225,7 @@ fn download_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
 fn popular_package_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let popular = snapshot.status.popular.iter().map(|popular| TableRow {
         cells: vec![
-            Cell::Text(popular.name.clone()),
+            Cell::Text(popular.display_name().to_owned()),
             Cell::Number(popular.demand, format!("{:.1}", popular.demand)),
             if popular.copies == 0 { Cell::unknown() } else { Cell::count(popular.copies) },
         ],
@@ -370,7 +370,11 @@ fn error_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
             Cell::Text(problem.kind.label()),
             Cell::Text(problem.to_string()),
         ];
-        TableRow { cells, severity: Severity::Warning, detail: format!("{}. {}", problem.in_full(), problem.advice) }
+        TableRow {
+            cells,
+            severity: Severity::Warning,
+            detail: format!("{}. {}", problem.in_full(), problem.effect_and_advice()),
+        }
     });
     problems.chain(failures).collect()
 }

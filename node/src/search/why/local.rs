@@ -13,7 +13,7 @@ use crate::rules::build_files::{Form, RecordedStatus, without_own_labels};
 use crate::search::scan::Requester;
 use crate::store::EntrySummary;
 use crate::telemetry::redaction::redact_secrets_in_urls;
-use crate::telemetry::status::{Audience, LoggedRequest, UrlLogEvent};
+use crate::telemetry::status::{Audience, LogEventKind, LoggedRequest, UrlLogEvent};
 use crate::telemetry::{Outcome, reasons};
 
 /// The maximum number of matching URLs that `imirror why` takes from the cache, and separately from the package
@@ -115,7 +115,12 @@ impl LocalSearch<'_> {
         let names: BTreeSet<String> = urls.map(comparable_url).collect();
         let is_same_file = |url: &str| !self.requester.has_left() && names.contains(&comparable_url(url));
         let failures = self.components.telemetry.recent_failures().into_iter().filter(|it| is_same_file(&it.what));
-        let failures = failures.map(|failure| UrlLogEvent { at: failure.at, url: failure.what, why: failure.why });
+        let failures = failures.map(|failure| UrlLogEvent {
+            at: failure.at,
+            url: failure.what,
+            why: failure.why,
+            kind: LogEventKind::Notice,
+        });
         let mut reasons: Vec<_> =
             reasons::recent_log_events_for_urls(is_same_file).into_iter().chain(failures).collect();
         if self.audience == Audience::Visitor {

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::{TcpListener, TcpStream};
@@ -65,16 +66,29 @@ pub struct CentralProxyFrontEnd {
     /// Shutdown waits until all permits of this semaphore are returned. Each client connection holds one permit, unless
     /// the connection has become a tunnel.
     unfinished: Arc<Semaphore>,
+    /// Why the central proxy has failed, until it responds on a new connection. The node's health reports this fault.
+    latest_fault: Arc<Mutex<Option<Fault>>>,
 }
 
 impl CentralProxyFrontEnd {
     /// Creates the server that accepts clients in place of the organisation's existing proxy, such as Squid. Returns
     /// `None` if `[central_proxy] address` is not set.
-    pub fn new(service: Arc<ClientService>, config: &config::CentralProxy) -> Option<Arc<Self>> {
+    pub fn new(
+        service: Arc<ClientService>,
+        config: &config::CentralProxy,
+        latest_fault: Arc<Mutex<Option<Fault>>>,
+    ) -> Option<Arc<Self>> {
         let central = CentralProxyClient::new(config, service.proxy.components().upstreams.clone())?;
         let new_semaphore = || Arc::new(Semaphore::new(FRONT_END_CONNECTIONS_MAX));
         let access_decisions = config.login_for_packages.then(|| AccessDecisionCache::new(service.clock.clone()));
-        Some(Arc::new(Self { service, central, access_decisions, slots: new_semaphore(), unfinished: new_semaphore() }))
+        Some(Arc::new(Self {
+            service,
+            central,
+            access_decisions,
+            slots: new_semaphore(),
+            unfinished: new_semaphore(),
+            latest_fault,
+        }))
     }
 
     /// Serves connections until `stop` is set and the responses in progress have finished.
@@ -322,7 +336,11 @@ impl<'a> FrontEndConnection<'a> {
         };
         let Some(central) = &mut self.central else { return false };
         let mut relay = CentralProxyRelay::new(&mut self.client, central, initial_bytes);
-        match relay.relay_request_and_response(&mut exchange).await {
+        let outcome = relay.relay_request_and_response(&mut exchange).await;
+        if is_new && relay.has_responded {
+            *self.front.latest_fault.lock() = None;
+        }
+        match outcome {
             RelayOutcome::Next(bytes) => {
                 self.client.push_back_bytes(bytes);
                 return true;
@@ -372,6 +390,9 @@ impl<'a> FrontEndConnection<'a> {
         let service = &self.front.service;
         if !matches!(fault.cause, Cause::BadRequest { .. }) {
             service.telemetry.count_and_record_failure(service.clock.now(), "the central proxy", fault);
+        }
+        if !matches!(fault.cause, Cause::BadRequest { .. } | Cause::ForwardingLoop { .. }) {
+            *self.front.latest_fault.lock() = Some(fault.clone());
         }
         let status = fault.http_status();
         let text = format!("{status}\n\nimirror {}: {fault}\n", service.name);

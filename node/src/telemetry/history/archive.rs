@@ -54,10 +54,11 @@ impl TrafficHistoryReplica {
         TrafficRateSeries::from_totals(first, step, &totals, now)
     }
 
-    /// Returns the totals of each hour that had traffic.
-    pub fn hourly_totals(&self) -> impl Iterator<Item = (Timestamp, TrafficTotals)> {
-        let hours = self.0[ChartTimeSpan::Month as usize].iter();
-        hours.map(|(start, numbers)| (Timestamp(start.saturating_mul(1000)), TrafficTotals::from_field_array(*numbers)))
+    /// Returns the totals of each interval of `span` that had traffic.
+    pub fn interval_totals(&self, span: ChartTimeSpan) -> impl Iterator<Item = (Timestamp, TrafficTotals)> {
+        let intervals = self.0[span as usize].iter();
+        intervals
+            .map(|(start, numbers)| (Timestamp(start.saturating_mul(1000)), TrafficTotals::from_field_array(*numbers)))
     }
 }
 
@@ -87,7 +88,10 @@ mod tests {
         for span in ChartTimeSpan::ALL {
             assert_eq!(replica.rate_series(span, since), history.rate_series(span, since), "{span:?}");
         }
-        assert_eq!(replica.hourly_totals().map(|(_, sums)| sums.bytes_from_disk).sum::<u64>(), 500_000_000);
+        assert_eq!(
+            replica.interval_totals(ChartTimeSpan::Month).map(|(_, sums)| sums.bytes_from_disk).sum::<u64>(),
+            500_000_000
+        );
         replica.merge(TrafficHistoryReplica::default(), Timestamp(since.0 + 32 * 86_400_000));
         assert_eq!(replica, TrafficHistoryReplica::default());
         replica.merge(history.replica_update_since(Timestamp(0)), Timestamp(START_TIME_MILLIS - 86_400_000));

@@ -236,6 +236,12 @@ impl TrafficHistory {
         found
     }
 
+    /// Returns the start and the totals of the recorded intervals of `span`, in no particular order.
+    pub fn interval_totals(&self, span: ChartTimeSpan) -> Vec<(Timestamp, TrafficTotals)> {
+        let intervals = self.ring_buffer_for(span).intervals_starting_within(0..=u64::MAX);
+        intervals.map(|(start, sums)| (Timestamp(start.saturating_mul(1000)), *sums)).collect()
+    }
+
     fn ring_buffer_for(&self, span: ChartTimeSpan) -> &TrafficRingBuffer {
         &self.rings[span as usize]
     }

@@ -38,7 +38,8 @@ pub static BYPASS_REASONS: [BypassReason; 9] = [
     BypassReason {
         name: "unstored",
         description: "the node does not store the repository's metadata",
-        remedy: "Run `sudo imirror doctor` on the node. If it is healthy, choose a mirror that allows caching",
+        remedy: "If a node's disk was full, repair it, and run `sudo imirror-setup --status` on the client again. \
+                 Otherwise choose a mirror that allows caching",
     },
     BypassReason {
         name: "unsigned",

@@ -83,7 +83,7 @@ pub struct CachedFile {
     pub bytes: u64,
     /// The number of running nodes that have the file.
     pub copies: u64,
-    /// The number of client requests that the nodes with this file have served from their own copies.
+    /// The number of client requests that the nodes with this file have served without a download from upstream.
     pub hits: u64,
     #[serde(with = "super::rfc3339")]
     pub last_used: Timestamp,

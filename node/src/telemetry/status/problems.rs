@@ -3,22 +3,14 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{BYPASS_REASONS, ClientError, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
+use super::address_tests::port_of;
+use super::outages::{self, INTERNAL_HOST_ADVICE, REFUSED_HOST_HINT, is_refused_by_proxy};
+use super::{BYPASS_REASONS, DownNode, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::{format_minutes_ago, quote_for_shell, shorten_for_display};
 
 /// How long a refused client is mentioned. The list of clients keeps showing it.
 const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
-
-const REFUSED_HOST_HINT: &str = "Check `[upstream] no_proxy`";
-const INTERNAL_HOST_ADVICE: &str = "If the host is internal, add it to `[upstream] no_proxy`: run `sudo imirror install \
-                                    --set upstream.no_proxy=HOST,HOST` with all your exceptions";
-
-/// Nodes of all versions report their health as text, so these phrases must not change.
-impl Health {
-    pub const PROXY_LOGIN_REJECTED: &str = "the proxy rejected the user name and password (407)";
-    pub const PROXY_LOGIN_MISSING: &str = "the proxy requires authentication (407)";
-}
 
 /// The kinds of problem, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,9 +19,13 @@ pub enum ProblemKind {
     /// A node shares its identity with a clone.
     Identity,
     Down,
+    /// Clients cannot connect to a node's port or to its `public_address`.
+    Address,
     Unreachable,
     /// A server may serve what the site's rules forbid.
     Rules,
+    /// A node's service will not start at boot.
+    Disabled,
     Restart,
     Mismatch,
     Settings,
@@ -58,7 +54,9 @@ impl ProblemKind {
             Self::Identity => "identity",
             Self::Down => "down",
             Self::Unreachable => "unreachable",
+            Self::Address => "address",
             Self::Rules => "rules",
+            Self::Disabled => "disabled",
             Self::Restart => "restart",
             Self::Mismatch => "mismatch",
             Self::Mirror => "mirror",
@@ -81,7 +79,7 @@ impl ProblemKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub kind: ProblemKind,
-    /// The name of the node concerned, or a client's address for [`ProblemKind::Client`] and [`ProblemKind::Bypass`].
+    /// The name of the first node concerned, or a client's address for [`ProblemKind::Client`] and [`ProblemKind::Bypass`].
     pub subject: String,
     /// Whether the problem is in the health of the node that has produced the status. Names need not be unique.
     pub is_own: bool,
@@ -90,6 +88,8 @@ pub struct Problem {
     pub reason: String,
     /// The full error message, which is shown only on request, or an empty string.
     pub details: String,
+    /// What this means for clients and what still works, or an empty string.
+    pub effect: &'static str,
     /// The remedy, or an empty string.
     pub advice: String,
     /// The remedy in a few words, for a view that omits the advice.
@@ -106,6 +106,7 @@ impl Problem {
             summary,
             reason,
             details,
+            effect: "",
             advice: advice.into(),
             hint: None,
         }
@@ -117,9 +118,29 @@ impl Problem {
         Self { reason: shorten_for_display(reason), details: shorten_for_display(details), ..self }
     }
 
+    pub(super) fn with_effect(self, effect: &'static str) -> Self {
+        Self { effect, ..self }
+    }
+
+    pub(super) fn with_hint(self, hint: &'static str) -> Self {
+        Self { hint: Some(hint), ..self }
+    }
+
     /// Returns the problem with its details.
     pub fn in_full(&self) -> String {
-        if self.details.is_empty() { self.to_string() } else { format!("{self}; {}", self.details) }
+        if self.details.is_empty() {
+            self.to_string()
+        } else if self.details.starts_with(&self.reason) {
+            format!("{}: {}", self.summary, self.details)
+        } else {
+            format!("{self}; {}", self.details)
+        }
+    }
+
+    /// Returns the effect and the remedy as complete sentences.
+    pub fn effect_and_advice(&self) -> String {
+        let sentences = [self.effect, &self.advice].into_iter().filter(|text| !text.is_empty());
+        Vec::from_iter(sentences.map(|text| format!("{text}."))).join(" ")
     }
 }
 
@@ -132,30 +153,55 @@ impl fmt::Display for Problem {
 impl Status {
     /// Returns the problems of all nodes, most urgent first. `health` is that of the node that has produced this status.
     pub fn problems(&self, health: &Health, now: Timestamp) -> Vec<Problem> {
+        self.problems_including(outages::merged_problems(self.outages(health)), health, now)
+    }
+
+    /// Like [`Self::problems`], but an outage counts once for each node and host, as it does in the metrics.
+    pub fn problems_by_node(&self, health: &Health, now: Timestamp) -> Vec<Problem> {
+        self.problems_including(outages::separate_problems(self.outages(health)), health, now)
+    }
+
+    fn problems_including(&self, outages: Vec<Problem>, health: &Health, now: Timestamp) -> Vec<Problem> {
         let mut problems = problems_of_node(&self.node.name, health, &self.settings);
         for problem in &mut problems {
             problem.is_own = true;
         }
         problems
             .extend(self.peer_status_reports().flat_map(|(node, it)| problems_of_node(node, &it.health, &it.settings)));
+        problems.extend(self.site.nodes.iter().filter_map(|node| self.address_problem(node)));
         problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
         problems.extend(self.bypass_problems(now));
+        problems.extend(outages);
         problems.sort_by_key(|problem| problem.kind);
         problems
     }
 
-    fn membership_problems(&self) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        for node in &self.site.down {
-            let (verb, advice) = match node.state {
-                NodeDownReason::Stopped => ("", "Start it again"),
-                NodeDownReason::Missing => ("has been ", "Check that the node's machine is up and reachable"),
-            };
+    fn down_node_problem(&self, node: &DownNode) -> Problem {
+        let problem = |verb: &str, advice: &str, hint| {
             let summary = format!("{} {verb}{}", node.name, node.describe_state());
             let advice = format!("{advice}, or run `sudo imirror nodes remove {}`", quote_for_shell(&node.name));
-            let reason = format!("its address was {}", node.address);
-            problems.push(Problem::new(ProblemKind::Down, &node.name, summary, &advice).because(&reason));
+            Problem::new(ProblemKind::Down, &node.name, summary, &advice)
+                .with_effect("Clients use the other nodes")
+                .with_hint(hint)
+        };
+        let last_address = format!("its address was {}", node.address);
+        match node.state {
+            NodeDownReason::Stopped => problem("", "Start it again", "Start that node").because(&last_address),
+            NodeDownReason::Missing if self.has_open_tcp_port(node) => {
+                let advice = format!("Allow UDP port {} between the nodes in the firewalls", port_of(&node.address));
+                problem("has been ", &advice, "Allow UDP between the nodes")
+                    .with_effect("It still serves clients, but does not share its cache")
+                    .because(&format!("{} responds over TCP but not over UDP", node.address))
+            }
+            NodeDownReason::Missing => {
+                let advice = "Check its machine, service and firewall";
+                problem("has been ", advice, "Check that machine and its firewall").because(&last_address)
+            }
         }
+    }
+
+    fn membership_problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::from_iter(self.site.down.iter().map(|node| self.down_node_problem(node)));
         for node in self.site.nodes.iter().filter(|node| node.state == "suspect") {
             let summary = format!("{} does not respond at {}", node.name, node.address);
             let advice = "If it is running, allow UDP on its port in both directions";
@@ -174,7 +220,11 @@ impl Status {
         // Separate sites can share a network on purpose. Only a node without peers may have been meant to join one.
         if !self.has_peers() {
             let sites = self.site.describe_other_discovered_sites().into_iter();
-            problems.extend(sites.map(|summary| Problem::new(ProblemKind::OtherSite, own, summary, "")));
+            let advice = "To join it, run `sudo imirror site show` there, and run the command that it prints on this \
+                          node's machine";
+            problems.extend(sites.map(|summary| {
+                Problem::new(ProblemKind::OtherSite, own, summary, advice).with_effect("Separate sites share no files")
+            }));
         }
         problems
     }
@@ -207,7 +257,7 @@ impl Status {
             if is_refused_by_proxy(&note.first.why) {
                 let advice =
                     format!("Check the proxy's rules and that client's package sources. {INTERNAL_HOST_ADVICE}");
-                return Problem { hint: Some(REFUSED_HOST_HINT), ..problem(&advice) };
+                return problem(&advice).with_hint(REFUSED_HOST_HINT);
             }
             problem("Check the package sources there")
         });
@@ -242,61 +292,23 @@ impl Status {
 }
 
 fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(settings.restart_problem(node).into_iter().chain(settings.copy_problem(node)));
-    let mut add = |kind, summary, reason: &str, advice: &str| {
-        problems.push(Problem::new(kind, node, summary, advice).because(reason))
-    };
+    let of_settings = [settings.restart_problem(node), settings.copy_problem(node), settings.service_problem(node)];
+    let mut problems = Vec::from_iter(of_settings.into_iter().flatten());
     for reason in &health.degraded {
-        let advice =
-            "Free some disk space, or remount the disk read-write. Until then, files are served but not cached";
-        add(ProblemKind::Degraded, format!("{node} is degraded"), reason, advice);
+        let advice = "Free some disk space, or remount the disk read-write";
+        problems.push(
+            Problem::new(ProblemKind::Degraded, node, format!("{node} is degraded"), advice)
+                .because(reason)
+                .with_effect("It serves files without caching them")
+                .with_hint("Check its disk"),
+        );
     }
     for entry in &health.checksum_mismatches {
         let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
+        let summary = format!("checksum mismatch at {server}");
         let advice =
             format!("The node {node} now tries other mirrors first. If this continues, tell the host's operator");
-        add(ProblemKind::Mismatch, format!("checksum mismatch at {server}"), reason, &advice);
-    }
-    for entry in &health.skipped_mirrors {
-        let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
-        add(ProblemKind::Mirror, format!("{node} uses other mirrors instead of {server}"), reason, "");
-    }
-    for problem in health.unreachable.iter().map(|entry| unreachable_problem(node, entry)) {
-        // A wrong password is one problem, however many hosts it affects.
-        if !problems.contains(&problem) {
-            problems.push(problem);
-        }
+        problems.push(Problem::new(ProblemKind::Mismatch, node, summary, &advice).because(reason));
     }
     problems
-}
-
-/// Describes an entry of [`Health::unreachable`], with the remedy for its cause.
-fn unreachable_problem(node: &str, entry: &str) -> Problem {
-    let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
-    let problem = |summary, advice: &str, hint| Problem {
-        hint: Some(hint),
-        ..Problem::new(ProblemKind::Unreachable, node, summary, advice)
-    };
-    let login_problem = |summary| {
-        let advice = format!("Run `sudo imirror install --proxy 'http://USER:PASSWORD@HOST:PORT'` on {node}");
-        problem(summary, &advice, "Run `sudo imirror install --proxy URL` on that node")
-    };
-    if reason.contains(Health::PROXY_LOGIN_REJECTED) {
-        return login_problem(format!("the proxy rejects {node}'s password"));
-    }
-    if reason.contains(Health::PROXY_LOGIN_MISSING) {
-        return login_problem(format!("the proxy requires a password from {node}"));
-    }
-    let summary = format!("{node} cannot reach {server}");
-    if is_refused_by_proxy(reason) {
-        let advice = format!("Check the proxy's rules and `[upstream] proxy`. {INTERNAL_HOST_ADVICE}");
-        return problem(summary, &advice, REFUSED_HOST_HINT).because(reason);
-    }
-    let advice = "Check that machine's uplink and firewall, `[upstream] proxy` and the proxy's rules. If it is meant to \
-                  have no uplink, set `[upstream] uplink = false`";
-    problem(summary, advice, "Check `[upstream] proxy`").because(reason)
-}
-
-fn is_refused_by_proxy(reason: &str) -> bool {
-    reason.starts_with(&ClientError::describe_cause_label("parent-proxy"))
 }

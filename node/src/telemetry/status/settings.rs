@@ -34,6 +34,9 @@ pub struct SettingsStatus {
     pub has_no_uplink: bool,
     /// Whether the files have become invalid since the node started.
     pub is_invalid: bool,
+    /// Whether the node runs as a service that systemd will not start at boot.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_service_disabled: bool,
 }
 
 impl SettingsStatus {
@@ -51,6 +54,20 @@ impl SettingsStatus {
         let advice = "Restart that node, for example with `sudo systemctl restart imirror`";
         let keys = list_keys(&self.awaiting_restart)?;
         Some(problem(format!("{node} needs a restart"), advice).because(&format!("{keys} changed")))
+    }
+
+    pub(super) fn service_problem(&self, node: &str) -> Option<Problem> {
+        if !self.is_service_disabled {
+            return None;
+        }
+        let summary = format!("the imirror service is disabled on {node}");
+        let hint = "Run `sudo systemctl enable imirror` there";
+        let problem = Problem::new(ProblemKind::Disabled, node, summary, hint);
+        Some(problem.with_effect("The node works now, but will not start after a reboot").with_hint(hint))
+    }
+
+    pub(super) fn has_parent_proxy(&self) -> bool {
+        self.fingerprints.as_ref().is_some_and(|keys| keys.contains_key("upstream.proxy"))
     }
 
     /// Returns a problem if the server with the name `node` has joined without receiving the site's settings.

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::client_list::sum_by_machine;
 use super::{
-    CacheUsage, ClientNote, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage,
-    PrefetchedBytes, PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SettingsStatus,
-    SiteStatus, SlowClient, Status, UpstreamRate, UpstreamServerTraffic,
+    AddressTest, CacheUsage, ClientNote, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health,
+    PopularPackage, PrefetchedBytes, PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus,
+    SettingsStatus, SiteStatus, SlowClient, Status, UpstreamRate, UpstreamServerTraffic,
 };
 use crate::telemetry::STATUS_CLIENTS_MAX;
 
@@ -42,6 +42,8 @@ pub struct PeerStatusReport {
     pub upstream_rates: Vec<UpstreamRate>,
     #[serde(skip_serializing_if = "SettingsStatus::is_unknown")]
     pub settings: SettingsStatus,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub address_tests: Vec<AddressTest>,
 }
 
 /// A client, together with the node that it used most recently.
@@ -124,6 +126,7 @@ impl PeerStatusReport {
             slow_clients,
             upstream_rates,
             settings,
+            address_tests,
             ..
         } = status;
         downloads.truncate(STATUS_REPORT_LIST_ENTRIES_MAX);
@@ -146,6 +149,7 @@ impl PeerStatusReport {
             slow_clients,
             upstream_rates,
             settings,
+            address_tests,
         }
     }
 }
@@ -168,7 +172,6 @@ impl SiteStatus {
     }
 
     /// Returns one message for each other site (a separate cluster of nodes) that has been discovered on this network.
-    /// It gives no advice, because only the administrator knows whether the sites should merge, and into which.
     pub fn describe_other_discovered_sites(&self) -> Vec<String> {
         let mut sites: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for neighbour in &self.neighbours {

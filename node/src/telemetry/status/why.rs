@@ -78,9 +78,28 @@ pub struct UrlLogEvent {
     pub at: Timestamp,
     pub url: String,
     pub why: String,
+    #[serde(default)]
+    pub kind: LogEventKind,
+}
+
+/// Decides when `imirror why` shows a log event without `--verbose`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogEventKind {
+    /// The event is written for users, and is always shown.
+    Notice,
+    /// The event is shown if the file is not cached or a request has failed. Earlier versions report no kind.
+    #[default]
+    Reason,
+    /// The event traces the node's steps, and is never shown.
+    Debug,
 }
 
 impl LoggedRequest {
+    fn needs_explanation(&self) -> bool {
+        self.status >= 400 || matches!(self.outcome, Some(Outcome::Stale | Outcome::Pass | Outcome::Error))
+    }
+
     /// Returns a human-readable description of how the request was served.
     fn description(&self) -> String {
         match (self.outcome, &self.node) {
@@ -102,10 +121,30 @@ impl LoggedRequest {
 }
 
 impl FileStateAndHistory {
+    /// Returns whether any node has the file.
+    pub fn is_cached(&self) -> bool {
+        self.now.stored.is_some() || !self.now.nodes.is_empty()
+    }
+
+    fn shown_log_events(&self, is_verbose: bool) -> Vec<&UrlLogEvent> {
+        if is_verbose {
+            return self.reasons.iter().collect();
+        }
+        let mut shown_requests = self.requests.iter().take(SHOWN_LOG_ENTRIES_PER_FILE_MAX);
+        let needs_explanation = !self.is_cached() || shown_requests.any(LoggedRequest::needs_explanation);
+        let is_shown = |event: &&UrlLogEvent| match event.kind {
+            LogEventKind::Notice => true,
+            LogEventKind::Reason => needs_explanation,
+            LogEventKind::Debug => false,
+        };
+        self.reasons.iter().filter(is_shown).take(SHOWN_LOG_ENTRIES_PER_FILE_MAX).collect()
+    }
+
     /// Describes the file as pairs of a label and a line of text. Continuation lines have an empty label. `ago` formats
-    /// timestamps and `format_size` formats sizes.
+    /// timestamps and `format_size` formats sizes. `is_verbose` adds all log events.
     pub fn describe_as_labelled_lines(
         &self,
+        is_verbose: bool,
         ago: impl Fn(Timestamp) -> String,
         format_size: impl Fn(u64) -> String,
     ) -> Vec<(&'static str, String)> {
@@ -147,7 +186,7 @@ impl FileStateAndHistory {
         if self.requests.len() > SHOWN_LOG_ENTRIES_PER_FILE_MAX {
             lines.push(("", format!("and {} earlier requests", self.requests.len() - SHOWN_LOG_ENTRIES_PER_FILE_MAX)));
         }
-        for (i, reason) in self.reasons.iter().take(SHOWN_LOG_ENTRIES_PER_FILE_MAX).enumerate() {
+        for (i, reason) in self.shown_log_events(is_verbose).into_iter().enumerate() {
             lines.push((if i == 0 { "log" } else { "" }, format!("{}: {}", ago(reason.at), reason.why)));
         }
         lines.push(("next time", self.now.would.clone()));

@@ -23,7 +23,7 @@ const PROXY_RESPONSE_HEADER_BYTES_MAX: usize = 8 * 1024;
 
 /// The remedy for a host that the parent proxy refuses or cannot reach.
 pub(in crate::upstream) const EXCEPTION_ADVICE: &str = "If the host is internal, add it to `[upstream] no_proxy` on the node, with \
-    `sudo imirror install --set upstream.no_proxy=ALL,EXCEPTIONS`";
+    `sudo imirror install --set upstream.no_proxy=HOST,HOST` and all your exceptions";
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 pub(in crate::upstream) fn format_host_and_port(host: &str, port: u16) -> String {

@@ -12,11 +12,14 @@ use tokio::sync::Semaphore;
 
 use super::records::{HEALTH_RECORD_TTL, HealthRecordKey, HealthRecordScope, ServerHealth};
 use crate::content::Url;
+use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
+use crate::repository::root::locate_top_level_metadata;
 use crate::rules::access::{AccessRequest, Admitted};
 use crate::rules::quirks;
+use crate::telemetry::status::Health;
 use crate::upstream::attempt::detach_headers_from_read_buffer;
 use crate::upstream::connections::{detour, parent};
 use crate::upstream::{NextHop, Request, Requester, UpstreamClient, UpstreamResponse, headers};
@@ -34,7 +37,7 @@ const DOWN_HOST_PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const DOWN_HOST_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// The start of the name under which a parent proxy is recorded as up or down.
-pub(in crate::upstream) const PARENT_PROXY_KEY_PREFIX: &str = "parent ";
+pub(in crate::upstream) const PARENT_PROXY_KEY_PREFIX: &str = Health::PARENT_PROXY_PREFIX;
 
 /// Limits how many unreachable hosts are probed concurrently.
 static CONCURRENT_PROBE_PERMITS: Semaphore = Semaphore::const_new(64);
@@ -169,15 +172,15 @@ impl UpstreamClient {
         self.0.records.has_responded(server)
     }
 
-    /// Returns whether `server` (`HOST:PORT`) has responded, and its latest download did not fail with a 5xx status.
+    /// Returns whether `server` (`HOST:PORT`) has responded, and its latest download did not fail.
     pub fn has_responded_without_error(&self, server: &str) -> bool {
         self.has_responded(server) && self.0.records.get(&(HealthRecordScope::ServerError, server.into())).is_none()
     }
 
-    /// Records whether a download has failed with a 5xx status. A 4xx status does not show that downloads work again.
+    /// Records whether a download has failed. A 4xx status for an optional file shows nothing about the server.
     pub(in crate::upstream) fn record_download_status(&self, url: &Url, response: &UpstreamResponse) {
         let key = (HealthRecordScope::ServerError, host_and_port(url));
-        if response.status.is_server_error() {
+        if response.status.is_server_error() || is_refusal_of_required_file(url, response.status) {
             let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
             self.0.records.insert(key, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
         } else if !response.status.is_client_error() {
@@ -327,6 +330,16 @@ impl UpstreamClient {
     }
 }
 
+/// Returns whether a mirror lacks or refuses a package or top-level metadata. Clients also request signatures and
+/// indexes that a working mirror does not have.
+fn is_refusal_of_required_file(url: &Url, status: StatusCode) -> bool {
+    if !matches!(status.as_u16(), 401 | 403 | 404 | 410) {
+        return false;
+    }
+    classify_url(url).class == ContentClass::Package
+        || locate_top_level_metadata(url).is_some_and(|metadata| metadata.kind.lists_packages())
+}
+
 pub(in crate::upstream) fn is_overload_status(status: StatusCode) -> bool {
     matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
 }
@@ -364,6 +377,22 @@ mod tests {
 
     fn timestamp_at_second(seconds: u64) -> Timestamp {
         Timestamp(1000 * seconds)
+    }
+
+    #[test]
+    fn missing_package_or_release_counts_against_a_mirror_but_an_optional_file_does_not() {
+        for (path, expected) in [
+            ("pool/main/a/a_1_all.deb", true),
+            ("dists/stable/Release", true),
+            ("repodata/repomd.xml", true),
+            ("repodata/repomd.xml.asc", false),
+            ("core/os/x86_64/core.db.sig", false),
+            ("dists/stable/main/i18n/Translation-de.xz", false),
+            (".treeinfo", false),
+        ] {
+            let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
+            assert_eq!(is_refusal_of_required_file(&url, StatusCode::NOT_FOUND), expected, "{path}");
+        }
     }
 
     #[test]

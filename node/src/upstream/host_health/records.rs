@@ -39,7 +39,7 @@ pub(in crate::upstream) enum HealthRecordScope {
     BlockPage,
     /// A server that has failed again after its own `Retry-After`. Requests are still sent, but do not wait for it again.
     FutilePause,
-    /// A server whose latest download failed with a 5xx status. Only the health report reads this record.
+    /// A server whose latest download failed with an error status. Only the health report reads this record.
     ServerError,
 }
 

@@ -41,7 +41,9 @@ impl UpstreamClient {
                 sleep(SERVER_STAGGER * index).await;
                 self.request_headers(url).await
             };
-            let silence = move |_| Err(format!("no response from {} within seconds", host_and_port(url)));
+            let silence = move |_| {
+                Err(format!("no response from {} within {} seconds", host_and_port(url), DOWNLOAD_TIMEOUT.as_secs()))
+            };
             timeout(DOWNLOAD_TIMEOUT, request).map(move |result| result.unwrap_or_else(silence)).boxed()
         });
         let attempts: Vec<_> = attempts.collect();

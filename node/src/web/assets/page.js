@@ -162,7 +162,9 @@
     // The node queries all its peers for the traffic chart, so most reloads leave the chart out.
     const skipsChart = byId("chart") && Date.now() - chartLoadedAt < CHART_RELOAD_MS;
     if (!skipsChart) chartLoadedAt = Date.now();
-    const html = await fetch(location.pathname + (skipsChart ? "?span=none" : location.search)).then((response) => (response.ok ? response.text() : "")).catch(() => "");
+    const query = new URLSearchParams(location.search);
+    if (skipsChart) query.set("span", "none");
+    const html = await fetch(`${location.pathname}?${query}`.replace(/\?$/, "")).then((response) => (response.ok ? response.text() : "")).catch(() => "");
     isReloading = false;
     for (const body of new DOMParser().parseFromString(html, "text/html").querySelectorAll("section[id] > .body")) {
       replaceSection(body.parentNode.id, body.innerHTML);

@@ -4,7 +4,7 @@
 use super::markup::{Markup, format_bytes, html, message_to_html, render_small_print};
 use super::table::Column::{Minor, MinorText, Prose, Text};
 use super::table::{Cell, Table};
-use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
+use super::{ActivityFilter, OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::family::display_name;
 use crate::telemetry::Outcome;
 use crate::telemetry::status::{DownloadProgress, RecentFailure, RecentRequest};
@@ -32,12 +32,14 @@ pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
         row.push(Cell::text(node));
         row
     };
+    let mut requests = snapshot.status.site_recent_requests();
+    requests.retain(|(node, it)| snapshot.filter.matches(node, &it.url, !it.outcome.avoided_upstream_download()));
+    if requests.is_empty() && *snapshot.filter != ActivityFilter::NONE {
+        return render_small_print(html!("No recent request matches. <a href=/-/activity>Show all activity</a>"));
+    }
     let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Minor("When")])
         .with_column_if(snapshot.status.has_peers(), MinorText("Node"))
-        .with_rows(
-            SHOWN_RECENT_REQUESTS_MAX,
-            snapshot.status.site_recent_requests().iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row),
-        );
+        .with_rows(SHOWN_RECENT_REQUESTS_MAX, requests.iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row));
     table.render()
         + render_small_print(html!(
             "Requests for packages, images and metadata appear here as they finish. For privacy, the list omits who \
@@ -81,12 +83,14 @@ pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Mar
             Cell::text(node),
         ]
     };
+    let mut downloads = snapshot.status.site_downloads();
+    downloads.retain(|(node, it)| snapshot.filter.matches(node, &it.url, !it.is_from_peer()));
     Table::new(
         "Downloads in progress",
         &[Text("File"), Text("Progress"), Minor("Rate"), Minor("Readers"), MinorText("From")],
     )
     .with_column_if(snapshot.status.has_peers(), MinorText("To"))
-    .with_rows(limit, snapshot.status.site_downloads().iter().map(row))
+    .with_rows(limit, downloads.iter().map(row))
     .render()
 }
 
@@ -102,5 +106,7 @@ pub(super) fn render_recent_errors(snapshot: &SiteSnapshot<'_>, limit: usize) ->
         ]
     };
     let table = Table::new("Recent errors", &[Text("Request"), Prose("Error"), Minor("Times"), Minor("Last")]);
-    table.with_rows(limit, snapshot.status.site_errors().iter().map(row)).render()
+    let mut errors = snapshot.status.site_errors();
+    errors.retain(|(node, failure)| snapshot.filter.matches(node, &failure.what, true));
+    table.with_rows(limit, errors.iter().map(row)).render()
 }

@@ -45,11 +45,17 @@ pub(super) fn render_top_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
     let mut clients = snapshot.status.site_clients();
     clients.sort_by_key(|(_, client)| std::cmp::Reverse(client.bytes));
     let row = |(_, client): &(&str, ClientStatistics)| {
-        let name = Cell::from_html(link_to_client(&client.name, client.display_name()));
+        let name = Cell::from_html(render_client_name(client));
         vec![name, Cell::formatted_size(client.bytes), Cell::formatted_size(client.bytes_saved)]
     };
     let table = Table::new("Top clients", &[Text("Client"), Number("Received"), Minor("Saved")]);
     table.with_rows(OVERVIEW_TABLE_ROWS_MAX, clients.iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
+}
+
+/// Renders a link to the client's details, and a mark if the client bypasses the cache.
+fn render_client_name(client: &ClientStatistics) -> Markup {
+    let mark = client.has_unintended_bypass().then(|| html!(" {}", render_with_warning_if(true, "bypassing")));
+    html!("{}{}", link_to_client(&client.name, client.display_name()), mark)
 }
 
 /// Renders `text` as a link to the details of the client at `address`.
@@ -78,7 +84,6 @@ pub(in crate::web) fn clients_page(
         ),
         _ => (render_client_list(status, query, page, found, now), Markup::default(), Markup::default()),
     };
-    let refused = if found.activity.is_some() { Markup::default() } else { render_refused_clients(status, now) };
     let list = render_section("clients", Unseen("Clients that were served"), list);
     let slow = match &found.activity {
         Some(activity) => render_slow_downloads(&activity.slow_downloads, now),
@@ -87,12 +92,17 @@ pub(in crate::web) fn clients_page(
     let findings = render_section("bypass", Plain("Bypassing the cache"), render_bypasses(query, found, now))
         + render_section("slow", Plain("Slow downloads"), slow);
     // A long list of clients would hide the findings, but a single client's name must come before them.
-    let list_and_findings = if found.activity.is_some() { list + findings } else { findings + list };
-    let content = render_section("refused", Plain("Refused clients"), refused)
-        + search_form(query, found)
-        + list_and_findings
-        + render_section("client-errors", Plain("Recent errors"), errors)
-        + render_section("client-requests", Plain("Recent requests"), requests);
+    let content = if found.activity.is_some() {
+        list + findings
+            + render_section("client-errors", Plain("Recent errors"), errors)
+            + render_section("client-requests", Plain("Recent requests"), requests)
+            + search_form(query, found)
+    } else {
+        render_section("refused", Plain("Refused clients"), render_refused_clients(status, now))
+            + search_form(query, found)
+            + findings
+            + list
+    };
     render_page(status, now, CLIENT_LIST_URL_PATH, "Clients", content)
 }
 
@@ -145,7 +155,7 @@ fn render_client_list(
     };
     let row = |ClientWithLastNode { client, node }: &ClientWithLastNode| {
         let address = client.host_name.as_ref().map(|_| html!("<small>{}</small>", client.name));
-        let name = Cell::from_html(html!("{}{}", link_to_client(&client.name, client.display_name()), address));
+        let name = Cell::from_html(html!("{}{}", render_client_name(client), address));
         let mut row = amounts(client).into_cells(name);
         row.extend([
             Cell::from_html(render_last_seen(client, now)),

@@ -112,21 +112,28 @@ fn file_list_url(query: &FileListQuery) -> Markup {
 
 /// Renders `text` as a link to the `/-/why` page, which explains how the package, file or URL `name` was served.
 pub(super) fn link_to_why_page(name: &str, text: &str) -> Markup {
-    let name = QueryString(utf8_percent_encode(name, NON_ALPHANUMERIC).to_string());
-    html!("<a href=\"/-/why?name={}\">{}</a>", name, text)
+    html!("<a href=\"{}\">{}</a>", why_page_url(name), text)
+}
+
+fn why_page_url(name: &str) -> Markup {
+    html!("/-/why?name={}", QueryString(utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()))
 }
 
 /// Renders `/-/why`, which explains how the files that match `name` were served.
 pub(in crate::web) fn render_why_page(
     status: &Status,
     name: &str,
+    is_verbose: bool,
     explanation: &Result<WhyCommandResult, Fault>,
     now: Timestamp,
 ) -> String {
     let ago = |at: Timestamp| format!("{} ago", format_rough_duration(now.since(at)));
     let describe = |(i, file): (usize, &FileStateAndHistory)| {
-        let lines =
-            std::iter::once(("URL", file.now.url.clone())).chain(file.describe_as_labelled_lines(ago, format_bytes));
+        let lines = std::iter::once(("URL", file.now.url.clone())).chain(file.describe_as_labelled_lines(
+            is_verbose,
+            ago,
+            format_bytes,
+        ));
         html!(
             "<section aria-labelledby=found{0}><div class=head><h2 id=found{0}>{1}</h2></div>\
              <dl class=facts>{2}</dl></section>\n",
@@ -148,7 +155,10 @@ pub(in crate::web) fn render_why_page(
             let more = (*more > 0).then(|| {
                 render_small_print(html!("{} more files match. <a href=\"{}\">List the cached files</a>", more, list))
             });
-            found.iter().enumerate().map(describe).chain(more).collect()
+            let debug_link = (!is_verbose).then(|| {
+                render_small_print(html!("<a href=\"{}&amp;verbose=on\">Show debug events</a>", why_page_url(name)))
+            });
+            found.iter().enumerate().map(describe).chain(more).chain(debug_link).collect()
         }
     };
     render_page(status, now, FILE_LIST_URL_PATH, "How a file was served", search_form("/-/why", "name", name) + result)

@@ -2,6 +2,7 @@
 //! no inline scripts or styles, and all untrusted text is escaped. Every figure covers the whole site.
 
 mod activity;
+mod activity_filter;
 mod chart;
 mod clients;
 mod files;
@@ -10,6 +11,7 @@ mod nodes;
 mod overview;
 mod repositories;
 mod savings;
+mod savings_chart;
 mod setup;
 mod slowness;
 mod table;
@@ -23,6 +25,7 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{Health, Status};
 use crate::telemetry::text::format_rough_duration;
+pub use activity_filter::ActivityFilter;
 pub(super) use clients::clients_page;
 pub(super) use files::{files_page, render_why_page};
 use markup::{Markup, html};
@@ -39,7 +42,36 @@ pub struct SiteSnapshot<'a> {
     pub health: &'a Health,
     /// The site's traffic in each hour of the last month, the latest first.
     pub hours: &'a [(Timestamp, TrafficTotals)],
+    /// Each node's traffic in the intervals of the last two days, and in those of the last hour.
+    pub five_minutes: &'a [(Timestamp, TrafficTotals)],
+    pub ten_seconds: &'a [(Timestamp, TrafficTotals)],
+    /// The cached bytes by repository. They are measured only for the Repositories page.
+    pub repository_sizes: &'a BTreeMap<String, u64>,
+    pub filter: &'a ActivityFilter,
     pub now: Timestamp,
+}
+
+impl<'a> SiteSnapshot<'a> {
+    /// Creates a snapshot without the parts that only some pages need.
+    pub fn new(
+        status: &'a Status,
+        health: &'a Health,
+        hours: &'a [(Timestamp, TrafficTotals)],
+        now: Timestamp,
+    ) -> Self {
+        static NO_SIZES: BTreeMap<String, u64> = BTreeMap::new();
+        static NO_FILTER: ActivityFilter = ActivityFilter::NONE;
+        Self {
+            status,
+            health,
+            hours,
+            five_minutes: &[],
+            ten_seconds: &[],
+            repository_sizes: &NO_SIZES,
+            filter: &NO_FILTER,
+            now,
+        }
+    }
 }
 
 /// A page of the web UI whose contents the browser updates automatically, without a reload.
@@ -81,7 +113,7 @@ const OVERVIEW_PAGE: AutoUpdatingPage = AutoUpdatingPage {
         page_section(
             "month",
             Linked("Internet traffic saved", "/-/savings", "Details"),
-            savings::render_total_savings_and_chart,
+            savings_chart::render_total_savings_and_chart,
         ),
         page_section(
             "map",
@@ -119,11 +151,13 @@ const ACTIVITY_PAGE: AutoUpdatingPage = AutoUpdatingPage {
         page_section("downloads", Plain("Downloads in progress"), |snapshot| {
             activity::render_downloads(snapshot, TABLE_ROWS_MAX)
         }),
-        page_section("rates", Plain("Upstream rates"), slowness::render_upstream_rates),
         page_section("requests", Plain("Recent requests"), activity::render_recent_requests),
         page_section("errors", Plain("Recent errors"), |snapshot| activity::render_recent_errors(snapshot, 100)),
+        page_section("rates", Plain("Upstream rates"), slowness::render_upstream_rates),
     ],
 };
+
+const REPOSITORIES_URL_PATH: &str = "/-/repositories";
 
 static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
     OVERVIEW_PAGE,
@@ -147,7 +181,7 @@ static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
         ],
     },
     AutoUpdatingPage {
-        path: "/-/repositories",
+        path: REPOSITORIES_URL_PATH,
         title: "Repositories",
         sections: &[
             page_section("repositories", Unseen("All repositories"), repositories::repository_table),
@@ -182,16 +216,23 @@ impl AutoUpdatingPage {
         self.path == ACTIVITY_PAGE.path
     }
 
-    /// Renders the page, which starts with a chart of the `traffic` if that is given.
+    pub(super) fn has_repository_sizes(&self) -> bool {
+        self.path == REPOSITORIES_URL_PATH
+    }
+
+    /// Renders the page. If `traffic` is given, the page starts with its chart and with the form for the filter.
     pub(super) fn render(
         &self,
         snapshot: &SiteSnapshot<'_>,
         traffic: Option<(ChartTimeSpan, TrafficRateSeries)>,
     ) -> String {
-        let chart = traffic.map(|(span, rates)| traffic::render_traffic_chart(span, &rates));
+        let chart_and_form = traffic.map(|(span, rates)| {
+            let chart = traffic::render_traffic_chart(span, &rates, snapshot.filter);
+            render_section("chart", Plain("Traffic by source"), chart) + snapshot.filter.render_form(span)
+        });
         let content = html!(
             "{}{}<noscript><p class=note>Reload the page to update the numbers.</p></noscript>",
-            chart.map(|chart| render_section("chart", Plain("Traffic by source"), chart)),
+            chart_and_form,
             self.sections.iter().map(|it| render_section(it.id, it.heading, (it.render)(snapshot))).collect::<Markup>()
         );
         render_page(snapshot.status, snapshot.now, self.path, self.title, content)

@@ -35,21 +35,23 @@ impl<'a> DisplayedNode<'a> {
     fn all(snapshot: &SiteSnapshot<'a>) -> Vec<Self> {
         let status = snapshot.status;
         let running = status.site.nodes.iter().map(|member| {
-            let (cache, downloads, settings) = if member.id == status.node.id {
-                (Some(&status.cache), &status.downloads[..], Some(&status.settings))
+            let (cache, downloads, settings, health) = if member.id == status.node.id {
+                (Some(&status.cache), &status.downloads[..], Some(&status.settings), Some(snapshot.health))
             } else if let Some(report) = &member.report {
-                (report.cache.as_ref(), &report.downloads[..], Some(&report.settings))
+                (report.cache.as_ref(), &report.downloads[..], Some(&report.settings), Some(&report.health))
             } else {
-                (None, &[][..], None)
+                (None, &[][..], None, None)
             };
             let today = member.today.unwrap_or_default();
-            let description = match member.state.as_str() {
-                "alive" => "running",
-                "suspect" => "not responding",
-                state => state,
+            let (class, description) = match member.state.as_str() {
+                "alive" if health.is_some_and(|health| !health.degraded.is_empty()) => ("faulty", "degraded"),
+                "alive" if status.address_problem(member).is_some() => ("faulty", "address problem"),
+                "alive" => ("alive", "running"),
+                "suspect" => ("suspect", "not responding"),
+                state => (state, state),
             };
             let SiteMemberStatus { name, address, details, .. } = member;
-            let state = (member.state.as_str(), description.to_owned());
+            let state = (class, description.to_owned());
             let has_no_uplink = settings.is_some_and(|settings| settings.has_no_uplink);
             Self { name, address, state, details, member: Some(member), cache, today, downloads, has_no_uplink }
         });
@@ -153,9 +155,10 @@ fn cache_usage_cell(bytes: u64, cache: Option<&CacheUsage>) -> Cell {
         .with_sort_value(bytes)
 }
 
+/// Groups the nodes that are up. A zone can be named after a node, and gets another name while that node is down.
 fn group_nodes_by_zone<'a, 'n>(nodes: &'a [DisplayedNode<'n>]) -> BTreeMap<&'n str, Vec<&'a DisplayedNode<'n>>> {
     let mut zones: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for node in nodes {
+    for node in nodes.iter().filter(|node| node.member.is_some()) {
         zones.entry(node.details.zone.as_str()).or_default().push(node);
     }
     zones

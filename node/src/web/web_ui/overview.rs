@@ -39,8 +39,17 @@ pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
         verdict = verdict,
         summary = summary,
         list = render_messages("problems", &alarms),
-        notes = render_messages("notes", &notes),
+        notes = render_notes(&notes),
     )
+}
+
+/// Folds several notes into one line, because they need no action.
+fn render_notes(notes: &[Problem]) -> Option<Markup> {
+    let list = render_messages("notes", notes)?;
+    Some(match notes.len() {
+        1 => list,
+        count => html!("<details id=notes><summary>There are {} notes.</summary>{}</details>", count, list),
+    })
 }
 
 fn render_messages(class: &str, problems: &[Problem]) -> Option<Markup> {
@@ -54,24 +63,24 @@ fn render_messages(class: &str, problems: &[Problem]) -> Option<Markup> {
 }
 
 fn render_problem(problem: &Problem) -> Markup {
-    let Problem { kind, subject, summary, reason, details, advice, .. } = problem;
+    let Problem { kind, subject, summary, reason, details, effect, advice, .. } = problem;
     let summary = match kind {
         ProblemKind::Client => link_to_client(subject, summary),
         ProblemKind::Bypass => html!("<a href=\"/-/machines?bypassing=on\">{}</a>", summary),
         ProblemKind::Refused => html!("<a href=/-/machines>{}</a>", message_to_html(summary)),
         // The name of a node is never capitalised.
-        _ if summary.starts_with(&format!("{subject} ")) => message_to_html(summary),
+        _ if summary.strip_prefix(subject).is_some_and(|rest| rest.starts_with([' ', ','])) => message_to_html(summary),
         _ => message_to_html(&capitalise(summary)),
     };
     let summary = if kind.is_alarm() { html!("<strong>{}</strong>", summary) } else { summary };
     let reason = (!reason.is_empty()).then(|| html!(": {}", message_to_html(reason)));
-    let sentences = [details, advice].into_iter().filter(|text| !text.is_empty());
-    let more: Markup = sentences.map(|text| html!("{} ", message_to_html_sentence(text))).collect();
+    let sentence = |text: &str| (!text.is_empty()).then(|| html!(" {}", message_to_html_sentence(text)));
+    let text = html!("{}{}.{}{}", summary, reason, sentence(effect), sentence(advice));
     // A `summary` element must not contain a link.
-    if more.is_empty() || matches!(kind, ProblemKind::Client | ProblemKind::Bypass | ProblemKind::Refused) {
-        return html!("{}{}. {}", summary, reason, more);
+    if details.is_empty() || matches!(kind, ProblemKind::Client | ProblemKind::Bypass | ProblemKind::Refused) {
+        return html!("{}{}", text, sentence(details));
     }
-    html!("<details><summary>{}{}.</summary>{}</details>", summary, reason, more)
+    html!("<details><summary>{}</summary>{}</details>", text, message_to_html_sentence(details))
 }
 
 /// Renders setup instructions for a new site. They disappear after the first client request.

@@ -1,12 +1,10 @@
-//! Renders the internet traffic that the site has saved: the headline figure, the chart of the last days or hours, and
-//! the tables by server, day and hour. Every table ends with the total that the Overview page shows. An extra row holds
-//! any traffic that belongs to no other row.
+//! Renders the internet traffic that the site has saved, as tables by server, day and hour. Every table ends with the
+//! total that the Overview page shows. An extra row holds any traffic that belongs to no other row.
 
 use std::time::Duration;
 
 use super::SiteSnapshot;
-use super::chart::BarChart;
-use super::markup::{Markup, format_bytes, format_percent, html, render_small_print};
+use super::markup::{Markup, html, render_small_print};
 use super::table::Column::{Minor, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::os::clock::Timestamp;
@@ -14,10 +12,6 @@ use crate::telemetry::history::TrafficTotals;
 
 /// The number of days in the savings chart. The traffic history covers 31 days, but its oldest day is incomplete.
 const CHART_DAY_COUNT: usize = 30;
-
-/// The number of hours in the savings chart of a site that has no earlier traffic.
-const CHART_HOUR_COUNT: u64 = 24;
-const HOUR_MILLIS: u64 = 3_600_000;
 
 /// The number of requests, the bytes sent and the bytes saved for one client, upstream server, day or hour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -126,7 +120,7 @@ pub(super) fn render_savings_by_hour(snapshot: &SiteSnapshot<'_>) -> Markup {
 }
 
 /// Returns the start and the traffic of each of the last [`CHART_DAY_COUNT`] days, today first.
-fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
+pub(super) fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
     let history = &snapshot.status.site.history;
     let mut days = vec![(history.midnight, history.today)];
     let mut end = history.midnight;
@@ -139,77 +133,4 @@ fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficT
         end = start;
     }
     days
-}
-
-pub(super) fn render_total_savings_and_chart(snapshot: &SiteSnapshot<'_>) -> Markup {
-    let total = &snapshot.status.site.history.total;
-    let explanation = match total.byte_hit_ratio() {
-        None => "Savings begin when a second client requests the same file.".into(),
-        share => {
-            format!("{} of the {} sent to clients so far.", format_percent(share), format_bytes(total.bytes_to_clients),)
-        }
-    };
-    let saved = total.bytes_saved;
-    let chart = render_savings_chart(&ChartPeriods::of(snapshot));
-    html!("<p class=headline data-value={}>{}</p><p>{}</p>{}", saved, format_bytes(saved), explanation, chart)
-}
-
-/// The days or hours that the savings chart shows, and their labels.
-struct ChartPeriods {
-    /// The start and the traffic of each period, the latest first.
-    periods: Vec<(Timestamp, TrafficTotals)>,
-    unit: &'static str,
-    /// The `strftime` formats for the start of a period, on the axis and in the title of a bar.
-    axis_format: &'static str,
-    title_format: &'static str,
-    /// The label of the latest period on the axis.
-    latest: &'static str,
-}
-
-impl ChartPeriods {
-    /// Chooses hours if the site has no traffic before the last [`CHART_HOUR_COUNT`] hours, and days otherwise.
-    fn of(snapshot: &SiteSnapshot<'_>) -> Self {
-        let current_hour = snapshot.now.0 / HOUR_MILLIS;
-        let first_hour = current_hour.saturating_sub(CHART_HOUR_COUNT - 1);
-        let has_traffic = |totals: &TrafficTotals| totals.bytes_saved > 0 || totals.bytes_from_upstream > 0;
-        if snapshot.hours.iter().any(|(start, totals)| start.0 / HOUR_MILLIS < first_hour && has_traffic(totals)) {
-            let periods = daily_traffic_totals(snapshot);
-            return Self { periods, unit: "day", axis_format: "%-d %b", title_format: "%a %-d %b", latest: "Today" };
-        }
-        let traffic_in = |hour: u64| {
-            let records = snapshot.hours.iter().filter(|(start, _)| start.0 / HOUR_MILLIS == hour);
-            (Timestamp(hour * HOUR_MILLIS), records.fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals)))
-        };
-        let periods = (first_hour..=current_hour).rev().map(traffic_in).collect();
-        Self { periods, unit: "hour", axis_format: "%H:%M", title_format: "%a %H:%M", latest: "Now" }
-    }
-}
-
-/// Draws one bar per period, with the bytes from upstream below the bytes saved.
-fn render_savings_chart(ChartPeriods { periods, unit, axis_format, title_format, latest }: &ChartPeriods) -> Markup {
-    let bar = |(start, totals): &(Timestamp, TrafficTotals)| {
-        (start.format_local(title_format), [totals.bytes_from_upstream, totals.bytes_saved])
-    };
-    let date = |periods_ago: usize| {
-        periods.get(periods_ago).map(|(start, _)| start.format_local(axis_format)).unwrap_or_default()
-    };
-    let all = periods.iter().fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals));
-    let chart = BarChart {
-        id: "savings-chart",
-        description: &format!("Bytes per {unit}"),
-        series: [("upstream", "from upstream"), ("saved", "saved")],
-        suffix: "",
-        top_min: 4 << 20,
-        bars: periods.iter().rev().map(bar).collect(),
-        axis: [date(periods.len() - 1), date(periods.len() / 2), (*latest).into()],
-    };
-    html!(
-        "{chart}<p class=legend><span>Last {count} {unit}s:</span><span class=saved><b>{saved}</b> saved</span>\
-         <span class=upstream><b>{upstream}</b> from upstream</span></p>",
-        chart = chart.render(),
-        unit = unit,
-        count = periods.len(),
-        saved = format_bytes(all.bytes_saved),
-        upstream = format_bytes(all.bytes_from_upstream),
-    )
 }

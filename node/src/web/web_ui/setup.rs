@@ -12,13 +12,16 @@ use crate::web::setup;
 /// Renders the page with the client setup instructions, `/-/clients`. `requested_address` is the `HOST:PORT` by which
 /// the user reached this node.
 pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: Timestamp) -> String {
-    // Avoid showing a loopback address, because any other machine would connect to itself.
-    let use_node_address = is_loopback(requested_address) && !is_loopback(&status.node.address);
-    let address = if use_node_address { &status.node.address } else { requested_address };
+    let address = address_for_clients(status, requested_address);
     let section = |id: &str, title: &str, body: Markup| {
         html!("<section aria-labelledby={0}><h2 id={0}>{1}</h2>{2}</section>\n", id, title, body)
     };
     let mut out = section("automatic", "Setup command", setup_instructions(address));
+    out += html!(
+        "<details id=variants><summary>There are other commands for machines without curl, for containers and for build \
+         hosts.</summary>{}</details>",
+        section("commands", "Other setup commands", other_setup_commands(address))
+    );
     let mut manual = html!(
         "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
          clients fail while the node is down.</p>"
@@ -34,7 +37,7 @@ pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: 
     let configured = status.repos.iter().filter(|repo| !repo.name.contains('/'));
     let urls: String = configured.map(|repo| format!("http://{address}/{}/\n", repo.name)).collect();
     if !urls.is_empty() {
-        out += section("repos", "Repositories that this node mirrors", render_copyable_command(urls.trim_end()));
+        manual += section("repos", "Repositories that this node mirrors", render_copyable_command(urls.trim_end()));
     }
     let lists = render_copyable_command(&format!(
         "# dnf: metalink=\nhttp://{address}/-/metalink/HOST/PATH\n\n# apt: mirror+http: in place of http:\n\
@@ -50,26 +53,41 @@ pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: 
     render_page(status, now, "/-/clients", "Set up a client", out)
 }
 
+/// Returns the `HOST:PORT` for the commands on the page.
+fn address_for_clients<'a>(status: &'a Status, requested_address: &'a str) -> &'a str {
+    let own = status.node.address.as_str();
+    let has_public_address = status.site.nodes.first().is_some_and(|node| node.address != own);
+    let is_ip_address = requested_address.parse::<SocketAddr>().is_ok();
+    // With a loopback address, any other machine would connect to itself.
+    let is_useless = is_loopback(requested_address) && !is_loopback(own);
+    if is_useless || (has_public_address && is_ip_address) { own } else { requested_address }
+}
+
 fn setup_instructions(address: &str) -> Markup {
-    let script_url = setup::setup_url_for_shell(address);
     html!(
         "<p>Run this on a client. Its package managers then use the nodes of this site, and fall back to upstream when \
          no node is available.</p>{}{}\
          <p>The script adds hooks for the package managers and may install a dnf5 plugin. For Flatpak \
          and OSTree, it edits their settings and adds a local service. It prints what is cached from now on, and how to \
-         undo the setup. Without <code>curl</code>, use <code>env no_proxy='*' wget --proxy=off -qO- {}</code> instead. On a machine \
-         that has only apt, run:</p>{}\
+         undo the setup.</p>\
          <p>The script comes over plain HTTP and runs as root. If you do not trust the network, run \
-         <code>sudo imirror site show</code> on the node itself. It prints a command that checks the script first.</p>\
+         <code>sudo imirror site show</code> on the node itself. It prints a command that checks the script first.</p>",
+        render_copyable_command(&setup::setup_command(address)),
+        loopback_address_warning(address),
+    )
+}
+
+fn other_setup_commands(address: &str) -> Markup {
+    let script_url = setup::setup_url_for_shell(address);
+    html!(
+        "<p>Without <code>curl</code>, run:</p>{}<p>On a machine that has only apt, run:</p>{}\
          <p>Other tools are set up only on request, because their settings apply to every user and job. The group \
          <code>default</code> is what the commands above set up, <code>containers</code> is podman, containerd and \
          Docker, and <code>all</code> also includes pip, uv, conda, pixi, Go and Hugging Face. To cache container \
          images too, run:</p>{}\
          <p>On a build host or a CI runner, run this instead. Image builds with podman and Docker then get their \
          packages from the cache, and the script prints the container options that do the same for CI jobs.</p>{}",
-        render_copyable_command(&setup::setup_command(address)),
-        loopback_address_warning(address),
-        script_url,
+        render_copyable_command(&format!("env no_proxy='*' wget --proxy=off -qO- {script_url} | sh")),
         render_copyable_command(&format!(
             "/usr/lib/apt/apt-helper -o Acquire::http::Proxy=DIRECT download-file {script_url} /tmp/setup && sh /tmp/setup"
         )),

@@ -14,7 +14,7 @@ const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
 fn render_live_page(path: &str, status: &Status, health: &Health) -> String {
     let hours = [(NOW, TrafficTotals { bytes_saved: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
-    AutoUpdatingPage::at_path(path).unwrap().render(&SiteSnapshot { status, health, hours: &hours, now: NOW }, None)
+    AutoUpdatingPage::at_path(path).unwrap().render(&SiteSnapshot::new(status, health, &hours, NOW), None)
 }
 
 fn assert_contains(page: &str, parts: &[&str]) {
@@ -80,16 +80,47 @@ fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_reque
 }
 
 #[test]
-fn chart_shows_hours_until_the_site_has_traffic_from_an_earlier_day() {
+fn chart_reaches_back_to_the_first_traffic() {
     let status = Status::example();
     let health = Health::default();
-    let overview = |hours_ago: u64| {
+    for (minutes_ago, expected) in [
+        (0, "60 seconds"),
+        (5, "6 minutes"),
+        (15, "16 minutes"),
+        (170, "3 hours"),
+        (23 * 60, "24 hours"),
+        (72 * 60, "6 days"),
+    ] {
         let traffic = TrafficTotals { bytes_saved: 5 << 20, ..TrafficTotals::default() };
-        let hours = [(Timestamp(NOW.0 - hours_ago * 3_600_000), traffic)];
-        OVERVIEW_PAGE.render(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: NOW }, None)
-    };
-    assert_contains(&overview(23), &["Last 24 hours:</span><span class=saved><b>5.0 MiB"]);
-    assert_contains(&overview(24), &["Last 30 days:"]);
+        let intervals = &[(Timestamp(NOW.0 - minutes_ago * 60_000), traffic)];
+        let snapshot = SiteSnapshot::new(&status, &health, intervals, NOW);
+        let page =
+            OVERVIEW_PAGE.render(&SiteSnapshot { five_minutes: intervals, ten_seconds: intervals, ..snapshot }, None);
+        assert_contains(&page, &[&format!("Last {expected}:</span>")]);
+    }
+}
+
+#[test]
+fn degraded_node_and_bypassing_client_are_marked_in_their_rows() {
+    let mut status = Status::example();
+    let repositories = crate::telemetry::status::RepositoryReport::parse("cached=0&proxy=1", NOW).ok();
+    status.clients.push(ClientStatistics { name: "192.0.2.7".into(), repositories, ..ClientStatistics::default() });
+    let health = Health { degraded: vec!["disk full".into()], ..Health::default() };
+    assert_contains(&render_live_page("/-/site", &status, &health), &["faulty\">degraded<", "<circle class=faulty"]);
+    let page = clients_page(&status, &ClientQuery::default(), 1, &ClientQuery::default().select(&status, NOW), NOW);
+    assert_contains(&page, &["192.0.2.7</a> <span class=\"tag warn\">bypassing"]);
+}
+
+#[test]
+fn setup_page_shows_one_command_with_the_public_address_unless_it_was_opened_by_name() {
+    let mut status = Status::example();
+    status.node.address = "cache.example.org:3142".into();
+    for (requested, shown) in [("192.0.2.1:3142", "cache.example.org"), ("lab1:3142", "lab1")] {
+        let page = setup_page(&status, requested, NOW);
+        let unfolded = page.split("<details").next().unwrap();
+        assert_eq!(unfolded.matches("/-/setup").count(), 1);
+        assert_contains(unfolded, &[&format!("http://{shown}:3142/-/setup")]);
+    }
 }
 
 #[test]
@@ -106,12 +137,15 @@ fn overview_shortens_digests_and_errors_and_says_that_it_counts_copies() {
 }
 
 #[test]
-fn alarm_is_one_sentence_whose_details_are_folded_and_errors_have_no_backticks() {
+fn details_of_an_alarm_are_folded_and_errors_have_no_backticks() {
     let mut status = Status::example();
     status.errors.push(RecentFailure { at: NOW, what: "a".into(), why: "see `role`".into(), times: 1 });
     let unreachable = vec!["example.org:80: no connection; a long story".into()];
     let page = render_live_page("/-/", &status, &Health { unreachable, ..Health::default() });
-    assert_contains(&page, &["example.org:80</strong>: no connection.</summary>A long story. Check", "see <code>role"]);
+    assert_contains(
+        &page,
+        &["example.org:80</strong>: no connection. That host", ".</summary>A long story.", "see <code>role"],
+    );
 }
 
 #[test]
@@ -230,8 +264,11 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
         node,
     }];
     let now = UrlLookupResult { url: url(), would: text(), nodes: vec![text()], ..UrlLookupResult::default() };
-    let found =
-        vec![FileStateAndHistory { now, requests, reasons: vec![UrlLogEvent { at: NOW, url: url(), why: text() }] }];
+    let found = vec![FileStateAndHistory {
+        now,
+        requests,
+        reasons: vec![UrlLogEvent { at: NOW, url: url(), why: text(), kind: Default::default() }],
+    }];
     let files = vec![CachedFile { name: text(), url: url(), bytes: 1, copies: 1, hits: 1, last_used: NOW }];
     let listing = FileListing { files, total: 9, is_total_exact: false, unanswered: vec![text()] };
     let query = FileListQuery { pattern: text(), limit: 1, ..FileListQuery::default() };
@@ -250,11 +287,12 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
         render_why_page(
             &status,
             &text(),
+            false,
             &Ok(WhyCommandResult { name: text(), found, more: 1, is_partial: true }),
             NOW,
         ),
-        render_why_page(&status, &text(), &Ok(WhyCommandResult::default()), NOW),
-        render_why_page(&status, &text(), &Err(Fault::bad_request(text())), NOW),
+        render_why_page(&status, &text(), true, &Ok(WhyCommandResult::default()), NOW),
+        render_why_page(&status, &text(), true, &Err(Fault::bad_request(text())), NOW),
         files_page(&status, &query, &Ok(listing), NOW),
         files_page(&status, &query, &Ok(FileListing::default()), NOW),
         files_page(&status, &query, &Err(Fault::bad_request(text())), NOW),
@@ -281,7 +319,8 @@ fn live_update_has_limited_size_and_every_section_of_the_overview_page() {
     status.site.nodes = vec![status.site.nodes[0].clone(); 1000];
     status.site.down = vec![stopped_node(&long); 100];
     status.errors = vec![RecentFailure { at: NOW, what: long.clone(), why: long, times: 1 }; 20];
-    let view = SiteSnapshot { status: &status, health: &Health::default(), hours: &[], now: NOW };
+    let health = Health::default();
+    let view = SiteSnapshot::new(&status, &health, &[], NOW);
     let json =
         render_live_update_json(&view, &TrafficHistory::default().latest_two_intervals(ChartTimeSpan::Hour, NOW));
     assert!(json.len() < 128 * 1024 && !json.contains('\n'), "{}", json.len());

@@ -1,5 +1,6 @@
 //! Renders the Activity page's chart of the site's transfer rates.
 
+use super::ActivityFilter;
 use super::chart::BarChart;
 use super::markup::{Markup, html};
 use crate::os::clock::Timestamp;
@@ -8,24 +9,40 @@ use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries};
 const SPAN_LINKS: [(ChartTimeSpan, &str); 3] =
     [(ChartTimeSpan::Hour, "Hour"), (ChartTimeSpan::Days, "Two days"), (ChartTimeSpan::Month, "Month")];
 
+const BARS_MIN: usize = 12;
+const UNMERGED_INTERVALS_MAX: usize = 72;
+
 const SOURCES: [(&str, &str); 4] =
     [("upstream", "from upstream"), ("peers", "from other nodes"), ("disk", "from disk"), ("memory", "from memory")];
 
-pub(super) fn render_traffic_chart(span: ChartTimeSpan, rates: &TrafficRateSeries) -> Markup {
-    let (bar_seconds, time_format) = match span {
-        ChartTimeSpan::Hour => (60, "%H:%M"),
-        ChartTimeSpan::Days => (3600, "%a %H:%M"),
-        ChartTimeSpan::Month => (12 * 3600, "%-d %b %H:%M"),
+pub(super) fn render_traffic_chart(span: ChartTimeSpan, rates: &TrafficRateSeries, filter: &ActivityFilter) -> Markup {
+    // The chart begins when the first node has started. While that is recent, each interval has its own bar.
+    let unrecorded = rates.upstream.iter().take_while(|rate| rate.is_none()).count();
+    let recorded = rates.upstream.len() - unrecorded;
+    let (bar_seconds, time_format) = match (span, recorded <= UNMERGED_INTERVALS_MAX) {
+        (ChartTimeSpan::Hour, true) => (10, "%H:%M:%S"),
+        (ChartTimeSpan::Hour, false) => (60, "%H:%M"),
+        (ChartTimeSpan::Days, true) => (300, "%a %H:%M"),
+        (ChartTimeSpan::Days, false) => (3600, "%a %H:%M"),
+        (ChartTimeSpan::Month, true) => (3600, "%-d %b %H:%M"),
+        (ChartTimeSpan::Month, false) => (12 * 3600, "%-d %b %H:%M"),
     };
-    let bars =
-        average_rates(rates, bar_seconds).into_iter().map(|(start, rates)| (start.format_local(time_format), rates));
-    let bars: Vec<_> = bars.collect();
+    let bars = average_rates(rates, bar_seconds);
+    let first_start = (rates.start + unrecorded as u64 * rates.step) / bar_seconds * bar_seconds;
+    let first = bars.partition_point(|(start, _)| start.unix_seconds() < first_start);
+    let bars = bars.iter().skip(first.min(bars.len().saturating_sub(BARS_MIN)));
+    let bars: Vec<_> = bars.map(|(start, rates)| (start.format_local(time_format), *rates)).collect();
     let time = |index: usize| bars.get(index).map(|(time, _)| time.clone()).unwrap_or_default();
     let axis = [time(0), time(bars.len() / 2), "Now".into()];
     let description = "Transfer rates by source";
     let chart = BarChart { id: "plot", description, series: SOURCES, suffix: "/s", top_min: 4 << 10, bars, axis };
     let link = |(target, text): (ChartTimeSpan, &str)| {
-        html!("<a href=\"?span={}\"{}>{}</a>", target.name(), (target == span).then_some(" aria-current=true"), text)
+        html!(
+            "<a href=\"?{}\"{}>{}</a>",
+            filter.query_string(target),
+            (target == span).then_some(" aria-current=true"),
+            text
+        )
     };
     html!(
         "<div class=spans role=group aria-label=\"Time span\">{}</div>{}<p class=legend>{}</p>",

@@ -305,8 +305,12 @@ fn node_survives_a_squid_restart_and_doctor_reports_a_misconfigured_squid() {
     assert_body(&get(&mut idle, &url, PROXY_LOGIN_HEADER), b"news");
     squid.stop();
     assert_eq!(get(&mut open(), &url, PROXY_LOGIN_HEADER).status, 502);
+    let has_alarm =
+        || String::from_utf8(node.command(&["status"]).output().unwrap().stdout).unwrap().contains("UNREACHABLE");
+    node.wait_for(has_alarm);
     start_central_squid(&mut squid, central);
     assert_body(&get(&mut idle, &url, PROXY_LOGIN_HEADER), b"news");
+    node.wait_for(|| !has_alarm());
     let doctor = || String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
     assert!(doctor().contains(&format!("{central} accepts this node")), "{}", doctor());
 

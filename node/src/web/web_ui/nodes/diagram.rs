@@ -38,6 +38,9 @@ fn render_site_diagram(snapshot: &SiteSnapshot<'_>, nodes_max: usize) -> Markup 
     let zones = group_nodes_by_zone(&nodes);
     let mut rows = Markup::default();
     let mut y = 0;
+    let draw = |node, y: usize| {
+        html!("<g transform=\"translate(0 {})\">{}</g>", y, render_node(snapshot, node, busiest.unwrap_or(0)))
+    };
     for (zone, nodes) in &zones {
         if zones.len() > 1 {
             let link_rate = nodes.iter().filter_map(|node| node.details.link_rate).max();
@@ -50,11 +53,19 @@ fn render_site_diagram(snapshot: &SiteSnapshot<'_>, nodes_max: usize) -> Markup 
             y + 30,
             (nodes.len() - 1) * NODE_ROW_HEIGHT
         );
-        for node in nodes {
-            rows +=
-                html!("<g transform=\"translate(0 {})\">{}</g>", y, render_node(snapshot, node, busiest.unwrap_or(0)));
+        for &node in nodes {
+            rows += draw(node, y);
             y += NODE_ROW_HEIGHT;
         }
+    }
+    let down: Vec<_> = nodes.iter().filter(|node| node.member.is_none()).collect();
+    if zones.len() > 1 && !down.is_empty() {
+        rows += html!("<text x=170 y={}>Down</text>", y + 14);
+        y += ZONE_HEADING_HEIGHT;
+    }
+    for node in down {
+        rows += draw(node, y);
+        y += NODE_ROW_HEIGHT;
     }
     let history = &snapshot.status.site.history;
     let clients = snapshot.status.site_clients().iter().filter(|(_, it)| it.last_seen >= history.midnight).count();

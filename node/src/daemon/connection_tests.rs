@@ -1,0 +1,168 @@
+//! Tests the connections whose failure a node cannot notice by itself: from clients to the other servers, and from this
+//! node to the central proxy. `telemetry/status/address_tests.rs` turns the results of all servers into problems.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, select_ok};
+use imirror_protocol::{MemberStatus, NodeId};
+use parking_lot::Mutex;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{sleep, timeout};
+
+use super::Components;
+use crate::cluster::queries::{PeerQuery, PeerQueryError};
+use crate::fault::Fault;
+use crate::server::front::CentralProxyClient;
+use crate::telemetry::status::{AddressFailure, AddressKind, AddressTest, NodeDownReason};
+
+const TEST_INTERVAL: Duration = Duration::from_secs(15);
+
+/// A failed test is repeated sooner, so that its alarm ends soon after the repair.
+const TEST_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(2);
+
+/// The timeout for each step of a test. Linux sends a lost SYN again after one and after three seconds.
+const STEP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long `imirror doctor` waits for the tests of all servers.
+const SITE_TEST_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Each server tests only this many others, which follow it in the order of the node IDs.
+const TESTED_SERVERS_MAX: usize = 8;
+
+const ADDRESSES_PER_NAME_MAX: usize = 8;
+
+/// The latest results of this node's tests.
+#[derive(Default)]
+pub(super) struct ConnectionTests {
+    pub(super) addresses: Mutex<Vec<AddressTest>>,
+    /// The failure of the latest test or relayed request.
+    pub(super) central_proxy_fault: Arc<Mutex<Option<Fault>>>,
+}
+
+impl Components {
+    /// Tests the other servers regularly, and whenever a node joins or leaves.
+    pub(super) async fn test_addresses_periodically(self: Arc<Self>) {
+        let mut membership = self.site.watch_membership_changes();
+        loop {
+            self.test_addresses().await;
+            sleep(TEST_INTERVAL_AFTER_FAILURE).await;
+            let has_alarm = self.connection_tests.addresses.lock().iter().any(AddressTest::is_failure_of_running_node);
+            if !has_alarm {
+                let _ = timeout(TEST_INTERVAL - TEST_INTERVAL_AFTER_FAILURE, membership.changed()).await;
+            }
+        }
+    }
+
+    /// Tests the central proxy while it fails, so that the alarm ends even without a client's request. Tests of a working
+    /// proxy would fill its log.
+    pub(super) async fn test_central_proxy_while_it_fails(self: Arc<Self>) {
+        loop {
+            sleep(TEST_INTERVAL).await;
+            if self.connection_tests.central_proxy_fault.lock().is_some() {
+                self.test_central_proxy().await;
+            }
+        }
+    }
+
+    /// Makes all servers repeat their tests, so that the next status has current results.
+    pub(super) async fn test_connections_of_site(&self) {
+        let mut servers = self.site.status().members;
+        servers.retain(|member| !member.is_workstation);
+        let _ = tokio::join!(
+            timeout(SITE_TEST_TIMEOUT, self.test_own_connections()),
+            self.site.query_peers::<()>(&servers, &PeerQuery::TestConnections, SITE_TEST_TIMEOUT)
+        );
+    }
+
+    pub(super) async fn test_own_connections(&self) {
+        if !self.config.is_workstation() {
+            tokio::join!(self.test_addresses(), self.test_central_proxy());
+        }
+    }
+
+    async fn test_central_proxy(&self) {
+        let upstreams = self.proxy.components().upstreams.clone();
+        let Some(central) = CentralProxyClient::new(&self.config.central_proxy, upstreams) else { return };
+        let fault = central.check_reachable_and_accepts_node().await.err();
+        *self.connection_tests.central_proxy_fault.lock() = fault;
+    }
+
+    async fn test_addresses(&self) {
+        let own = self.site.own_node_id();
+        let mut servers = self.site.status().members;
+        // Between zones, a firewall has to allow only UDP.
+        servers.retain(|it| it.connected && !it.is_workstation && self.site.node_details(it.node).is_near);
+        servers.sort_by_key(|server| (server.node < own, server.node));
+        servers.truncate(TESTED_SERVERS_MAX);
+
+        let (running, missing) =
+            tokio::join!(join_all(servers.iter().map(|server| self.test_server(server))), self.test_missing_servers());
+        let mut tests = [running.concat(), missing].concat();
+        if servers.is_empty()
+            && let Some(address) = self.config.public_address.as_ref().map(ToString::to_string)
+        {
+            // Only the name is tested, because a container often cannot connect to its own published port.
+            let failure = resolve(&address).await.err();
+            tests.push(AddressTest { node: own.to_string(), kind: AddressKind::Public, address, failure });
+        }
+        *self.connection_tests.addresses.lock() = tests;
+    }
+
+    async fn test_server(&self, server: &MemberStatus) -> Vec<AddressTest> {
+        let Ok(public_address) = self.query_public_address(server.node).await else { return Vec::new() };
+        let client_address = server.client_address.filter(|address| !is_link_local(address.ip()));
+        let addresses =
+            [(AddressKind::Client, client_address.map(|it| it.to_string())), (AddressKind::Public, public_address)];
+        let tests = addresses.into_iter().filter_map(|(kind, address)| Some(test_address(server.node, kind, address?)));
+        let tests = join_all(tests).await;
+
+        // A server that has just gone down is a different problem.
+        let has_failed = tests.iter().any(|test| test.failure.is_some());
+        if has_failed && self.query_public_address(server.node).await.is_err() {
+            return Vec::new();
+        }
+        tests
+    }
+
+    /// Returns the server's `public_address`, and fails only if the server does not respond.
+    async fn query_public_address(&self, server: NodeId) -> Result<Option<String>, PeerQueryError> {
+        match self.site.query_peer(server, &PeerQuery::PublicAddress, STEP_TIMEOUT).await {
+            Err(PeerQueryError::Declined) => Ok(None),
+            result => result,
+        }
+    }
+
+    /// A stopped server is not tested, because a connection to its socket unit would start it.
+    async fn test_missing_servers(&self) -> Vec<AddressTest> {
+        let missing = self.statistics.down_nodes().into_iter().filter(|(_, it)| it.state == NodeDownReason::Missing);
+        let tests = missing.map(|(node, down)| test_address(node, AddressKind::Missing, down.address));
+        join_all(tests.take(TESTED_SERVERS_MAX)).await
+    }
+}
+
+fn is_link_local(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
+}
+
+async fn test_address(node: NodeId, kind: AddressKind, address: String) -> AddressTest {
+    let failure = connect(&address).await.err();
+    AddressTest { node: node.to_string(), kind, address, failure }
+}
+
+/// Connects to `HOST:PORT` without sending a request, so that the other node does not list this one as a client.
+async fn connect(address: &str) -> Result<(), AddressFailure> {
+    let attempts = resolve(address).await?.into_iter().map(|address| Box::pin(TcpStream::connect(address)));
+    match timeout(STEP_TIMEOUT, select_ok(attempts)).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(AddressFailure::NoConnection),
+    }
+}
+
+/// Returns at least one address.
+async fn resolve(address: &str) -> Result<Vec<SocketAddr>, AddressFailure> {
+    let found = timeout(STEP_TIMEOUT, lookup_host(address)).await.into_iter().flatten().flatten();
+    let addresses: Vec<_> = found.take(ADDRESSES_PER_NAME_MAX).collect();
+    if addresses.is_empty() { Err(AddressFailure::NameNotFound) } else { Ok(addresses) }
+}
