@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use imirror_protocol::download::timeouts;
+use imirror_protocol::download::{Standing, timeouts};
 use tokio::time::timeout;
 
 use super::attempts::FetchWork;
@@ -30,7 +30,9 @@ impl Fetcher {
         let fetcher = self.clone();
         let work: FetchWork = Arc::new(work);
         let attempt = move |fetch| fetcher.clone().join_download_or_run(fetch, work.clone()).boxed();
-        let (joined, outcome) = self.share_attempts(self.sharing_key(fetch), fetch, Arc::new(attempt));
+        let attempt: FetchWork = Arc::new(attempt);
+        let key = self.sharing_key(fetch);
+        let (joined, outcome) = self.share_attempts(key, fetch, attempt.clone());
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
         let running = if joined.is_none() { self.find_running_download(fetch) } else { None };
         if let Some(joined) = &joined {
@@ -46,7 +48,8 @@ impl Fetcher {
         });
 
         let (outcome, has_joined) = if fetch.cached.is_some() {
-            self.await_revalidation(fetch, joined.is_some(), result).await
+            self.await_revalidation(fetch, joined.is_some(), result, |retry| self.share_attempts(key, retry, attempt).1)
+                .await
         } else {
             self.await_miss(fetch, joined.as_deref(), result).await
         };
@@ -90,21 +93,41 @@ impl Fetcher {
         });
     }
 
-    /// Awaits the `result` of a fetch that has a cached copy to fall back on.
+    /// Awaits the `result` of a fetch that has a cached copy to fall back on. `join_again` shares that fetch with a
+    /// further request.
     async fn await_revalidation(
         &self,
         fetch: &FetchRequest,
         has_joined: bool,
         result: impl Future<Output = (FetchOutcome, bool)>,
+        join_again: impl FnOnce(&FetchRequest) -> BoxFuture<'static, FetchOutcome>,
     ) -> (FetchOutcome, bool) {
-        let result = self.unless_upstream_is_silent(fetch, has_joined, result).await;
-        let result = result.unwrap_or_else(|fault| (FetchOutcome::Stale(fault), has_joined));
+        let result = match self.unless_upstream_is_silent(fetch, has_joined, result).await {
+            Ok(result) => result,
+            // A direct client would repeat a lost request, but a stale copy gives it no reason to. The node does so instead.
+            Err(fault) if !has_joined && self.may_have_lost_request(fetch) => {
+                let retry = FetchRequest { requester: fetch.requester.to_retry(), ..fetch.clone() };
+                let _presence = retry.requester.presence();
+                let outcome = retry.requester.unless_silent_for(timeouts::NEW_CONNECTION, join_again(&retry)).await;
+                (outcome.unwrap_or(FetchOutcome::Stale(fault)), false)
+            }
+            Err(fault) => (FetchOutcome::Stale(fault), has_joined),
+        };
         if matches!(result.0, FetchOutcome::Stale(_))
             && let Some(download) = self.fetch_later_version_from_peers(fetch).await
         {
             return (FetchOutcome::Downloading(download), false);
         }
         result
+    }
+
+    /// Returns whether a client's own mirror is silent about a file that can change, although that mirror seems to be up.
+    fn may_have_lost_request(&self, fetch: &FetchRequest) -> bool {
+        let is_up = |mirror| self.components().upstreams.known_outage_error(mirror).is_none();
+        fetch.needed.expected.may_change()
+            && fetch.requester.as_waiting_client(Standing::Requesting).is_some()
+            && !fetch.requester.is_queued()
+            && fetch.own_mirror().is_some_and(is_up)
     }
 
     /// Awaits the `result` of a cache miss. If another request has started the fetch, `joined` is that request.

@@ -214,6 +214,15 @@ impl Requester {
         requester.with_admission(self.admission.clone())
     }
 
+    /// Creates a requester for another request of the same client, whose deadline has already passed.
+    #[must_use]
+    pub fn to_retry(&self) -> Self {
+        let waiter = self.interest.lock().waiter;
+        let requester = UnadmittedRequester::new(waiter, PlaceInOrder::default());
+        requester.interest.lock().deadline = Instant::now();
+        requester.with_admission(self.admission.clone())
+    }
+
     /// Returns whether this requester comes from [`Self::to_second_attempt`], and its presence has not been dropped.
     pub fn is_second_attempt(&self) -> bool {
         self.interest.lock().waiter.is_some_and(|waiter| waiter.client == ClientId::SecondAttempts)
