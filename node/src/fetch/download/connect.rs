@@ -27,7 +27,7 @@ use crate::upstream::{Request, Requester, UpstreamResponse};
 /// Maximum number of bytes that a rate-limited replication requests from a peer at once.
 const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// A further attempt repeats this many bytes, which show whether it has the same file. Its entity tag cannot show that,
+/// A further attempt repeats this many bytes, which show whether it has the same file. Its validators cannot show that,
 /// because each server behind a load balancer or a redirector can have its own.
 const CHALLENGER_OVERLAP_BYTES: u64 = 2048;
 
@@ -269,8 +269,8 @@ impl Download {
         let position =
             resume::locate_response_body_in_file(version, &range_request, url.host(), status, headers, is_same_server)?;
         let theirs = FileVersion { headers, ..version };
-        let is_same_host = response.url.host() == &*self.source_host();
-        if check.is_challenger && is_same_server && is_same_host && version.definitely_differs_from(theirs, false) {
+        // The first bytes of two versions are often equal, so the date must decide until the overlap is complete.
+        if range.start < overlap && is_same_server && version.definitely_differs_from(theirs, false) {
             return Err(Fault::new(Cause::Changed { host: url.host().into() }));
         }
         let is_same_version = resume::has_same_validators(self.content_version(), headers, is_same_server);
