@@ -72,6 +72,9 @@ struct AttemptRunner {
     /// Oldest first.
     running: Vec<RunningAttempt>,
     waiters: Vec<Waiter>,
+    /// Whether the first attempt is a prefetch behind a parent proxy, which the next client adopts as its own. A second
+    /// scan of the file would make that client wait longer than without a node.
+    is_unclaimed: bool,
 }
 
 impl Fetcher {
@@ -160,6 +163,9 @@ impl AttemptRunner {
     fn new(fetcher: Fetcher, first_job: Job, shared: Arc<SharedAttempts>) -> Self {
         let mut attempts = Attempts::default();
         attempts.begin(0);
+        let request = &first_job.request;
+        let is_unclaimed = request.prefetch.is_some()
+            && request.sources.first().is_some_and(|mirror| fetcher.components().may_be_scanning(mirror, request));
         Self {
             fetcher,
             first_job,
@@ -169,6 +175,7 @@ impl AttemptRunner {
             next_id: 0,
             running: Vec::new(),
             waiters: Vec::new(),
+            is_unclaimed,
         }
     }
 
@@ -200,6 +207,9 @@ impl AttemptRunner {
             };
             let failed: Vec<_> = self.waiters.extract_if(.., takes_error).collect();
             self.attempts.end(ended.id, true);
+            if let Some(other) = self.running.first() {
+                ended.client.join_as_client(&other.requester, Standing::Tried);
+            }
             self.decide();
             if self.running.is_empty() {
                 return outcome;
@@ -211,13 +221,31 @@ impl AttemptRunner {
     }
 
     fn update_waiters(&mut self) {
-        self.waiters.append(&mut self.shared.arrivals.lock());
+        let arrivals = std::mem::take(&mut *self.shared.arrivals.lock());
+        for mut waiter in arrivals {
+            if self.is_unclaimed && waiter.describe().is_some_and(|it| it.standing == Standing::Joined) {
+                self.is_unclaimed = false;
+                waiter.standing = Standing::Requesting;
+                waiter.requester.join_as_client(&self.first_job.request.requester, waiter.standing);
+            }
+            self.waiters.push(waiter);
+        }
         self.waiters.retain(|waiter| !waiter.own_outcome.is_closed());
+    }
+
+    /// Lists the requests that can cause an attempt. The peers behind a follower ask upstream at the same time as that
+    /// follower does, so they would otherwise cause two requests each.
+    fn clients(&self) -> Vec<WaitingClient> {
+        let follows_relay =
+            || self.shared.sources().and_then(|it| it.chain()).is_some_and(|it| it.predecessor().is_some());
+        let counts =
+            |waiter: &&Waiter| waiter.standing == Standing::Requesting || waiter.job.is_some() || !follows_relay();
+        self.waiters.iter().filter(counts).filter_map(Waiter::describe).collect()
     }
 
     fn decide(&mut self) {
         self.update_waiters();
-        let clients: Vec<_> = self.waiters.iter().filter_map(Waiter::describe).collect();
+        let clients = self.clients();
         let is_silent = self.running.iter().all(|attempt| attempt.requester.is_silent());
         let progress = Progress { is_silent, ..Progress::default() };
         let now = imirror_protocol::Instant::default() + self.began_at.elapsed();

@@ -10,8 +10,9 @@
 //! 3. At most two attempts are open, and a third replaces the younger. The pauses between their starts grow.
 //! 4. From its response on, the younger attempt wins by getting ahead by a part of the missing bytes, and loses when the
 //!    older has advanced by that much. A first byte proves nothing, because a scanner sends single bytes while it works.
-//! 5. A client whose own attempt is unanswered does not take the response to a later one. An error ends only its attempt,
-//!    whose clients wait for an older attempt and get no further one.
+//! 5. A client whose own attempt is unanswered does not take the response to a later one. An error ends only its attempt.
+//!    While an older one is open, the error counts only for the client whose URL was requested, as it would without a node.
+//!    That client gets no further attempt for as long as another client waits for the older one.
 //!
 //! [`Attempts::decide`] applies these rules both before the response and within its body.
 
@@ -31,7 +32,7 @@ const SLOW_REMAINING_TIME: Duration = DEADLINE.saturating_mul(3);
 
 /// The lead that decides a race is one part in this many of the missing bytes, up to [`LEAD_BYTES_MAX`]. On a thin link,
 /// the loser wastes about that much.
-const LEAD_DIVISOR: u64 = 32;
+const LEAD_DIVISOR: u64 = 64;
 const LEAD_BYTES_MAX: u64 = 4 << 20;
 
 /// Identifies an attempt. The caller chooses the numbers, and gives a later attempt a higher one.
@@ -113,6 +114,8 @@ pub struct Attempts {
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     id: AttemptId,
+    /// The client whose URL was requested, unless the attempt has begun or resumed the download.
+    client: Option<u64>,
     /// The offset of the response's next byte, or `None` before the response.
     position: Option<u64>,
     /// The front when the response began, and the lead in bytes that decides the race against the older attempt.
@@ -131,17 +134,19 @@ enum ClientState {
 #[derive(Debug, Default)]
 struct Starts {
     pause: Duration,
-    next_at: Instant,
+    latest_at: Instant,
+    /// Whether the latest attempt has failed. It then costs the mirror nothing more, so half of the pause is enough.
+    has_failed: bool,
 }
 
 impl Starts {
     /// Records a start, unless it is too early for one.
     fn try_start(&mut self, now: Instant) -> bool {
-        if now < self.next_at {
+        let pause = if self.has_failed { self.pause / 2 } else { self.pause };
+        if now.since(self.latest_at) < pause {
             return false;
         }
-        self.pause = (2 * self.pause.max(DEADLINE)).min(PAUSE_MAX);
-        self.next_at = now + self.pause;
+        *self = Self { pause: (2 * self.pause.max(DEADLINE)).min(PAUSE_MAX), latest_at: now, has_failed: false };
         true
     }
 }
@@ -150,7 +155,7 @@ impl Attempts {
     /// Records a request that [`Self::decide`] has not ordered, while no attempt is open. Such a request begins or resumes
     /// the download. A resumption counts for one client that has had an attempt before, as its own retry would.
     pub fn begin(&mut self, id: AttemptId) {
-        self.open.push(Attempt { id, position: None, race: None });
+        self.open.push(Attempt { id, client: None, position: None, race: None });
         if let Some(state) = self.clients.values_mut().find(|state| **state != ClientState::Joined) {
             *state = ClientState::Sharing(id);
         }
@@ -167,9 +172,12 @@ impl Attempts {
 
     /// Records the end of an attempt. Does nothing if it is not open.
     pub fn end(&mut self, id: AttemptId, is_error: bool) {
-        self.open.retain(|attempt| attempt.id != id);
-        for state in self.clients.values_mut().filter(|state| **state == ClientState::Sharing(id)) {
-            *state = if is_error { ClientState::Failed } else { ClientState::Tried };
+        let Some(index) = self.open.iter().position(|attempt| attempt.id == id) else { return };
+        let ended = self.open.remove(index);
+        self.starts_for_silence.has_failed |= is_error && index > 0;
+        for (client, state) in self.clients.iter_mut().filter(|(_, state)| **state == ClientState::Sharing(id)) {
+            let has_failed = is_error && (index == 0 || ended.client == Some(*client));
+            *state = if has_failed { ClientState::Failed } else { ClientState::Tried };
         }
     }
 
@@ -212,9 +220,11 @@ impl Attempts {
         }
 
         let has_all_failed = self.open.is_empty();
+        let is_abandoned = !has_all_failed && !self.clients.values().any(|it| matches!(it, ClientState::Sharing(_)));
         let needs_attempt = |client: &&WaitingClient| match self.clients.get(&client.id) {
             Some(ClientState::Joined) => has_all_failed || client.is_overdue && (progress.is_silent || self.is_slow),
             Some(ClientState::Tried) => has_all_failed || client.is_overdue && progress.is_silent,
+            Some(ClientState::Failed) => is_abandoned && progress.is_silent,
             _ => false,
         };
         let client = clients.iter().find(needs_attempt)?.id;
@@ -227,10 +237,11 @@ impl Attempts {
         if let Some(younger) = replaces {
             self.end(younger, false);
         }
-        self.open.push(Attempt { id: next_id, position: None, race: None });
+        self.open.push(Attempt { id: next_id, client: Some(client), position: None, race: None });
         for state in self.clients.values_mut().filter(|it| matches!(it, ClientState::Joined | ClientState::Tried)) {
             *state = ClientState::Sharing(next_id);
         }
+        self.clients.insert(client, ClientState::Sharing(next_id));
         Some(AttemptDecision::Start { client, replaces })
     }
 
@@ -332,7 +343,7 @@ mod tests {
         for (older, younger, loser) in [(1000, 1099, None), (1000, 1100, Some(0)), (1100, 1150, Some(1))] {
             let mut attempts = begun();
             let clients = [0, 1].map(client);
-            let progress = Progress { front: Some(1000), remaining_bytes: Some(3200), ..SILENT };
+            let progress = Progress { front: Some(1000), remaining_bytes: Some(6400), ..SILENT };
             attempts.record_position(0, 1000);
             assert_eq!(attempts.decide(at(3), &clients, progress, 1), Some(Start { client: 1, replaces: None }));
             attempts.record_position(1, 1000);
@@ -354,6 +365,19 @@ mod tests {
             decisions.extend(attempts.decide(at(second), &[0, 1, 2].map(client), progress, 1));
         }
         assert_eq!(decisions, vec![Start { client: 1, replaces: None }, Cancel(1)]);
+    }
+
+    #[test]
+    fn error_behind_a_lost_request_bars_one_client_and_only_while_that_request_is_awaited() {
+        for (waiting, next) in [(0..2, None), (0..3, Some(2)), (1..2, Some(1))] {
+            let mut attempts = begun();
+            let clients: Vec<_> = waiting.map(client).collect();
+            assert_eq!(attempts.decide(at(3), &clients, SILENT, 1), Some(Start { client: 1, replaces: None }));
+            attempts.end(1, true);
+            assert_eq!(attempts.decide(at(5), &clients, SILENT, 2), None);
+            let expected = next.map(|client| Start { client, replaces: None });
+            assert_eq!(attempts.decide(at(6), &clients, SILENT, 2), expected);
+        }
     }
 
     #[test]

@@ -59,6 +59,17 @@ pub(super) fn arrange(cell: &mut Scenario, client: Client, situation: &str, coun
             allow_failure_of(&mut cell.clients[..1]);
             cell.copies_max = Some(1.01);
         }
+        "error_after_loss" => {
+            cell.break_mirror(Own, MirrorFault::NoHeaders, next);
+            cell.break_mirror(Own, MirrorFault::GatewayTimeout(Duration::ZERO), next);
+            allow_failure_of(&mut cell.clients[..3]);
+            cell.copies_max = Some(1.01);
+        }
+        "stall_with_other_dates" => {
+            cell.break_mirror(Own, MirrorFault::StallAt(50), next);
+            cell.break_mirror(Own, MirrorFault::OtherValidators, every);
+            allow_failure_of(&mut cell.clients[..1]);
+        }
         "lost_twice" => {
             cell.break_mirror(Own, MirrorFault::NoHeaders, next);
             cell.break_mirror(Own, MirrorFault::NoHeaders, next);

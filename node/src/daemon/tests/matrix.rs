@@ -13,6 +13,7 @@ use super::uplink::LinkSpeed;
 
 pub(super) const SINGLE_CLIENTS: &[&str] = &[
     "connection/no_headers,no_body,half_body,trickle/release,update,index,package,unlisted/url/server",
+    "own_connection/no_headers/update/proxy/server",
     "connection/no_headers/missing,head/url/server",
     "connection/late,closed,trickle/large/proxy/server",
     "bare_connection/no_headers,no_body/package,unlisted/url/server",
@@ -70,9 +71,10 @@ pub(super) const DIFFICULT_MIRRORS: &[&str] = &[
     "lagging_server/one,two/update,package/url/server",
     "lagging_server_after_pause,thin_uplink/one,two/package/url/server",
     "failing_server/two,six/package,update/url/server",
+    "error_after_loss/six/package/url/server",
     "lost_twice/six/package/url/server",
     "redirector/two,six/package,unlisted/url/server,2_servers",
-    "redirector_with_stall,redirector_with_break/two/package/url/server",
+    "redirector_with_stall,redirector_with_break,stall_with_other_dates/two/package/url/server",
     "url_that_works_once/one,two/package/url/server",
 ];
 
@@ -107,6 +109,7 @@ fn scenario(name: &str) -> Scenario {
 
     let arrange = match situation.trim_start_matches("bare_") {
         "connection" => faulty_connection,
+        "own_connection" => lost_revalidation,
         "other_mirror" => faulty_other_mirror,
         "other_mirror_on_both_nodes" => faulty_other_mirror_on_both_nodes,
         "idle_mirror" => faulty_idle_mirror,
@@ -142,6 +145,13 @@ fn faulty_connection(cell: &mut Scenario, client: Client, fault: &str) {
     if fault == "closed" {
         stretch_download(cell, client.file, 4);
     }
+}
+
+/// The only client's request meets the fault. A stale copy would keep that client from trying again.
+fn lost_revalidation(cell: &mut Scenario, client: Client, fault: &str) {
+    cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Next(client.file));
+    cell.clients = vec![client];
+    cell.requests_max = Some(2);
 }
 
 /// An earlier request for the same file names a faulty mirror. It goes through the last node.

@@ -76,6 +76,8 @@ pub(super) enum MirrorFault {
     GatewayTimeout(Duration),
     /// A load balancer chooses a server that has missed the last update, and has another build of each package.
     Lagging,
+    /// A load balancer chooses a server that has the same file with another date and another tag.
+    OtherValidators,
     /// The response is a redirect to this mirror. Its URL works only once.
     Redirect(MirrorId),
 }
@@ -275,6 +277,7 @@ impl Mirror {
         };
 
         let length = content.len();
+        let version = if fault == Some(MirrorFault::OtherValidators) { Version::New } else { version };
         // Each server program has its own form of tag.
         let tag = format!("\"{version:?}-{length}-{:?}\"", self.id);
         let date = version.date();
