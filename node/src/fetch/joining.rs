@@ -5,11 +5,12 @@
 //! mirror share a second fetch from their own. The first download to start ends all the fetches that can use it.
 //! `attempts.rs` keeps the clients of one mirror from depending on one request.
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either, select};
 use imirror_protocol::download::{Standing, timeouts};
 use tokio::time::timeout;
 
@@ -17,6 +18,7 @@ use super::attempts::FetchWork;
 use super::concurrent_versions::key_on_mirror;
 use super::pending::SharedFetch;
 use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
+use crate::os::tasks;
 
 impl Fetcher {
     /// Joins the pending fetch or the running download of the same content, or else calls `work`, which performs
@@ -39,19 +41,26 @@ impl Fetcher {
             tracing::debug!(url = %fetch.url, of = %joined.own_mirror().unwrap_or(&joined.url), "joined a pending fetch");
         }
 
-        let result = outcome.map(|outcome| {
+        let with_origin = |outcome| {
             let has_joined = match (&outcome, &running) {
                 (FetchOutcome::Downloading(download), Some(running)) => Arc::ptr_eq(download, running),
                 _ => joined.is_some(),
             };
             (outcome, has_joined)
-        });
+        };
 
         let (outcome, has_joined) = if fetch.cached.is_some() {
-            self.await_revalidation(fetch, joined.is_some(), result, |retry| self.share_attempts(key, retry, attempt).1)
-                .await
+            let join_again = |retry: &FetchRequest| self.share_attempts(key, retry, attempt).1;
+            let outcome = self.await_revalidation(fetch, joined.is_some(), outcome, join_again).await;
+            if matches!(outcome, FetchOutcome::Stale(_))
+                && let Some(download) = self.fetch_later_version_from_peers(fetch).await
+            {
+                (FetchOutcome::Downloading(download), false)
+            } else {
+                with_origin(outcome)
+            }
         } else {
-            self.await_miss(fetch, joined.as_deref(), result).await
+            self.await_miss(fetch, joined.as_deref(), outcome.map(with_origin)).await
         };
         tracing::debug!(url = %fetch.url, has_joined, "a fetch has ended: {}", outcome.describe());
         (outcome, has_joined)
@@ -93,32 +102,43 @@ impl Fetcher {
         });
     }
 
-    /// Awaits the `result` of a fetch that has a cached copy to fall back on. `join_again` shares that fetch with a
+    /// Awaits the `outcome` of a fetch that has a cached copy to fall back on. `join_again` shares that fetch with a
     /// further request.
     async fn await_revalidation(
         &self,
         fetch: &FetchRequest,
         has_joined: bool,
-        result: impl Future<Output = (FetchOutcome, bool)>,
+        mut outcome: BoxFuture<'static, FetchOutcome>,
         join_again: impl FnOnce(&FetchRequest) -> BoxFuture<'static, FetchOutcome>,
-    ) -> (FetchOutcome, bool) {
-        let result = match self.unless_upstream_is_silent(fetch, has_joined, result).await {
-            Ok(result) => result,
-            // A direct client would repeat a lost request, but a stale copy gives it no reason to. The node does so instead.
-            Err(fault) if !has_joined && self.may_have_lost_request(fetch) => {
-                let retry = FetchRequest { requester: fetch.requester.to_retry(), ..fetch.clone() };
-                let _presence = retry.requester.presence();
-                let outcome = retry.requester.unless_silent_for(timeouts::NEW_CONNECTION, join_again(&retry)).await;
-                (outcome.unwrap_or(FetchOutcome::Stale(fault)), false)
-            }
-            Err(fault) => (FetchOutcome::Stale(fault), has_joined),
+    ) -> FetchOutcome {
+        let mut fallback = match self.unless_upstream_is_silent(fetch, has_joined, &mut outcome).await {
+            Ok(outcome) => return outcome,
+            Err(fault) => FetchOutcome::Stale(fault),
         };
-        if matches!(result.0, FetchOutcome::Stale(_))
-            && let Some(download) = self.fetch_later_version_from_peers(fetch).await
-        {
-            return (FetchOutcome::Downloading(download), false);
+        if has_joined || !self.may_have_lost_request(fetch) {
+            return fallback;
         }
-        result
+
+        // A direct client would repeat a lost request, but a stale copy gives it no reason to. The node does so instead.
+        // The retry can reach a lagging server, so only an update ends the wait for the first request.
+        let retry = FetchRequest { requester: fetch.requester.to_retry(), ..fetch.clone() };
+        let _presence = retry.requester.presence();
+        let update = async {
+            match join_again(&retry).await {
+                update @ (FetchOutcome::Downloading(_) | FetchOutcome::Replaced(_)) => return update,
+                FetchOutcome::Revalidated => fallback = FetchOutcome::Revalidated,
+                _ => {}
+            }
+            pending().await
+        };
+        let either = select(&mut outcome, Box::pin(update)).map(|first| match first {
+            Either::Left((outcome, _)) | Either::Right((outcome, _)) => outcome,
+        });
+        let first = retry.requester.unless_silent_for(timeouts::NEW_CONNECTION, either).await;
+        first.unwrap_or_else(|| {
+            tasks::spawn("wait for a silent mirror", outcome.map(drop));
+            fallback
+        })
     }
 
     /// Returns whether a client's own mirror is silent about a file that can change, although that mirror seems to be up.

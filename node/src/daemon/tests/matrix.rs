@@ -13,7 +13,7 @@ use super::uplink::LinkSpeed;
 
 pub(super) const SINGLE_CLIENTS: &[&str] = &[
     "connection/no_headers,no_body,half_body,trickle/release,update,index,package,unlisted/url/server",
-    "own_connection/no_headers/update/proxy/server",
+    "own_connection/no_headers,later/update/proxy/server",
     "connection/no_headers/missing,head/url/server",
     "connection/late,closed,trickle/large/proxy/server",
     "bare_connection/no_headers,no_body/package,unlisted/url/server",
@@ -147,9 +147,13 @@ fn faulty_connection(cell: &mut Scenario, client: Client, fault: &str) {
     }
 }
 
-/// The only client's request meets the fault. A stale copy would keep that client from trying again.
+/// The only client's request meets the fault. A stale copy would keep that client from trying again. If the
+/// request is only late, the next one reaches a lagging server.
 fn lost_revalidation(cell: &mut Scenario, client: Client, fault: &str) {
     cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Next(client.file));
+    if fault == "later" {
+        cell.break_mirror(Own, MirrorFault::Lagging, Scope::Next(client.file));
+    }
     cell.clients = vec![client];
     cell.requests_max = Some(2);
 }
