@@ -270,7 +270,8 @@ impl Download {
             resume::locate_response_body_in_file(version, &range_request, url.host(), status, headers, is_same_server)?;
         let theirs = FileVersion { headers, ..version };
         // The first bytes of two versions are often equal, so the date must decide until the overlap is complete.
-        if range.start < overlap && is_same_server && version.definitely_differs_from(theirs, false) {
+        let is_same_host = is_same_server && response.url.host() == &*self.source_host();
+        if range.start < overlap && is_same_host && version.definitely_differs_from(theirs, false) {
             return Err(Fault::new(Cause::Changed { host: url.host().into() }));
         }
         let is_same_version = resume::has_same_validators(self.content_version(), headers, is_same_server);
