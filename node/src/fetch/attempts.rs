@@ -72,7 +72,7 @@ struct AttemptRunner {
     /// Oldest first.
     running: Vec<RunningAttempt>,
     waiters: Vec<Waiter>,
-    /// Whether the first attempt is a prefetch behind a parent proxy, which the next client adopts as its own. A second
+    /// Whether the first attempt is a prefetch behind a parent proxy, which the next client can adopt as its own. A second
     /// scan of the file would make that client wait longer than without a node.
     is_unclaimed: bool,
 }
@@ -222,11 +222,15 @@ impl AttemptRunner {
 
     fn update_waiters(&mut self) {
         let arrivals = std::mem::take(&mut *self.shared.arrivals.lock());
+        let prefetch = &self.first_job.request.requester;
         for mut waiter in arrivals {
             if self.is_unclaimed && waiter.describe().is_some_and(|it| it.standing == Standing::Joined) {
                 self.is_unclaimed = false;
-                waiter.standing = Standing::Requesting;
-                waiter.requester.join_as_client(&self.first_job.request.requester, waiter.standing);
+                // A request that is already silent may be lost, which the client's own would not be.
+                if !prefetch.is_silent() {
+                    waiter.standing = Standing::Requesting;
+                    waiter.requester.join_as_client(prefetch, waiter.standing);
+                }
             }
             self.waiters.push(waiter);
         }

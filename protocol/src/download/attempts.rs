@@ -12,7 +12,7 @@
 //!    older has advanced by that much. A first byte proves nothing, because a scanner sends single bytes while it works.
 //! 5. A client whose own attempt is unanswered does not take the response to a later one. An error ends only its attempt.
 //!    While an older one is open, the error counts only for the client whose URL was requested, as it would without a node.
-//!    That client gets no further attempt for as long as another client waits for the older one.
+//!    That client waits for the older attempt. If nobody else does, one last attempt replaces the older.
 //!
 //! [`Attempts::decide`] applies these rules both before the response and within its body.
 
@@ -80,7 +80,7 @@ pub enum AttemptDecision {
     Start {
         /// The client whose URL is requested.
         client: u64,
-        /// The attempt to cancel, because two are open.
+        /// The attempt to cancel first.
         replaces: Option<AttemptId>,
     },
     /// Cancel the attempt, which has lost its race.
@@ -233,9 +233,11 @@ impl Attempts {
             return None;
         }
 
-        let replaces = self.open().nth(1);
-        if let Some(younger) = replaces {
-            self.end(younger, false);
+        // An abandoned request may be why the mirror has refused the client. Without it, the next error is final.
+        let was_refused = self.clients.get(&client) == Some(&ClientState::Failed);
+        let replaces = self.open().nth(usize::from(!was_refused));
+        if let Some(replaced) = replaces {
+            self.end(replaced, false);
         }
         self.open.push(Attempt { id: next_id, client: Some(client), position: None, race: None });
         for state in self.clients.values_mut().filter(|it| matches!(it, ClientState::Joined | ClientState::Tried)) {
@@ -369,13 +371,13 @@ mod tests {
 
     #[test]
     fn error_behind_a_lost_request_bars_one_client_and_only_while_that_request_is_awaited() {
-        for (waiting, next) in [(0..2, None), (0..3, Some(2)), (1..2, Some(1))] {
+        let start = |client, replaces| Some(Start { client, replaces });
+        for (waiting, expected) in [(0..2, None), (0..3, start(2, None)), (1..2, start(1, Some(0)))] {
             let mut attempts = begun();
             let clients: Vec<_> = waiting.map(client).collect();
             assert_eq!(attempts.decide(at(3), &clients, SILENT, 1), Some(Start { client: 1, replaces: None }));
             attempts.end(1, true);
             assert_eq!(attempts.decide(at(5), &clients, SILENT, 2), None);
-            let expected = next.map(|client| Start { client, replaces: None });
             assert_eq!(attempts.decide(at(6), &clients, SILENT, 2), expected);
         }
     }

@@ -48,13 +48,15 @@ struct Interest {
     deadline: Instant,
 }
 
+type JoinedClient = (Weak<Mutex<Interest>>, Standing);
+
 /// The upstream requests of one requester.
 #[derive(Default)]
 pub(in crate::upstream) struct UpstreamWork {
     pub(in crate::upstream) links: Mutex<WorkLinks>,
     pub(in crate::upstream) place: PlaceInOrder,
     /// The requests that would have gone to the same mirror without a node, by their IDs. No other lock is held with this.
-    clients: Mutex<BTreeMap<u64, (Weak<Mutex<Interest>>, Standing)>>,
+    clients: Mutex<BTreeMap<u64, JoinedClient>>,
     progress: watch::Sender<WorkProgress>,
     /// The time of the last sign that upstream is working on the requests.
     active_at: Mutex<Option<Instant>>,
