@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, select_ok};
 use imirror_protocol::{MemberStatus, NodeId};
 use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 
@@ -147,17 +148,27 @@ fn is_link_local(address: IpAddr) -> bool {
 }
 
 async fn test_address(node: NodeId, kind: AddressKind, address: String) -> AddressTest {
-    let failure = connect(&address).await.err();
+    let failure = match connect(&address).await {
+        Ok(stream) if kind == AddressKind::Missing => wait_for_close(stream, STEP_TIMEOUT).await.err(),
+        result => result.err(),
+    };
     AddressTest { node: node.to_string(), kind, address, failure }
 }
 
 /// Connects to `HOST:PORT` without sending a request, so that the other node does not list this one as a client.
-async fn connect(address: &str) -> Result<(), AddressFailure> {
+async fn connect(address: &str) -> Result<TcpStream, AddressFailure> {
     let attempts = resolve(address).await?.into_iter().map(|address| Box::pin(TcpStream::connect(address)));
     match timeout(STEP_TIMEOUT, select_ok(attempts)).await {
-        Ok(Ok(_)) => Ok(()),
+        Ok(Ok((stream, _))) => Ok(stream),
         _ => Err(AddressFailure::NoConnection),
     }
+}
+
+/// Closes this side of `stream`, and waits until the other side does the same. The kernel accepts connections even for a
+/// process that hangs, but does not close them.
+async fn wait_for_close(mut stream: TcpStream, limit: Duration) -> Result<(), AddressFailure> {
+    let _ = stream.shutdown().await;
+    timeout(limit, stream.read_u8()).await.map(drop).map_err(|_| AddressFailure::NoResponse)
 }
 
 /// Returns at least one address.
@@ -165,4 +176,23 @@ async fn resolve(address: &str) -> Result<Vec<SocketAddr>, AddressFailure> {
     let found = timeout(STEP_TIMEOUT, lookup_host(address)).await.into_iter().flatten().flatten();
     let addresses: Vec<_> = found.take(ADDRESSES_PER_NAME_MAX).collect();
     if addresses.is_empty() { Err(AddressFailure::NameNotFound) } else { Ok(addresses) }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn process_that_hangs_is_told_from_one_that_serves() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(address).await.unwrap();
+        let serve = async { listener.accept().await.unwrap().0.read_u8().await.unwrap_err() };
+        assert_eq!(tokio::join!(wait_for_close(stream, STEP_TIMEOUT), serve).0, Ok(()));
+
+        let stream = TcpStream::connect(address).await.unwrap();
+        assert_eq!(wait_for_close(stream, Duration::from_millis(50)).await, Err(AddressFailure::NoResponse));
+    }
 }

@@ -31,6 +31,8 @@ pub enum AddressKind {
 pub enum AddressFailure {
     NameNotFound,
     NoConnection,
+    /// The machine accepts the connection, but no process handles it.
+    NoResponse,
 }
 
 impl AddressTest {
@@ -55,10 +57,19 @@ impl Status {
         Some(public_address_problem(&node.name, &first.address, failure))
     }
 
-    /// Returns whether the missing `node` accepts TCP connections, so that only UDP can be at fault.
-    pub(super) fn has_open_tcp_port(&self, node: &DownNode) -> bool {
+    /// Returns whether the missing `node` handles TCP connections, so that only UDP can be at fault.
+    pub(super) fn responds_over_tcp(&self, node: &DownNode) -> bool {
+        self.has_test_of_missing_node(node, None)
+    }
+
+    /// Returns whether the machine of the missing `node` accepts TCP connections that its process does not handle.
+    pub(super) fn is_hanging(&self, node: &DownNode) -> bool {
+        self.has_test_of_missing_node(node, Some(AddressFailure::NoResponse))
+    }
+
+    fn has_test_of_missing_node(&self, node: &DownNode, failure: Option<AddressFailure>) -> bool {
         let is_replaced = self.site.nodes.iter().any(|running| running.address == node.address);
-        !is_replaced && self.tests_of(&node.id, AddressKind::Missing).any(|test| test.failure.is_none())
+        !is_replaced && self.tests_of(&node.id, AddressKind::Missing).any(|test| test.failure == failure)
     }
 
     fn tests_of(&self, id: &str, kind: AddressKind) -> impl Iterator<Item = &AddressTest> {
@@ -83,7 +94,9 @@ fn closed_port_problem(node: &str, address: &str) -> Problem {
 fn public_address_problem(node: &str, address: &str, failure: AddressFailure) -> Problem {
     let summary = match failure {
         AddressFailure::NameNotFound => format!("the `public_address` of {node}, {address}, does not resolve"),
-        AddressFailure::NoConnection => format!("the `public_address` of {node}, {address}, accepts no connections"),
+        AddressFailure::NoConnection | AddressFailure::NoResponse => {
+            format!("the `public_address` of {node}, {address}, accepts no connections")
+        }
     };
     let advice = format!("Correct the DNS record, or run `sudo imirror install --set public_address=HOST` on {node}");
     Problem::new(ProblemKind::Address, node, summary, &advice)

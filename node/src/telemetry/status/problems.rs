@@ -187,11 +187,16 @@ impl Status {
         let last_address = format!("its address was {}", node.address);
         match node.state {
             NodeDownReason::Stopped => problem("", "Start it again", "Start that node").because(&last_address),
-            NodeDownReason::Missing if self.has_open_tcp_port(node) => {
+            NodeDownReason::Missing if self.responds_over_tcp(node) => {
                 let advice = format!("Allow UDP port {} between the nodes in the firewalls", port_of(&node.address));
                 problem("has been ", &advice, "Allow UDP between the nodes")
                     .with_effect("It still serves clients, but does not share its cache")
                     .because(&format!("{} responds over TCP but not over UDP", node.address))
+            }
+            NodeDownReason::Missing if self.is_hanging(node) => {
+                let advice = "Check its disk and memory, and restart its service";
+                problem("has been ", advice, "Restart that node")
+                    .because(&format!("its machine is up at {}, but its process does not respond", node.address))
             }
             NodeDownReason::Missing => {
                 let advice = "Check its machine, service and firewall";
