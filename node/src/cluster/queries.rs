@@ -49,7 +49,7 @@ pub(crate) enum PeerQuery {
     RequestedPackages(Vec<ShortKey>),
     /// Requests the peer's [`crate::config::SiteSettings`], for a server that joins the site.
     SiteSettings,
-    /// Requests the peer's `public_address`, or `None` if that key is not set.
+    /// Requests the peer's `public_address`, and whether the peer is stopping.
     PublicAddress,
     /// Makes a server repeat its connection tests now, for `imirror doctor`. The results are in its next status.
     TestConnections,

@@ -3,11 +3,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
 use imirror_protocol::{MemberStatus, NodeId};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
@@ -40,9 +42,26 @@ pub(super) struct ConnectionTests {
     pub(super) addresses: Mutex<Vec<AddressTest>>,
     /// The failure of the latest test or relayed request.
     pub(super) central_proxy_fault: Arc<Mutex<Option<Fault>>>,
+    /// Whether this node has closed its TCP port, and is finishing its responses before it leaves the site.
+    pub(super) is_stopping: AtomicBool,
+}
+
+/// The response to [`PeerQuery::PublicAddress`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct AddressReport {
+    public_address: Option<String>,
+    is_stopping: bool,
 }
 
 impl Components {
+    pub(super) fn address_report(&self) -> AddressReport {
+        AddressReport {
+            public_address: self.config.public_address.as_ref().map(ToString::to_string),
+            is_stopping: self.connection_tests.is_stopping.load(Ordering::Relaxed),
+        }
+    }
+
     /// Tests the other servers regularly, and whenever a node joins or leaves.
     pub(super) async fn test_addresses_periodically(self: Arc<Self>) {
         let mut membership = self.site.watch_membership_changes();
@@ -112,7 +131,9 @@ impl Components {
     }
 
     async fn test_server(&self, server: &MemberStatus) -> Vec<AddressTest> {
-        let Ok(public_address) = self.query_public_address(server.node).await else { return Vec::new() };
+        let Some(AddressReport { public_address, .. }) = self.query_running_server(server.node).await else {
+            return Vec::new();
+        };
         let client_address = server.client_address.filter(|address| !is_link_local(address.ip()));
         let addresses =
             [(AddressKind::Client, client_address.map(|it| it.to_string())), (AddressKind::Public, public_address)];
@@ -121,17 +142,17 @@ impl Components {
 
         // A server that has just gone down is a different problem.
         let has_failed = tests.iter().any(|test| test.failure.is_some());
-        if has_failed && self.query_public_address(server.node).await.is_err() {
+        if has_failed && self.query_running_server(server.node).await.is_none() {
             return Vec::new();
         }
         tests
     }
 
-    /// Returns the server's `public_address`, and fails only if the server does not respond.
-    async fn query_public_address(&self, server: NodeId) -> Result<Option<String>, PeerQueryError> {
+    /// Returns `None` if the server is stopping or does not respond.
+    async fn query_running_server(&self, server: NodeId) -> Option<AddressReport> {
         match self.site.query_peer(server, &PeerQuery::PublicAddress, STEP_TIMEOUT).await {
-            Err(PeerQueryError::Declined) => Ok(None),
-            result => result,
+            Err(PeerQueryError::Declined) => Some(AddressReport::default()),
+            result => result.ok().filter(|report: &AddressReport| !report.is_stopping),
         }
     }
 

@@ -157,6 +157,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
 
     signals.wait_for_stop_signal(&components).await;
     service::notify_stopping();
+    components.connection_tests.is_stopping.store(true, std::sync::atomic::Ordering::Relaxed);
     // Otherwise the prefetcher would request files again after the shutdown has interrupted their downloads.
     prefetcher.abort();
     components.prefetcher.save_statistics().await;

@@ -128,7 +128,7 @@ impl Components {
                 ..PeerStatusReport::from_status(self.status(), self.health())
             })),
             PeerQuery::SiteSettings => json(&self.site_settings),
-            PeerQuery::PublicAddress => json(self.config.public_address.as_ref().map(ToString::to_string)),
+            PeerQuery::PublicAddress => json(self.address_report()),
             PeerQuery::TestConnections => {
                 self.test_own_connections().await;
                 json(())

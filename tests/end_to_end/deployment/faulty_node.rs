@@ -3,10 +3,11 @@
 
 use std::cell::Cell;
 
+use imirror_tests::http::Connection;
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 
@@ -162,4 +163,24 @@ fn fault_of_one_node_is_named_by_another_and_costs_no_second_download() {
     filter_input(&faulty, "meta l4proto udp drop");
     site.wait_for_doctor(Some(&format!(": {FAULTY_ADDRESS} responds over TCP but not over UDP")));
     first.wait_for_log("a node has left without announcing a shutdown");
+}
+
+#[test]
+#[ignore = "needs root, iproute2 and nftables"]
+fn closed_port_of_a_stopping_node_is_not_a_fault() {
+    let lan = Lan::new(2);
+    let origin = start_origin(&lan);
+    let [observer, stopping] = [0, 1].map(|host| start_healthy_node(&lan, host));
+    observer.wait_for(|| observer.status()["address_tests"][0]["kind"] == "client");
+
+    let page = Page::new(pseudo_random_bytes(1, PACKAGE_BYTES));
+    origin.put("/p_1.deb", page.with_misbehaviour(Misbehaviour::StallAt(PACKAGE_BYTES / 2)));
+    let mut download = Connection::from_stream(lan.host(0).connect(stopping.address().parse().unwrap()).unwrap());
+    download.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url("/p_1.deb"), origin.address()));
+    download.read_head().unwrap();
+    stopping.signal("-TERM");
+    stopping.wait_for_log("stopping");
+
+    let findings = String::from_utf8(observer.command(&["doctor"]).output().unwrap().stdout).unwrap();
+    assert!(!findings.contains("accepts no TCP connections"), "{findings}");
 }
