@@ -36,6 +36,14 @@ const TESTED_SERVERS_MAX: usize = 8;
 
 const ADDRESSES_PER_NAME_MAX: usize = 8;
 
+/// The texts of `EAI_NONAME` and `EAI_NODATA` in glibc and in musl. The standard library does not expose the codes.
+const UNKNOWN_NAME_ERRORS: [&str; 4] = [
+    "Name or service not known",
+    "No address associated with hostname",
+    "Name does not resolve",
+    "Name has no usable address",
+];
+
 /// The latest results of this node's tests.
 #[derive(Default)]
 pub(super) struct ConnectionTests {
@@ -138,7 +146,7 @@ impl Components {
         let addresses =
             [(AddressKind::Client, client_address.map(|it| it.to_string())), (AddressKind::Public, public_address)];
         let tests = addresses.into_iter().filter_map(|(kind, address)| Some(test_address(server.node, kind, address?)));
-        let tests = join_all(tests).await;
+        let tests = Vec::from_iter(join_all(tests).await.into_iter().flatten());
 
         // A server that has just gone down is a different problem.
         let has_failed = tests.iter().any(|test| test.failure.is_some());
@@ -160,7 +168,7 @@ impl Components {
     async fn test_missing_servers(&self) -> Vec<AddressTest> {
         let missing = self.statistics.down_nodes().into_iter().filter(|(_, it)| it.state == NodeDownReason::Missing);
         let tests = missing.map(|(node, down)| test_address(node, AddressKind::Missing, down.address));
-        join_all(tests.take(TESTED_SERVERS_MAX)).await
+        join_all(tests.take(TESTED_SERVERS_MAX)).await.into_iter().flatten().collect()
     }
 }
 
@@ -168,21 +176,30 @@ fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
-async fn test_address(node: NodeId, kind: AddressKind, address: String) -> AddressTest {
-    let failure = match connect(&address).await {
+/// Returns `None` if this node cannot test `address`.
+async fn test_address(node: NodeId, kind: AddressKind, address: String) -> Option<AddressTest> {
+    let connection = match resolve(&address).await {
+        Ok(addresses) => connect(addresses).await?,
+        Err(failure) => Err(failure),
+    };
+    let failure = match connection {
         Ok(stream) if kind == AddressKind::Missing => wait_for_close(stream, STEP_TIMEOUT).await.err(),
         result => result.err(),
     };
-    AddressTest { node: node.to_string(), kind, address, failure }
+    Some(AddressTest { node: node.to_string(), kind, address, failure })
 }
 
-/// Connects to `HOST:PORT` without sending a request, so that the other node does not list this one as a client.
-async fn connect(address: &str) -> Result<TcpStream, AddressFailure> {
-    let attempts = resolve(address).await?.into_iter().map(|address| Box::pin(TcpStream::connect(address)));
-    match timeout(STEP_TIMEOUT, select_ok(attempts)).await {
+/// Connects to any of `addresses` without sending a request, so that the other node does not list this one as a client.
+/// Returns `None` if there is no address to try.
+async fn connect(addresses: Vec<SocketAddr>) -> Option<Result<TcpStream, AddressFailure>> {
+    if addresses.is_empty() {
+        return None;
+    }
+    let attempts = addresses.into_iter().map(|address| Box::pin(TcpStream::connect(address)));
+    Some(match timeout(STEP_TIMEOUT, select_ok(attempts)).await {
         Ok(Ok((stream, _))) => Ok(stream),
         _ => Err(AddressFailure::NoConnection),
-    }
+    })
 }
 
 /// Closes this side of `stream`, and waits until the other side does the same. The kernel accepts connections even for a
@@ -192,11 +209,17 @@ async fn wait_for_close(mut stream: TcpStream, limit: Duration) -> Result<(), Ad
     timeout(limit, stream.read_u8()).await.map(drop).map_err(|_| AddressFailure::NoResponse)
 }
 
-/// Returns at least one address.
+/// Fails only if the name does not exist. If this node has no working name server, the result is empty.
 async fn resolve(address: &str) -> Result<Vec<SocketAddr>, AddressFailure> {
-    let found = timeout(STEP_TIMEOUT, lookup_host(address)).await.into_iter().flatten().flatten();
-    let addresses: Vec<_> = found.take(ADDRESSES_PER_NAME_MAX).collect();
-    if addresses.is_empty() { Err(AddressFailure::NameNotFound) } else { Ok(addresses) }
+    match timeout(STEP_TIMEOUT, lookup_host(address)).await {
+        Ok(Ok(found)) => Ok(found.take(ADDRESSES_PER_NAME_MAX).collect()),
+        Ok(Err(error)) if is_unknown_name(&error.to_string()) => Err(AddressFailure::NameNotFound),
+        _ => Ok(Vec::new()),
+    }
+}
+
+fn is_unknown_name(resolver_error: &str) -> bool {
+    UNKNOWN_NAME_ERRORS.iter().any(|text| resolver_error.ends_with(text))
 }
 
 #[cfg(test)]
@@ -215,5 +238,12 @@ mod tests {
 
         let stream = TcpStream::connect(address).await.unwrap();
         assert_eq!(wait_for_close(stream, Duration::from_millis(50)).await, Err(AddressFailure::NoResponse));
+    }
+
+    #[test]
+    fn failing_name_server_says_nothing_about_a_name() {
+        let errors = ["Name or service not known", "Temporary failure in name resolution", "Try again"];
+        let results = errors.map(|error| is_unknown_name(&format!("failed to lookup address information: {error}")));
+        assert_eq!(results, [true, false, false]);
     }
 }

@@ -50,7 +50,7 @@ impl Status {
         if let Some(test) = self.tests_of(&node.id, AddressKind::Client).find(|test| test.failure.is_some()) {
             return Some(closed_port_problem(&node.name, &test.address));
         }
-        // One success is enough for a name, because a server may have no name server.
+        // One success is enough for a name, because the servers may use different name servers.
         let mut tests = self.tests_of(&node.id, AddressKind::Public);
         let first = tests.next()?;
         let failure = first.failure.filter(|_| tests.all(|test| test.failure.is_some()))?;
