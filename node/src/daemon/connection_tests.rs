@@ -1,7 +1,7 @@
 //! Tests the connections whose failure a node cannot notice by itself: from clients to the other servers, and from this
 //! node to the central proxy. `telemetry/status/address_tests.rs` turns the results of all servers into problems.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use crate::cluster::queries::{PeerQuery, PeerQueryError};
 use crate::fault::Fault;
 use crate::server::front::CentralProxyClient;
 use crate::telemetry::status::{AddressFailure, AddressKind, AddressTest, NodeDownReason};
+use crate::upstream::is_ordinary_destination;
 
 const TEST_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -142,9 +143,8 @@ impl Components {
         let Some(AddressReport { public_address, .. }) = self.query_running_server(server.node).await else {
             return Vec::new();
         };
-        let client_address = server.client_address.filter(|address| !is_link_local(address.ip()));
-        let addresses =
-            [(AddressKind::Client, client_address.map(|it| it.to_string())), (AddressKind::Public, public_address)];
+        let client_address = server.client_address.map(|address| address.to_string());
+        let addresses = [(AddressKind::Client, client_address), (AddressKind::Public, public_address)];
         let tests = addresses.into_iter().filter_map(|(kind, address)| Some(test_address(server.node, kind, address?)));
         let tests = Vec::from_iter(join_all(tests).await.into_iter().flatten());
 
@@ -172,10 +172,6 @@ impl Components {
     }
 }
 
-fn is_link_local(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
-}
-
 /// Returns `None` if this node cannot test `address`.
 async fn test_address(node: NodeId, kind: AddressKind, address: String) -> Option<AddressTest> {
     let connection = match resolve(&address).await {
@@ -191,7 +187,9 @@ async fn test_address(node: NodeId, kind: AddressKind, address: String) -> Optio
 
 /// Connects to any of `addresses` without sending a request, so that the other node does not list this one as a client.
 /// Returns `None` if there is no address to try.
-async fn connect(addresses: Vec<SocketAddr>) -> Option<Result<TcpStream, AddressFailure>> {
+async fn connect(mut addresses: Vec<SocketAddr>) -> Option<Result<TcpStream, AddressFailure>> {
+    // A peer has chosen these addresses, and every visitor of the web UI can read the result.
+    addresses.retain(|address| is_ordinary_destination(*address));
     if addresses.is_empty() {
         return None;
     }
@@ -245,5 +243,11 @@ mod tests {
         let errors = ["Name or service not known", "Temporary failure in name resolution", "Try again"];
         let results = errors.map(|error| is_unknown_name(&format!("failed to lookup address information: {error}")));
         assert_eq!(results, [true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn loopback_address_of_a_peer_is_not_tested() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        assert!(connect(vec![listener.local_addr().unwrap()]).await.is_none());
     }
 }

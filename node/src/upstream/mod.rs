@@ -36,7 +36,7 @@ use imirror_protocol::NodeId;
 pub use body::UpstreamBody;
 pub use byteranges::RangesReader;
 pub use connections::connect::NextHop;
-pub use connections::destination::ListenAddress;
+pub use connections::destination::{ListenAddress, is_ordinary_destination};
 pub use connections::stream::UpstreamStream;
 pub use headers::{
     identify_client, original_parallelism, package_manager_user_agent, run_of_request, run_of_user_agent,

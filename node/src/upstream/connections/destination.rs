@@ -55,6 +55,12 @@ pub(in crate::upstream) fn check_address_allowed(
     Ok(())
 }
 
+/// Returns whether `address` is outside the blocked addresses and ports, without the exceptions in `[upstream] allow`.
+pub fn is_ordinary_destination(address: SocketAddr) -> bool {
+    let no_listen_address = ListenAddress { port: 0, addresses: Vec::new() };
+    check_address_allowed(address.ip(), address.port(), &[], &no_listen_address).is_ok()
+}
+
 /// Checks whether a node is allowed to connect to `host` and `port`, without resolving the host name. Used for requests
 /// through the parent proxy, which resolves the name itself.
 pub(in crate::upstream) fn check_host_allowed(
