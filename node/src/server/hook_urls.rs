@@ -20,7 +20,7 @@ use crate::family::{ContentClass, Family, classify_url};
 use crate::fault::Fault;
 use crate::proxy::hook_target::HookTarget;
 use crate::proxy::{ClientRequest, ProxyResponse};
-use crate::repository::root;
+use crate::repository::{ResolvedUrl, root};
 use crate::rules::access::Route;
 use crate::rules::packages::RequestDirectives;
 use crate::telemetry::Outcome;
@@ -41,6 +41,22 @@ fn is_final_refusal(url: &Url, response: &ProxyResponse) -> bool {
     }
     let is_missing = matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
     is_missing && root::locate_top_level_metadata(url).is_none()
+}
+
+/// The suffixes with which clients request the signature or the key of top-level metadata.
+const SIGNATURE_SUFFIXES: [&str; 3] = [".sig", ".asc", ".key"];
+
+/// The files that libzypp requests although most repositories lack them, relative to the base URL.
+const OPTIONAL_ZYPP_FILES: [&str; 2] = ["/media.1/media", "/content"];
+
+/// Returns the top-level metadata of the repository in which `file` is optional.
+fn top_level_metadata_for_optional_file(file: &Url) -> Option<Url> {
+    let without = |suffixes: &[&str]| suffixes.iter().find_map(|suffix| file.as_str().strip_suffix(*suffix));
+    let top_level = match without(&SIGNATURE_SUFFIXES) {
+        Some(signed) => Url::parse(signed),
+        None => Url::parse(&format!("{}/repodata/repomd.xml", without(&OPTIONAL_ZYPP_FILES)?)),
+    };
+    top_level.ok().filter(|url| root::locate_top_level_metadata(url).is_some())
 }
 
 impl ClientService {
@@ -94,7 +110,11 @@ impl ClientService {
             return response;
         }
         if !response.delivers_file() {
-            return response.into_redirect_to(url);
+            // S3 responds with 403 for a missing file. A mirror that refuses the node refuses its top-level metadata too.
+            let is_missing = response.status == StatusCode::FORBIDDEN
+                && !matches!(response.outcome, Outcome::Error | Outcome::Denied)
+                && Box::pin(self.is_optional_on_working_mirror(request, url)).await;
+            return if is_missing { response } else { response.into_redirect_to(url) };
         }
         if is_unconfirmed(request, &response) {
             return redirect("the mirror has not confirmed the cached copy");
@@ -111,6 +131,18 @@ impl ClientService {
             self.run_reports.record(run, RunEvent::Moved { url, target });
         }
         response
+    }
+
+    /// Returns whether `url` is an optional file, and its mirror confirms the top-level metadata of its repository.
+    async fn is_optional_on_working_mirror(&self, request: &ClientRequest, url: &Url) -> bool {
+        let Some(top_level) = top_level_metadata_for_optional_file(url) else { return false };
+        let file = self.file_on_mirror(top_level);
+        let url = file.upstream_url();
+        let ResolvedUrl { key, sources } = file.resolved;
+        let head =
+            ClientRequest { method: Method::HEAD, url, key, sources, client: None, ..request.as_unconditional_get() };
+        let response = self.handle_unless_mirror_is_silent(&head).await;
+        response.is_some_and(|response| response.delivers_file() && !is_unconfirmed(&head, &response))
     }
 
     /// Returns `None` if the request is for top-level metadata, and its mirror stays silent. The fetch then continues.

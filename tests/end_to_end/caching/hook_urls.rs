@@ -85,6 +85,26 @@ fn live_url_redirects_a_signature_that_the_mirror_refuses_to_the_node() {
 }
 
 #[test]
+fn live_url_forwards_a_403_for_an_optional_file_only_while_the_mirror_serves_the_metadata() {
+    for (top_level, optional) in [
+        (DATABASE_PATH, "/core/core.db.sig"),
+        ("/suse/repodata/repomd.xml", "/suse/repodata/repomd.xml.asc"),
+        ("/suse/repodata/repomd.xml", "/suse/repodata/repomd.xml.key"),
+        ("/suse/repodata/repomd.xml", "/suse/media.1/media"),
+    ] {
+        for (top_level_status, expected) in [(200, 403), (403, 302)] {
+            let mirror = Origin::start();
+            let node = Node::start(&[mirror.address()], "");
+            publish_arch_repository(&mirror, 1, b"build");
+            mirror.put("/suse/repodata/repomd.xml", Page::new(b"<repomd></repomd>".into()));
+            mirror.put(top_level, mirror.page(top_level).with_status(top_level_status));
+            mirror.put(optional, Page::new(Vec::new()).with_status(403));
+            assert_eq!(get_live(&node, &mirror, optional).status, expected, "{optional}");
+        }
+    }
+}
+
+#[test]
 fn held_back_update_is_served_only_to_a_run_that_can_learn_of_it() {
     let mirror = Origin::start();
     let node = Node::start(&[mirror.address()], "");
