@@ -35,7 +35,10 @@ sub translate_mirrors {
   my @first = @urls > $LIVE_ENTRIES_MAX ? @urls[0 .. $LIVE_ENTRIES_MAX - 1] : @urls;
 
   if ($urls[0] =~ m{/(?:In)?Release\z}) {
-    my $directories = join "\n", map { directory_of($_) } grep { can_carry_mark($_) } @first;
+    my @markable = grep { can_carry_mark($_) } @first;
+    my $directories = join "\n", map { directory_of($_) } @markable;
+    # Only a marked URL leads to the old copy, so a list that ends with a login or another scheme repeats a mirror.
+    push @urls, $markable[0] if @markable && !can_carry_mark($urls[-1]);
     $urls[-1] = with_mark($urls[-1], 'last-' . unpack 'H*', $directories);
   } elsif (@urls > 1 && $urls[0] !~ /[.]gpg\z/) {
     splice @urls, 0, scalar @first, map({ with_mark($_, 'node') } @first), grep { can_carry_mark($_) } @first;

@@ -189,6 +189,19 @@ apt 201 http://imirror-last@b.example.org/Release
 }
 
 #[test]
+fn apt_list_that_ends_with_a_login_or_a_directory_still_leads_to_the_old_copy() {
+    for last in ["http://me@b.example.org/Release", "file:/mirror/Release"] {
+        let code = format!(
+            r#"my $list = join "\n", '103', 'New-URI: http://a.example.org/Release', 'Alternate-URIs: {last}', '';
+            print join ' ', map {{ s/last-\w+/last/r }} translate_mirrors($list) =~ /(\S+Release)/g;"#
+        );
+        let script = apt_transport_with_main(&[APT_PEERS_PERL, &code].concat());
+        let expected = format!("http://a.example.org/Release {last} http://imirror-last@a.example.org/Release");
+        assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), expected);
+    }
+}
+
+#[test]
 fn apt_seeks_a_package_on_the_node_under_all_mirrors_before_it_uses_one_directly() {
     let code = r#"
         for my $url (translated('a.deb')) {
