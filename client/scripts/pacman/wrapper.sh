@@ -122,6 +122,8 @@ add_setting() {
       [ "$section" != options ] || default_level=$level
       section=${line#?} section=${section%?} level=''
       ;;
+    # The node can redirect to a mirror. Without -L, curl would save that response as the database.
+    'XferCommand = curl '* | 'XferCommand = /'*'/curl '*) line="$line -L" ;;
     'SigLevel = '*) level="$level ${line#*= }" ;;
     'Server = '*) servers=$servers${line#*= }$newline && return 0 ;;
   esac

@@ -279,6 +279,16 @@ kept http://node:1/a.example.org/x
     }
 }
 
+#[test]
+fn pacman_wrapper_makes_curl_follow_redirects() {
+    let wrapper = &read_script_sources()["pacman/wrapper.sh"];
+    let functions = wrapper.split_once("\nfind_program pacman").unwrap().0;
+    for (command, added) in [("/usr/bin/curl -f %u -o %o", " -L"), ("curl %u", " -L"), ("/usr/bin/wget %u", "")] {
+        let script = format!("{functions}\nline='XferCommand = {command}'; add_setting; printf %s \"$settings\"");
+        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), format!("XferCommand = {command}{added}"));
+    }
+}
+
 /// The two downloads meet at a named pipe, so neither ends unless both are running.
 #[test]
 #[ignore = "needs dash and busybox"]
