@@ -122,8 +122,11 @@ add_setting() {
       [ "$section" != options ] || default_level=$level
       section=${line#?} section=${section%?} level=''
       ;;
-    # The node can redirect to a mirror. Without -L, curl would save that response as the database.
-    'XferCommand = curl '* | 'XferCommand = /'*'/curl '*) line="$line -L" ;;
+    # The node can redirect to a mirror. Without -L, curl would save that response as the database. It becomes the last
+    # option, because -q works only as the first.
+    'XferCommand = curl '* | 'XferCommand = /'*'/curl '*)
+      case $line in *' -- '*) line="${line%% -- *} -L -- ${line#* -- }" ;; *) line="$line -L" ;; esac
+      ;;
     'SigLevel = '*) level="$level ${line#*= }" ;;
     'Server = '*) servers=$servers${line#*= }$newline && return 0 ;;
   esac

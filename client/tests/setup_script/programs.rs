@@ -283,9 +283,13 @@ kept http://node:1/a.example.org/x
 fn pacman_wrapper_makes_curl_follow_redirects() {
     let wrapper = &read_script_sources()["pacman/wrapper.sh"];
     let functions = wrapper.split_once("\nfind_program pacman").unwrap().0;
-    for (command, added) in [("/usr/bin/curl -f %u -o %o", " -L"), ("curl %u", " -L"), ("/usr/bin/wget %u", "")] {
+    for (command, expected) in [
+        ("/usr/bin/curl -f -o %o -- %u", "/usr/bin/curl -f -o %o -L -- %u"),
+        ("curl -qf %u", "curl -qf %u -L"),
+        ("/usr/bin/wget %u", "/usr/bin/wget %u"),
+    ] {
         let script = format!("{functions}\nline='XferCommand = {command}'; add_setting; printf %s \"$settings\"");
-        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), format!("XferCommand = {command}{added}"));
+        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), format!("XferCommand = {expected}"));
     }
 }
 
