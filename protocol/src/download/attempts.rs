@@ -12,7 +12,7 @@
 //!    older has advanced by that much. A first byte proves nothing, because a scanner sends single bytes while it works.
 //! 5. A client whose own attempt is unanswered does not take the response to a later one. An error ends only its attempt.
 //!    While an older one is open, the error counts only for the client whose URL was requested, as it would without a node.
-//!    That client waits for the older attempt. If nobody else does, one last attempt replaces the older.
+//!    That client waits for the older attempt. If that is unanswered and nobody else waits, a last attempt replaces it.
 //!
 //! [`Attempts::decide`] applies these rules both before the response and within its body.
 
@@ -220,7 +220,8 @@ impl Attempts {
         }
 
         let has_all_failed = self.open.is_empty();
-        let is_abandoned = !has_all_failed && !self.clients.values().any(|it| matches!(it, ClientState::Sharing(_)));
+        let is_abandoned = self.open.first().is_some_and(|oldest| oldest.position.is_none())
+            && !self.clients.values().any(|it| matches!(it, ClientState::Sharing(_)));
         let needs_attempt = |client: &&WaitingClient| match self.clients.get(&client.id) {
             Some(ClientState::Joined) => has_all_failed || client.is_overdue && (progress.is_silent || self.is_slow),
             Some(ClientState::Tried) => has_all_failed || client.is_overdue && progress.is_silent,
@@ -380,6 +381,15 @@ mod tests {
             assert_eq!(attempts.decide(at(5), &clients, SILENT, 2), None);
             assert_eq!(attempts.decide(at(6), &clients, SILENT, 2), expected);
         }
+    }
+
+    #[test]
+    fn refused_client_does_not_replace_an_attempt_that_has_its_response() {
+        let mut attempts = begun();
+        attempts.record_position(0, 1000);
+        assert_eq!(attempts.decide(at(3), &[client(1)], SILENT, 1), Some(Start { client: 1, replaces: None }));
+        attempts.end(1, true);
+        assert_eq!(attempts.decide(at(60), &[client(1)], SILENT, 2), None);
     }
 
     #[test]
