@@ -5,12 +5,11 @@
 //! mirror share a second fetch from their own. The first download to start ends all the fetches that can use it.
 //! `attempts.rs` keeps the clients of one mirror from depending on one request.
 
-use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Either, select};
+use futures_util::future::{BoxFuture, Either, FusedFuture, select};
 use imirror_protocol::download::{Standing, timeouts};
 use tokio::time::timeout;
 
@@ -123,20 +122,27 @@ impl Fetcher {
         // The retry can reach a lagging server, so only an update ends the wait for the first request.
         let retry = FetchRequest { requester: fetch.requester.to_retry(), ..fetch.clone() };
         let _presence = retry.requester.presence();
+        let mut outcome = outcome.fuse();
         let update = async {
-            match join_again(&retry).await {
-                update @ (FetchOutcome::Downloading(_) | FetchOutcome::Replaced(_)) => return update,
-                FetchOutcome::Revalidated => fallback = FetchOutcome::Revalidated,
-                _ => {}
-            }
-            pending().await
+            let (first, second) = match select(&mut outcome, join_again(&retry)).await {
+                Either::Left((first, _)) if !first.is_error_of_one_request() => return first,
+                Either::Left((first, second)) => (first, second.await),
+                Either::Right((second, _)) if is_update(&second) => return second,
+                Either::Right((second, first)) => {
+                    if matches!(second, FetchOutcome::Revalidated) {
+                        fallback = FetchOutcome::Revalidated;
+                    }
+                    (first.await, second)
+                }
+            };
+            let has_retry_succeeded = is_update(&second) || matches!(second, FetchOutcome::Revalidated);
+            if first.is_error_of_one_request() && has_retry_succeeded { second } else { first }
         };
-        let either = select(&mut outcome, Box::pin(update)).map(|first| match first {
-            Either::Left((outcome, _)) | Either::Right((outcome, _)) => outcome,
-        });
-        let first = retry.requester.unless_silent_for(timeouts::NEW_CONNECTION, either).await;
-        first.unwrap_or_else(|| {
-            tasks::spawn("wait for a silent mirror", outcome.map(drop));
+        let result = retry.requester.unless_silent_for(timeouts::NEW_CONNECTION, update).await;
+        result.unwrap_or_else(|| {
+            if !outcome.is_terminated() {
+                tasks::spawn("wait for a silent mirror", outcome.map(drop));
+            }
             fallback
         })
     }
@@ -283,6 +289,11 @@ impl FetchRequest {
         }
         self.url != joined.url && self.sources.first().is_some_and(|source| !joined.sources.contains(source))
     }
+}
+
+/// Returns whether a revalidation has found another version than the cached one.
+const fn is_update(outcome: &FetchOutcome) -> bool {
+    matches!(outcome, FetchOutcome::Downloading(_) | FetchOutcome::Replaced(_) | FetchOutcome::AlreadyStored)
 }
 
 /// Returns whether `outcome` also holds for a client that named another server. A failure does not, because the fetch may
