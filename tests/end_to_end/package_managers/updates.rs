@@ -32,7 +32,7 @@ impl RpmFixture {
         let file = if family == "dnf" { "/etc/yum.repos.d/lab.repo" } else { "/etc/zypp/repos.d/lab.repo" };
         let client = Machine::with_distribution(system, &[(file, repository)]);
         let host = origin.address();
-        let path_on_node = if key == "baseurl" { format!("/{host}") } else { format!("/-/list/http/{host}/{key}/-") };
+        let path_on_node = if key == "metalink" { format!("/-/list/http/{host}/{key}/-") } else { format!("/{host}") };
         let lab = Self { node: Node::start(&[host], ""), origin, client, path_on_node };
         lab.publish("1.0");
         lab.client.sh(&format!(
@@ -139,7 +139,8 @@ fn dnf_sees_an_update_in_its_first_run_after_the_mirror_has_completed_it() {
         repomd.body = str::from_utf8(&repomd.body).unwrap().replace(&hashed_path[1..], &path[1..]).into_bytes().into();
         lab.origin.put(REPOMD_PATH, repomd);
         lab.wait_for_freshness(409);
-        lab.client.sh(&format!("{DNF} makecache --refresh"));
+        // The mirror's incomplete update fails as it does without a node, and must leave nothing that hides the update.
+        lab.client.sh(&format!("! {DNF} --setopt=lab.skip_if_unavailable=0 makecache --refresh"));
         lab.origin.put(path, index);
         lab.wait_for_freshness(200);
         let output = lab.client.sh(&format!("{DNF} repoquery"));
