@@ -382,7 +382,8 @@ fn tunnel_waits_when_squid_limits_connections() {
 fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
     for (lines, file, refusal) in [
         (TWO_CONNECTION_LIMIT_CONFIG, "access.log", "TCP_DENIED/403"),
-        ("client_ip_max_connections 2\n", "cache.log", "attempting more than"),
+        // Squid admits one more connection than this setting names.
+        ("client_ip_max_connections 1\n", "cache.log", "attempting more than"),
     ] {
         let origin = Origin::start();
         let squid = Squid::start_with_config(lines);
