@@ -125,8 +125,10 @@ fn documented_checks_pass_on_hardened_machines_and_fail_only_during_a_fault() {
     for node in [first, second] {
         expect(node, doctor, 0, "note  firewall");
         expect(node, "curl -fsS http://127.0.0.1:3142/-/health http://127.0.0.1:3142/-/", 0, "Healthy");
+        // A hit counts for the mirror that the client has named, but no download may count for the dead one.
         let status: serde_json::Value = serde_json::from_str(&node.shell("imirror status --json")).unwrap();
-        assert!(!status["site"]["servers"].to_string().contains(DEAD_MIRROR), "{status}");
+        let mut dead = status["site"]["servers"].as_array().unwrap().iter().filter(|it| it["name"] == DEAD_MIRROR);
+        assert!(dead.all(|it| it["bytes"] == it["bytes_saved"]), "{status}");
     }
 
     let sudoers = client.shell("cat /etc/sudoers");
