@@ -226,7 +226,7 @@ impl AttemptRunner {
         for mut waiter in arrivals {
             if self.is_unclaimed && waiter.describe().is_some_and(|it| it.standing == Standing::Joined) {
                 self.is_unclaimed = false;
-                // A request that is already silent may be lost, which the client's own would not be.
+                // A silent prefetch may have been lost, so the client keeps its right to a request of its own.
                 if !prefetch.is_silent() {
                     waiter.standing = Standing::Requesting;
                     waiter.requester.join_as_client(prefetch, waiter.standing);

@@ -180,7 +180,9 @@ impl ClientService {
                 Err(fault) => refusal = Some(fault),
             }
         }
-        if let Some(fault) = refusal.filter(|_| candidates.is_empty()) {
+        if candidates.is_empty()
+            && let Some(fault) = refusal
+        {
             return Err(fault);
         }
 

@@ -109,7 +109,9 @@ impl ClientService {
         };
 
         if !is_unconfirmed(&request, &response) {
-            if let Some(run) = run.filter(|_| self.is_update_held_back(&request, &response, started_at)) {
+            if let Some(run) = run
+                && self.is_update_held_back(&request, &response, started_at)
+            {
                 self.run_reports.record(run, RunEvent::Held(named));
             }
             return response;

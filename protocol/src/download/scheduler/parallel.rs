@@ -112,7 +112,9 @@ impl Scheduler {
             }
         }
         let Some(oldest) = self.at_front().next().filter(|transfer| transfer.source.peer().is_none()) else { return };
-        let (id, source, range) = (oldest.id, oldest.source, oldest.range.clone());
+        let id = oldest.id;
+        let source = oldest.source;
+        let range = oldest.range.clone();
         if self.attempts.open().next().is_none() {
             self.attempts.begin(id.0);
             self.deadline = now;

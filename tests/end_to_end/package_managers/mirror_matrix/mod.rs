@@ -115,7 +115,7 @@ impl Cell {
     fn is_worth_running(&self) -> bool {
         match self.route {
             Route::Hook => self.cache != Cache::FromBoth || self.states == [State::Dead; 2],
-            // A client without a hook has no way around its proxy, so a mirror that shuns the node is dead for it.
+            // A client without a hook cannot bypass its proxy, so it cannot use a mirror that refuses the node.
             Route::Proxy if self.states.contains(&State::Shuns) => false,
             Route::Proxy | Route::EarlierHook => self.cache == Cache::FromFirst || self.is_offline,
         }
