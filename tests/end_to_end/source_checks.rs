@@ -116,6 +116,65 @@ fn modules_import_only_from_lower_layers() {
     findings.assert_empty();
 }
 
+/// A type in one of the orders of components in ARCHITECTURE.md.
+struct Component<'a> {
+    name: &'a str,
+    file: &'a Path,
+    /// The type's file, or its directory if that file is a `mod.rs`.
+    module: &'a Path,
+}
+
+impl<'a> Component<'a> {
+    fn find(name: &'a str, files: &'a BTreeMap<PathBuf, String>) -> Self {
+        let defines_type = |text| has_word(text, &format!("struct {name}"));
+        let (file, _) = files.iter().find(|(_, text)| defines_type(text)).unwrap_or_else(|| panic!("no type {name}"));
+        let module = if file.ends_with("mod.rs") { file.parent().unwrap() } else { file };
+        Self { name, file, module }
+    }
+
+    /// Returns whether `line`, which is in the top-level module `layer`, names the type or imports from its module.
+    fn is_used_in(&self, line: &str, layer: &str) -> bool {
+        let module = self.module.file_stem().unwrap().to_str().unwrap();
+        let path = line.split_once(&format!("crate::{layer}:")).or(line.split_once("super:"));
+        has_word(line, self.name) || path.is_some_and(|(_, path)| path.contains(&format!(":{module}::")))
+    }
+}
+
+/// Checks each line of the form `directory/: First < Second` in ARCHITECTURE.md. A file belongs to the innermost
+/// component whose module contains it. A file outside all components may use none, except for the directory's `mod.rs`.
+#[test]
+fn components_import_only_from_lower_components() {
+    let architecture = read_source("ARCHITECTURE.md");
+    let orders = architecture.lines().filter(|line| line.contains(" < "));
+    let mut findings = Findings::default();
+    for (layer, order) in orders.filter_map(|line| line.trim().split_once("/: ")) {
+        let dir = format!("node/src/{layer}");
+        let files = rust_sources(&dir);
+        let components: Vec<_> = order.split(" < ").map(|name| Component::find(name, &files)).collect();
+
+        for (path, text) in &files {
+            let owners = (0..components.len()).filter(|index| path.starts_with(components[*index].module));
+            let higher = match owners.max_by_key(|index| components[*index].module.iter().count()) {
+                Some(owner) => &components[owner + 1..],
+                None if *path == Path::new(&dir).join("mod.rs") => &[],
+                None => &components[..],
+            };
+            for (number, line) in code_lines(path, text) {
+                let place = || format!("{}:{number}", path.display());
+                for component in higher {
+                    let is_used = component.is_used_in(line, layer);
+                    findings.report_unless(!is_used, || format!("{}: uses the higher `{}`", place(), component.name));
+                }
+                for Component { name, file, .. } in &components {
+                    let is_misplaced = path != file && line == format!("impl {name} {{");
+                    findings.report_unless(!is_misplaced, || format!("{}: `{name}` has its own file", place()));
+                }
+            }
+        }
+    }
+    findings.assert_empty();
+}
+
 #[test]
 fn download_engine_knows_nothing_about_fetches_and_repositories() {
     let mut findings = Findings::default();
