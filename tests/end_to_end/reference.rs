@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use imirror_tests::node::{Node, imirror_binary};
-
-use crate::source_checks::{backticked_words, code_lines, read_source, rust_sources, workspace_root};
+use imirror_tests::source_tree::{backticked_words, code_lines, read_source, rust_sources, workspace_root};
 
 const GENERATED_SECTION_MARKER: &str =
     "<!-- The rest of this page is generated. CONTRIBUTING.md explains how to update it. -->\n";

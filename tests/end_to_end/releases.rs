@@ -8,12 +8,11 @@ use std::process::Command;
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::source_tree::workspace_root;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_for};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::source_checks::workspace_root;
 
 /// Names in the notation of `tests/releases/names.py`.
 type Names = BTreeSet<String>;

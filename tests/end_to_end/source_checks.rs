@@ -6,6 +6,9 @@ use std::process::Command;
 
 use imirror::web::setup;
 use imirror_tests::node::imirror_binary;
+use imirror_tests::source_tree::{
+    backticked_words, code_lines, fenced_blocks, files_under, read_source, rust_sources, workspace_root,
+};
 
 /// The problems found, one per line.
 #[derive(Default)]
@@ -21,61 +24,6 @@ impl Findings {
     fn assert_empty(self) {
         assert!(self.0.is_empty(), "\n{}", self.0.join("\n"));
     }
-}
-
-pub(crate) fn workspace_root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
-}
-
-pub(crate) fn read_source(name: &str) -> String {
-    std::fs::read_to_string(workspace_root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
-}
-
-/// Returns the text of the matching files under `dir`, keyed by their path from the repository root.
-fn files_under(dir: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, String> {
-    let mut found = BTreeMap::new();
-    let mut dirs = vec![workspace_root().join(dir)];
-    while let Some(dir) = dirs.pop() {
-        for file in std::fs::read_dir(dir).unwrap() {
-            let path = file.unwrap().path();
-            let name = path.file_name().unwrap().to_str().unwrap();
-            if name == "target" || name == ".git" {
-                continue;
-            }
-            if path.is_dir() {
-                dirs.push(path);
-            } else if is_wanted(&path) {
-                // Treat binary files as empty.
-                let text = std::fs::read_to_string(&path).unwrap_or_default();
-                found.insert(path.strip_prefix(workspace_root()).unwrap().to_owned(), text);
-            }
-        }
-    }
-    assert!(!found.is_empty(), "no matching files in {dir}");
-    found
-}
-
-pub(crate) fn rust_sources(dir: &str) -> BTreeMap<PathBuf, String> {
-    files_under(dir, |path| path.extension().is_some_and(|extension| extension == "rs"))
-}
-
-/// Returns the numbered lines of a file, excluding comments and tests.
-pub(crate) fn code_lines<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
-    let only_tests =
-        path.file_name().unwrap() == "tests.rs" || path.components().any(|part| part.as_os_str() == "tests");
-    // Test code is at the end of a file. It can include fixtures that other modules use.
-    let are_tests = |rest: &str| rest.lines().next().is_some_and(|line| line.ends_with("mod tests {"));
-    let mark = "#[cfg(test)]\n";
-    let end =
-        text.match_indices(mark).find(|(at, _)| are_tests(&text[at + mark.len()..])).map_or(text.len(), |(at, _)| at);
-    let code = if only_tests { "" } else { &text[..end] };
-    let numbered = code.lines().enumerate().map(|(i, line)| (i + 1, line));
-    numbered.filter(|(_, line)| !line.trim_start().starts_with("//"))
-}
-
-/// Returns the spans of `text` that are enclosed in backticks.
-pub(crate) fn backticked_words(text: &str) -> impl Iterator<Item = &str> {
-    text.split('`').skip(1).step_by(2)
 }
 
 fn is_snake_case_name(word: &str) -> bool {
@@ -183,6 +131,24 @@ fn download_engine_knows_nothing_about_fetches_and_repositories() {
             let is_independent =
                 !["crate::fetch", "crate::repository", "super::super"].iter().any(|name| line.contains(name));
             findings.report_unless(is_independent, || format!("{}:{number}: {}", path.display(), line.trim()));
+        }
+    }
+    findings.assert_empty();
+}
+
+#[test]
+fn test_subjects_do_not_import_from_each_other() {
+    let program = read_source("tests/end_to_end/main.rs");
+    let subjects: Vec<&str> = program.lines().filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';')).collect();
+    assert!(!subjects.is_empty());
+    let mut findings = Findings::default();
+    for (path, text) in rust_sources("tests/end_to_end") {
+        let own_subject = path.iter().nth(2).unwrap().to_str().unwrap().trim_end_matches(".rs");
+        for subject in subjects.iter().filter(|subject| **subject != own_subject) {
+            let imports = ["crate", "super"].iter().any(|prefix| has_word(&text, &format!("{prefix}::{subject}")));
+            findings.report_unless(!imports, || {
+                format!("{} imports from `{subject}`. Move the shared code to tests/src", path.display())
+            });
         }
     }
     findings.assert_empty();
@@ -334,11 +300,6 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
         documents.insert(name.into(), read_source(name));
     }
     documents
-}
-
-/// Returns the fenced code blocks in `text` whose language is `kind`.
-pub(crate) fn fenced_blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
-    text.split(&format!("```{kind}\n")).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 
 /// Returns the targets of the Markdown links and images in `text`.

@@ -5,6 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::LazyLock;
@@ -19,6 +20,7 @@ use crate::cleanup::keep_until_test_ends;
 use crate::http::{Connection, Response, request_on_connection};
 use crate::namespace::Namespace;
 use crate::netns::Host;
+use crate::pseudo_random_bytes;
 use crate::tls::CertificateAuthority;
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
@@ -428,5 +430,43 @@ mod tests {
             drop(TcpListener::bind(address).unwrap());
         }
         assert_ne!(reserve_loopback_port(), address);
+    }
+}
+
+/// Sends a request for `url` without reading the response.
+pub fn send_get_without_reading(node: &Node, url: &str) -> Connection {
+    let mut connection = Connection::open(&node.address());
+    let host = url.split('/').nth(2).unwrap();
+    connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
+    connection
+}
+
+pub fn is_healthy(node: &Node) -> bool {
+    node.request("GET", "/-/health", &node.address(), &[]).body == b"ok\n"
+}
+
+pub fn run_prefetch_command(node: &Node, arguments: &[&str]) -> (i32, String) {
+    let output = node.command(&[&["prefetch"], arguments].concat()).output().unwrap();
+    (
+        output.status.code().unwrap(),
+        String::from_utf8(output.stdout).unwrap() + &String::from_utf8_lossy(&output.stderr),
+    )
+}
+
+const PAGE_BYTES: usize = 4096;
+
+/// Damages a file by overwriting the start of some of its 4 KiB pages that contain package names. `seed` selects the
+/// pages.
+pub fn corrupt_pages(path: &Path, seed: u64, pages: usize) {
+    let bytes = std::fs::read(path).unwrap();
+    let has_package_name = |page: &[u8]| page.windows(6).any(|text| text == b"_1.deb");
+    let used: Vec<usize> =
+        (0..bytes.len() / PAGE_BYTES).filter(|i| has_package_name(&bytes[i * PAGE_BYTES..][..PAGE_BYTES])).collect();
+    let file = File::options().write(true).open(path).unwrap();
+    for random in pseudo_random_bytes(seed, 4 * pages).chunks(4) {
+        let [page, len] =
+            [&random[..2], &random[2..]].map(|pair| usize::from(u16::from_le_bytes(pair.try_into().unwrap())));
+        let junk = pseudo_random_bytes(seed + 1, len % PAGE_BYTES + 1);
+        file.write_all_at(&junk, (used[page % used.len()] * PAGE_BYTES) as u64).unwrap();
     }
 }

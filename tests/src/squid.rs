@@ -1,7 +1,7 @@
 //! Runs a real Squid in a temporary directory, without affecting any Squid that is installed on the machine.
 
 use std::fs::Permissions;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::http::{Connection, Response, request_on_connection};
-use crate::node::{imirror_binary, reserve_loopback_port};
+use crate::node::{Node, imirror_binary, reserve_loopback_port};
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// Debian installs Squid here, which is not in every user's `PATH`.
@@ -199,4 +199,26 @@ impl Drop for Squid {
             eprintln!("--- what Squid says ---\n{}{}", self.read_file("cache.log"), self.read_file("access.log"));
         }
     }
+}
+
+/// Reads a file from `deploy/squid/` and applies `replacements` to it.
+pub fn deploy_file(name: &str, replacements: &[(&str, &str)]) -> String {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid");
+    let text = std::fs::read_to_string(dir.join(name)).unwrap();
+    replacements.iter().fold(text, |text, (old, new)| {
+        assert!(text.contains(old), "{name} does not contain {old}");
+        text.replace(old, new)
+    })
+}
+
+/// Returns loopback addresses from 127.0.0.2 upwards, which clients do not use, each with a free port.
+pub fn free_loopback_addresses(count: u8) -> Vec<SocketAddr> {
+    (2..2 + count).map(|last| SocketAddr::from(([127, 0, 0, last], reserve_loopback_port().port()))).collect()
+}
+
+/// Returns the output of `imirror squid-config`.
+pub fn generated_squid_config(node: &Node, arguments: &[&str]) -> String {
+    let output = node.command(&[&["squid-config"], arguments].concat()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }

@@ -5,13 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use imirror::rules::access::Route;
 use imirror_tests::http::{Connection, connect_from, request_on_connection};
+use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256_hex;
+use imirror_tests::site::{configure_site_node, live_node_count};
 use imirror_tests::tls::CertificateAuthority;
-
-use crate::caching::repositories::{fetch_metadata, pool_path, publish_deb_repository};
-use crate::clustering::site::{configure_site_node, live_node_count};
 
 const CLIENT: [u8; 4] = [127, 0, 0, 9];
 

@@ -10,8 +10,7 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port, without_capabilities};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use crate::clustering::site::start_site;
+use imirror_tests::site::start_site;
 
 /// Starts a download and reads its first `initial_bytes` bytes.
 fn begin_stalled_download(

@@ -2,13 +2,13 @@
 //!
 //! An unlisted host is reachable only at a public address. A parent proxy therefore responds for hosts in 192.0.2.0/24.
 
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH};
+use imirror_tests::node::{Node, reserve_loopback_port, run_prefetch_command};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::registry::Registry;
+use imirror_tests::site::{configure_site_node, live_node_count};
 use imirror_tests::tls::CertificateAuthority;
-
-use crate::clustering::site::{configure_site_node, live_node_count};
-use crate::prefetching::prefetch::{PACKAGES_PATH, RELEASE_PATH, package, publish_repository, run_prefetch_command};
+use imirror_tests::versioned_packages::{package, publish_repository};
 
 const LISTED: &str = "http://192.0.2.1";
 const UNLISTED: &str = "http://192.0.2.2";

@@ -5,14 +5,14 @@ use std::os::unix::fs::PermissionsExt;
 
 use imirror_tests::browser::Browser;
 use imirror_tests::http::Connection;
+use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::site::{live_node_count, start_site};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use serde_json::{Value, json};
 
 use super::web_ui::check_appearance;
-use crate::caching::repositories::{fetch_metadata, pool_path, publish_deb_repository};
-use crate::clustering::site::{live_node_count, start_site};
 
 fn output_of(node: &Node, arguments: &[&str]) -> String {
     let output = node.command(arguments).output().unwrap();

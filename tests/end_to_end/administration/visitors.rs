@@ -4,14 +4,13 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use imirror_tests::nginx::Nginx;
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, send_get_without_reading};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::site::{start_site, start_site_with_config};
+use imirror_tests::source_tree::read_source;
 use imirror_tests::tls::CertificateAuthority;
 use serde_json::Value;
-
-use crate::clustering::site::{send_get_without_reading, start_site, start_site_with_config};
-use crate::source_checks::read_source;
 
 const PASSWORD_HEADER: &str = "Authorization: Basic dXNlcjpwYXNzd29yZA==";
 const CACHE_OTHER_CONTENT: &str = "[freshness]\nother = \"rfc9111\"\n";

@@ -2,11 +2,10 @@
 
 use imirror_tests::browser::Browser;
 use imirror_tests::http::Connection;
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::node::{Node, reserve_loopback_port, send_get_without_reading};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use crate::clustering::site::{send_get_without_reading, start_site, start_site_with_config};
+use imirror_tests::site::{live_node_count, start_site, start_site_with_config};
 
 /// A script that finds text with a contrast ratio below 4.5:1 (WCAG 2.2, criterion 1.4.3).
 const LOW_CONTRAST_SCRIPT: &str = "(() => {
@@ -474,7 +473,7 @@ fn bandwidth_savings_of_a_departed_node_are_still_counted() {
     nodes[1].stop();
     assert_eq!(saved_bytes(&nodes[0]), 3_000_000);
     nodes[1].run();
-    nodes.iter().for_each(|node| node.wait_for(|| crate::clustering::site::live_node_count(node) == 2));
+    nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     assert_eq!([saved_bytes(&nodes[0]), saved_bytes(&nodes[1])], [3_000_000; 2], "no bytes are counted twice");
     // Counts that have been displayed survive a crash of either node.
     (0..2).for_each(|_| install(&nodes[1]));
@@ -484,7 +483,7 @@ fn bandwidth_savings_of_a_departed_node_are_still_counted() {
     nodes[0].run();
     assert_eq!(saved_bytes(&nodes[0]), 5_000_000);
     nodes[1].run();
-    nodes.iter().for_each(|node| node.wait_for(|| crate::clustering::site::live_node_count(node) == 2));
+    nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     // The second node may have been killed before it saved its counts. It recovers them from its peer's next status
     // report.
     nodes[1].wait_for(|| saved_bytes(&nodes[1]) >= 5_000_000);

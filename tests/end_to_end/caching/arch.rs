@@ -1,10 +1,9 @@
 //! Tests Arch repositories whose clients use different mirrors.
 
+use imirror_tests::metadata::publish_arch_repository;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-
-use super::repositories::publish_arch_repository;
-use crate::clustering::site::{start_site_at_addresses, wait_until_all_know_object_count};
+use imirror_tests::site::{start_site_at_addresses, wait_until_all_know_object_count};
 
 const DATABASE: &str = "/core/core.db";
 const PACKAGE: &str = "/core/a-1-1-any.pkg.tar.zst";

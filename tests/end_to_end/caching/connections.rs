@@ -5,15 +5,14 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::process::Command;
 
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::nginx::{LoggedRequest, Nginx};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::relay::RecordingRelay;
+use imirror_tests::site::{configure_site_node, live_node_count};
 use imirror_tests::tls::CertificateAuthority;
-
-use super::repositories::{PACKAGES_PATH, RELEASE_PATH, pool_path, publish_deb_repository};
-use crate::clustering::site::{configure_site_node, live_node_count};
 
 /// The number of packages that are downloaded at once.
 const PACKAGE_COUNT: usize = 30;
@@ -287,7 +286,7 @@ fn runs_of_apt_on_one_workstation_do_not_wait_for_each_other_at_the_server() {
         node
     });
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
-    super::repositories::fetch_metadata(&site[1], &origin);
+    fetch_metadata(&site[1], &origin);
     let download =
         |path: &str| site[1].get_with_headers(&origin.url(path), &["User-Agent: Debian APT-HTTP/1.3 (2.6.1)"]);
     std::thread::scope(|scope| {

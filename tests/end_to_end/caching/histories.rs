@@ -2,14 +2,13 @@
 //! request comes on a new connection, so the node knows only what the client's address has received.
 
 use imirror_tests::http::{Connection, Response};
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, http_date, pool_path, publish_arch_repository, publish_deb_repository,
+};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use super::repositories::{
-    PACKAGES_PATH, RELEASE_PATH, http_date, pool_path, publish_arch_repository, publish_deb_repository,
-};
-use crate::clustering::site::{start_site, wait_until_all_know_object_count};
+use imirror_tests::site::{start_site, wait_until_all_know_object_count};
 
 const APT: &str = "User-Agent: Debian APT-HTTP/1.3 (2.6.1)";
 

@@ -1,13 +1,12 @@
 //! Tests the live and kept URLs, with which a hook asks for confirmed or for stale metadata, and the report of a run.
 
 use imirror_tests::http::Response;
-use imirror_tests::node::Node;
-use imirror_tests::origin::{Misbehaviour, Origin, Page};
-
-use super::repositories::{
+use imirror_tests::metadata::{
     PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
 };
-use crate::clustering::site::{start_site_for_origins, wait_until_all_know_object_count};
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::site::{start_site_for_origins, wait_until_all_know_object_count};
 
 const DATABASE_PATH: &str = "/core/core.db";
 

@@ -3,13 +3,12 @@
 use std::path::Path;
 use std::process::Command;
 
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, http_date, pool_path};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
-
-use super::repositories::{PACKAGES_PATH, RELEASE_PATH, http_date, pool_path};
-use crate::clustering::site::{configure_site_node, live_node_count};
-use crate::package_managers::clients::{apt_command, run_command};
+use imirror_tests::package_managers::apt_command;
+use imirror_tests::site::{configure_site_node, live_node_count};
+use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 
 /// Returns the packages of a day. Each day removes one package, adds two, and rebuilds `p500`.
 fn packages(day: u8) -> impl Iterator<Item = (String, String)> {

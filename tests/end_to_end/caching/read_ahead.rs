@@ -7,8 +7,7 @@ use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use crate::clustering::site::start_site;
+use imirror_tests::site::start_site;
 
 /// The number of pipelined requests that the node starts at once on a new connection: the current request and the nine
 /// after it.

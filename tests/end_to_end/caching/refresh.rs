@@ -1,12 +1,13 @@
 //! Tests that a refresh shows the current metadata, however slowly its files arrive.
 
 use imirror_tests::http::Connection;
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository,
+};
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::site::{start_site, wait_until_all_know_object_count};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
-
-use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository};
-use crate::clustering::site::{start_site, wait_until_all_know_object_count};
 
 fn rebuilt_package(day: u8) -> Vec<u8> {
     pseudo_random_bytes(day.into(), 5000)

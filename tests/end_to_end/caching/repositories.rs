@@ -5,59 +5,16 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::http::{Connection, Response, request};
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository, repomd_xml,
+};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use imirror_tests::package_managers::{apt_get, dnf_install, package_downloaded_by_dnf};
+use imirror_tests::repositories::{create_deb_repository, create_rpm_repository};
+use imirror_tests::site::start_site_with_config;
+use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 use tempfile::TempDir;
-
-use crate::clustering::site::start_site_with_config;
-use crate::package_managers::clients::{
-    apt_get, create_deb_repository, create_rpm_repository, dnf_install, package_downloaded_by_dnf, run_command,
-};
-
-pub(crate) const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
-pub(crate) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
-
-pub(crate) fn pool_path(name: &str) -> String {
-    format!("/d/pool/{name}_1_amd64.deb")
-}
-
-/// Formats a date in November 2025.
-pub(crate) fn http_date(day: u8) -> String {
-    let name = ["Sat", "Sun", "Mon", "Tue", "Wed", "Thu", "Fri"][usize::from(day - 1) % 7];
-    format!("{name}, {day:02} Nov 2025 10:11:12")
-}
-
-/// Publishes a repository of `packages` on `origin`.
-pub(crate) fn publish_deb_repository(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
-    let stanza = |(name, body): &(&str, &[u8])| {
-        let path = &pool_path(name)[3..];
-        let size = body.len();
-        let sha = sha256_hex(body);
-        format!("Package: {name}\nVersion: 1\nArchitecture: amd64\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n")
-    };
-    let index: String = packages.iter().map(stanza).collect();
-    let release = format!(
-        "Suite: stable\nDate: {} UTC\nSHA256:\n {} {} main/binary-amd64/Packages\n",
-        http_date(day),
-        sha256_hex(index.as_bytes()),
-        index.len()
-    );
-    let page = |body: Vec<u8>| Page::new(body).with_last_modified(&format!("{} GMT", http_date(day)));
-    origin.put(PACKAGES_PATH, page(index.into_bytes()));
-    origin.put(RELEASE_PATH, page(release.into_bytes()));
-    for (name, body) in packages {
-        origin.put(&pool_path(name), page(body.to_vec()));
-    }
-}
-
-/// Requests the metadata as `apt-get update` does.
-pub(crate) fn fetch_metadata(node: &Node, origin: &Origin) {
-    for path in [RELEASE_PATH, PACKAGES_PATH] {
-        let response = node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
-        assert_eq!(response.status, 200, "{path}");
-    }
-}
 
 fn get(node: &Node, origin: &Origin, name: &str) -> Response {
     node.get(&origin.url(&pool_path(name)))
@@ -470,11 +427,7 @@ fn checksum_in_metadata_overrides_a_checksum_in_the_file_name() {
     let node = Node::start(&[origin.address()], "");
     let index = b"<metadata packages=\"0\"></metadata>".to_vec();
     let path = format!("repodata/{}-primary.xml", "ab".repeat(32));
-    let sha = sha256_hex(&index);
-    let len = index.len();
-    let repomd = format!(
-        "<repomd><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"{path}\"/><size>{len}</size></data></repomd>"
-    );
+    let repomd = repomd_xml(None, &path, &index);
     origin.put("/r/repodata/repomd.xml", Page::new(repomd.into_bytes()));
     origin.put(&format!("/r/{path}"), Page::new(index.clone()));
     assert_eq!(node.get(&origin.url("/r/repodata/repomd.xml")).status, 200);
@@ -538,11 +491,7 @@ fn publish_rpm_repository(origin: &Origin, base: &str, package: Option<(&str, &[
         )
     });
     let index = format!("<metadata packages=\"0\">{}</metadata>", package_element.unwrap_or_default()).into_bytes();
-    let sha = sha256_hex(&index);
-    let len = index.len();
-    let repomd = format!(
-        "<repomd><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
-    );
+    let repomd = repomd_xml(None, "repodata/primary.xml", &index);
     origin.put(&format!("{base}/repodata/primary.xml"), Page::new(index));
     origin.put(&format!("{base}/repodata/repomd.xml"), Page::new(repomd.into_bytes()));
 }
@@ -736,21 +685,4 @@ fn generated_metalink_names_the_current_metadata() {
     // If the mirror is down, the metalink is not delayed for long and describes the cached metadata.
     origin.set_down(true);
     assert!(metalink_lists(&std::fs::read(&repomd).unwrap()));
-}
-
-/// Publishes `/core/core.db`, which lists only `/core/a-1-1-any.pkg.tar.zst` with the content `package`.
-pub(crate) fn publish_arch_repository(origin: &Origin, day: u8, package: &[u8]) {
-    let name = "a-1-1-any.pkg.tar.zst";
-    let directory = tempfile::tempdir().unwrap();
-    let size = package.len();
-    let digest = sha256_hex(package);
-    let description =
-        format!("%FILENAME%\n{name}\n\n%NAME%\na\n\n%VERSION%\n1-1\n\n%CSIZE%\n{size}\n\n%SHA256SUM%\n{digest}\n");
-    std::fs::create_dir(directory.path().join("a-1-1")).unwrap();
-    std::fs::write(directory.path().join("a-1-1/desc"), description).unwrap();
-    let mut tar = Command::new("tar");
-    let database = tar.current_dir(&directory).args(["--mtime=@0", "-czf", "-", "a-1-1/desc"]).output().unwrap().stdout;
-    let modified = format!("{} GMT", http_date(day));
-    origin.put("/core/core.db", Page::new(database).with_last_modified(&modified));
-    origin.put(&format!("/core/{name}"), Page::new(package.to_vec()).with_last_modified(&modified));
 }

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use imirror_tests::package_managers::{apt_command, dnf_command};
+use imirror_tests::signing_key::SigningKey;
+use imirror_tests::site::start_site_for_origins;
+use imirror_tests::{find_files, pseudo_random_bytes, run_command, sha256_hex};
 use tempfile::TempDir;
-
-use crate::clustering::site::start_site_for_origins;
-use crate::package_managers::clients::{apt_command, dnf_command, run_command};
 
 /// The clients run for at least this long. They continue until each has received `GENERATIONS_PER_CLIENT_MIN` metadata
 /// generations.
@@ -110,83 +110,6 @@ fn build_rpm_repository(number: u64, _: &SigningKey) -> RepositoryVersion {
     }
 }
 
-/// The key that signs a repository.
-pub(crate) struct SigningKey(TempDir);
-
-impl SigningKey {
-    pub(crate) fn new() -> Self {
-        let home = TempDir::new().unwrap();
-        let key = Self(home);
-        run_command(key.gpg().args([
-            "--passphrase",
-            "",
-            "--quick-generate-key",
-            "Test <test@example.org>",
-            "ed25519",
-            "sign",
-            "never",
-        ]));
-        let public = key.gpg().args(["--export"]).output().unwrap().stdout;
-        std::fs::write(key.public_key_path(), public).unwrap();
-        key
-    }
-
-    fn gpg(&self) -> Command {
-        let mut gpg = Command::new("gpg");
-        gpg.arg("--homedir").arg(self.0.path()).args(["--batch", "--quiet", "--yes", "--pinentry-mode", "loopback"]);
-        gpg
-    }
-
-    /// Returns the GnuPG home directory that contains the secret key.
-    pub(crate) fn home(&self) -> &Path {
-        self.0.path()
-    }
-
-    pub(crate) fn public_key_path(&self) -> PathBuf {
-        self.0.path().join("public.gpg")
-    }
-
-    /// Exports the public key in ASCII armour and returns its path.
-    pub(crate) fn export_armoured_public_key(&self) -> PathBuf {
-        let path = self.0.path().join("public.asc");
-        std::fs::write(&path, self.gpg().args(["--armor", "--export"]).output().unwrap().stdout).unwrap();
-        path
-    }
-
-    /// Returns a detached signature of `text`.
-    pub(crate) fn sign_detached(&self, text: &str) -> Vec<u8> {
-        let plain = self.0.path().join("text");
-        let signature = self.0.path().join("text.sig");
-        std::fs::write(&plain, text).unwrap();
-        run_command(self.gpg().args(["--armor", "--output"]).arg(&signature).arg("--detach-sign").arg(&plain));
-        std::fs::read(signature).unwrap()
-    }
-
-    /// Returns a detached signature of `text` in binary form.
-    pub(crate) fn sign_detached_binary(&self, text: &str) -> Vec<u8> {
-        let plain = self.0.path().join("text");
-        let signature = self.0.path().join("text.bin");
-        std::fs::write(&plain, text).unwrap();
-        run_command(self.gpg().arg("--output").arg(&signature).arg("--detach-sign").arg(&plain));
-        std::fs::read(signature).unwrap()
-    }
-
-    pub(crate) fn clear_sign(&self, text: &str) -> Vec<u8> {
-        let plain = self.0.path().join("text");
-        let signed = self.0.path().join("text.asc");
-        std::fs::write(&plain, text).unwrap();
-        run_command(self.gpg().arg("--output").arg(&signed).arg("--clear-sign").arg(&plain));
-        std::fs::read(signed).unwrap()
-    }
-}
-
-impl Drop for SigningKey {
-    fn drop(&mut self) {
-        // Stop the GnuPG agent that was started for this key.
-        let _ = Command::new("gpgconf").arg("--homedir").arg(self.0.path()).args(["--kill", "all"]).status();
-    }
-}
-
 fn publish_files(origin: &Origin, files: &[(String, Vec<u8>)], number: u64) {
     let date = format!("Sat, 01 Nov 2025 {:02}:{:02}:00 GMT", number / 60, number % 60);
     for (path, body) in files {
@@ -279,10 +202,7 @@ fn run_client_repeatedly(
 }
 
 fn downloaded_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
-    let files: Vec<PathBuf> = crate::package_managers::clients::find_files(dir, ".deb")
-        .into_iter()
-        .chain(crate::package_managers::clients::find_files(dir, ".rpm"))
-        .collect();
+    let files: Vec<PathBuf> = find_files(dir, ".deb").into_iter().chain(find_files(dir, ".rpm")).collect();
     let read = |path: &PathBuf| {
         let bytes = std::fs::read(path).unwrap();
         std::fs::remove_file(path).unwrap();

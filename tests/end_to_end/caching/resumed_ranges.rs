@@ -1,12 +1,10 @@
 //! Tests clients that read a range of a package while the node has to resume its download.
 
 use imirror_tests::http::Connection;
+use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-
-use super::repositories::{fetch_metadata, pool_path, publish_deb_repository};
-use crate::clustering::lan_site::knows_object_count_of_peer;
-use crate::clustering::site::{configure_site_node, start_site};
+use imirror_tests::site::{configure_site_node, knows_object_count_of_peer, start_site};
 
 const PACKAGE_BYTES: usize = 600_000;
 

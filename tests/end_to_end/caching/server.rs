@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use imirror_tests::http::{Connection, request};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::pseudo_random_bytes;
+use imirror_tests::{pseudo_random_bytes, run_command};
 
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 
@@ -259,7 +259,7 @@ fn compressed_binary_is_smaller_and_unpacks_to_the_running_binary() {
         [ "$(wc -c <binary.gz)" -lt $(($(wc -c <"$2") / 2)) ]"#;
     let mut shell = std::process::Command::new("sh");
     shell.args(["-ec", script, "sh", &node.address()]).arg(imirror_tests::node::imirror_binary());
-    crate::package_managers::clients::run_command(shell.current_dir(node.dir()));
+    run_command(shell.current_dir(node.dir()));
 }
 
 #[test]

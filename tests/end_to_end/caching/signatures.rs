@@ -5,13 +5,12 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::http::{Connection, Response};
+use imirror_tests::metadata::repomd_xml;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::sha256_hex;
-
-use super::republished::SigningKey;
-use crate::clustering::site::start_site_with_config;
-use crate::package_managers::clients::run_command;
+use imirror_tests::signing_key::SigningKey;
+use imirror_tests::site::start_site_with_config;
+use imirror_tests::{run_command, sha256_hex};
 
 const IN_RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 const RELEASE_PATH: &str = "/d/dists/stable/Release";
@@ -231,13 +230,7 @@ fn client_gets_the_signature_that_matches_its_metadata() {
     let key = SigningKey::new();
     let origin = Origin::start();
     let index = "<metadata packages=\"0\"></metadata>".to_owned();
-    let repomd = |day: u8| {
-        let sha = sha256_hex(index.as_bytes());
-        let len = index.len();
-        format!(
-            "<repomd><revision>{day}</revision><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
-        )
-    };
+    let repomd = |day: u8| repomd_xml(Some(day), "repodata/primary.xml", index.as_bytes());
     let signature_path = format!("{REPOMD_PATH}.asc");
     let publish = |day: u8| {
         publish_file(&origin, "/d/repodata/primary.xml", 1, index.clone());

@@ -4,13 +4,13 @@
 use std::process::Command;
 
 use imirror_tests::http::{Connection, Response};
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository,
+};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
-
-use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository};
-use crate::clustering::site::start_site_with_config;
-use crate::package_managers::clients::run_command;
+use imirror_tests::site::start_site_with_config;
+use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 
 /// A client that sends all requests on one connection, as apt does.
 struct Client(Connection);

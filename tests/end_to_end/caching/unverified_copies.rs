@@ -3,12 +3,11 @@
 
 use std::process::Command;
 
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256_hex;
-
-use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
-use crate::clustering::site::{start_site, start_site_with_config, wait_until_all_know_object_count};
+use imirror_tests::site::{start_site, start_site_with_config, wait_until_all_know_object_count};
 
 const INTACT: &[u8] = b"a package";
 const DAMAGED: &[u8] = b"a packagX";

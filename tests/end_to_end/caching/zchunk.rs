@@ -5,11 +5,8 @@ use std::process::Command;
 
 use imirror_tests::nginx::Nginx;
 use imirror_tests::node::{Node, reserve_loopback_port};
-use imirror_tests::sha256_hex;
-
-use crate::clustering::site::{configure_site_node, live_node_count};
-use crate::clustering::workstations::start_site_with_roles;
-use crate::package_managers::clients::run_command;
+use imirror_tests::site::{configure_site_node, live_node_count, start_site_with_roles};
+use imirror_tests::{run_command, sha256_hex};
 
 /// Publishes an index with one chunk for each package, of which every 50th changes each day. Returns its path and content.
 fn publish(root: &Path, day: usize) -> (String, Vec<u8>) {

@@ -1,11 +1,10 @@
 //! Tests a site that has aged: its caches are full, and repositories and servers have been removed.
 
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
 use imirror_tests::pseudo_random_bytes;
-
-use super::site::{configure_site_node, live_node_count, start_site};
-use crate::caching::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+use imirror_tests::site::{configure_site_node, live_node_count, start_site};
 
 const PACKAGE_BYTES: usize = 500_000;
 

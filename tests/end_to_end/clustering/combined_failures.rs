@@ -2,12 +2,10 @@
 //! power cut.
 
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::node::{Node, corrupt_pages, is_healthy, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use super::site::{configure_site_node, live_node_count};
-use crate::robustness::corrupt_metadata::{corrupt_pages, is_healthy};
+use imirror_tests::site::{configure_site_node, live_node_count};
 
 const FILE_BYTES: usize = 300_000;
 

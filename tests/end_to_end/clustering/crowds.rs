@@ -2,13 +2,12 @@
 //! tests larger crowds, rooms and slow relays in virtual time.
 
 use imirror_tests::http::Connection;
+use imirror_tests::lan_site::{start_origin, start_site};
+use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use super::lan_site::{start_origin, start_site};
-use crate::caching::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 
 pub(crate) fn download_on_all_at_once(nodes: &[Node], url: &str, body: &[u8]) {
     std::thread::scope(|scope| {

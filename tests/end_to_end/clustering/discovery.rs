@@ -6,14 +6,14 @@ use std::time::Duration;
 use imirror::cluster::discovery::{DiscoveredAddress, Discovery, DiscoveryMethod, DiscoveryOptions, MdnsAnnouncement};
 use imirror_protocol::NodeId;
 use imirror_protocol::token::Token;
+use imirror_tests::lan_site;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
+use imirror_tests::site::live_node_count;
 use imirror_tests::wait::wait_until;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::Receiver;
-
-use super::lan_site;
 
 /// A discovery instance with its own runtime on one host.
 struct DiscoveryHarness {
@@ -249,7 +249,7 @@ fn node_without_peers_reports_another_site_on_its_lan() {
     assert!(!output_of(&site[0], "status").contains("another site"));
     site[1].stop();
     site[1].run();
-    site[0].wait_for(|| lan_site::live_node_count(&site[0]) == 2);
+    site[0].wait_for(|| live_node_count(&site[0]) == 2);
     for node in site.iter().chain([&lone_node]) {
         assert!(
             !node.log().contains("was rejected because") && !node.log().contains("belongs to another site"),

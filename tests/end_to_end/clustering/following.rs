@@ -2,14 +2,15 @@
 //! uses another site.
 
 use imirror_protocol::token::Token;
+use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientMachine};
+use imirror_tests::lan_site::{SiteBoundClient, start_node, start_origin};
 use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::netns::{Host, Lan};
-use imirror_tests::node::{Node, imirror_binary};
+use imirror_tests::node::Node;
+use imirror_tests::repositories::signed_deb_repository;
 use imirror_tests::sha256_hex;
+use imirror_tests::site::{SITE_TOKEN, live_node_count};
 use tempfile::TempDir;
-
-use super::lan_site::{SITE_TOKEN, live_node_count, start_node, start_origin};
-use crate::setup_command::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine, signed_deb_repository};
 
 fn other_site_token() -> String {
     Token::from_entropy([7; 20]).to_text()
@@ -19,32 +20,6 @@ fn other_site_token() -> String {
 fn client_statistics(node: &Node, host: &Host) -> serde_json::Value {
     let clients = node.status()["clients"].as_array().cloned().unwrap_or_default();
     clients.into_iter().find(|client| client["name"] == host.address().to_string()).unwrap_or_default()
-}
-
-/// The `imirror client` program on one simulated host, with its own settings and state directory. It accepts only the
-/// nodes of one site.
-pub(crate) struct SiteBoundClient<'a> {
-    host: &'a Host,
-    directory: TempDir,
-}
-
-impl<'a> SiteBoundClient<'a> {
-    pub(crate) fn bound_to_site_of(node: &Node, host: &'a Host) -> Self {
-        let pin = host.command(imirror_binary()).args(["client", "pin", &node.address()]).output().unwrap();
-        assert!(pin.status.success(), "{pin:?}");
-        let directory = TempDir::new().unwrap();
-        std::fs::write(directory.path().join("site"), pin.stdout).unwrap();
-        Self { host, directory }
-    }
-
-    pub(crate) fn choose_node(&self, options: &[&str]) -> Option<String> {
-        let mut command = self.host.command(imirror_binary());
-        command.args(["client", "choose", "--directory"]).arg(self.directory.path()).args(options);
-        let output = command.output().unwrap();
-        let node = String::from_utf8(output.stdout).unwrap().lines().next().map(str::to_owned);
-        assert_eq!((output.status.code(), output.stderr), (Some(if node.is_some() { 0 } else { 3 }), Vec::new()));
-        node
-    }
 }
 
 #[test]
@@ -57,7 +32,8 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
     origin.serve_directory(&tree.path().join("repo"));
     let source =
         format!("deb [arch=amd64 signed-by={}/key.gpg] {} stable main\n", tree.path().display(), origin.url(""));
-    let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
+    let machine =
+        ClientMachine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
     // Simulate clones of one disk image by running the same client file system on three hosts.
     let clones = [3, 4, 5].map(|index| lan.host(index));
     let download = |host: &Host| {
@@ -109,7 +85,8 @@ fn setup_causes_no_errors_and_a_switch_to_a_fixed_list_is_shown_at_once() {
     origin.serve_directory(&tree.path().join("repo"));
     let source =
         format!("deb [arch=amd64 signed-by={}/key.gpg] {} stable main\n", tree.path().display(), origin.url(""));
-    let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
+    let machine =
+        ClientMachine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
     let node = start_node(&lan, 0, SITE_TOKEN, "");
     let client = lan.host(1);
     for (options, follows_site) in [(String::new(), true), (format!("--node {}", node.address()), false)] {

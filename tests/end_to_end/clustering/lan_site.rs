@@ -6,46 +6,17 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use imirror_tests::http::{Connection, Response};
+use imirror_tests::lan_site::{start_node, start_origin, start_site};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::site::{NODE_NAMES, SITE_TOKEN, knows_object_count_of_peer, live_node_count};
 
 use super::corrupt_peer::CorruptPeer;
 use super::site::IMMUTABLE_PACKAGES;
 
-pub(crate) const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 pub(crate) const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
-pub(crate) const NODE_NAMES: [&str; 5] = ["lab1", "lab2", "lab3", "lab4", "lab5"];
-
-pub(crate) fn start_node(lan: &Lan, index: usize, token: &str, more: &str) -> Node {
-    let mut node = Node::on_host(lan.host(index), NODE_NAMES[index], more).with_env_var("IMIRROR_SITE_TOKEN", token);
-    node.run();
-    node
-}
-
-/// Starts `nodes` nodes configured with only the token, and waits until they have discovered each other.
-pub(crate) fn start_site(lan: &Lan, nodes: usize) -> Vec<Node> {
-    let site: Vec<Node> = (0..nodes).map(|index| start_node(lan, index, SITE_TOKEN, "")).collect();
-    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
-    site
-}
-
-pub(crate) fn live_node_count(node: &Node) -> usize {
-    let status = node.status();
-    let nodes = status["site"]["nodes"].as_array().unwrap();
-    nodes.iter().filter(|node| node["state"] == "alive").count()
-}
-
-pub(crate) fn knows_object_count_of_peer(node: &Node, holder: &str, objects: u64) -> bool {
-    let status = node.status();
-    let nodes = status["site"]["nodes"].as_array().unwrap();
-    nodes.iter().any(|node| node["name"] == holder && node["objects"] == objects)
-}
-
-pub(crate) fn start_origin(lan: &Lan) -> Origin {
-    Origin::start_on(lan.internet_host().listen())
-}
 
 fn assert_peer_hit(site: &[Node], origin: &Origin) {
     let body = pseudo_random_bytes(1, 2_000_000);

@@ -2,15 +2,15 @@
 //! link and of the origin.
 
 use imirror_tests::http::Connection;
+use imirror_tests::lan_site::{start_node, start_origin};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::site::{NODE_NAMES, SITE_TOKEN, knows_object_count_of_peer, live_node_count};
 
 use super::corrupt_peer::CorruptPeer;
-use super::lan_site::{
-    NODE_NAMES, RPM_PATH, SITE_TOKEN, knows_object_count_of_peer, live_node_count, start_node, start_origin,
-};
+use super::lan_site::RPM_PATH;
 use super::site::IMMUTABLE_PACKAGES;
 
 const PEER_LINK_RATE: &str = "10mbit";

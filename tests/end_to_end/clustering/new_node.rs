@@ -7,13 +7,13 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::package_managers::apt_command;
+use imirror_tests::repositories::{publish_debs, serve_with_date};
+use imirror_tests::run_command;
+use imirror_tests::site::{configure_site_node, live_node_count, start_site, start_site_at_addresses};
 use imirror_tests::squid::Squid;
 use imirror_tests::terminal::Terminal;
 use imirror_tests::tls::CertificateAuthority;
-
-use super::site::{configure_site_node, live_node_count, start_site, start_site_at_addresses};
-use crate::package_managers::clients::{apt_command, run_command};
-use crate::prefetching::prefetch_upgrades::{publish_debs, serve};
 
 /// Returns the standard output and the standard error of a command, whether or not it succeeds.
 fn all_output(mut command: Command) -> String {
@@ -67,7 +67,7 @@ fn nodes_that_join_with_the_printed_command_keep_the_rules_and_the_uplink() {
     origin.put("/page.html", Page::new(vec![1]));
     for version in [1, 2] {
         publish_debs(&dir.path().join("mirror"), version, &["a", "b", "c"].map(|name| (name, version, "")));
-        serve(&origin, &dir.path().join("mirror"), version);
+        serve_with_date(&origin, &dir.path().join("mirror"), version);
         for node in ["10.77.0.3", "10.77.0.2", "10.77.0.1"] {
             let client = dir.path().join(node);
             let apt =

@@ -4,35 +4,21 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use super::corrupt_peer::CorruptPeer;
-use super::lan_site::knows_object_count_of_peer;
-use crate::caching::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 
 use imirror_tests::http::Connection;
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
+use imirror_tests::node::{Node, reserve_loopback_port, send_get_without_reading};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::site::{
+    NODE_NAMES, SITE_TOKEN, configure_site_node, knows_object_count_of_peer, live_node_count, start_site,
+    start_site_with_config, wait_until_all_know_object_count, wait_until_joined,
+};
 
 pub(crate) const IMMUTABLE_PACKAGES: &str = "[freshness]\npackage = \"immutable\"\n";
 const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
 const ALWAYS_SERVE_STALE: &str = "[freshness]\nalways_serve_stale = true\n";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
-const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
-const NODE_NAMES: [&str; 4] = ["lab1", "lab2", "lab3", "lab4"];
-
-/// Starts a site of `nodes` nodes and waits until they all know each other.
-pub(crate) fn start_site(nodes: usize, origin: &Origin) -> Vec<Node> {
-    start_site_with_config(nodes, origin, "")
-}
-
-/// Starts a site whose nodes have `extra_config` in their configuration, and waits until they all know each other.
-pub(crate) fn start_site_with_config(nodes: usize, origin: &Origin, extra_config: &str) -> Vec<Node> {
-    wait_until_joined(start_nodes_without_waiting(nodes, &[origin.address()], extra_config))
-}
-
-/// Starts a site whose nodes may fetch from all of `origins`, and waits until they all know each other.
-pub(crate) fn start_site_for_origins(nodes: usize, origins: &[&str]) -> Vec<Node> {
-    wait_until_joined(start_nodes_without_waiting(nodes, origins, ""))
-}
 
 fn start_site_with_shipped_lease_timeout(nodes: usize, origin: &Origin) -> Vec<Node> {
     let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
@@ -42,78 +28,8 @@ fn start_site_with_shipped_lease_timeout(nodes: usize, origin: &Origin) -> Vec<N
     wait_until_joined(site)
 }
 
-fn wait_until_joined(site: Vec<Node>) -> Vec<Node> {
-    let nodes = site.len();
-    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
-    site
-}
-
-/// Starts a node at each of `addresses`, and waits until they all know each other. `extra_config` returns the extra
-/// configuration for each node.
-pub(crate) fn start_site_at_addresses(
-    addresses: &[SocketAddr],
-    origins: &[&str],
-    extra_config: impl Fn(usize) -> String,
-) -> Vec<Node> {
-    wait_until_joined(start_nodes(addresses, origins, extra_config))
-}
-
-fn start_nodes_without_waiting(nodes: usize, origins: &[&str], extra_config: &str) -> Vec<Node> {
-    let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
-    start_nodes(&addresses, origins, |_| extra_config.to_owned())
-}
-
-fn start_nodes(addresses: &[SocketAddr], origins: &[&str], extra_config: impl Fn(usize) -> String) -> Vec<Node> {
-    let start = |index: usize| {
-        let mut node = configure_site_node(index, addresses, origins, &extra_config(index));
-        node.run();
-        node
-    };
-    (0..addresses.len()).map(start).collect()
-}
-
-/// Creates, but does not start, node number `index` of a site at `addresses`.
-pub(crate) fn configure_site_node(
-    index: usize,
-    addresses: &[SocketAddr],
-    origins: &[&str],
-    extra_config: &str,
-) -> Node {
-    let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-    Node::new(addresses[index], origins, extra_config)
-        .with_env_var("IMIRROR_NAME", NODE_NAMES[index])
-        .with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN)
-        .with_env_var("IMIRROR_SITE_SEEDS", seeds.join(","))
-}
-
-/// Returns the number of live nodes that `node` knows, including itself.
-pub(crate) fn live_node_count(node: &Node) -> usize {
-    let status = node.status();
-    let nodes = status["site"]["nodes"].as_array().unwrap();
-    nodes.iter().filter(|node| node["state"] == "alive").count()
-}
-
-/// Waits until all nodes know that node `holder` has `objects` objects.
-pub(crate) fn wait_until_all_know_object_count(site: &[Node], holder: usize, objects: u64) {
-    for node in site {
-        node.wait_for(|| {
-            let status = node.status();
-            let nodes = status["site"]["nodes"].as_array().unwrap();
-            nodes.iter().any(|node| node["name"] == NODE_NAMES[holder] && node["objects"] == objects)
-        });
-    }
-}
-
 fn traffic_counter(node: &Node, name: &str) -> u64 {
     node.status()["traffic"][name].as_u64().unwrap()
-}
-
-/// Sends a request for `url` without reading the response.
-pub(crate) fn send_get_without_reading(node: &Node, url: &str) -> Connection {
-    let mut connection = Connection::open(&node.address());
-    let host = url.split('/').nth(2).unwrap();
-    connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    connection
 }
 
 #[test]

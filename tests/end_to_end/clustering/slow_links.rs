@@ -4,12 +4,14 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use imirror_tests::http::Connection;
+use imirror_tests::lan_site::{start_origin, start_site};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::site::{NODE_NAMES, knows_object_count_of_peer, live_node_count};
 
-use super::lan_site::{NODE_NAMES, RPM_PATH, knows_object_count_of_peer, live_node_count, start_origin, start_site};
+use super::lan_site::RPM_PATH;
 
 const CHUNK_BYTES: usize = 100_000;
 

@@ -4,32 +4,19 @@ use std::net::SocketAddr;
 
 use imirror_tests::http::request;
 use imirror_tests::machine::Machine;
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::{Node, flip_byte, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::site::{
+    SITE_TOKEN, configure_site_node, knows_object_count_of_peer, live_node_count, start_site_with_roles,
+};
 use sha2::{Digest, Sha256};
 
 use super::corrupt_peer::{CorruptPeer, PeerBehaviour};
 use super::crowds::download_on_all_at_once;
-use super::lan_site::{SITE_TOKEN, knows_object_count_of_peer, live_node_count};
-use super::site::configure_site_node;
-use crate::caching::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
-
-/// Starts one node for each of `roles` on loopback, and waits until the nodes know each other.
-pub(crate) fn start_site_with_roles(upstream: &str, roles: &[&str]) -> Vec<Node> {
-    let addresses: Vec<SocketAddr> = roles.iter().map(|_| reserve_loopback_port()).collect();
-    let start = |(index, role): (usize, &&str)| {
-        let node = configure_site_node(index, &addresses, &[upstream], "");
-        let mut node = node.with_env_var("IMIRROR_ROLE", *role);
-        node.run();
-        node
-    };
-    let site: Vec<Node> = roles.iter().enumerate().map(start).collect();
-    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == roles.len()));
-    site
-}
 
 #[test]
 fn workstations_share_packages_with_and_without_a_server_but_get_top_level_metadata_themselves() {

@@ -2,14 +2,16 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use imirror_tests::lan_site::{start_node, start_origin};
 use imirror_tests::netns::Lan;
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, send_get_without_reading};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::pseudo_random_bytes;
+use imirror_tests::package_managers::{apt_get, apt_update};
+use imirror_tests::repositories::create_deb_repository;
+use imirror_tests::site::{SITE_TOKEN, live_node_count, start_site};
+use imirror_tests::{pseudo_random_bytes, run_command};
 
-use super::lan_site::{RPM_PATH, SITE_TOKEN, live_node_count, start_node, start_origin};
-use super::site::{send_get_without_reading, start_site};
-use crate::package_managers::clients::{apt_get, apt_update, create_deb_repository, run_command};
+use super::lan_site::RPM_PATH;
 
 const DEB_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
 

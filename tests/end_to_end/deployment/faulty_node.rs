@@ -4,16 +4,14 @@
 use std::cell::Cell;
 
 use imirror_tests::http::Connection;
+use imirror_tests::lan_site::{SiteBoundClient, start_origin};
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::pseudo_random_bytes;
+use imirror_tests::site::{SITE_TOKEN, live_node_count};
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
-
-use crate::clustering::following::SiteBoundClient;
-use crate::clustering::lan_site::{SITE_TOKEN, live_node_count, start_origin};
-use crate::package_managers::clients::run_command;
+use imirror_tests::{pseudo_random_bytes, run_command};
 
 const FAULTY_ADDRESS: &str = "10.77.0.3:3142";
 const CLIENT_HOSTS: [usize; 3] = [3, 4, 5];

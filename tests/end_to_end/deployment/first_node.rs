@@ -8,11 +8,11 @@ use imirror_tests::netns::Lan;
 use imirror_tests::nginx::Nginx;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::package_managers::apt_command;
+use imirror_tests::packaging::documented_commands;
+use imirror_tests::repositories::{publish_debs, serve_with_date};
+use imirror_tests::run_command;
 use imirror_tests::squid::Squid;
-
-use super::packages::documented_commands;
-use crate::package_managers::clients::{apt_command, run_command};
-use crate::prefetching::prefetch_upgrades::{publish_debs, serve};
 
 const PROXY: &str = "http://ann:sesame@10.77.0.254:3128";
 const MIRROR: &str = "http://mirror.example.org";
@@ -93,7 +93,7 @@ fn one_command_for_each_node_gives_a_healthy_site_behind_a_strict_proxy() {
     };
     for version in [1, 2] {
         publish_debs(&dir.path().join("mirror"), version, &[("a", version, "")]);
-        serve(&origin, &dir.path().join("mirror"), version);
+        serve_with_date(&origin, &dir.path().join("mirror"), version);
         for host in [3, 2, 1] {
             let client = dir.path().join(host.to_string());
             let node = format!("http://10.77.0.{host}:3142");

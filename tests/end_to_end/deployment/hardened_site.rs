@@ -7,10 +7,8 @@ use std::path::Path;
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::origin::{Origin, Page};
-
-use super::packages::documented_commands;
-use crate::package_managers::clients::create_rpm_repository;
-use crate::setup_command::setup::signed_deb_repository;
+use imirror_tests::packaging::documented_commands;
+use imirror_tests::repositories::{create_rpm_repository, signed_deb_repository};
 
 const README: &str = include_str!("../../../README.md");
 const CHECKLIST: &str = include_str!("../../../docs/production.md");

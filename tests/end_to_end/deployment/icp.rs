@@ -4,16 +4,13 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use imirror::squid::icp;
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
-use imirror_tests::squid::Squid;
+use imirror_tests::site::start_site_at_addresses;
+use imirror_tests::squid::{Squid, free_loopback_addresses, generated_squid_config};
 
-use super::squid::{
-    assert_body, fetch_through_squid, free_loopback_addresses, generated_squid_config, numbered_package_path,
-    publish_numbered_package,
-};
-use crate::caching::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
-use crate::clustering::site::start_site_at_addresses;
+use super::squid::{assert_body, fetch_through_squid, numbered_package_path, publish_numbered_package};
 
 fn start_site_with_icp(count: u8, origin: &Origin) -> (Vec<Node>, Vec<SocketAddr>) {
     let addresses = free_loopback_addresses(count);

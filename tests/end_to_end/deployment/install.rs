@@ -8,12 +8,12 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::{Misbehaviour, Page};
-use imirror_tests::sha256_hex;
+use imirror_tests::packaging::documented_commands;
 use imirror_tests::terminal::Terminal;
+use imirror_tests::{run_command, sha256_hex};
 
 use super::packages::release::{EXAMPLE_URL, Publisher};
-use super::packages::{PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, documented_commands};
-use crate::package_managers::clients::run_command;
+use super::packages::{PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family};
 
 /// Returns the install command that the first node prints.
 fn install_command(fixture: &PackageFixture) -> String {

@@ -6,48 +6,23 @@ mod front;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::SocketAddr;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use imirror_tests::http::{Connection, Response, request};
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
+use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-use imirror_tests::squid::Squid;
+use imirror_tests::site::start_site_at_addresses;
+use imirror_tests::squid::{Squid, deploy_file, free_loopback_addresses, generated_squid_config};
 use imirror_tests::wait::wait_until;
-
-use crate::caching::repositories::{fetch_metadata, pool_path, publish_deb_repository};
-use crate::clustering::site::start_site_at_addresses;
 
 /// Squid settings that cache packages in memory.
 const SQUID_MEMORY_CACHE_CONFIG: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
 
-/// Reads a file from `deploy/squid/` and applies `replacements` to it.
-pub(crate) fn deploy_file(name: &str, replacements: &[(&str, &str)]) -> String {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid");
-    let text = std::fs::read_to_string(dir.join(name)).unwrap();
-    replacements.iter().fold(text, |text, (old, new)| {
-        assert!(text.contains(old), "{name} does not contain {old}");
-        text.replace(old, new)
-    })
-}
-
-/// Returns loopback addresses from 127.0.0.2 upwards, which clients do not use, each with a free port.
-pub(crate) fn free_loopback_addresses(count: u8) -> Vec<SocketAddr> {
-    (2..2 + count).map(|last| SocketAddr::from(([127, 0, 0, last], reserve_loopback_port().port()))).collect()
-}
-
 fn start_site(count: u8, origin: &Origin) -> Vec<Node> {
     start_site_at_addresses(&free_loopback_addresses(count), &[origin.address()], |_| String::new())
-}
-
-/// Returns the output of `imirror squid-config`.
-pub(crate) fn generated_squid_config(node: &Node, arguments: &[&str]) -> String {
-    let output = node.command(&[&["squid-config"], arguments].concat()).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 pub(crate) fn numbered_package_path(number: u32) -> String {

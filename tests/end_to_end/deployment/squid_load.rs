@@ -5,10 +5,8 @@ use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-use imirror_tests::squid::Squid;
-
-use super::squid::{deploy_file, free_loopback_addresses, generated_squid_config};
-use crate::clustering::site::start_site_at_addresses;
+use imirror_tests::site::start_site_at_addresses;
+use imirror_tests::squid::{Squid, deploy_file, free_loopback_addresses, generated_squid_config};
 
 const PACKAGE_COUNT: u64 = 20;
 const PACKAGE_BYTES: usize = 2_000_000;

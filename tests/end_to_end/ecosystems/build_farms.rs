@@ -9,10 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use imirror_tests::http::Response;
 use imirror_tests::node::{Node, imirror_binary};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::site::{start_site_with_config, wait_until_all_know_object_count};
+use imirror_tests::source_tree::read_source;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
-
-use crate::clustering::site::{start_site_with_config, wait_until_all_know_object_count};
-use crate::source_checks::read_source;
 
 const JAR: &str = "/org/lib/1.0/lib-1.0.jar";
 const POM: &str = "/org/lib/1.0/lib-1.0.pom";

@@ -5,11 +5,10 @@ use std::thread;
 use imirror_tests::http::Response;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::site::{configure_site_node, live_node_count};
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::NamedTempFile;
-
-use crate::clustering::site::{configure_site_node, live_node_count};
 
 /// An HTTPS server, and a site of nodes that trust it.
 pub(crate) struct SiteWithHttpsOrigin {

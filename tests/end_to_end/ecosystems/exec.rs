@@ -10,11 +10,12 @@ use std::process::{Command, Output, Stdio};
 
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::repositories::build_wheel;
 use imirror_tests::sha256_hex;
 use imirror_tests::wait::wait_until;
 use tempfile::TempDir;
 
-use super::indexes::{build_wheel, start_origin_and_node};
+use super::indexes::start_origin_and_node;
 
 /// A user with an empty home directory, whose pip names `origin` as PyPI.
 struct User {

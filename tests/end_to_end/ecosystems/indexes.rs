@@ -8,38 +8,11 @@ use imirror_tests::http::Response;
 use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::repositories::build_wheel;
+use imirror_tests::site::start_site_with_one_full_disk;
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
-
-use crate::robustness::disk::start_site_with_one_full_disk;
-
-/// A Python script that builds a wheel with one data file, and prints the digest-based directory in which PyPI would
-/// store that wheel.
-const WHEEL_BUILD_SCRIPT: &str = "
-import hashlib, sys, zipfile
-name, data, target = sys.argv[1], open(sys.argv[2], 'rb').read(), sys.argv[3]
-info = f'{name}-1.0.dist-info'
-with zipfile.ZipFile(target, 'w') as wheel:
-    wheel.writestr(f'{name}/data', data)
-    wheel.writestr(f'{info}/METADATA', f'Metadata-Version: 2.1\\nName: {name}\\nVersion: 1.0\\n')
-    wheel.writestr(f'{info}/WHEEL', 'Wheel-Version: 1.0\\nRoot-Is-Purelib: true\\nTag: py3-none-any\\n')
-    wheel.writestr(f'{info}/RECORD', '')
-digest = hashlib.blake2b(open(target, 'rb').read(), digest_size=32).hexdigest()
-print(f'{digest[:2]}/{digest[2:4]}/{digest[4:]}', end='')
-";
-
-/// Returns a wheel and its path on the index.
-pub(crate) fn build_wheel(name: &str) -> (Vec<u8>, String) {
-    let dir = TempDir::new().unwrap();
-    let data = dir.path().join("data");
-    let target = dir.path().join("wheel");
-    std::fs::write(&data, pseudo_random_bytes(1, 400_000)).unwrap();
-    let output =
-        Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    (std::fs::read(target).unwrap(), String::from_utf8(output.stdout).unwrap())
-}
 
 /// Installs the module with pip from an index served by the node or local proxy at `cache`. On failure, returns pip's
 /// output.

@@ -3,7 +3,7 @@
 mod build_farms;
 mod by_digest;
 mod exec;
-pub(crate) mod indexes;
+mod indexes;
 mod languages;
 mod ostree;
 mod registries;

@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::pseudo_random_bytes;
+use imirror_tests::{find_files, pseudo_random_bytes, run_command};
 use tempfile::TempDir;
 
 use super::indexes::start_origin_and_node;
-use crate::package_managers::clients::{find_files, run_command};
 
 /// An origin, a node and a scratch directory.
 struct OstreeFixture {

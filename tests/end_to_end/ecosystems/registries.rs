@@ -10,12 +10,10 @@ use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::registry::{Misbehaviour, Registry};
+use imirror_tests::site::{configure_site_node, live_node_count, start_site_with_one_full_disk};
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
-
-use crate::clustering::site::{configure_site_node, live_node_count};
-use crate::robustness::disk::start_site_with_one_full_disk;
 
 /// A certificate authority for test registries, and the directory from which the node reads its certificate.
 struct RegistryCaFixture {

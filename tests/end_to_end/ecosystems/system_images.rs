@@ -5,6 +5,7 @@ use std::mem::MaybeUninit;
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 
+use imirror_tests::client_machine::{SETUP, build_host_root};
 use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::origin::{Origin, Page};
@@ -12,8 +13,6 @@ use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use rustix::net::{self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SocketFlags, SocketType};
 use serde_json::{Value, json};
-
-use crate::setup_command::builds::{SETUP, build_host_root};
 
 /// The first image has sigstore attachments, like Universal Blue. The second has a lookaside server, like CoreOS.
 const IMAGES: [&str; 2] = ["ghcr.io/lab/blue", "quay.io/lab/core"];

@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use imirror_tests::client_machine::{
+    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientMachine, DNF_DOWNLOAD_SCRIPT, PACMAN_DOWNLOAD_SCRIPT,
+    ZYPPER_DOWNLOAD_SCRIPT,
+};
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port, without_capabilities};
 use imirror_tests::origin::Origin;
+use imirror_tests::repositories::{create_deb_repository, create_pacman_repository, create_rpm_repository};
 use imirror_tests::sha256_hex;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use tempfile::TempDir;
-
-use super::clients::{create_deb_repository, create_pacman_repository, create_rpm_repository};
-use crate::setup_command::setup::{
-    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine, PACMAN_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT,
-};
 
 /// Starts a node on its own IP address, because apt skips all ports of an address after one connection fails.
 fn start_node_on_separate_ip(last_octet: u8, origin: &Origin) -> Node {
@@ -36,7 +36,7 @@ struct Client<'a> {
     /// The file name suffix of packages.
     suffix: &'a str,
     package: Vec<u8>,
-    machine: Machine,
+    machine: ClientMachine,
     /// A script that downloads the package with an empty client cache and prints its SHA-256.
     download: &'a str,
 }
@@ -116,7 +116,7 @@ fn check_client_config_with_repository(
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
     let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("BASE", &origin.url("")))).collect();
-    let machine = Machine::with_files(&files);
+    let machine = ClientMachine::with_files(&files);
     Client { family, origin: &origin, suffix, package, machine, download }.check_downloads_while_nodes_start_and_stop();
 }
 
@@ -124,13 +124,7 @@ fn check_client_config_with_repository(
 #[ignore = "needs root and tests/install-dependencies"]
 fn configured_dnf_uses_the_node() {
     let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\nbaseurl=BASE\ngpgcheck=0")];
-    check_client_config_with_repository(
-        "dnf",
-        create_rpm_repository,
-        ".rpm",
-        &files,
-        crate::setup_command::setup::DNF_DOWNLOAD_SCRIPT,
-    );
+    check_client_config_with_repository("dnf", create_rpm_repository, ".rpm", &files, DNF_DOWNLOAD_SCRIPT);
 }
 
 #[test]
@@ -174,7 +168,7 @@ fn web_ui_shows_the_setup_command() {
     let line = format!("curl -fsS --noproxy '*' --connect-timeout 5 http://{}/-/setup | sh", node.address());
     assert!(page.replace("&#39;", "'").contains(&line), "{page}");
     let machine =
-        Machine::with_files(&[("/etc/apt/sources.list", "deb http://example.org/debian stable main\n".into())]);
+        ClientMachine::with_files(&[("/etc/apt/sources.list", "deb http://example.org/debian stable main\n".into())]);
     machine.sh(&format!("rm -f /usr/bin/sudo; {line}"));
     assert_eq!(machine.sh("cat /usr/local/lib/imirror/nodes"), format!("{}\n", node.address()));
 }

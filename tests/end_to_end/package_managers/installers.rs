@@ -6,9 +6,8 @@ use std::thread;
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::site::start_site;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
-
-use crate::clustering::site::start_site;
 
 const INSTALLATION_TREE_PATH: &str = "/f/41/x86_64/os";
 const KERNEL_PATH: &str = "/f/41/x86_64/os/images/pxeboot/vmlinuz";

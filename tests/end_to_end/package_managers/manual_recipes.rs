@@ -4,17 +4,16 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use imirror_tests::client_machine::{
+    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientMachine, DNF_DOWNLOAD_SCRIPT, FAKE_APK_SCRIPT, PACMAN_DOWNLOAD_SCRIPT,
+    ZYPPER_DOWNLOAD_SCRIPT,
+};
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::Origin;
-use imirror_tests::sha256_hex;
+use imirror_tests::repositories::{create_deb_repository, create_pacman_repository, create_rpm_repository};
 use imirror_tests::tls::CertificateAuthority;
+use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
-
-use super::clients::{create_deb_repository, create_pacman_repository, create_rpm_repository, run_command};
-use crate::setup_command::setup::{
-    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, DNF_DOWNLOAD_SCRIPT, Machine, PACMAN_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT,
-};
-use crate::setup_command::setup_wrappers::FAKE_APK_SCRIPT;
 
 const MANUAL: &str = include_str!("../../../docs/clients.md");
 const RPM_REPOSITORY: &str = "[lab]\nname=lab\nenabled=1\ngpgcheck=0\nbaseurl=BASE\n";
@@ -59,7 +58,7 @@ fn check_recipes(family: &str, create_repository: fn(&Path) -> PathBuf, files: &
                     .replace("NODE:3142", &node.address())
             };
             let files: Vec<_> = files.iter().map(|(path, text)| (*path, fill_in(text))).collect();
-            let output = Machine::with_files(&files).sh(&format!("unset no_proxy NO_PROXY; {download}"));
+            let output = ClientMachine::with_files(&files).sh(&format!("unset no_proxy NO_PROXY; {download}"));
             assert!(output.contains(&sha256_hex(&origin.page(&path).body)), "{files:?}: {output}");
             assert!(origin.requests(&path).iter().all(|seen| seen.headers.contains_key("via")), "{files:?}");
         }

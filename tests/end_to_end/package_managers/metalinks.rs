@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use imirror_tests::http::{Response, request};
+use imirror_tests::metadata::repomd_xml;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
@@ -177,14 +178,7 @@ fn index_of_day(day: u8) -> String {
 }
 
 fn repomd_of_day(day: u8) -> Vec<u8> {
-    let index = index_of_day(day);
-    format!(
-        "<repomd><revision>{day}</revision><data type=\"primary\"><checksum type=\"sha256\">{}</checksum>\
-         <location href=\"repodata/{day}-primary.xml\"/><size>{}</size></data></repomd>",
-        imirror_tests::sha256_hex(index.as_bytes()),
-        index.len()
-    )
-    .into()
+    repomd_xml(Some(day), &format!("repodata/{day}-primary.xml"), index_of_day(day).as_bytes()).into()
 }
 
 fn publish_day(mirror: &Origin, day: u8) {

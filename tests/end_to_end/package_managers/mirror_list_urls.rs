@@ -2,13 +2,13 @@
 //! base URL of the repository.
 
 use imirror_tests::http::{Response, request};
+use imirror_tests::metadata::{fetch_metadata, metalink_page, pool_path, publish_deb_repository};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use imirror_tests::package_managers::{dnf_install, package_downloaded_by_dnf};
+use imirror_tests::repositories::create_rpm_repository;
+use imirror_tests::{pseudo_random_bytes, run_command};
 use tempfile::TempDir;
-
-use super::clients::{create_rpm_repository, dnf_install, package_downloaded_by_dnf, run_command};
-use crate::caching::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 
 const MIRROR_LIST_QUERY: &str = "?repo=lab&arch=x86_64";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
@@ -20,25 +20,6 @@ fn node_path_for_mirror_list(lists: &Origin, list: &str, file: &str) -> String {
 
 fn get(node: &Node, path: &str) -> Response {
     request(&node.address(), "GET", path, "lab.example.org", &[])
-}
-
-/// Returns a metalink that lists `mirrors` and the checksums of the given `versions` of `repomd.xml`. The first version
-/// is the current one.
-pub(crate) fn metalink_page(versions: &[&[u8]], mirrors: &[String]) -> Page {
-    let version = |repomd: &&[u8]| {
-        let digest = sha256_hex(repomd);
-        format!("<size>{}</size><verification><hash type=\"sha256\">{digest}</hash></verification>\n", repomd.len())
-    };
-    let older: String =
-        versions[1..].iter().map(|it| format!("<mm0:alternate>{}</mm0:alternate>", version(it))).collect();
-    let url = |mirror: &String| format!("<url protocol=\"http\" preference=\"90\">{mirror}{REPOMD_PATH}</url>\n");
-    let urls: String = mirrors.iter().map(url).collect();
-    let text = format!(
-        "<?xml version=\"1.0\"?>\n<metalink version=\"3.0\" xmlns:mm0=\"http://example.org/\"><files><file name=\"repomd.xml\">\n\
-         {}<mm0:alternates>{older}</mm0:alternates><resources>{urls}</resources></file></files></metalink>",
-        version(&versions[0])
-    );
-    Page::new(text.into_bytes())
 }
 
 #[test]

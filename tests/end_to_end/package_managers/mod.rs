@@ -2,11 +2,11 @@
 
 mod apk;
 mod client_config;
-pub(crate) mod clients;
+mod clients;
 mod installers;
 mod manual_recipes;
 mod metalinks;
-pub(crate) mod mirror_list_urls;
+mod mirror_list_urls;
 mod mirror_matrix;
 mod node_lists;
 mod redirected;

@@ -3,19 +3,15 @@
 use std::net::SocketAddr;
 
 use imirror_tests::http::request;
+use imirror_tests::lan_site::start_site;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::sha256_hex;
+use imirror_tests::package_managers::{apt_download, apt_get, apt_update, dnf_install, package_downloaded_by_dnf};
+use imirror_tests::repositories::{create_deb_repository, create_rpm_repository};
+use imirror_tests::site::SITE_TOKEN;
+use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
-
-use super::clients::{
-    apt_download, apt_get, apt_update, create_deb_repository, create_rpm_repository, dnf_install,
-    package_downloaded_by_dnf, run_command,
-};
-use crate::clustering::lan_site::start_site;
-
-const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 
 fn get_node_list(node: &Node, path: &str) -> String {
     let response = node.request("GET", path, &node.address(), &[]);

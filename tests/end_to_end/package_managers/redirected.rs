@@ -7,11 +7,11 @@ use imirror_tests::http::{Connection, Response, request_on_connection};
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::package_managers::apt_get;
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::relay::relay_connection;
+use imirror_tests::repositories::create_deb_repository;
 use tempfile::TempDir;
-
-use super::clients::{apt_get, create_deb_repository};
 
 /// A script that enables routing, adds the addresses of an internet server, and adds the router address 10.77.0.253,
 /// whose port 80 is forwarded to the node.

@@ -1,14 +1,13 @@
 //! Tests that real package managers see an update through a node in the same run in which they would see it directly.
 
+use imirror_tests::client_machine::{APT_SETTINGS, ClientDistribution, ClientMachine};
+use imirror_tests::metadata::metalink_page;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::repositories::{create_deb_repository_with_version, create_rpm_repository_with_version};
+use imirror_tests::signing_key::SigningKey;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use tempfile::TempDir;
-
-use super::clients::{create_deb_repository_with_version, create_rpm_repository_with_version};
-use super::mirror_list_urls::metalink_page;
-use crate::caching::republished::SigningKey;
-use crate::setup_command::setup::{APT_SETTINGS, ClientDistribution, Machine};
 
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 const RELEASE_PATH: &str = "/dists/stable/InRelease";
@@ -18,7 +17,7 @@ const DNF: &str = "dnf -y --releasever=1";
 struct RpmFixture {
     origin: Origin,
     node: Node,
-    client: Machine,
+    client: ClientMachine,
     /// The path under which the hook requests the repository from the node.
     path_on_node: String,
 }
@@ -30,7 +29,7 @@ impl RpmFixture {
         let url = if key == "baseurl" { origin.url("") } else { origin.url(&format!("/{key}")) };
         let repository = format!("[lab]\nname=lab\nenabled=1\nautorefresh=1\ntype=rpm-md\ngpgcheck=0\n{key}={url}\n");
         let file = if family == "dnf" { "/etc/yum.repos.d/lab.repo" } else { "/etc/zypp/repos.d/lab.repo" };
-        let client = Machine::with_distribution(system, &[(file, repository)]);
+        let client = ClientMachine::with_distribution(system, &[(file, repository)]);
         let host = origin.address();
         let path_on_node = if key == "metalink" { format!("/-/list/http/{host}/{key}/-") } else { format!("/{host}") };
         let lab = Self { node: Node::start(&[host], ""), origin, client, path_on_node };
@@ -150,7 +149,7 @@ fn dnf_sees_an_update_in_its_first_run_after_the_mirror_has_completed_it() {
 
 /// Runs `script`, while the origin stalls the new `index` until the client has stored the new `metadata`. Asserts that
 /// the client gets both files through the node.
-fn run_with_held_index(client: &Machine, origin: &Origin, metadata: &str, index: &str, script: &str) -> String {
+fn run_with_held_index(client: &ClientMachine, origin: &Origin, metadata: &str, index: &str, script: &str) -> String {
     origin.put(index, origin.page(index).with_misbehaviour(Misbehaviour::StallAt(100)));
     std::fs::write(client.path("/expected"), &*origin.page(metadata).body).unwrap();
     let find_metadata = "find /var/lib/apt /var/cache/*dnf* \\( -name '*InRelease' -o -name repomd.xml \\) \
@@ -199,7 +198,7 @@ fn unattended_upgrades_installs_a_fix_with_a_slow_index_in_one_run() {
     };
     publish("1.0", "Mon, 01 Dec 2025 10:00:00 GMT");
     let node = Node::start(&[origin.address()], "");
-    let client = Machine::with_files(&[
+    let client = ClientMachine::with_files(&[
         (APT_SETTINGS.0, APT_SETTINGS.1.into()),
         ("/etc/apt/apt.conf.d/50unattended-upgrades", SETTINGS.into()),
         ("/etc/apt/sources.list", format!("deb [arch=amd64 signed-by=/key.gpg] {} stable main\n", origin.url(""))),

@@ -9,11 +9,12 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::Origin;
+use imirror_tests::package_managers::apt_command;
+use imirror_tests::packaging::build_package;
+use imirror_tests::repositories::publish_debs;
+use imirror_tests::source_tree::source_tree_path;
 use imirror_tests::tls::CertificateAuthority;
-
-use super::prefetch_upgrades::publish_debs;
-use crate::deployment::packages::{build_package, source_tree_path};
-use crate::package_managers::clients::{apt_command, find_files, run_command};
+use imirror_tests::{find_files, run_command};
 
 const MIRROR: &str = "mirror.example.org";
 const SERVER: &str = "http://10.77.0.1:3142";

@@ -5,18 +5,19 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata};
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port, run_prefetch_command};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use imirror_tests::package_managers::apt_get;
+use imirror_tests::repositories::create_deb_repository;
+use imirror_tests::site::start_site_with_config;
+use imirror_tests::versioned_packages::{package, publish_repository};
+use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 use sha2::{Digest, Sha512};
 use tempfile::TempDir;
 
-use super::prefetch::{
-    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, get, package, publish_repository, run_prefetch_command,
-};
-use crate::clustering::site::start_site_with_config;
-use crate::package_managers::clients::{apt_get, create_deb_repository, run_command};
+use super::prefetch::get;
 
 fn directory_with(files: &[(&str, &[u8])]) -> TempDir {
     let dir = TempDir::new().unwrap();

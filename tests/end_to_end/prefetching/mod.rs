@@ -2,5 +2,5 @@
 
 mod apt_cacher_ng;
 mod import;
-pub(crate) mod prefetch;
-pub(crate) mod prefetch_upgrades;
+mod prefetch;
+mod prefetch_upgrades;

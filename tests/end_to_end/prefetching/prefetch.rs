@@ -3,65 +3,16 @@
 
 use std::process::Command;
 
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, repomd_xml};
+use imirror_tests::node::{Node, reserve_loopback_port, run_prefetch_command};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use imirror_tests::package_managers::{apt_install, apt_update, dnf_install, package_downloaded_by_dnf};
+use imirror_tests::site::start_site_with_config;
+use imirror_tests::versioned_packages::{package, pool_path, publish_repository};
+use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 use tempfile::TempDir;
 
-use crate::clustering::site::start_site_with_config;
-use crate::package_managers::clients::{apt_install, apt_update, dnf_install, package_downloaded_by_dnf, run_command};
-
-pub(crate) const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
-pub(crate) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 const PREFETCHER_CONFIG: &str = "[helper]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
-
-/// A package in the test repository.
-pub(crate) struct Package {
-    name: &'static str,
-    version: u8,
-    depends: &'static str,
-    pub(crate) body: Vec<u8>,
-}
-
-pub(crate) fn package(name: &'static str, version: u8, depends: &'static str, bytes: usize) -> Package {
-    let seed = name.bytes().map(u64::from).sum::<u64>() * 256 + u64::from(version);
-    Package { name, version, depends, body: pseudo_random_bytes(seed, bytes) }
-}
-
-fn pool_path(name: &str, version: u8) -> String {
-    format!("/d/pool/{name}_{version}_amd64.deb")
-}
-
-/// Publishes a repository of `packages`, dated `day` November 2025.
-pub(crate) fn publish_repository(origin: &Origin, day: u8, packages: &[Package]) {
-    let paragraph = |Package { name, version, depends, body }: &Package| {
-        let path = &pool_path(name, *version)[3..];
-        let size = body.len();
-        let sha = sha256_hex(body);
-        format!(
-            "Package: {name}\nVersion: {version}\nArchitecture: amd64\nDepends: {depends}\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n"
-        )
-    };
-    let list: String = packages.iter().map(paragraph).collect();
-    let date = format!("{}, {day:02} Nov 2025 10:11:12", ["Sat", "Sun", "Mon", "Tue", "Wed"][usize::from(day - 1)]);
-    let sha = sha256_hex(list.as_bytes());
-    let len = list.len();
-    let release = format!("Suite: stable\nDate: {date} UTC\nSHA256:\n {sha} {len} main/binary-amd64/Packages\n");
-    let page = |body: Vec<u8>| Page::new(body).with_last_modified(&format!("{date} GMT"));
-    for Package { name, version, body, .. } in packages {
-        origin.put(&pool_path(name, *version), page(body.clone()));
-    }
-    origin.put(PACKAGES_PATH, page(list.into_bytes()));
-    origin.put(RELEASE_PATH, page(release.into_bytes()));
-}
-
-/// Requests the metadata as `apt-get update` does.
-pub(crate) fn fetch_metadata(node: &Node, origin: &Origin) {
-    for path in [RELEASE_PATH, PACKAGES_PATH] {
-        let response = node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
-        assert_eq!(response.status, 200, "{path}");
-    }
-}
 
 pub(crate) fn get(node: &Node, origin: &Origin, name: &str, version: u8) -> Vec<u8> {
     let response = node.get(&origin.url(&pool_path(name, version)));
@@ -75,14 +26,6 @@ fn wait_for_prefetcher(node: &Node, packages: u64) {
         let prefetcher = &node.status()["helper"];
         prefetcher["wanted"] == packages && prefetcher["present"] == packages
     });
-}
-
-pub(crate) fn run_prefetch_command(node: &Node, arguments: &[&str]) -> (i32, String) {
-    let output = node.command(&[&["prefetch"], arguments].concat()).output().unwrap();
-    (
-        output.status.code().unwrap(),
-        String::from_utf8(output.stdout).unwrap() + &String::from_utf8_lossy(&output.stderr),
-    )
 }
 
 #[test]
@@ -287,11 +230,7 @@ fn publish_repository_of_each_family(origin: &Origin) -> [(String, Vec<u8>); 4] 
          <checksum type=\"sha256\">{}</checksum><size package=\"2000\"/><location href=\"Packages/im-rpm-1-1.x86_64.rpm\"/></package></metadata>",
         sha256_hex(&rpm)
     );
-    let repomd = format!(
-        "<repomd><data type=\"primary\"><checksum type=\"sha256\">{}</checksum><location href=\"repodata/primary.xml\"/><size>{}</size></data></repomd>",
-        sha256_hex(list.as_bytes()),
-        list.len()
-    );
+    let repomd = repomd_xml(None, "repodata/primary.xml", list.as_bytes());
     put(&format!("{fedora}/repodata/repomd.xml"), repomd.into_bytes());
     put(&format!("{fedora}/repodata/primary.xml"), list.into_bytes());
 

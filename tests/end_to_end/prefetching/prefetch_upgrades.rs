@@ -3,16 +3,17 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::node::Node;
+use imirror_tests::metadata::fetch_metadata;
+use imirror_tests::node::{Node, run_prefetch_command};
 use imirror_tests::origin::Origin;
+use imirror_tests::package_managers::{apt_command, dnf_command};
+use imirror_tests::repositories::{PackageSpec, control_fields, publish_debs, serve_with_date};
+use imirror_tests::run_command;
+use imirror_tests::site::start_site_with_config;
+use imirror_tests::versioned_packages::{package, publish_repository};
 use serde_json::{Value, json};
 
-use super::prefetch::{fetch_metadata, get, package, publish_repository, run_prefetch_command};
-use crate::clustering::site::start_site_with_config;
-use crate::package_managers::clients::{apt_command, dnf_command, find_files, run_command};
-
-/// A package's name, version and dependencies.
-type PackageSpec<'p> = (&'p str, u8, &'p str);
+use super::prefetch::get;
 
 /// The clients' disk image contains `libimage` and `libsame`. Clients request the other packages, except `game`.
 const MONDAY: [PackageSpec<'_>; 7] = [
@@ -39,38 +40,6 @@ const UPGRADED: [&str; 5] = ["editor", "image-59", "libimage", "libspell", "meta
 
 const UNTHROTTLED: &str = "[prefetch]\nrate_limit = \"0\"\n";
 
-fn control_fields((name, version, depends): &PackageSpec<'_>) -> String {
-    let depends = if depends.is_empty() { String::new() } else { format!("Depends: {depends}\n") };
-    format!(
-        "Package: {name}\nVersion: {version}\nArchitecture: amd64\nMaintainer: A <a@example.org>\n{depends}\
-         Description: test\n"
-    )
-}
-
-/// Adds `packages` to the Debian repository at `root`, and dates its metadata `day` November 2025.
-pub(crate) fn publish_debs(root: &Path, day: u8, packages: &[PackageSpec<'_>]) {
-    std::fs::create_dir_all(root.join("pool")).unwrap();
-    for package @ (name, version, _) in packages {
-        let build = tempfile::tempdir().unwrap();
-        let file = root.join(format!("pool/{name}_{version}_amd64.deb"));
-        std::fs::create_dir(build.path().join("DEBIAN")).unwrap();
-        std::fs::write(build.path().join("DEBIAN/control"), control_fields(package)).unwrap();
-        if !file.exists() {
-            run_command(
-                Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(build.path()).arg(file),
-            );
-        }
-    }
-    let script = format!(
-        "mkdir -p dists/stable/main/binary-amd64 && rm -f dists/stable/Release && \
-         apt-ftparchive packages pool > dists/stable/main/binary-amd64/Packages && \
-         apt-ftparchive -o APT::FTPArchive::Release::Suite=stable -o APT::FTPArchive::Release::Components=main \
-             -o APT::FTPArchive::Release::Architectures=amd64 -o APT::FTPArchive::Release::Date=\"$(date -uR -d 2025-11-{day})\" \
-             release dists/stable > Release && mv Release dists/stable/Release"
-    );
-    run_command(Command::new("sh").args(["-c", &script]).current_dir(root));
-}
-
 /// Adds `packages` to the RPM repository in `root/repo`. Each dependency is on a name that only resembles the package's
 /// name, as a soname does.
 fn publish_rpms(root: &Path, day: u8, packages: &[PackageSpec<'_>]) {
@@ -91,16 +60,6 @@ fn publish_rpms(root: &Path, day: u8, packages: &[PackageSpec<'_>]) {
          createrepo_c --quiet --revision $(date +%s -d 2025-11-{day}) --set-timestamp-to-revision repo"
     );
     run_command(Command::new("sh").args(["-c", &script]).current_dir(root));
-}
-
-/// Serves the files under `root` with a modification date of `day` November 2025.
-pub(crate) fn serve(origin: &Origin, root: &Path, day: u8) {
-    origin.serve_directory(root);
-    let date = format!("{}, {day:02} Nov 2025 10:11:12 GMT", ["Sat", "Sun"][usize::from(day - 1)]);
-    for file in find_files(root, "") {
-        let path = format!("/{}", file.strip_prefix(root).unwrap().display());
-        origin.put(&path, origin.page(&path).with_last_modified(&date));
-    }
 }
 
 fn prefetch_json(node: &Node, subcommand: &str) -> Value {
@@ -133,7 +92,7 @@ fn apt_upgrades_without_any_package_from_upstream() {
     let origin = Origin::start();
     let repo = tree.path().join("repo");
     publish_debs(&repo, 1, &MONDAY);
-    serve(&origin, &repo, 1);
+    serve_with_date(&origin, &repo, 1);
     let mut node = Node::start(&[origin.address()], UNTHROTTLED);
     let source = format!("deb [trusted=yes] {} stable main\n", origin.url(""));
     let proxy = format!("http://{}", node.address());
@@ -150,7 +109,7 @@ fn apt_upgrades_without_any_package_from_upstream() {
         apt(client, &["libsame", "libimage"], &["install", "meta", "editor"]);
     }
     publish_debs(&repo, 2, &TUESDAY);
-    serve(&origin, &repo, 2);
+    serve_with_date(&origin, &repo, 2);
     assert_prefetch_covers_upgrade(&node, &origin, ".deb", || {
         apt("first", &[], &["update"]);
         let output = apt("first", &["libsame", "libimage", "meta", "image-58", "editor"], &["dist-upgrade"]);
@@ -174,7 +133,7 @@ fn dnf_upgrades_without_any_package_from_upstream() {
     let origin = Origin::start();
     let repo = tree.path().join("repo");
     publish_rpms(tree.path(), 1, &MONDAY);
-    serve(&origin, &repo, 1);
+    serve_with_date(&origin, &repo, 1);
     let node = Node::start(&[origin.address()], UNTHROTTLED);
     let lines = format!("baseurl={}\nproxy=http://{}\n", origin.url("/"), node.address());
     let dnf =
@@ -184,7 +143,7 @@ fn dnf_upgrades_without_any_package_from_upstream() {
         dnf(client, &["install", &image[0], &image[1], "meta", "editor"]);
     }
     publish_rpms(tree.path(), 2, &TUESDAY);
-    serve(&origin, &repo, 2);
+    serve_with_date(&origin, &repo, 2);
     assert_prefetch_covers_upgrade(&node, &origin, ".rpm", || drop(dnf("first", &["--refresh", "upgrade"])));
 }
 

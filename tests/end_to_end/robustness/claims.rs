@@ -6,12 +6,11 @@ use std::process::{Command, Stdio};
 use std::thread;
 
 use imirror_tests::http::Connection;
+use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::site::start_site_for_origins;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
-
-use crate::caching::repositories::{fetch_metadata, pool_path, publish_deb_repository};
-use crate::clustering::site::start_site_for_origins;
 
 const ONLY_IF_CACHED: &str = "Cache-Control: only-if-cached";
 

@@ -2,37 +2,12 @@
 //! disk. The node can rebuild both.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 
+use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::node::{Node, corrupt_pages, is_healthy, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use crate::caching::repositories::{fetch_metadata, pool_path, publish_deb_repository};
-
-const PAGE_BYTES: usize = 4096;
-
-/// Damages a file by overwriting the start of some of its 4 KiB pages that contain package names. `seed` selects the
-/// pages.
-pub(crate) fn corrupt_pages(path: &Path, seed: u64, pages: usize) {
-    let bytes = std::fs::read(path).unwrap();
-    let has_package_name = |page: &[u8]| page.windows(6).any(|text| text == b"_1.deb");
-    let used: Vec<usize> =
-        (0..bytes.len() / PAGE_BYTES).filter(|i| has_package_name(&bytes[i * PAGE_BYTES..][..PAGE_BYTES])).collect();
-    let file = File::options().write(true).open(path).unwrap();
-    for random in pseudo_random_bytes(seed, 4 * pages).chunks(4) {
-        let [page, len] =
-            [&random[..2], &random[2..]].map(|pair| usize::from(u16::from_le_bytes(pair.try_into().unwrap())));
-        let junk = pseudo_random_bytes(seed + 1, len % PAGE_BYTES + 1);
-        file.write_all_at(&junk, (used[page % used.len()] * PAGE_BYTES) as u64).unwrap();
-    }
-}
-
-pub(crate) fn is_healthy(node: &Node) -> bool {
-    node.request("GET", "/-/health", &node.address(), &[]).body == b"ok\n"
-}
 
 #[test]
 fn damaged_index_pages_lose_no_cached_object() {

@@ -8,8 +8,7 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use crate::clustering::site::{configure_site_node, live_node_count};
+use imirror_tests::site::start_site_with_one_full_disk;
 
 /// Starts a node whose cache directory is a small separate file system. The memory cache is small, so hits come from
 /// the disk.
@@ -474,21 +473,6 @@ fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
         "{}",
         node.log()
     );
-}
-
-/// Starts a site of two nodes. The second node has a full disk.
-pub(crate) fn start_site_with_one_full_disk(origins: &[&str], configure: impl Fn(Node) -> Node) -> [Node; 2] {
-    let addresses = [reserve_loopback_port(), reserve_loopback_port()];
-    let [mut holder, full] = [0, 1].map(|index| configure(configure_site_node(index, &addresses, origins, "")));
-    holder.run();
-    let namespace = Namespace::new();
-    let cache = full.dir().join("cache");
-    namespace.mount_tmpfs(&cache, "size=32m");
-    let mut full = full.in_mount_namespace(namespace);
-    full.run();
-    [&holder, &full].into_iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
-    full.namespace().shell("dd if=/dev/zero bs=1M of=\"$1\"/filler 2>/dev/null || :", &cache);
-    [holder, full]
 }
 
 #[test]

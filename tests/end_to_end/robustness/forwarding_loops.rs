@@ -7,10 +7,8 @@ use imirror_tests::http::{Response, request};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-use imirror_tests::squid::Squid;
-
-use crate::clustering::site::{start_site, start_site_at_addresses};
-use crate::deployment::squid::{deploy_file, free_loopback_addresses, generated_squid_config};
+use imirror_tests::site::{start_site, start_site_at_addresses};
+use imirror_tests::squid::{Squid, deploy_file, free_loopback_addresses, generated_squid_config};
 
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 

@@ -1,14 +1,13 @@
 //! Tests that a file is delivered and cached as long as one mirror of its repository works.
 
 use imirror_tests::http::Connection;
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
+};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use crate::caching::repositories::{
-    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
-};
-use crate::clustering::site::{start_site_with_config, wait_until_all_know_object_count};
+use imirror_tests::site::{start_site_with_config, wait_until_all_know_object_count};
 
 /// Starts a node for a repository with one package, and has it read the repository's metadata.
 fn start_node_for_mirrors(mirrors: &[Origin], package: &[u8]) -> Node {

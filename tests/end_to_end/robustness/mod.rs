@@ -2,8 +2,8 @@
 
 mod bad_inputs;
 mod claims;
-pub(crate) mod corrupt_metadata;
-pub(crate) mod disk;
+mod corrupt_metadata;
+mod disk;
 mod downloads;
 mod forwarding_loops;
 mod memory;

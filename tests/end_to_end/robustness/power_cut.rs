@@ -2,11 +2,9 @@
 //! reached the disk.
 
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::node::{Node, reserve_loopback_port, send_get_without_reading};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use crate::clustering::site::send_get_without_reading;
 
 #[test]
 #[ignore = "needs root and loop devices"]

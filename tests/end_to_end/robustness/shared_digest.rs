@@ -5,9 +5,8 @@ use std::thread;
 
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::site::start_site_for_origins;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
-
-use crate::clustering::site::start_site_for_origins;
 
 /// Requests a file from a server that has `failure`, and then the same content from a healthy server through the last
 /// node.

@@ -1,15 +1,14 @@
 //! Tests that content that a node does not cache gets the same revalidation and digest checks as cached content.
 
 use imirror_tests::http::Response;
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
+};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-
-use crate::caching::repositories::{
-    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
-};
-use crate::clustering::site::{configure_site_node, live_node_count, start_site_for_origins};
+use imirror_tests::site::{configure_site_node, live_node_count, start_site_for_origins};
 
 /// Starts a site of two nodes. The cache of the second is a small file system of its own.
 fn site_with_small_disk(origin: &Origin) -> (Node, Node) {

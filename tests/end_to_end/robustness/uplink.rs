@@ -11,13 +11,11 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::pseudo_random_bytes;
+use imirror_tests::package_managers::{dnf_install, package_downloaded_by_dnf};
+use imirror_tests::repositories::create_rpm_repository;
 use imirror_tests::squid::Squid;
 use imirror_tests::tls::CertificateAuthority;
-
-use crate::package_managers::clients::{
-    create_rpm_repository, dnf_install, find_files, package_downloaded_by_dnf, run_command,
-};
+use imirror_tests::{find_files, pseudo_random_bytes, run_command};
 
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 const LOOPBACK_IP: &str = "127.0.0.1";

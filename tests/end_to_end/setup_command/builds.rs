@@ -2,25 +2,24 @@
 //! must produce the same files with and without it. The same hosts also run CI jobs, and the Compose file.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::process::Command;
 
+use imirror_tests::client_machine::{ClientDistribution, FAKE_APK_SCRIPT, SETUP, build_host_root};
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
+use imirror_tests::metadata::metalink_page;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::{Node, imirror_binary};
 use imirror_tests::origin::Origin;
+use imirror_tests::repositories::{create_rpm_repository, signed_deb_repository};
+use imirror_tests::run_command;
+use imirror_tests::signing_key::SigningKey;
+use imirror_tests::site::live_node_count;
+use imirror_tests::source_tree::{fenced_blocks, read_source, workspace_root};
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
-use super::setup::{ClientDistribution, signed_deb_repository};
-use super::setup_wrappers::{FAKE_APK_SCRIPT, apk_repository};
-use crate::caching::republished::SigningKey;
-use crate::clustering::site::live_node_count;
-use crate::package_managers::clients::{create_rpm_repository, run_command};
-use crate::package_managers::mirror_list_urls::metalink_page;
-use crate::source_checks::{fenced_blocks, read_source, workspace_root};
+use super::setup_wrappers::apk_repository;
 
-pub(crate) const SETUP: &str = "/usr/local/sbin/imirror-setup";
 const APT_STEP: &str = "RUN apt-get update && apt-get install -y imirror-hello && rm -r /var/log/* /var/cache/apt";
 const JOB_OPTIONS: &str = "--volume /usr/local/lib/imirror/builds/job:/dev/.imirror:ro \
                            --env APT_CONFIG=/dev/.imirror/apt.conf --env BASH_ENV=/dev/.imirror/bash-env";
@@ -78,11 +77,6 @@ sed -i -e '1,/^RUN cargo/d; s/^FROM .*/FROM base/; s/apt-get [^\]*/true /; s/--f
   deploy/container/Containerfile
 echo 'services: {imirror: {build: {network: host}}}' >deploy/compose/compose.override.yaml
 echo 'repos.lab.upstreams = ["'"$UPSTREAM"'"]' >>deploy/compose/settings.toml"#;
-
-/// Returns the root file system with podman, Docker and skopeo, which `tests/install-dependencies` creates.
-pub(crate) fn build_host_root() -> PathBuf {
-    ClientDistribution::Today.root().with_file_name("build-host")
-}
 
 /// A node, signed HTTPS repositories for apt, dnf and apk, and a host whose builder has the images `base` and `dnf4`.
 struct BuildFixture {

@@ -1,7 +1,7 @@
 //! Tests the client setup command, and the hooks that it installs.
 
-pub(crate) mod builds;
-pub(crate) mod setup;
+mod builds;
+mod setup;
 mod setup_dnf;
 mod setup_fallback;
 mod setup_hooks;
@@ -13,5 +13,5 @@ mod setup_report;
 mod setup_services;
 mod setup_subcommands;
 mod setup_tools;
-pub(crate) mod setup_wrappers;
+mod setup_wrappers;
 mod unreachable_nodes;

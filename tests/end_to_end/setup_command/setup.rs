@@ -3,106 +3,23 @@
 
 use std::cell::Cell;
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
 
+use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine};
 use imirror_tests::machine::LOCAL_BINARY;
-use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::sha256_hex;
+use imirror_tests::repositories::signed_deb_repository;
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
+use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
-
-use crate::caching::republished::SigningKey;
-use crate::package_managers::clients::{create_deb_repository, run_command};
-
-/// The distribution that provides a client's programs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClientDistribution {
-    /// This machine's distribution, with dnf 4.
-    Stable,
-    /// Debian testing, with dnf5. `tests/install-dependencies` creates this system.
-    Today,
-}
-
-impl ClientDistribution {
-    pub(crate) const BOTH: [Self; 2] = [Self::Stable, Self::Today];
-
-    pub(crate) fn root(self) -> PathBuf {
-        if self == Self::Stable {
-            return "/".into();
-        }
-        Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("todays-system")
-    }
-}
-
-/// A chroot that acts as a client machine with unconfigured package managers. All writes go to a tmpfs overlay.
-pub(crate) struct Machine {
-    namespace: Namespace,
-    dir: TempDir,
-}
-
-impl Machine {
-    /// Creates a system with this machine's programs and the given files.
-    pub(crate) fn with_files(files: &[(&str, String)]) -> Self {
-        Self::with_distribution(ClientDistribution::Stable, files)
-    }
-
-    pub(crate) fn with_distribution(system: ClientDistribution, files: &[(&str, String)]) -> Self {
-        let machine = Self { namespace: Namespace::new(), dir: TempDir::new().unwrap() };
-        let mount = format!(
-            "mount -t tmpfs tmpfs \"$1\"; cd \"$1\"; mkdir upper work all
-            mount -t overlay overlay -o 'lowerdir={},upperdir=upper,workdir=work' all
-            mount --rbind /dev all/dev; mount -t proc proc all/proc
-            touch all{LOCAL_BINARY}; mount --bind -o ro '{}' all{LOCAL_BINARY}",
-            system.root().display(),
-            imirror_binary().display()
-        );
-        machine.namespace.shell(&mount, machine.dir.path());
-        // dnf would parse every file in `/etc/ssl/certs` for each HTTPS connection, so only the bundle stays.
-        machine.sh(
-            "rm -rf /etc/apt/* /etc/yum.repos.d /etc/dnf/vars /etc/zypp /etc/sysconfig/proxy /etc/pacman* /etc/apk /etc/profile.d /var/lib/apt/lists
-             rm -rf /etc/containers /usr/bin/containerd /usr/*bin/dockerd /var/lib/flatpak /etc/ostree /etc/ssl/certs/*.pem /etc/ssl/certs/*.[0-9]
-             mkdir -p /etc/apt/apt.conf.d /etc/apt/preferences.d /etc/dnf /etc/zypp /etc/profile.d /var/lib/pacman/local /var/cache/pacman/pkg
-             : >/etc/dnf/dnf.conf; : >/var/lib/dpkg/status; [ -e /etc/mtab ] || ln -s /proc/self/mounts /etc/mtab
-             [ -e /usr/bin/dnf ] || ln -s dnf5 /usr/bin/dnf",
-        );
-        for (path, text) in files {
-            let path = machine.path(path);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
-        }
-        machine
-    }
-
-    /// Runs a shell script in the system and returns its output.
-    pub(crate) fn sh(&self, lines: &str) -> String {
-        let mut command = self.namespace.command("chroot");
-        run_command(command.arg(self.dir.path().join("all")).args(["sh", "-ec", lines]))
-    }
-
-    /// Translates a path in the system to one that the test process can open.
-    pub(crate) fn path(&self, path: &str) -> PathBuf {
-        self.namespace.path(&self.dir.path().join("all").join(path.trim_start_matches('/')))
-    }
-
-    /// Returns the names, permissions and contents of all files that setup can change.
-    pub(crate) fn configuration_snapshot(&self) -> String {
-        let paths = "/etc/apt /etc/yum.repos.d /etc/dnf /etc/zypp /etc/sysconfig /etc/pacman* /etc/apk /etc/profile.d /usr/local/*bin /usr/local/lib/imirror \
-                      /usr/lib/zypp /usr/sbin/apk";
-        // Hashing large programs would take seconds, so their size and modification time stand for their content.
-        let contents = "\\( -size +1024k -printf '%p %s %T@\\n' -o -exec sha256sum {} + \\)";
-        self.sh(&format!("find {paths} ! -type d -printf '%p %M\\n' {contents} 2>/dev/null | sort"))
-    }
-}
 
 /// A fake node that accepts connections and never responds.
 pub(crate) struct UnresponsiveNode(TcpListener, Cell<usize>);
 
 impl UnresponsiveNode {
     /// Starts the fake node and makes it the only node of `client`.
-    pub(crate) fn start_as_only_node_of(client: &Machine) -> Self {
+    pub(crate) fn start_as_only_node_of(client: &ClientMachine) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         client.sh(&format!("cd /usr/local/lib/imirror; rm -f site; echo {} >nodes", listener.local_addr().unwrap()));
@@ -140,7 +57,7 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
         })
         .collect();
     files.push(("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()));
-    let assert_upstream_downloads = |machine: &Machine, packages: usize, case: &str| {
+    let assert_upstream_downloads = |machine: &ClientMachine, packages: usize, case: &str| {
         let expected_bytes = origin.body_bytes_sent(name) + packages * bytes.len();
         let output = machine.sh(APT_DOWNLOAD_SCRIPT);
         assert!(output.contains(&sha256_hex(&bytes)), "{case}: {output}");
@@ -148,8 +65,8 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
         let _ = poll_until(DEFAULT_TIMEOUT, || origin.body_bytes_sent(name) >= expected_bytes);
         assert_eq!(origin.body_bytes_sent(name), expected_bytes, "{case}: {output}");
     };
-    let first = Machine::with_files(&files);
-    let second = Machine::with_files(&files);
+    let first = ClientMachine::with_files(&files);
+    let second = ClientMachine::with_files(&files);
     let before = second.configuration_snapshot();
     for (machine, packages) in [(&first, 1), (&second, 0)] {
         let output = machine.sh(&format!("curl -fsS http://{address}/-/setup | sh -s -- --family apt"));
@@ -164,35 +81,6 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
     second.sh("/usr/local/sbin/imirror-setup --undo");
     assert_eq!(second.configuration_snapshot(), before, "--undo restores the configuration exactly, without a node");
     assert_upstream_downloads(&second, 1, "by itself again");
-}
-
-// Each of the following shell scripts downloads the test package with an empty client cache, and prints its SHA-256.
-pub(crate) const APT_DOWNLOAD_SCRIPT: &str =
-    "rm -rf /var/lib/apt/lists /var/cache/apt; mkdir -p /var/lib/apt/lists/partial /var/cache/apt/archives/partial
-    apt-get -q update; cd /var/cache/apt; apt-get -q download imirror-hello; sha256sum *.deb";
-pub(crate) const DNF_DOWNLOAD_SCRIPT: &str = "rm -rf /var/cache/dnf /got
-    dnf -y --releasever=1 --nogpgcheck install --downloadonly --destdir=/got imirror-hello; sha256sum /got/*";
-pub(crate) const PACMAN_DOWNLOAD_SCRIPT: &str = "rm -rf /var/lib/pacman/sync /var/cache/pacman/pkg/*
-    pacman -Syw --noconfirm --noprogressbar imirror-hello; sha256sum /var/cache/pacman/pkg/*";
-pub(crate) const ZYPPER_DOWNLOAD_SCRIPT: &str = "rm -rf /var/cache/zypp
-    zypper --non-interactive --no-gpg-checks --releasever=1 install --download-only --no-recommends imirror-hello
-    find /var/cache/zypp -name 'imirror-hello*.rpm' -exec sha256sum {} +";
-
-pub(crate) const APT_SETTINGS: (&str, &str) = (
-    "/etc/apt/apt.conf.d/10test",
-    "APT::Architecture \"amd64\"; APT::Sandbox::User \"root\"; Acquire::Languages \"none\";\n",
-);
-
-/// Creates a Debian repository in `tree`, signed by `key.gpg` there. Clients would bypass the cache for an unsigned
-/// HTTPS repository, because nothing would protect its files on the plain HTTP connection to the node.
-pub(crate) fn signed_deb_repository(tree: &Path) -> PathBuf {
-    let package = create_deb_repository(tree);
-    let key = SigningKey::new();
-    let dir = tree.join("repo/dists/stable");
-    let release = std::fs::read_to_string(dir.join("Release")).unwrap();
-    std::fs::write(dir.join("InRelease"), key.clear_sign(&release)).unwrap();
-    std::fs::copy(key.public_key_path(), tree.join("key.gpg")).unwrap();
-    package
 }
 
 #[test]
@@ -222,7 +110,7 @@ fn setup_configures_apt_with_a_mirror_list() {
 struct AptFixture {
     origin: Origin,
     node: Node,
-    client: Machine,
+    client: ClientMachine,
     digest: String,
     _tree: TempDir,
 }
@@ -239,7 +127,7 @@ impl AptFixture {
         origin.serve_directory(&tree.path().join("repo"));
         let node = Node::start(&[origin.address()], "");
         let source = format!("deb [arch=amd64 signed-by=/key.gpg] {} stable main\n", origin.url(""));
-        let client = Machine::with_distribution(
+        let client = ClientMachine::with_distribution(
             system,
             &[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)],
         );
@@ -527,7 +415,7 @@ fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
         + &source("password", "")
         + &source("public", "")
         + &source("moved", " trusted=yes");
-    let client = Machine::with_files(&[
+    let client = ClientMachine::with_files(&[
         (APT_SETTINGS.0, APT_SETTINGS.1.into()),
         ("/etc/apt/sources.list", sources),
         ("/etc/apt/auth.conf.d/lab.conf", format!("machine {}/password login me password secret\n", origin.address())),
@@ -556,7 +444,7 @@ fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
 #[ignore = "needs root and tests/install-dependencies"]
 fn unauthorised_client_sees_why_setup_failed_with_both_curl_and_wget() {
     let node = Node::start(&[], "[clients]\nallow = [\"192.0.2.1\"]\n");
-    let client = Machine::with_files(&[]);
+    let client = ClientMachine::with_files(&[]);
     for fetch in ["curl -fsS", "busybox wget -qO-"] {
         let output = client.sh(&format!("{fetch} http://{}/-/setup | sh 2>&1 || echo failed", node.address()));
         assert!(output.contains("does not serve 127.0.0.1") && output.contains("allow = ["), "{output}");

@@ -1,16 +1,17 @@
 //! Tests dnf and its derivatives after client setup. Each run follows the effective dnf settings, and private content
 //! bypasses the cache.
 
+use imirror_tests::client_machine::{ClientDistribution, ClientMachine};
 use imirror_tests::machine::LOCAL_BINARY;
+use imirror_tests::metadata::metalink_page;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::repositories::create_rpm_repository;
+use imirror_tests::signing_key::SigningKey;
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
-use super::setup::{ClientDistribution, Machine, UnresponsiveNode};
-use crate::caching::republished::SigningKey;
-use crate::package_managers::clients::create_rpm_repository;
-use crate::package_managers::mirror_list_urls::metalink_page;
+use super::setup::UnresponsiveNode;
 
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 
@@ -18,7 +19,7 @@ const REPOMD_PATH: &str = "/repodata/repomd.xml";
 struct DnfFixture {
     origin: Origin,
     node: Node,
-    client: Machine,
+    client: ClientMachine,
     _files: TempDir,
 }
 
@@ -39,7 +40,7 @@ impl DnfFixture {
         node.run();
         let url = origin.url("");
         let repository = |n| format!("[lab{n}]\nname=lab\nbaseurl={url}\nrepo_gpgcheck=1\ngpgkey=file:///key.asc\n");
-        let client = Machine::with_distribution(
+        let client = ClientMachine::with_distribution(
             system,
             &[
                 ("/etc/dnf/dnf.conf", "[main]\ngpgcheck=1\n".into()),

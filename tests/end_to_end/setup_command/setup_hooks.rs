@@ -1,18 +1,18 @@
 //! Tests what the hooks of all package managers have in common: they do not depend on the caller's environment, and
 //! they ask the client program for the node. Also tests apt with a source that only HTTPS protects.
 
+use imirror_tests::client_machine::{
+    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine, DNF_DOWNLOAD_SCRIPT, FAKE_APK_SCRIPT,
+    PACMAN_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT,
+};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::repositories::{
+    create_deb_repository, create_pacman_repository, create_rpm_repository, signed_deb_repository,
+};
 use imirror_tests::sha256_hex;
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
-
-use super::setup::{
-    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, DNF_DOWNLOAD_SCRIPT, Machine, PACMAN_DOWNLOAD_SCRIPT,
-    ZYPPER_DOWNLOAD_SCRIPT, signed_deb_repository,
-};
-use super::setup_wrappers::FAKE_APK_SCRIPT;
-use crate::package_managers::clients::{create_deb_repository, create_pacman_repository, create_rpm_repository};
 
 /// Variables that change how shells, Perl and the usual utilities work, or that the scripts use themselves.
 const UNUSUAL_ENV_VARS: &str = "LC_ALL=xx_YY.UTF-8 LANG=xx_YY.UTF-8 PERL_UNICODE=SDA PERL5OPT=-Mmissing PERLIO=:crlf \
@@ -23,7 +23,7 @@ const UNUSUAL_ENV_VARS: &str = "LC_ALL=xx_YY.UTF-8 LANG=xx_YY.UTF-8 PERL_UNICODE
 pub(crate) struct HooksFixture {
     pub(crate) origin: Origin,
     pub(crate) node: Node,
-    pub(crate) client: Machine,
+    pub(crate) client: ClientMachine,
 }
 
 impl HooksFixture {
@@ -40,7 +40,7 @@ impl HooksFixture {
         let node = Node::start(&[origin.address()], "");
         let url = origin.url("");
         let repository = format!("[lab]\nname=lab\nenabled=1\ntype=rpm-md\ngpgcheck=0\nbaseurl={url}\n");
-        let client = Machine::with_files(&[
+        let client = ClientMachine::with_files(&[
             (APT_SETTINGS.0, APT_SETTINGS.1.into()),
             ("/etc/apt/sources.list", format!("deb [arch=amd64 signed-by=/key.gpg] {url} stable main\n")),
             ("/etc/yum.repos.d/lab.repo", repository.clone()),
@@ -195,7 +195,7 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
     };
     for system in ClientDistribution::BOTH {
         let source = format!("deb [arch=amd64 trusted=yes] {} stable main\n", origin.url(""));
-        let client = Machine::with_distribution(
+        let client = ClientMachine::with_distribution(
             system,
             &[
                 (APT_SETTINGS.0, APT_SETTINGS.1.into()),

@@ -8,12 +8,11 @@ use std::process::Command;
 use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::time::Duration;
 
+use imirror_tests::client_machine::{APT_SETTINGS, ClientDistribution, ClientMachine};
 use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::node::Node;
+use imirror_tests::run_command;
 use tempfile::TempDir;
-
-use super::setup::{APT_SETTINGS, ClientDistribution, Machine};
-use crate::package_managers::clients::run_command;
 
 /// Counts the package requests that have not received a response yet, whether they are pipelined or on separate
 /// connections.
@@ -109,7 +108,7 @@ impl ConcurrencyCountingServer {
 struct ConcurrencyFixture {
     mirror: ConcurrencyCountingServer,
     node: ConcurrencyCountingServer,
-    client: Machine,
+    client: ClientMachine,
     download: &'static str,
     _directory: TempDir,
 }
@@ -130,7 +129,7 @@ impl ConcurrencyFixture {
         let mirror = ConcurrencyCountingServer::start(directory.path());
         let node = ConcurrencyCountingServer::start(directory.path());
         let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("MIRROR", &mirror.address))).collect();
-        let client = Machine::with_distribution(system, &files);
+        let client = ClientMachine::with_distribution(system, &files);
         let real_node = Node::start(&[&mirror.address], "");
         client.sh(&format!(
             "curl -fsS http://{}/-/setup | sh -s -- --binary {LOCAL_BINARY} --family {family}

@@ -4,17 +4,17 @@
 use std::net::TcpListener;
 use std::path::Path;
 
+use imirror_tests::client_machine::{
+    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine, FAKE_APK_SCRIPT, PACMAN_DOWNLOAD_SCRIPT,
+    ZYPPER_DOWNLOAD_SCRIPT,
+};
 use imirror_tests::machine::{LOCAL_BINARY, Machine as Server};
 use imirror_tests::netns::Lan;
 use imirror_tests::origin::Origin;
+use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository, signed_deb_repository};
 use imirror_tests::squid::Squid;
 
-use super::setup::{
-    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, Machine, PACMAN_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT,
-    signed_deb_repository,
-};
-use super::setup_wrappers::{FAKE_APK_SCRIPT, apk_repository};
-use crate::package_managers::clients::{create_pacman_repository, create_rpm_repository};
+use super::setup_wrappers::apk_repository;
 
 const NODE: &str = "10.77.0.1";
 const PROXY: &str = "http://user:sesame@10.77.0.254:3128";
@@ -47,7 +47,7 @@ fn start_squid(dir: &Path) -> Squid {
 }
 
 /// Creates a client that has the proxy in its package managers' settings and in its environment.
-fn create_client(system: ClientDistribution, mirror: &str, key: &Path) -> Machine {
+fn create_client(system: ClientDistribution, mirror: &str, key: &Path) -> ClientMachine {
     let url = format!("http://{mirror}");
     let repository = format!("[lab]\nname=lab\nenabled=1\ntype=rpm-md\ngpgcheck=0\nbaseurl={url}\n");
     let zypper_proxy = if mirror == PUBLIC_MIRROR { PROXY } else { "_none_" };
@@ -65,14 +65,14 @@ fn create_client(system: ClientDistribution, mirror: &str, key: &Path) -> Machin
         ("/usr/sbin/apk", FAKE_APK_SCRIPT.into()),
         ("/etc/environment", proxy_variables()),
     ];
-    let client = Machine::with_distribution(system, &files);
+    let client = ClientMachine::with_distribution(system, &files);
     std::fs::copy(key, client.path("/key.gpg")).unwrap();
     client.sh("chmod 755 /usr/sbin/apk; rm -f /etc/resolv.conf");
     client
 }
 
 /// Downloads one package with each of the five package managers.
-fn download_packages(client: &Machine) {
+fn download_packages(client: &ClientMachine) {
     for script in [APT_DOWNLOAD_SCRIPT, DNF_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT, PACMAN_DOWNLOAD_SCRIPT, APK_SCRIPT] {
         client.sh(&format!("{LOGIN}; {script}"));
     }

@@ -4,13 +4,12 @@
 
 use std::process::Command;
 
+use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientMachine};
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
-use imirror_tests::sha256_hex;
+use imirror_tests::source_tree::source_tree_path;
+use imirror_tests::{run_command, sha256_hex};
 
-use super::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine};
 use super::setup_hooks::HooksFixture;
-use crate::deployment::packages::source_tree_path;
-use crate::package_managers::clients::run_command;
 
 /// Validates the user data with cloud-init's schema, and prints the script that cloud-init makes of `runcmd`.
 const CLOUD_INIT_CHECK_SCRIPT: &str = "
@@ -31,8 +30,8 @@ assert section.inChroot and section.errorOnFail and section.interp == '/bin/sh'
 print(section.script)";
 
 /// Returns a chroot in which only apt is installed.
-fn machine_with_apt() -> Machine {
-    let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
+fn machine_with_apt() -> ClientMachine {
+    let machine = ClientMachine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
     machine.sh("rm -rf /etc/dnf /etc/containers /etc/ostree /var/lib/flatpak /usr/*bin/dockerd /usr/bin/containerd");
     machine
 }

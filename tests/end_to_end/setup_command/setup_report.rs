@@ -1,14 +1,12 @@
 //! Tests the report of the setup script. A repository is reported as cached only if the node has just served it to a
 //! request like the package manager's. Otherwise the report gives the reason.
 
+use imirror_tests::client_machine::{APT_SETTINGS, ClientDistribution, ClientMachine, FAKE_APK_SCRIPT};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::tls::CertificateAuthority;
 use serde_json::json;
 use tempfile::TempDir;
-
-use super::setup::{APT_SETTINGS, ClientDistribution, Machine};
-use super::setup_wrappers::FAKE_APK_SCRIPT;
 
 /// For each package manager: its name, the path and first bytes of its top-level metadata, and its user agent.
 const PACKAGE_MANAGERS: [(&str, &str, &str, &str); 5] = [
@@ -24,13 +22,13 @@ fn start_origin_and_client(
     system: ClientDistribution,
     authority: &CertificateAuthority,
     has_curl: bool,
-) -> (Origin, Machine) {
+) -> (Origin, ClientMachine) {
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
     for (_, metadata_path, text, _) in PACKAGE_MANAGERS {
         origin.put(metadata_path, Page::new(text.into()));
     }
     let url = origin.url("");
-    let client = Machine::with_distribution(
+    let client = ClientMachine::with_distribution(
         system,
         &[
             (APT_SETTINGS.0, APT_SETTINGS.1.into()),
@@ -51,7 +49,7 @@ fn start_origin_and_client(
     (origin, client)
 }
 
-fn run_setup_script(client: &Machine, node: &Node, manager: &str) -> String {
+fn run_setup_script(client: &ClientMachine, node: &Node, manager: &str) -> String {
     client.sh(&format!("busybox wget -qO- http://{}/-/setup | sh -s -- --family {manager}", node.address()))
 }
 
@@ -130,8 +128,11 @@ fn node_that_waits_for_a_silent_mirror_is_not_blamed() {
             let node = &node;
             let files = &files;
             scope.spawn(move || {
-                let output =
-                    run_setup_script(&Machine::with_distribution(ClientDistribution::Stable, files), node, manager);
+                let output = run_setup_script(
+                    &ClientMachine::with_distribution(ClientDistribution::Stable, files),
+                    node,
+                    manager,
+                );
                 let blames_node = output.contains(&format!("{} does not respond", node.address()));
                 assert!(output.contains("not respond") && !blames_node, "{output}");
             });
@@ -142,7 +143,8 @@ fn node_that_waits_for_a_silent_mirror_is_not_blamed() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn status_is_silent_about_a_closed_pipe() {
-    let client = Machine::with_distribution(ClientDistribution::Stable, &[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
+    let client =
+        ClientMachine::with_distribution(ClientDistribution::Stable, &[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
     run_setup_script(&client, &Node::start(&[], ""), "apt");
     let closed_pipe = r#"perl -e 'pipe R, W; close R; open STDOUT, ">&W"; $SIG{PIPE} = "DEFAULT"; exec @ARGV'"#;
     assert_eq!(client.sh(&format!("{closed_pipe} /usr/local/sbin/imirror-setup --status 2>&1 || echo $?")), "141\n");
@@ -161,7 +163,8 @@ fn unintended_bypass_is_reported_to_the_node_and_fails_strict_status_until_it_is
         ("paid", format!("https://ann:secret@{}/", forbidden.address())),
     ];
     let repositories = repositories.map(|(id, url)| format!("[{id}]\nname={id}\nbaseurl={url}\ngpgcheck=0\n")).concat();
-    let client = Machine::with_distribution(ClientDistribution::Stable, &[("/etc/yum.repos.d/lab.repo", repositories)]);
+    let client =
+        ClientMachine::with_distribution(ClientDistribution::Stable, &[("/etc/yum.repos.d/lab.repo", repositories)]);
     let run =
         |options: &str| client.sh(&format!("/usr/local/sbin/imirror-setup {options} >/dev/null 2>&1 || printf $?"));
     let report = || node.status()["clients"][0]["repositories"].clone();

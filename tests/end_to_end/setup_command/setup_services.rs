@@ -4,16 +4,16 @@
 
 use std::process::Command;
 
+use imirror_tests::client_machine::ClientDistribution;
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::sha256_hex;
+use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository};
+use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
 
-use super::setup::ClientDistribution;
 use super::setup_wrappers::{EMPTY_ZYPP_SYSTEM_CHECK_FILE, package_that_adds_a_service_and_repository};
-use crate::package_managers::clients::{create_pacman_repository, create_rpm_repository, run_command};
 
 /// A client, a node, and an origin that serves the same repositories under `one` and `two`.
 struct PackageServicesFixture {

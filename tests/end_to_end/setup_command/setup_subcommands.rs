@@ -1,15 +1,14 @@
 //! Runs every subcommand that a package manager lists in its help, with and without the hooks. The exit status must be
 //! the same. A command that needs no network must print the same and send no request, and any other must use the node.
 
+use imirror_tests::client_machine::{APT_SETTINGS, ClientDistribution, ClientMachine};
+use imirror_tests::metadata::metalink_page;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::relay::RecordingRelay;
+use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository, signed_deb_repository};
 use tempfile::TempDir;
-
-use super::setup::{APT_SETTINGS, ClientDistribution, Machine, signed_deb_repository};
-use crate::package_managers::clients::{create_pacman_repository, create_rpm_repository};
-use crate::package_managers::mirror_list_urls::metalink_page;
 
 const METALINK_PATH: &str = "/metalink?repo=lab&arch=noarch";
 
@@ -78,7 +77,7 @@ fn compare_with_and_without_hooks(manager: &PackageManager) {
         manager.family
     );
     let machines = ["true", &set_up].map(|set_up| {
-        let machine = Machine::with_distribution(manager.system, &files);
+        let machine = ClientMachine::with_distribution(manager.system, &files);
         std::fs::write(machine.path("/try"), TRY_SCRIPT).unwrap();
         machine.sh(&format!(
             "rm -f /etc/dnf/libdnf5-plugins/local.conf; install -d -o 65534 /home/user0 /home/user65534; rpm --initdb
@@ -89,7 +88,7 @@ fn compare_with_and_without_hooks(manager: &PackageManager) {
     });
     let direct = |path: &str| origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count();
     let counts = || [direct(&paths[0]) + direct(&paths[1]), direct(METALINK_PATH), relay.sent_text().len()];
-    let run = |machine: &Machine, situation: &str, command: &str| {
+    let run = |machine: &ClientMachine, situation: &str, command: &str| {
         let before = counts();
         let output = machine.sh(&format!("unshare --mount sh /try {situation} '{command}'"));
         let (output, status) = output.rsplit_once('\n').unwrap();

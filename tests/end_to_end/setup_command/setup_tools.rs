@@ -8,12 +8,10 @@ use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::repositories::build_wheel;
 use imirror_tests::tls::CertificateAuthority;
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 use tempfile::TempDir;
-
-use crate::ecosystems::indexes::build_wheel;
-use crate::package_managers::clients::run_command;
 
 const SETUP_COMMAND_PATH: &str = "/usr/local/sbin/imirror-setup";
 const OSTREE_PULL_SCRIPT: &str = "rm -rf /tmp/repo; ostree init --repo=/tmp/repo --mode=bare-user

@@ -7,16 +7,17 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use imirror_tests::client_machine::{ClientDistribution, ClientMachine, FAKE_APK_SCRIPT, PACMAN_DOWNLOAD_SCRIPT};
 use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page, RecordedRequest};
-use imirror_tests::sha256_hex;
+use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository};
+use imirror_tests::signing_key::SigningKey;
 use imirror_tests::tls::CertificateAuthority;
+use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
 
-use super::setup::{ClientDistribution, Machine, PACMAN_DOWNLOAD_SCRIPT, UnresponsiveNode};
-use crate::caching::republished::SigningKey;
-use crate::package_managers::clients::{create_pacman_repository, create_rpm_repository, run_command};
+use super::setup::UnresponsiveNode;
 
 /// A signed HTTPS repository and a node.
 struct WrapperFixture {
@@ -49,14 +50,14 @@ impl WrapperFixture {
 
     /// Creates a client and runs setup for the package manager `family`. `files` are the client's configuration files,
     /// in which `BASE` stands for the repository URL. Returns the client and the setup output.
-    fn set_up_client(&self, family: &str, files: &[(&str, &str)]) -> (Machine, String) {
+    fn set_up_client(&self, family: &str, files: &[(&str, &str)]) -> (ClientMachine, String) {
         let tree = self.tree.path().to_str().unwrap();
         let mut files: Vec<_> = files
             .iter()
             .map(|(path, text)| (*path, text.replace("BASE", &self.origin.url("")).replace("TREE", tree)))
             .collect();
         files.push(("/etc/ssl/certs/ca-certificates.crt", self.authority.pem().to_owned()));
-        let machine = Machine::with_distribution(self.system, &files);
+        let machine = ClientMachine::with_distribution(self.system, &files);
         if self.system == ClientDistribution::Today {
             // Copy the signing keys into the Debian testing client, which cannot see this machine's temporary
             // directory.
@@ -113,7 +114,7 @@ fn start_dying_node(lab: &WrapperFixture, suffix: &'static str) -> SocketAddr {
     address
 }
 
-fn restrict_client_to_node(client: &Machine, node: SocketAddr) {
+fn restrict_client_to_node(client: &ClientMachine, node: SocketAddr) {
     client.sh(&format!("rm -f /usr/local/lib/imirror/site; echo {node} >/usr/local/lib/imirror/nodes"));
 }
 
@@ -141,7 +142,7 @@ fn signed_rpm_repository(tree: &Path) -> PathBuf {
     package
 }
 
-fn download_with_zypper(client: &Machine, options: &str) -> String {
+fn download_with_zypper(client: &ClientMachine, options: &str) -> String {
     client.sh(&format!(
         "rm -rf /var/cache/zypp; {ZYPPER_COMMAND} {options} install --download-only --no-recommends imirror-hello
          find /var/cache/zypp -name 'imirror-hello*.rpm' -exec sha256sum {{}} +"
@@ -422,7 +423,7 @@ fn signed_pacman_repository(tree: &Path) -> PathBuf {
     package
 }
 
-fn pacman_client(lab: &WrapperFixture, settings: (&str, &str)) -> (Machine, String) {
+fn pacman_client(lab: &WrapperFixture, settings: (&str, &str)) -> (ClientMachine, String) {
     let (client, output) = lab.set_up_client("pacman", &[settings, PACMAN_MIRROR_LIST_FILE]);
     client.sh(&format!("cp -r {}/gnupg /etc/pacman.d/; chmod 700 /etc/pacman.d/gnupg", lab.tree.path().display()));
     (client, output)
@@ -532,33 +533,6 @@ fn private_urls_are_never_sent_to_a_node() {
 
 // --- apk
 
-/// A fake apk that supports `update`, `add NAME…`, `fetch NAME` and `del NAME`. It downloads from repositories whose
-/// index is cached under the digest of their URL, and skips installed packages. Like the real apk, `fetch` works with a
-/// read-only cache, and fails if no index is cached.
-pub(crate) const FAKE_APK_SCRIPT: &str = r#"#!/bin/sh
-case $1 in
-  --version) echo 'apk-tools 2.14.9, compiled for x86_64.'; exit ;;
-  --print-arch) echo x86_64; exit ;;
-  --repositories-file) file=$2; shift 2 ;;
-esac
-export http_proxy="${HTTP_PROXY:-$http_proxy}" no_proxy="${NO_PROXY-$no_proxy}"
-cache=/var/cache/apk errors=0; mkdir -p $cache /lib/apk/db
-[ "$1" != del ] || exec rm /lib/apk/db/$2
-for url in $(grep -v '^#' "${file:-/etc/apk/repositories}"); do
-  index=$cache/APKINDEX.$(printf %s "$url/x86_64/APKINDEX.tar.gz" | sha1sum | cut -c 1-8).tar.gz
-  [ "$1" != update ] || curl -fsSL -A libfetch/2.0 -o "$index" "$url/x86_64/APKINDEX.tar.gz" || errors=$((errors + 1))
-  [ -e "$index" ] || { echo "WARNING: opening from cache $url: No such file or directory"; continue; }
-  [ "$1" != fetch ] || exec curl -fsSLO -A libfetch/2.0 "$url/x86_64/$2-1.0-r0.apk"
-  [ "$1" != add ] || for package; do
-    case $package in add | -*) continue ;; esac
-    [ ! -e /lib/apk/db/$package ] || continue
-    if curl -fsSL -A libfetch/2.0 -o /lib/apk/db/$package "$url/x86_64/$package-1.0-r0.apk"; then echo "Installing $package"; else errors=$((errors + 1)); fi
-  done
-done
-[ "$1" != fetch ] || { echo "$2: unable to select package"; exit 1; }
-exit $errors
-"#;
-
 /// A script that creates two empty packages and a signed index in the apk 2 format, which concatenates unterminated
 /// archives.
 const BUILD_APK_REPOSITORY_SCRIPT: &str = r#"
@@ -580,7 +554,7 @@ pub(crate) fn apk_repository(tree: &Path) -> PathBuf {
     tree.join("repo/v3.20/main/x86_64/second-1.0-r0.apk")
 }
 
-fn apk_client(lab: &WrapperFixture) -> (Machine, String) {
+fn apk_client(lab: &WrapperFixture) -> (ClientMachine, String) {
     let repositories = ("/etc/apk/repositories", "BASE/v3.20/main\n#BASE/v3.20/community\n");
     let (client, output) =
         lab.set_up_client("apk", &[("/usr/sbin/apk", FAKE_APK_SCRIPT), repositories, ("/etc/apk/world", "")]);

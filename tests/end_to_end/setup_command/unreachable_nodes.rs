@@ -1,13 +1,12 @@
 //! Tests clients whose nodes do not respond, either because one of two nodes is down or because the client is on
 //! another network that drops packets to them.
 
+use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, DNF_DOWNLOAD_SCRIPT};
+use imirror_tests::lan_site::{start_origin, start_site};
 use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
+use imirror_tests::repositories::{create_deb_repository, create_rpm_repository};
 use tempfile::TempDir;
-
-use super::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, DNF_DOWNLOAD_SCRIPT};
-use crate::clustering::lan_site::{start_origin, start_site};
-use crate::package_managers::clients::{create_deb_repository, create_rpm_repository};
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]

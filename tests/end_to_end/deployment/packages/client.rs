@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::machine::Machine;
+use imirror_tests::packaging::build_package;
+use imirror_tests::run_command;
+use imirror_tests::source_tree::source_tree_path;
 
-use super::{
-    DistributionFamily, PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, build_package, debian_family, fedora_family,
-    run_command, source_tree_path,
-};
+use super::{DistributionFamily, PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, fedora_family};
 
 /// Lists every file and unit that a setup can leave behind.
 fn list_setup_leftovers(machine: &Machine) -> String {

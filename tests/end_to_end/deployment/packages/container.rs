@@ -13,12 +13,11 @@ use imirror_tests::http::Connection;
 use imirror_tests::machine::Machine;
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::{Misbehaviour, Page};
-use imirror_tests::pseudo_random_bytes;
+use imirror_tests::packaging::documented_commands;
+use imirror_tests::source_tree::source_tree_path;
+use imirror_tests::{pseudo_random_bytes, run_command};
 
-use super::{
-    PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, assert_third_party_licences, debian_family, documented_commands,
-    run_command, source_tree_path,
-};
+use super::{PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, assert_third_party_licences, debian_family};
 
 /// Configures podman, and creates a minimal system in `/tmp/bases/debian`, using [`ROOT_FILESYSTEM_BUILD_SCRIPT`].
 /// Separate cgroups and a build network are not under test, and are not permitted everywhere.

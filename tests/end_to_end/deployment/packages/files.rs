@@ -5,8 +5,11 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::node::imirror_binary;
+use imirror_tests::packaging::documented_commands_by_heading;
+use imirror_tests::run_command;
+use imirror_tests::source_tree::source_tree_path;
 
-use super::{assert_third_party_licences, documented_commands_by_heading, run_command, source_tree_path};
+use super::assert_third_party_licences;
 
 fn read_source_tree_file(name: &str) -> String {
     std::fs::read_to_string(source_tree_path(name)).unwrap_or_else(|e| panic!("{name}: {e}"))

@@ -5,12 +5,13 @@ use std::process::Command;
 
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::packaging::documented_commands;
+use imirror_tests::run_command;
+use imirror_tests::signing_key::SigningKey;
+use imirror_tests::source_tree::source_tree_path;
 use tempfile::TempDir;
 
-use super::{
-    DistributionFamily, PackageFixture, SigningKey, assert_third_party_licences, debian_family, documented_commands,
-    fedora_family, run_command, source_tree_path,
-};
+use super::{DistributionFamily, PackageFixture, assert_third_party_licences, debian_family, fedora_family};
 
 /// The URL of the release in the manual's commands.
 pub(crate) const EXAMPLE_URL: &str = "https://example.org/imirror";

@@ -5,13 +5,11 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use imirror_tests::metadata::http_date;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::sha256_hex;
+use imirror_tests::signing_key::SigningKey;
+use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
-
-use crate::caching::repositories::http_date;
-use crate::caching::republished::SigningKey;
-use crate::package_managers::clients::run_command;
 
 pub(super) const REPOSITORIES: [&str; 2] = ["core", "extra"];
 

@@ -11,10 +11,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use imirror_tests::client_machine::{ClientDistribution, ClientMachine};
 use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::signing_key::SigningKey;
 
-use crate::caching::republished::SigningKey;
-use crate::setup_command::setup::{ClientDistribution, Machine};
 use mirrors::{Mirror, Publisher, REPOSITORIES, State};
 use tools::{Run, Tool};
 
@@ -187,7 +187,7 @@ struct World {
     mirrors: [Mirror; 2],
     node_address: SocketAddr,
     /// The machine for [`Route::Proxy`] also makes the direct runs.
-    machines: BTreeMap<Route, Machine>,
+    machines: BTreeMap<Route, ClientMachine>,
     direct_runs: BTreeMap<[State; 2], Run>,
 }
 
@@ -209,7 +209,7 @@ impl World {
         Node::start_at(self.node_address, &["127.0.0.1"], "")
     }
 
-    fn set_up_machine(&self, route: Route) -> Machine {
+    fn set_up_machine(&self, route: Route) -> ClientMachine {
         self.set_states([State::Current; 2]);
         let node = self.start_node();
         let machine = self.tool.new_machine(&self.mirrors, &self.key);

@@ -1,10 +1,11 @@
 //! Configures and runs the real package managers. A run starts without metadata, and downloads all packages.
 
+use imirror_tests::client_machine::{APT_SETTINGS, ClientDistribution, ClientMachine};
+use imirror_tests::signing_key::SigningKey;
+
 use super::mirrors::{
     CURRENT, Format, Mirror, OLD, PACKAGE_MARK, PACKAGES_PER_REPOSITORY, REPOSITORIES, package_names,
 };
-use crate::caching::republished::SigningKey;
-use crate::setup_command::setup::{APT_SETTINGS, ClientDistribution, Machine};
 
 const CACHES: &str = "/var/lib/apt/lists /var/cache/apt /var/cache/dnf /var/cache/libdnf5 /var/cache/zypp \
                       /var/lib/pacman/sync /var/cache/pacman/pkg";
@@ -35,8 +36,8 @@ impl Tool {
     }
 
     /// Creates a machine that lists `mirrors` for each repository.
-    pub(super) fn new_machine(self, mirrors: &[Mirror], key: &SigningKey) -> Machine {
-        let machine = Machine::with_distribution(self.system, &[]);
+    pub(super) fn new_machine(self, mirrors: &[Mirror], key: &SigningKey) -> ClientMachine {
+        let machine = ClientMachine::with_distribution(self.system, &[]);
         let append = |path: &str, text: String| {
             let path = machine.path(path);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -70,7 +71,7 @@ impl Tool {
         machine
     }
 
-    pub(super) fn download(self, machine: &Machine, proxy: Option<&str>) -> Run {
+    pub(super) fn download(self, machine: &ClientMachine, proxy: Option<&str>) -> Run {
         let command = match self.name {
             "apt" => "apt-get update; apt-get -y --download-only install",
             "pacman" => "pacman --noconfirm -Syw",

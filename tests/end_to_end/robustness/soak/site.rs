@@ -9,11 +9,11 @@ use std::time::Duration;
 use imirror_tests::namespace::Namespace;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::{Node, flip_byte};
+use imirror_tests::site::SITE_TOKEN;
 use imirror_tests::wait::{poll_until, wait_until};
 
 use super::resources::{Usage, deleted_open_files};
 use super::{Random, Upstream};
-use crate::clustering::lan_site::SITE_TOKEN;
 
 pub(super) struct Machine {
     role: &'static str,
