@@ -36,7 +36,7 @@ pub mod proxy;
 
 pub mod registries;
 
-pub mod indexes;
+pub mod python_index;
 
 pub mod prefetch;
 

@@ -94,6 +94,7 @@ const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("fetch::transfer", &["fetch::download::transfer", "fetch::download::receiver"]),
     ("flight", &["fetch"]),
     ("helper", &["prefetch"]),
+    ("indexes", &["python_index"]),
     ("journey", &["proxy", "fetch", "snapshots"]),
     ("ledger", &["telemetry"]),
     ("origin", &["fetch"]),
@@ -272,6 +273,7 @@ mod tests {
     fn former_module_names_in_filters_are_translated() {
         for (filter, expected) in [
             ("info,imirror::flight=debug", "info,imirror::fetch=debug"),
+            ("imirror::indexes=debug", "imirror::python_index=debug"),
             ("imirror::store::room=debug", "imirror::store::capacity=debug"),
             ("imirror::journey=trace", "imirror::proxy=trace,imirror::fetch=trace,imirror::snapshots=trace"),
             ("warn,imirror::flights=info,quinn::door=info", "warn,imirror::flights=info,quinn::door=info"),

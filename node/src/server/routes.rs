@@ -21,11 +21,11 @@ use super::upload::MinimumRateRequestBody;
 use crate::content::Url;
 use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
-use crate::indexes;
 use crate::os::tasks;
 use crate::proxy::hook_target::parse_run;
 use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error, url_for_unqualified_host};
 use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent};
+use crate::python_index;
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
 use crate::rules::access::{AccessRequest, Content, Route, Step};
@@ -97,9 +97,9 @@ impl ClientService {
                 let url = file.upstream_url();
                 // Rewrite the links in a Python index page only if the client addressed the node directly. A client
                 // that uses the node as its proxy needs the original links.
-                if is_addressed_to_node && indexes::is_python_index_request(&url, headers) {
+                if is_addressed_to_node && python_index::is_python_index_request(&url, headers) {
                     let (client_request, _) = self.admit_client_request(request, url, file, recorder)?;
-                    return Ok(indexes::serve_python_index_page(&self.proxy, &client_request).await);
+                    return Ok(python_index::serve_python_index_page(&self.proxy, &client_request).await);
                 }
                 if is_addressed_to_node {
                     self.serve_mirror_url(request, file, recorder).await
