@@ -116,7 +116,7 @@ pub struct Config {
     pub copies_max: usize,
     /// The memory limit in bytes for this node's copies of the peers' inventories, which list the keys that each peer
     /// has cached. Each key of each peer takes about 2.5 bytes.
-    pub mirrors_bytes_max: usize,
+    pub inventories_bytes_max: usize,
     /// The protocol versions that this node supports. Only tests change the default.
     pub versions: RangeInclusive<u16>,
 }
@@ -132,7 +132,7 @@ impl Default for Config {
             addresses: Vec::new(),
             seeds: Vec::new(),
             copies_max: 3,
-            mirrors_bytes_max: 64 << 20,
+            inventories_bytes_max: 64 << 20,
             versions: PROTOCOL_VERSION_MIN..=VERSION,
         }
     }
@@ -243,7 +243,7 @@ impl Cluster {
         let mut membership = Membership::new(identity, Random::seeded(random.next()));
         membership.is_workstation = config.is_workstation;
         let mut dialler = if config.is_workstation { Dialler::for_workstation() } else { Dialler::default() };
-        let mut replicas = InventoryReplicas::new(config.mirrors_bytes_max);
+        let mut replicas = InventoryReplicas::new(config.inventories_bytes_max);
         replicas.verifies_periodically = !config.is_workstation;
         config.seeds.iter().for_each(|seed| dialler.add_seed_address(now, *seed));
         let own_status = NodeStatusSummary {

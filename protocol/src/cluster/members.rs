@@ -540,7 +540,7 @@ impl Cluster {
     fn expire_departed_members(&mut self) {
         let now = self.now;
         let is_low_on_memory =
-            !self.departed.is_empty() && self.replicas.size_bytes() > self.config.mirrors_bytes_max / 2;
+            !self.departed.is_empty() && self.replicas.size_bytes() > self.config.inventories_bytes_max / 2;
         let expired: Vec<NodeId> = self
             .departed
             .iter()
