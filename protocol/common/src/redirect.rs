@@ -1,12 +1,14 @@
 //! Resolves a redirect's `Location` against the request URL (RFC 3986 section 5.2). Nothing is percent-decoded, and dot
 //! segments are removed only from relative references.
 
-use std::fmt::Write;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use crate::url::Url;
 
 /// Maximum number of redirects followed in one fetch.
 pub const REDIRECTS_MAX: usize = 10;
+
+const ESCAPED_IN_LOCATION: &AsciiSet = &CONTROLS.add(b' ');
 
 /// Returns whether `status` is one of the redirects that imirror follows: 301, 302, 303, 307 or 308.
 pub fn is_followed_redirect(status: http::StatusCode) -> bool {
@@ -30,13 +32,7 @@ pub fn parse_location(requested: &Url, location: &[u8]) -> Option<Url> {
     if location.trim_ascii().is_empty() {
         return None;
     }
-    let mut reference = String::with_capacity(location.len());
-    for byte in location.trim_ascii() {
-        match byte {
-            b'!'..=b'~' => reference.push(char::from(*byte)),
-            other => drop(write!(reference, "%{other:02X}")),
-        }
-    }
+    let reference = percent_encode(location.trim_ascii(), ESCAPED_IN_LOCATION).to_string();
     resolve_reference(requested, &reference)
 }
 

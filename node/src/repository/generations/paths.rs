@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use crate::content::Url;
 use crate::family::package::PARENT_DIR;
@@ -43,17 +43,27 @@ pub(super) fn join_base_url_and_path(mut base: &str, mut path: &str) -> String {
     format!("{base}{path}")
 }
 
-/// Returns the URL that clients request for a path from a package index. Characters that RFC 3986 section 3.3 does not
-/// permit are percent-encoded.
+/// The ASCII characters that RFC 3986 section 3.3 does not permit in a path.
+const ESCAPED_IN_PATH: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'%')
+    .add(b'<')
+    .add(b'>')
+    .add(b'?')
+    .add(b'[')
+    .add(b'\\')
+    .add(b']')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');
+
+/// Returns the percent-encoded URL that clients request for a path from a package index.
 pub fn package_request_url(base: &str, path: &str) -> Option<Url> {
-    let path = path.bytes().fold(String::with_capacity(path.len()), |mut out, byte| {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' => out.push(char::from(byte)),
-            _ if b"-._~!$&'()*+,;=:@/".contains(&byte) => out.push(char::from(byte)),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-        out
-    });
+    let path = utf8_percent_encode(path, ESCAPED_IN_PATH).to_string();
     Url::parse(&join_base_url_and_path(base, &path)).ok()
 }
 
@@ -66,6 +76,7 @@ mod tests {
         let base = "http://example.org/core/x86_64/";
         for (path, url) in [
             ("a 1+b.rpm", "http://example.org/core/x86_64/a%201+b.rpm"),
+            ("ä%20[~]^.rpm", "http://example.org/core/x86_64/%C3%A4%2520%5B~%5D%5E.rpm"),
             ("../../pool/a.rpm", "http://example.org/pool/a.rpm"),
             ("../../../../a.rpm", "http://example.org/a.rpm"),
         ] {
