@@ -1,6 +1,6 @@
 //! Determines which URLs on different mirrors refer to the same file, using the configuration ([`KnownRepositories`])
 //! or repository metadata ([`MetadataGenerations`]). This module does not depend on HTTP or on any specific package
-//! family. Mirror lists are fetched in `daemon/metalinks.rs`.
+//! family. Mirror lists are fetched in `mirror_lists/`.
 
 pub mod catalogue;
 mod configured;
