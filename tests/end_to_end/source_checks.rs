@@ -293,6 +293,7 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
         "ARCHITECTURE.md",
         "client/README.md",
         "client/BEHAVIOUR.md",
+        "deploy/README.md",
         "node/README.md",
         "simulations/README.md",
         "tests/README.md",
