@@ -1,26 +1,24 @@
 //! Measures each stage of a cache hit, without a connection: `cargo bench -p imirror --bench hit_path`.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use divan::{Bencher, black_box};
 use http::header::{HOST, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use imirror::cluster::site::Site;
-use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
+use imirror::config::{self, CacheSize, FreshnessWindow};
 use imirror::content::{KeyHash, Url};
 use imirror::family::{cache_key_url, classify_url};
-use imirror::fetch::{FetchOptions, SharedComponents};
+use imirror::fetch::{FetchComponents, NodeHandles};
 use imirror::os::clock::Clock;
 use imirror::proxy::{ClientConnection, ClientRequest, Proxy, ProxyResponse, RequestLineRef, ResponseContent, range};
-use imirror::repository::KnownRepositories;
-use imirror::rules::access::AccessRules;
+use imirror::snapshots::RepositorySnapshots;
 use imirror::store::{self, CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use imirror::telemetry::{AccessLog, AccessRecord, Outcome, RequestedContentKind, Telemetry};
-use imirror::upstream::{ListenAddress, UpstreamClient};
+use imirror::upstream::UpstreamClient;
 use tokio::runtime::{Builder, Runtime};
 
 #[global_allocator]
@@ -38,6 +36,8 @@ const OBJECT_SIZES: [u64; 3] = [4 * 1024, 20 * 1024, 1024 * 1024];
 struct BenchNode {
     runtime: Runtime,
     proxy: Proxy,
+    store: Store,
+    upstreams: UpstreamClient,
     clock: Clock,
     dir: tempfile::TempDir,
 }
@@ -52,38 +52,11 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let size = CacheSize::Bytes(1 << 30);
     let options = store::StoreOptions { dir, size, memory_size: 64 << 20, open_files: 1000, clock: clock.clone() };
     let store = Store::open(options).unwrap();
-    let upstream = config::Upstream {
-        proxy: None,
-        no_proxy: Vec::new(),
-        allow: Vec::new(),
-        hosts: Vec::new(),
-        uplink: true,
-        through_peers: config::ThroughPeers::Repositories,
-        connections_per_host: 8,
-        http2: true,
-        rate_limit: None,
-    };
-    let upstreams = UpstreamClient::new(
-        &upstream,
-        ListenAddress { port: 3142, addresses: Vec::new() },
-        clock.clone(),
-        AccessRules::for_tests(),
-    );
-    let telemetry = Telemetry::new(None);
-    let freshness = Freshness {
-        metadata: FreshnessWindow::Revalidate,
-        package: FreshnessWindow::Immutable,
-        other: NonRepositoryContentPolicy::Pass,
-        always_serve_stale: false,
-    };
-    let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
-    let generations = Arc::default();
-    let options =
-        FetchOptions { name: "lab1".into(), freshness, repos, generations, copy_rate: None, trusts_peers: true };
-    let components =
-        SharedComponents::new(options, store, upstreams, Site::standalone(), telemetry, clock.clone()).unwrap();
-    let proxy = Proxy::new(components);
-    let node = BenchNode { runtime, proxy, clock, dir: temp_dir };
+    let mut handles = NodeHandles::for_tests("lab1", store, Site::standalone(), clock.clone(), Vec::new()).unwrap();
+    handles.options.freshness.package = FreshnessWindow::Immutable;
+    let fetch = FetchComponents::new(&handles);
+    let proxy = Proxy::new(&handles, &fetch, RepositorySnapshots::new(&handles, &fetch, None));
+    let node = BenchNode { runtime, proxy, store: handles.store, upstreams: handles.upstreams, clock, dir: temp_dir };
     for size in OBJECT_SIZES {
         node.cache_object(size);
         // The fast path can serve an object only after the full request handler has served it once.
@@ -116,7 +89,7 @@ impl BenchNode {
             confirmed_at: None,
         };
         self.runtime.block_on(async {
-            let partial = self.proxy.components().store.begin_download(metadata, WritePurpose::Needed).unwrap();
+            let partial = self.store.begin_download(metadata, WritePurpose::Needed).unwrap();
             partial.write_at(0, &vec![7; size as usize]).unwrap();
             partial.finish_and_verify_hashes(size).unwrap();
             partial.commit_to_cache().unwrap();
@@ -129,7 +102,7 @@ impl BenchNode {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         let client_request = ClientRequest {
-            requester: self.proxy.components().upstreams.requester_for_node(&url, &url),
+            requester: self.upstreams.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
             sources: vec![url.clone()],
@@ -224,7 +197,7 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
         headers.insert(RANGE, HeaderValue::from_static("bytes=1000-1999"));
         let url = url(size);
         let client_request = ClientRequest {
-            requester: node.proxy.components().upstreams.requester_for_node(&url, &url),
+            requester: node.upstreams.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
             sources: vec![url.clone()],
@@ -251,7 +224,7 @@ fn parse_classify_and_hash_url() -> (Url, KeyHash) {
 
 #[divan::bench]
 fn look_up_open_object(bencher: Bencher<'_, '_>) {
-    let store = &NODE.proxy.components().store;
+    let store = &NODE.store;
     let key = NODE.key(OBJECT_SIZES[1]);
     bencher.bench(|| store.lookup_open_object(black_box(&key)).unwrap());
 }
@@ -262,12 +235,12 @@ fn look_up_open_object(bencher: Bencher<'_, '_>) {
 fn look_up_absent_key(bencher: Bencher<'_, '_>) {
     let node = &*NODE;
     let absent = KeyHash([0x55; 16]);
-    bencher.bench(|| node.runtime.block_on(node.proxy.components().store.lookup(black_box(absent))).unwrap());
+    bencher.bench(|| node.runtime.block_on(node.store.lookup(black_box(absent))).unwrap());
 }
 
 #[divan::bench(args = OBJECT_SIZES)]
 fn read_bytes_of_an_open_object(bencher: Bencher<'_, '_>, size: u64) {
-    let hot = NODE.proxy.components().store.lookup_open_object(&NODE.key(size)).unwrap();
+    let hot = NODE.store.lookup_open_object(&NODE.key(size)).unwrap();
     bencher.bench(|| hot.blob.try_read_bytes(black_box(0..size), NODE.clock.now()).unwrap());
 }
 

@@ -6,7 +6,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::disallowed_methods)] // Benchmarks measure the real clock.
 
-use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,17 +21,13 @@ use imirror::cluster::site::Site;
 use imirror::cluster::transfer::{
     KnownContentHashes, ObjectRequest, PeerResponse, TransferTimeouts, send_object_request,
 };
-use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
+use imirror::config::CacheSize;
 use imirror::content::Url;
 use imirror::family::ContentClass;
-use imirror::fetch::{self, Fetcher, SharedComponents};
+use imirror::fetch::{FetchComponents, NodeHandles};
 use imirror::os::clock::Clock;
-use imirror::repository::KnownRepositories;
-use imirror::rules::access::AccessRules;
 use imirror::server::peer::{PeerTransferService, TransferLimits, TransferOutcome};
 use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
-use imirror::telemetry::Telemetry;
-use imirror::upstream::{ListenAddress, UpstreamClient};
 use imirror_protocol::token::Token;
 use imirror_protocol::transfer::RequestedPart;
 use imirror_protocol::{Key, NodeId};
@@ -223,42 +218,8 @@ async fn handle_stream(kind: u8, mut stream: Stream, service: PeerTransferServic
 fn create_peer_service(dir: &Path, size: u64) -> PeerTransferService {
     let (store, clock) = create_store(dir, size);
     store_object_of_size(&store, SMALL_OBJECT_BYTES);
-    let upstream = config::Upstream {
-        proxy: None,
-        no_proxy: Vec::new(),
-        allow: Vec::new(),
-        hosts: Vec::new(),
-        uplink: true,
-        through_peers: config::ThroughPeers::Repositories,
-        connections_per_host: 8,
-        http2: true,
-        rate_limit: None,
-    };
-    let upstreams = UpstreamClient::new(
-        &upstream,
-        ListenAddress { port: 1, addresses: Vec::new() },
-        clock.clone(),
-        AccessRules::for_tests(),
-    );
-    let telemetry = Telemetry::new(None);
-    let freshness = Freshness {
-        metadata: FreshnessWindow::Revalidate,
-        package: FreshnessWindow::Revalidate,
-        other: NonRepositoryContentPolicy::Pass,
-        always_serve_stale: false,
-    };
-    let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
-    let options = fetch::FetchOptions {
-        name: "lab1".into(),
-        freshness,
-        repos,
-        generations: Arc::default(),
-        copy_rate: None,
-        trusts_peers: true,
-    };
-    let components =
-        SharedComponents::new(options, store, upstreams, Site::standalone(), telemetry.clone(), clock.clone()).unwrap();
-    PeerTransferService::new(Fetcher::new(components), telemetry, clock, TransferLimits::default())
+    let node = NodeHandles::for_tests("lab1", store, Site::standalone(), clock, Vec::new()).unwrap();
+    PeerTransferService::new(&node, &FetchComponents::new(&node), TransferLimits::default())
 }
 
 /// Creates a store that holds one object of `size` bytes.

@@ -88,6 +88,7 @@ const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("fetch::download::steering", &["fetch::download::receiver"]),
     ("fetch::forget", &["fetch::purge"]),
     ("fetch::multi_source", &["fetch::download::receiver"]),
+    ("fetch::peers", &["fetch::peers", "fetch::peer_stage"]),
     ("fetch::pump", &["fetch::download::receiver", "fetch::download::engine", "fetch::start"]),
     ("fetch::relay", &["fetch::download::stream"]),
     ("fetch::shared", &["fetch::rfc9111"]),

@@ -22,17 +22,24 @@ use crate::cluster::site::{NodeSettings, Site};
 use crate::cluster::site_keys::SiteSigningKeys;
 use crate::config::{self, Config, ConfigSources, LoadedConfig, SiteSettings};
 use crate::fault::Fault;
-use crate::fetch::{FetchOptions, SharedComponents};
+use crate::fetch::{
+    ActiveDownloads, FetchComponents, FetchOptions, NodeHandles, PeerFetcher, Purger, SilenceWatch, StoredCopies,
+};
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{net, tasks};
 use crate::prefetch::{ImportHandle, Prefetcher};
 use crate::proxy::Proxy;
+use crate::python_index::PythonIndexPages;
+use crate::registries::RegistryCache;
 use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules::access::AccessRules;
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::search::FileSearch;
 use crate::server::client::{CONNECT_TUNNELS_MAX, ClientService};
+use crate::server::peer::PeerTransferService;
 use crate::server::redirected::HostIsNodeCache;
+use crate::snapshots::RepositorySnapshots;
 use crate::squid::responder::IcpResponder;
 use crate::statistics::{ClientHostNames, SiteStatistics};
 use crate::store::{self, Store};
@@ -56,7 +63,19 @@ pub(super) struct Components {
     pub(super) generations: Arc<MetadataGenerations>,
     pub(super) mirror_lists: Arc<MirrorListRefresher>,
     pub(super) countme: CountmeReporter,
+    pub(super) store: Store,
+    pub(super) upstreams: UpstreamClient,
+    pub(super) downloads: ActiveDownloads,
+    pub(super) hops: Arc<NodeHeaderIdentity>,
+    pub(super) copies: Arc<StoredCopies>,
+    pub(super) silence: Arc<SilenceWatch>,
+    pub(super) peers: Arc<PeerFetcher>,
+    pub(super) purger: Arc<Purger>,
+    pub(super) snapshots: RepositorySnapshots,
     pub(super) proxy: Proxy,
+    registries: Arc<RegistryCache>,
+    python_pages: Arc<PythonIndexPages>,
+    pub(super) peer_transfers: PeerTransferService,
     pub(super) site_keys: SiteSigningKeys,
     pub(super) site: Site,
     pub(super) drain: DrainState,
@@ -140,22 +159,28 @@ impl Components {
         let options = FetchOptions {
             name: config.name.clone(),
             freshness: config.freshness.clone(),
-            repos: repos.clone(),
-            generations: generations.clone(),
             copy_rate,
             trusts_peers: role.trusts_peers,
         };
-        let services =
-            SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
-        let proxy = Proxy::new(SharedComponents { mirror_lists: Some(mirror_lists.clone()), ..services });
-        proxy.snapshots.load_client_versions(&config.state_dir).await;
-        let prefetcher = Prefetcher::new(
-            config.prefetch.clone(),
-            &config.state_dir,
-            proxy.snapshots.clone(),
+        let node = NodeHandles::new(
+            options,
+            store,
+            upstreams,
             site.clone(),
+            repos.clone(),
+            generations.clone(),
+            telemetry.clone(),
             clock.clone(),
-        );
+        )?;
+        let fetch = FetchComponents::new(&node);
+        let snapshots = RepositorySnapshots::new(&node, &fetch, Some(mirror_lists.clone()));
+        snapshots.load_client_versions(&config.state_dir).await;
+        let proxy = Proxy::new(&node, &fetch, snapshots.clone());
+        let registries = RegistryCache::new(&node, &fetch, proxy.clone());
+        let python_pages = PythonIndexPages::new(&node, &fetch, proxy.clone());
+        let peer_transfers = PeerTransferService::new(&node, &fetch, role.transfers);
+        let prefetcher = Prefetcher::new(config.prefetch.clone(), &config.state_dir, snapshots.clone(), &node, &fetch);
+        let import = ImportHandle::new(&node);
         let statistics = SiteStatistics::open(
             config.name.clone(),
             &config.state_dir,
@@ -164,7 +189,7 @@ impl Components {
             clock.clone(),
         )
         .await?;
-        let search = FileSearch::new(proxy.clone(), config.listen);
+        let search = FileSearch::new(&node, proxy.clone(), config.listen);
         let started = clock.now();
         let verification = Arc::default();
         Ok(Arc::new(Self {
@@ -179,7 +204,19 @@ impl Components {
             generations,
             mirror_lists,
             countme,
+            store: node.store,
+            upstreams: node.upstreams,
+            downloads: node.downloads,
+            hops: node.hops,
+            copies: fetch.copies,
+            silence: fetch.silence,
+            peers: fetch.peers,
+            purger: fetch.purger,
+            snapshots,
             proxy,
+            registries,
+            python_pages,
+            peer_transfers,
             site_keys,
             site,
             drain: DrainState::default(),
@@ -188,7 +225,7 @@ impl Components {
             host_names: ClientHostNames::with_system_resolver(),
             search,
             prefetcher,
-            import: ImportHandle::default(),
+            import,
             events: EventBroadcaster::default(),
             verification,
             _state_lock: state_lock,
@@ -257,6 +294,17 @@ impl Components {
     pub(super) fn client_service(self: &Arc<Self>) -> Arc<ClientService> {
         Arc::new(ClientService {
             proxy: self.proxy.clone(),
+            registries: self.registries.clone(),
+            python_pages: self.python_pages.clone(),
+            snapshots: self.snapshots.clone(),
+            store: self.store.clone(),
+            upstreams: self.upstreams.clone(),
+            site: self.site.clone(),
+            generations: self.generations.clone(),
+            hops: self.hops.clone(),
+            copies: self.copies.clone(),
+            silence: self.silence.clone(),
+            always_serve_stale: self.config.freshness.always_serve_stale,
             repos: self.repos.clone(),
             clients: self.config.clients.clone(),
             telemetry: self.telemetry.clone(),
@@ -279,6 +327,9 @@ impl Components {
         let components = self.clone();
         Arc::new(IcpResponder {
             proxy: self.proxy.clone(),
+            snapshots: self.snapshots.clone(),
+            upstreams: self.upstreams.clone(),
+            generations: self.generations.clone(),
             repos: self.repos.clone(),
             clients: self.config.clients.clone(),
             other: self.config.freshness.other,
@@ -289,21 +340,18 @@ impl Components {
 
     /// Returns the one-line status for the service manager.
     pub(super) fn systemd_status_line(&self) -> String {
-        service::status_line(
-            &self.proxy.components().store.usage(),
-            self.proxy.components().downloads.status(self.clock.now()).len(),
-        )
+        service::status_line(&self.store.usage(), self.downloads.status(self.clock.now()).len())
     }
 
     /// Shuts the node down cleanly: saves unfinished downloads so that they can be resumed, saves the statistics,
     /// notifies the peers and closes the store.
     pub(super) async fn shut_down(self: &Arc<Self>) {
-        self.proxy.components().downloads.suspend_all().await;
+        self.downloads.suspend_all().await;
         self.statistics.share_and_save_before_leaving().await;
         self.site.leave().await;
         self.statistics.save_traffic_history().await;
-        self.proxy.snapshots.save_client_versions(&self.config.state_dir).await;
-        let store = self.proxy.components().store.clone();
+        self.snapshots.save_client_versions(&self.config.state_dir).await;
+        let store = self.store.clone();
         let _ = tasks::run_blocking("close the store", move || store.close()).await;
         if let Some(log) = self.telemetry.access_log() {
             log.flush();

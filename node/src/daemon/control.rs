@@ -114,8 +114,7 @@ pub(super) async fn serve(
                         && request.method() == Method::PUT
                         && path == Endpoint::Import.path()
                     {
-                        let result =
-                            components.import.import_request_body(&components.proxy.fetcher, request.into_body()).await;
+                        let result = components.import.import_request_body(request.into_body()).await;
                         return Ok(json_response(&result.hidden()).map(Full::new));
                     }
                     let sender = match kind {

@@ -61,7 +61,7 @@ fn cause_and_details(fault: &Fault) -> String {
 
 impl Components {
     pub(super) fn assess_health(&self) -> Health {
-        let upstreams = &self.proxy.components().upstreams;
+        let upstreams = &self.upstreams;
         let mut alarms = self.failures_at_unproven_servers().alarms;
         let has_any_worked = self.has_any_upstream_worked();
         let dispensable = self.dispensable_mirrors();
@@ -95,7 +95,7 @@ impl Components {
             unreachable.push(format!("{}{address}: {}", Health::CENTRAL_PROXY_PREFIX, cause_and_details(fault)));
         }
         Health {
-            degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
+            degraded: self.store.usage().degraded.into_iter().collect(),
             unreachable,
             skipped_mirrors: describe(skipped, cause_and_details),
             checksum_mismatches: describe(upstreams.hosts_that_sent_wrong_content(), Fault::to_string),
@@ -128,7 +128,7 @@ impl Components {
 
     /// Returns the mirrors (`HOST:PORT`) whose failure reaches no client, because the node uses another one.
     fn dispensable_mirrors(&self) -> BTreeSet<String> {
-        let upstreams = &self.proxy.components().upstreams;
+        let upstreams = &self.upstreams;
         let failed: BTreeSet<String> =
             upstreams.outages(|_| true).iter().map(|(name, _)| server_of_outage(name)).collect();
         let named = self.config.repos.keys().map(|repo| self.repos.mirrors(repo));
@@ -145,7 +145,7 @@ impl Components {
 
     /// Returns whether any upstream server has worked, in this run or an earlier one.
     fn has_any_upstream_worked(&self) -> bool {
-        self.proxy.components().upstreams.has_any_server_responded()
+        self.upstreams.has_any_server_responded()
             || self.statistics.own_totals_including(&self.telemetry.traffic_since_start()).total.bytes_from_upstream > 0
     }
 
@@ -155,7 +155,7 @@ impl Components {
         // The saved traffic statistics have no ports, so they count only for the standard ports.
         let host = server.strip_suffix(":80").or(server.strip_suffix(":443")).map(|it| it.trim_matches(['[', ']']));
         let mut configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
-        self.proxy.components().upstreams.has_responded(server)
+        self.upstreams.has_responded(server)
             || host.is_some_and(|host| self.telemetry.has_served_from_upstream_server(host))
             || configured.any(|mirror| host_and_port(&mirror) == server)
             || self.generations.repository_statuses().iter().any(|(base, _)| host_and_port(base) == server)

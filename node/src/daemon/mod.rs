@@ -76,7 +76,7 @@ pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
 
 /// Starts to connect to the other nodes, and to announce the cached files to them.
 fn join_site(components: &Arc<Components>) {
-    let store = components.proxy.components().store.clone();
+    let store = components.store.clone();
     let site = components.site.clone();
     let generations = components.generations.clone();
     let drain = components.drain.clone();
@@ -134,13 +134,13 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
     }
-    if let Err(error) = components.proxy.components().upstreams.load_ca_certificates().await {
+    if let Err(error) = components.upstreams.load_ca_certificates().await {
         tracing::warn!("downloads over HTTPS will fail: {error}");
     }
     if components.config.is_workstation() {
         workstation::start_background_tasks(&components);
     } else {
-        let upstreams = components.proxy.components().upstreams.clone();
+        let upstreams = components.upstreams.clone();
         tasks::spawn("close idle upstream connections", upstreams.run_idle_connection_cleanup());
         tasks::spawn("test the other servers", components.clone().test_addresses_periodically());
         tasks::spawn("test the central proxy", components.clone().test_central_proxy_while_it_fails());

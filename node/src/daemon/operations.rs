@@ -33,8 +33,8 @@ const POPULAR_PACKAGES_SHOWN_MAX: usize = 20;
 
 impl NodeQueries for Components {
     fn status(&self) -> Status {
-        let usage = self.proxy.components().store.usage();
-        let shares = self.proxy.components().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
+        let usage = self.store.usage();
+        let shares = self.store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.display_address();
         let clients = self.statistics.own_clients();
         let traffic = self.telemetry.traffic_since_start();
@@ -87,7 +87,7 @@ impl NodeQueries for Components {
                 shares: shares.map(|(share, bytes)| (share.label().to_owned(), bytes)).collect(),
             },
             traffic,
-            downloads: self.proxy.components().downloads.status(self.clock.now()),
+            downloads: self.downloads.status(self.clock.now()),
             popular: self.own_popular_packages(),
             repos,
             helper: self.prefetcher.status(),
@@ -102,8 +102,8 @@ impl NodeQueries for Components {
             client_notes: self.failures_at_unproven_servers().notes,
             slow_clients: self.telemetry.slow_clients(self.clock.now()),
             upstream_rates: self.telemetry.upstream_rates(),
-            upstream_limits: self.proxy.components().upstreams.learned_limits(None),
-            weak_mirrors: self.proxy.components().upstreams.weak_mirrors(),
+            upstream_limits: self.upstreams.learned_limits(None),
+            weak_mirrors: self.upstreams.weak_mirrors(),
             settings: self.settings_status(),
             address_tests: self.connection_tests.addresses.lock().clone(),
         };
@@ -209,7 +209,7 @@ impl NodeQueries for Components {
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
         let name = |url: String| {
             let url = Url::parse(&url).ok()?;
-            store_id::fetch_metadata_in_background(&self.proxy, &self.repos, &url);
+            store_id::fetch_metadata_in_background(&self.proxy, &self.upstreams, &self.repos, &url);
             store_id::store_id(&self.repos, &self.generations, &url)
         };
         urls.into_iter().map(name).collect()
@@ -253,7 +253,7 @@ impl OperatorCommands for Components {
         if let Some(in_progress) = verification.filter(|verify| !verify.finished) {
             return in_progress;
         }
-        let store = self.proxy.components().store.clone();
+        let store = self.store.clone();
         let initial_progress =
             CacheVerificationProgress { objects_total: store.usage().objects, ..CacheVerificationProgress::default() };
         *verification = Some(initial_progress);
@@ -298,7 +298,7 @@ impl OperatorCommands for Components {
     }
 
     fn begin_import(&self, dir: String) -> status::ImportProgress {
-        self.import.start_import(&self.proxy.fetcher, dir.into())
+        self.import.start_import(dir.into())
     }
 
     fn import_progress(&self) -> Option<status::ImportProgress> {
@@ -306,7 +306,7 @@ impl OperatorCommands for Components {
     }
 
     fn begin_drain(&self) -> DrainProgress {
-        self.drain.begin(&self.proxy.components().store, &self.proxy.components().downloads, &self.site)
+        self.drain.begin(&self.store, &self.downloads, &self.site)
     }
 
     fn drain_progress(&self) -> Option<DrainProgress> {
@@ -322,7 +322,7 @@ impl Components {
     async fn test_uplink(&self) -> status::UplinkCheck {
         self.refresh_peer_status_reports().await;
         let status = self.status();
-        let upstreams = &self.proxy.components().upstreams;
+        let upstreams = &self.upstreams;
         if !self.config.upstream.uplink && !status.has_peers() {
             let download = Some(Err("it has no uplink, and is connected to no other node".to_owned()));
             return status::UplinkCheck { download, ..upstreams.check_uplink(&self.config.upstream, &[]).await };

@@ -17,18 +17,24 @@ use crate::cluster::queries::PeerQuery;
 use crate::cluster::site::{LoadAndCacheUsage, PeerPurgeRequest, SiteCallbacks};
 use crate::content::KeyHash;
 use crate::family::ContentClass;
+use crate::fetch::{PeerFetcher, Purger};
 use crate::os::load::CpuLoad;
-use crate::proxy::Proxy;
 use crate::repository::{MetadataGenerations, Standing};
 use crate::server::detour::serve_detour;
 use crate::server::peer::PeerTransferService;
-use crate::store::{CacheEntry, StoreObserver};
+use crate::store::{CacheEntry, Store, StoreObserver};
+use crate::telemetry::Telemetry;
 use crate::telemetry::status::PeerStatusReport;
+use crate::upstream::UpstreamClient;
 use crate::web::backend::NodeQueries;
 
 /// Implements the `SiteCallbacks` callbacks through which the cluster serves, copies and purges this node's objects.
 pub(super) struct ClusterCallbacks {
-    proxy: Proxy,
+    store: Store,
+    upstreams: UpstreamClient,
+    peers: Arc<PeerFetcher>,
+    purger: Arc<Purger>,
+    telemetry: Arc<Telemetry>,
     service: PeerTransferService,
     cpu_load: CpuLoad,
     components: Weak<Components>,
@@ -38,13 +44,14 @@ pub(super) struct ClusterCallbacks {
 
 impl ClusterCallbacks {
     pub(super) fn new(components: &Arc<Components>) -> Self {
-        let fetcher = components.proxy.fetcher.clone();
-        let telemetry = components.telemetry.clone();
-        let service = PeerTransferService::new(fetcher, telemetry, components.clock.clone(), components.role.transfers);
         let purging = Arc::new(Semaphore::new(1));
         Self {
-            proxy: components.proxy.clone(),
-            service,
+            store: components.store.clone(),
+            upstreams: components.upstreams.clone(),
+            peers: components.peers.clone(),
+            purger: components.purger.clone(),
+            telemetry: components.telemetry.clone(),
+            service: components.peer_transfers.clone(),
             cpu_load: CpuLoad::default(),
             components: Arc::downgrade(components),
             purging,
@@ -66,28 +73,28 @@ impl SiteCallbacks for ClusterCallbacks {
         let components = self.components.upgrade().filter(|it| it.role.trusts_peers && !it.site.is_workstation(peer));
         Box::pin(async move {
             if let Some(components) = components {
-                serve_detour(components.proxy.components(), peer, stream).await;
+                serve_detour(&components.upstreams, &components.site, &components.hops, peer, stream).await;
             }
         })
     }
 
     fn copy_from_peer(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool> {
-        let fetcher = self.proxy.fetcher.clone();
-        Box::pin(async move { fetcher.replicate_from_peer(key, from).await })
+        let peers = self.peers.clone();
+        Box::pin(async move { peers.replicate_from_peer(key, from).await })
     }
 
     fn purge(&self, request: PeerPurgeRequest) -> BoxFuture<'static, Option<u64>> {
-        let fetcher = self.proxy.fetcher.clone();
+        let purger = self.purger.clone();
         let purging = self.purging.clone();
         Box::pin(async move {
             // Acquiring cannot fail, because the semaphore is never closed.
             let _permit = purging.acquire().await;
-            fetcher.apply_purge_from_peer(&request).await
+            purger.apply_purge_from_peer(&request).await
         })
     }
 
     fn load(&self) -> LoadAndCacheUsage {
-        let store = &self.proxy.components().store;
+        let store = &self.store;
         let usage = store.usage();
         let free = store.free_bytes() as f64 / usage.limit_bytes.max(1) as f64;
         LoadAndCacheUsage {
@@ -99,11 +106,11 @@ impl SiteCallbacks for ClusterCallbacks {
     }
 
     fn bytes_sent_to_remote_clients(&self) -> u64 {
-        self.proxy.components().telemetry.bytes_sent_to_remote_clients()
+        self.telemetry.bytes_sent_to_remote_clients()
     }
 
     fn share_upstream_bandwidth_limit(&self, nodes: usize) -> bool {
-        self.proxy.components().upstreams.divide_rate_limit_among_nodes(nodes)
+        self.upstreams.divide_rate_limit_among_nodes(nodes)
     }
 
     fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {

@@ -42,7 +42,7 @@ pub(super) async fn sample_periodically(components: Arc<Components>, mut stoppin
                 tick.reset_after(IDLE_WORKSTATION_SAMPLE_INTERVAL);
             }
         }
-        let losses = components.proxy.components().store.index_replacement_count();
+        let losses = components.store.index_replacement_count();
         if std::mem::replace(&mut index_losses, losses) != losses {
             let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
             let fault = Fault::new(Cause::Disk { detail });
@@ -51,7 +51,7 @@ pub(super) async fn sample_periodically(components: Arc<Components>, mut stoppin
         components.statistics.exchange_and_save_if_due(sample_count).await;
         if components.clock.now().since(cleaned_up_at) >= CLEANUP_INTERVAL {
             cleaned_up_at = components.clock.now();
-            components.proxy.fetcher.drop_unused_repositories().await;
+            components.purger.drop_unused_repositories().await;
             components.proxy.drop_unusable_fast_path_entries();
         }
     }

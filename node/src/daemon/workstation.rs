@@ -23,9 +23,8 @@ pub(super) fn lower_priority() {
 
 /// Starts the tasks that only a workstation runs.
 pub(super) fn start_background_tasks(components: &Components) {
-    let shared = components.proxy.components();
-    let store = shared.store.clone();
-    let upstreams = shared.upstreams.clone();
+    let store = components.store.clone();
+    let upstreams = components.upstreams.clone();
     let mut network_changes = components.site.watch_network_changes();
     tasks::spawn("clean up", async move {
         loop {

@@ -17,8 +17,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::pending::SharedFetch;
-use super::{FetchOutcome, FetchRequest, Fetcher, SharedFetchKey, Sources};
+use super::mirror_order::MirrorOrder;
+use super::pending::{PendingFetches, SharedFetch};
+use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey, Sources};
+use crate::telemetry::Telemetry;
 use crate::upstream::{Requester, UnadmittedRequester};
 
 /// How often the decision is repeated while requests have joined a fetch.
@@ -63,7 +65,7 @@ struct RunningAttempt {
 }
 
 struct AttemptRunner {
-    fetcher: Fetcher,
+    starter: Arc<AttemptStarter>,
     first_job: Job,
     shared: Arc<SharedAttempts>,
     attempts: Attempts,
@@ -77,39 +79,66 @@ struct AttemptRunner {
     is_unclaimed: bool,
 }
 
-impl Fetcher {
+/// Registers shared fetches, and starts their attempts.
+pub(super) struct AttemptStarter {
+    downloads: ActiveDownloads,
+    pending: PendingFetches<FetchOutcome>,
+    telemetry: Arc<Telemetry>,
+    mirror_order: Arc<MirrorOrder>,
+}
+
+impl AttemptStarter {
+    pub(super) fn new(node: &NodeHandles, mirror_order: &Arc<MirrorOrder>) -> Arc<Self> {
+        Arc::new(Self {
+            downloads: node.downloads.clone(),
+            pending: node.pending.clone(),
+            telemetry: node.telemetry.clone(),
+            mirror_order: mirror_order.clone(),
+        })
+    }
+
     /// Joins the pending fetch for `key`, or else registers `fetch` under that key. Returns the request that has started
     /// the joined fetch, if there is one, and a future for the outcome. `work` runs for each attempt of this request.
     pub(super) fn share_attempts(
-        &self,
+        self: &Arc<Self>,
         key: SharedFetchKey,
         fetch: &FetchRequest,
         work: FetchWork,
     ) -> (Option<Arc<FetchRequest>>, OutcomeFuture) {
         let attempts = Arc::new(SharedAttempts::default());
-        let shared = self.0.pending.join(key, &FetchRequest { attempts: Some(attempts.clone()), ..fetch.clone() });
+        let shared = self.pending.join(key, &FetchRequest { attempts: Some(attempts.clone()), ..fetch.clone() });
         let job = Job { request: Arc::new(fetch.clone()), work };
         let joined = shared.joined().cloned();
         let own_outcome = match &joined {
             None => Some(attempts.add_waiter(fetch.requester.to_unadmitted(), Standing::Requesting, None)),
             Some(joined) if fetch.has_other_mirror_than(joined) => None,
-            Some(joined) => joined.add_client(fetch.requester.to_unadmitted(), Some(job.clone())),
+            Some(joined) => add_client(joined, fetch.requester.to_unadmitted(), Some(job.clone())),
         };
-        let fetcher = self.clone();
-        let run = async move { AttemptRunner::new(fetcher, job, attempts).run().await };
+        let starter = self.clone();
+        let run = async move { AttemptRunner::new(starter, job, attempts).run().await };
         (joined, await_outcome(shared, run.boxed(), own_outcome).boxed())
     }
+}
 
-    /// Makes the request of a peer a client of the pending fetch for `key`, if there is one. Returns a future for the outcome.
-    pub(super) fn join_pending_fetch_for_peer(
-        &self,
-        key: SharedFetchKey,
-        peer: &UnadmittedRequester,
-    ) -> Option<OutcomeFuture> {
-        let shared = self.0.pending.join_existing(key)?;
-        let own_outcome = shared.joined()?.add_client(peer.clone(), None);
-        Some(await_outcome(shared, pending().boxed(), own_outcome).boxed())
-    }
+/// Makes the request of a peer a client of the pending fetch for `key`, if there is one. Returns a future for the outcome.
+pub(super) fn join_pending_fetch_for_peer(
+    pending_fetches: &PendingFetches<FetchOutcome>,
+    key: SharedFetchKey,
+    peer: &UnadmittedRequester,
+) -> Option<OutcomeFuture> {
+    let shared = pending_fetches.join_existing(key)?;
+    let own_outcome = add_client(shared.joined()?, peer.clone(), None);
+    Some(await_outcome(shared, pending().boxed(), own_outcome).boxed())
+}
+
+/// Adds a client of the same mirror to the shared fetch that `first` has started.
+fn add_client(
+    first: &FetchRequest,
+    client: UnadmittedRequester,
+    job: Option<Job>,
+) -> Option<oneshot::Receiver<OutcomeFuture>> {
+    client.join_as_client(&first.requester, Standing::Joined);
+    Some(first.attempts.as_ref()?.add_waiter(client, Standing::Joined, job))
 }
 
 /// Awaits the outcome of `shared`, unless the request gets an outcome of its own.
@@ -126,14 +155,6 @@ async fn await_outcome(
         Either::Right((outcome, mut own)) => own.try_recv().unwrap_or_else(|_| ready(outcome).boxed()),
     };
     outcome.await
-}
-
-impl FetchRequest {
-    /// Adds a client of the same mirror to the shared fetch that this request has started.
-    fn add_client(&self, client: UnadmittedRequester, job: Option<Job>) -> Option<oneshot::Receiver<OutcomeFuture>> {
-        client.join_as_client(&self.requester, Standing::Joined);
-        Some(self.attempts.as_ref()?.add_waiter(client, Standing::Joined, job))
-    }
 }
 
 impl SharedAttempts {
@@ -160,14 +181,14 @@ impl SharedAttempts {
 }
 
 impl AttemptRunner {
-    fn new(fetcher: Fetcher, first_job: Job, shared: Arc<SharedAttempts>) -> Self {
+    fn new(starter: Arc<AttemptStarter>, first_job: Job, shared: Arc<SharedAttempts>) -> Self {
         let mut attempts = Attempts::default();
         attempts.begin(0);
         let request = &first_job.request;
         let is_unclaimed = request.prefetch.is_some()
-            && request.sources.first().is_some_and(|mirror| fetcher.components().may_be_scanning(mirror, request));
+            && request.sources.first().is_some_and(|mirror| starter.mirror_order.may_be_scanning(mirror, request));
         Self {
-            fetcher,
+            starter,
             first_job,
             shared,
             attempts,
@@ -279,7 +300,7 @@ impl AttemptRunner {
         let mut request = FetchRequest { attempts: Some(self.shared.clone()), ..(*request).clone() };
         let mut presence = None;
         if !self.running.is_empty() {
-            let telemetry = &self.fetcher.components().telemetry;
+            let telemetry = &self.starter.telemetry;
             telemetry.record_second_attempt(request.url.as_str(), "a client has joined a silent request");
             request.requester = request.requester.to_second_attempt();
             presence = Some(request.requester.presence());
@@ -300,10 +321,9 @@ impl AttemptRunner {
             return outcome;
         }
 
-        let components = self.fetcher.components();
-        components.telemetry.record_second_attempt_win(request.url.as_str());
+        self.starter.telemetry.record_second_attempt_win(request.url.as_str());
         // Other nodes must no longer be sent to the older attempt.
-        components.downloads.withdraw_announcement(&request.key);
+        self.starter.downloads.withdraw_announcement(&request.key);
         if let Some(sources) = self.shared.sources() {
             drop((sources.take_lease(), sources.take_chain()));
         }

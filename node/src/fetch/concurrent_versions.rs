@@ -6,25 +6,49 @@
 
 use std::sync::Arc;
 
-use super::{Download, DownloadParameters, FetchOutcome, FetchRequest, Fetcher};
+use super::mirror_order::MirrorOrder;
+use super::start::DownloadStarter;
+use super::{ActiveDownloads, Download, DownloadParameters, FetchOutcome, FetchRequest, NodeHandles};
 use crate::content::{KeyHash, Url};
 use crate::rules::version::{FileVersion, VersionOrder};
+use crate::store::Store;
 
-impl Fetcher {
+/// Decides which of the running downloads of a file a fetch joins or displaces.
+pub(crate) struct ConcurrentVersions {
+    store: Store,
+    downloads: ActiveDownloads,
+    mirror_order: Arc<MirrorOrder>,
+    starter: Arc<DownloadStarter>,
+}
+
+impl ConcurrentVersions {
+    pub(super) fn new(
+        node: &NodeHandles,
+        mirror_order: &Arc<MirrorOrder>,
+        starter: &Arc<DownloadStarter>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store: node.store.clone(),
+            downloads: node.downloads.clone(),
+            mirror_order: mirror_order.clone(),
+            starter: starter.clone(),
+        })
+    }
+
     /// Returns the running download that `fetch` may share without depending on another client's mirror.
     pub(crate) fn find_running_download(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let download = self.components().downloads.find_joinable(&fetch.key);
+        let download = self.downloads.find_joinable(&fetch.key);
         // A lagging mirror's top-level metadata would also hide an update from the clients of the repository's name.
         let prefers_one_mirror = fetch.named_mirror.is_some() || fetch.conditions.is_top_level;
         let is_stored_copy = download.as_ref().is_some_and(|download| download.is_copy_of_cached_file());
         if !fetch.can_mirrors_differ() || !prefers_one_mirror || is_stored_copy {
             return download;
         }
-        self.find_download_from(self.components().mirrors_to_try(fetch).first()?, fetch.key)
+        self.find_download_from(self.mirror_order.mirrors_to_try(fetch).first()?, fetch.key)
     }
 
     fn find_download_from(&self, mirror: &Url, key: KeyHash) -> Option<Arc<Download>> {
-        let downloads = &self.components().downloads;
+        let downloads = &self.downloads;
         let under_cache_key = downloads.find_joinable(&key).filter(|download| download.first_mirror() == Some(mirror));
         under_cache_key.or_else(|| downloads.find_joinable(&key_on_mirror(key, mirror)))
     }
@@ -51,13 +75,13 @@ impl Fetcher {
         {
             return Some(FetchOutcome::Downloading(download));
         }
-        if let Some(other) = self.components().downloads.find_joinable(&fetch.key)
+        if let Some(other) = self.downloads.find_joinable(&fetch.key)
             && is_sufficient(other.content_version())
         {
             other.is_complete_by(fetch.requester.deadline()).await;
         }
 
-        let stored = self.components().store.lookup(fetch.key).await.ok()??;
+        let stored = self.store.lookup(fetch.key).await.ok()??;
         if !is_sufficient(stored.version_identifiers()) {
             return None;
         }
@@ -76,9 +100,9 @@ impl Fetcher {
         mirror: &Url,
         mut parameters: DownloadParameters,
     ) -> FetchOutcome {
-        let downloads = &self.components().downloads;
+        let downloads = &self.downloads;
         let Some(other) = downloads.find_joinable(&fetch.key) else {
-            return self.start_download_or_pass_through(parameters);
+            return self.starter.start_download_or_pass_through(parameters);
         };
 
         let metadata = &parameters.metadata;
@@ -93,13 +117,13 @@ impl Fetcher {
         if takes_cache_key {
             parameters.options.displaces_another = true;
             downloads.set_aside(&other, key_on_mirror(fetch.key, other.first_mirror().unwrap_or(mirror)));
-            return self.start_download_or_pass_through(parameters);
+            return self.starter.start_download_or_pass_through(parameters);
         }
 
         let key = key_on_mirror(fetch.key, mirror);
         parameters.metadata.key = key;
         parameters.options.on_complete = None;
-        let outcome = self.start_download_or_pass_through(parameters);
+        let outcome = self.starter.start_download_or_pass_through(parameters);
         if let FetchOutcome::Downloading(download) = &outcome {
             downloads.set_aside(download, key);
         }
@@ -110,4 +134,10 @@ impl Fetcher {
 /// Returns a key for the work on `key` that only the clients of `mirror` share.
 pub(super) fn key_on_mirror(key: KeyHash, mirror: &Url) -> KeyHash {
     KeyHash::of(&[&key.0[..], mirror.as_str().as_bytes()].concat())
+}
+
+/// Returns the running download of the content of `fetch`, if there is one that `fetch` may read.
+pub(super) fn find_download_to_join(downloads: &ActiveDownloads, fetch: &FetchRequest) -> Option<Arc<Download>> {
+    let download = downloads.find_joinable(&fetch.key)?;
+    download.admits(fetch.as_reader()).then_some(download)
 }

@@ -5,29 +5,27 @@ use futures_util::FutureExt;
 use http::StatusCode;
 use imirror_protocol::download::timeouts;
 
-use super::mirrors::{MirrorResponse, ResumablePartial};
-use super::silence::no_response_fault;
-use super::{FetchRequest, Fetcher};
+use super::FetchRequest;
+use super::mirror_client::{MirrorClient, MirrorResponse, ResumablePartial};
+use super::mirror_order::no_response_fault;
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::upstream::{Timeouts, unless_starved};
 
-impl Fetcher {
-    /// Requests a file from `mirror`, and waits for its first byte if the response has the whole file.
-    pub(super) async fn fetch_until_first_byte(
-        &self,
-        fetch: &FetchRequest,
-        mirror: &Url,
-        partial: ResumablePartial,
-    ) -> Result<MirrorResponse, Fault> {
-        tracing::debug!(%mirror, "asking a mirror");
-        let received = self.fetch_from_mirror(fetch, mirror, partial).await?;
-        if received.response.status != StatusCode::OK || received.response.body.is_assembled() {
-            return Ok(received);
-        }
-
-        wait_for_first_byte(fetch, mirror, received).boxed().await
+/// Requests a file from `mirror`, and waits for its first byte if the response has the whole file.
+pub(super) async fn fetch_until_first_byte(
+    client: &MirrorClient,
+    fetch: &FetchRequest,
+    mirror: &Url,
+    partial: ResumablePartial,
+) -> Result<MirrorResponse, Fault> {
+    tracing::debug!(%mirror, "asking a mirror");
+    let received = client.fetch_from_mirror(fetch, mirror, partial).await?;
+    if received.response.status != StatusCode::OK || received.response.body.is_assembled() {
+        return Ok(received);
     }
+
+    wait_for_first_byte(fetch, mirror, received).boxed().await
 }
 
 /// Applies the same timeout as for the headers, because some gateways send those before they scan the file.

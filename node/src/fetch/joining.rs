@@ -13,18 +13,81 @@ use futures_util::future::{BoxFuture, Either, FusedFuture, select};
 use imirror_protocol::download::{Standing, timeouts};
 use tokio::time::timeout;
 
-use super::attempts::FetchWork;
-use super::concurrent_versions::key_on_mirror;
-use super::pending::SharedFetch;
-use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
+use super::attempts::{AttemptStarter, FetchWork};
+use super::concurrent_versions::{ConcurrentVersions, key_on_mirror};
+use super::mirror_order::MirrorOrder;
+use super::miss::SourceFetcher;
+use super::peers::PeerFetcher;
+use super::pending::{PendingFetches, SharedFetch};
+use super::revalidation::Revalidator;
+use super::silence::SilenceWatch;
+use super::stored::StoredCopies;
+use super::{ActiveDownloads, CachingPolicy, Download, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey};
 use crate::os::tasks;
+use crate::store::Store;
+use crate::upstream::UpstreamClient;
+
+/// Fetches repository content once for all concurrent requests.
+pub(crate) struct Fetcher {
+    store: Store,
+    upstreams: UpstreamClient,
+    downloads: ActiveDownloads,
+    pending: PendingFetches<FetchOutcome>,
+    copies: Arc<StoredCopies>,
+    mirror_order: Arc<MirrorOrder>,
+    silence: Arc<SilenceWatch>,
+    concurrent_versions: Arc<ConcurrentVersions>,
+    peers: Arc<PeerFetcher>,
+    revalidator: Arc<Revalidator>,
+    source_fetcher: Arc<SourceFetcher>,
+    attempts: Arc<AttemptStarter>,
+}
 
 impl Fetcher {
+    #[allow(clippy::too_many_arguments)] // Each argument has a type of its own.
+    pub(super) fn new(
+        node: &NodeHandles,
+        copies: &Arc<StoredCopies>,
+        mirror_order: &Arc<MirrorOrder>,
+        silence: &Arc<SilenceWatch>,
+        concurrent_versions: &Arc<ConcurrentVersions>,
+        peers: &Arc<PeerFetcher>,
+        revalidator: &Arc<Revalidator>,
+        source_fetcher: &Arc<SourceFetcher>,
+        attempts: &Arc<AttemptStarter>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            downloads: node.downloads.clone(),
+            pending: node.pending.clone(),
+            copies: copies.clone(),
+            mirror_order: mirror_order.clone(),
+            silence: silence.clone(),
+            concurrent_versions: concurrent_versions.clone(),
+            peers: peers.clone(),
+            revalidator: revalidator.clone(),
+            source_fetcher: source_fetcher.clone(),
+            attempts: attempts.clone(),
+        })
+    }
+
+    /// Fetches repository content, or joins a pending fetch of the same content. Also returns whether a pending fetch
+    /// was joined. Top-level metadata must go through `RepositorySnapshots::fetch` instead.
+    pub(crate) async fn fetch(self: &Arc<Self>, fetch: FetchRequest) -> (FetchOutcome, bool) {
+        let fetcher = self.clone();
+        let attempt = move |mut request| {
+            let fetcher = fetcher.clone();
+            async move { fetcher.source_fetcher.fetch_from_sources(&mut request).await.refuse_new_top_level() }.boxed()
+        };
+        self.share_fetch(&fetch, attempt).await
+    }
+
     /// Joins the pending fetch or the running download of the same content, or else calls `work`, which performs
     /// one attempt. Also returns whether the outcome came from another request. If an older version is cached and upstream
     /// stays silent, the outcome is [`FetchOutcome::Stale`].
     pub(crate) async fn share_fetch(
-        &self,
+        self: &Arc<Self>,
         fetch: &FetchRequest,
         work: impl Fn(FetchRequest) -> BoxFuture<'static, FetchOutcome> + Send + Sync + 'static,
     ) -> (FetchOutcome, bool) {
@@ -33,9 +96,9 @@ impl Fetcher {
         let attempt = move |fetch| fetcher.clone().join_download_or_run(fetch, work.clone()).boxed();
         let attempt: FetchWork = Arc::new(attempt);
         let key = self.sharing_key(fetch);
-        let (joined, outcome) = self.share_attempts(key, fetch, attempt.clone());
+        let (joined, outcome) = self.attempts.share_attempts(key, fetch, attempt.clone());
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
-        let running = if joined.is_none() { self.find_running_download(fetch) } else { None };
+        let running = if joined.is_none() { self.concurrent_versions.find_running_download(fetch) } else { None };
         if let Some(joined) = &joined {
             tracing::debug!(url = %fetch.url, of = %joined.own_mirror().unwrap_or(&joined.url), "joined a pending fetch");
         }
@@ -49,10 +112,10 @@ impl Fetcher {
         };
 
         let (outcome, has_joined) = if fetch.cached.is_some() {
-            let join_again = |retry: &FetchRequest| self.share_attempts(key, retry, attempt).1;
+            let join_again = |retry: &FetchRequest| self.attempts.share_attempts(key, retry, attempt).1;
             let outcome = self.await_revalidation(fetch, joined.is_some(), outcome, join_again).await;
             if matches!(outcome, FetchOutcome::Stale(_))
-                && let Some(download) = self.fetch_later_version_from_peers(fetch).await
+                && let Some(download) = self.peers.fetch_later_version_from_peers(fetch).await
             {
                 (FetchOutcome::Downloading(download), false)
             } else {
@@ -68,15 +131,15 @@ impl Fetcher {
     fn sharing_key(&self, fetch: &FetchRequest) -> SharedFetchKey {
         let Some(own) = fetch.deciding_mirror() else { return SharedFetchKey::Content(fetch.key) };
         // Once the client's mirror is known to fail, a request must not join a fetch that still waits for it.
-        let mirrors = self.components().mirrors_to_try(fetch);
+        let mirrors = self.mirror_order.mirrors_to_try(fetch);
         let url = key_on_mirror(own.key_hash(), mirrors.first().unwrap_or(own));
         SharedFetchKey::OwnSources { content: fetch.key, url }
     }
 
-    async fn join_download_or_run(self, fetch: FetchRequest, work: FetchWork) -> FetchOutcome {
-        if let Some(download) = self.find_running_download(&fetch) {
+    async fn join_download_or_run(self: Arc<Self>, fetch: FetchRequest, work: FetchWork) -> FetchOutcome {
+        if let Some(download) = self.concurrent_versions.find_running_download(&fetch) {
             download.add_waiter(&fetch.requester);
-            if self.join_unless_outdated(&fetch, &download).await {
+            if self.revalidator.join_unless_outdated(&fetch, &download).await {
                 return FetchOutcome::Downloading(download);
             }
         }
@@ -93,7 +156,7 @@ impl Fetcher {
     fn end_overtaken_fetches(&self, winner: &FetchRequest, outcome: &FetchOutcome) {
         let FetchOutcome::Downloading(download) = outcome else { return };
         let Some(digest) = winner.needed.expected.digest() else { return };
-        self.0.pending.overtake(winner.key, |other| {
+        self.pending.overtake(winner.key, |other| {
             let is_own_fetch = other.attempts.as_ref().map(Arc::as_ptr) == winner.attempts.as_ref().map(Arc::as_ptr);
             let can_use =
                 !is_own_fetch && other.needed.expected.digest() == Some(digest) && download.admits(other.as_reader());
@@ -110,7 +173,7 @@ impl Fetcher {
         mut outcome: BoxFuture<'static, FetchOutcome>,
         join_again: impl FnOnce(&FetchRequest) -> BoxFuture<'static, FetchOutcome>,
     ) -> FetchOutcome {
-        let mut fallback = match self.unless_upstream_is_silent(fetch, has_joined, &mut outcome).await {
+        let mut fallback = match self.silence.unless_upstream_is_silent(fetch, has_joined, &mut outcome).await {
             Ok(outcome) => return outcome,
             Err(fault) => FetchOutcome::Stale(fault),
         };
@@ -149,7 +212,7 @@ impl Fetcher {
 
     /// Returns whether a client's own mirror is silent about a file that can change, although that mirror seems to be up.
     fn may_have_lost_request(&self, fetch: &FetchRequest) -> bool {
-        let is_up = |mirror| self.components().upstreams.known_outage_error(mirror).is_none();
+        let is_up = |mirror| self.upstreams.known_outage_error(mirror).is_none();
         fetch.needed.expected.may_change()
             && fetch.requester.as_waiting_client(Standing::Requesting).is_some()
             && !fetch.requester.is_queued()
@@ -158,7 +221,7 @@ impl Fetcher {
 
     /// Awaits the `result` of a cache miss. If another request has started the fetch, `joined` is that request.
     async fn await_miss(
-        &self,
+        self: &Arc<Self>,
         fetch: &FetchRequest,
         joined: Option<&FetchRequest>,
         result: impl Future<Output = (FetchOutcome, bool)> + Send,
@@ -179,32 +242,26 @@ impl Fetcher {
 
     /// Joins the pending fetch for `key`, or else registers `fetch` under that key.
     pub(crate) fn join_pending(&self, key: SharedFetchKey, fetch: &FetchRequest) -> SharedFetch<FetchOutcome> {
-        self.0.pending.join(key, fetch)
+        self.pending.join(key, fetch)
     }
 
     /// Returns whether another fetch has cached the content since the caller's cache lookup. A download commits its
     /// object before it leaves the table of downloads, so the content is always in that table or in the cache.
     async fn was_cached_since_lookup(&self, fetch: &FetchRequest) -> bool {
         let CachingPolicy::Repository { checked_at, damaged } = fetch.caching else { return false };
-        let is_cache_unchanged = checked_at == Some(self.components().store.entry_insertion_count());
+        let is_cache_unchanged = checked_at == Some(self.store.entry_insertion_count());
         // A cached copy that needs a signature check may be the one that the caller has just rejected.
         if fetch.cached.is_some() || is_cache_unchanged || fetch.plan.needs_signature_check {
             return false;
         }
-        let found = self.components().find_usable_copy(&fetch.url, &fetch.needed).await;
+        let found = self.copies.find_usable_copy(&fetch.url, &fetch.needed).await;
         found.is_some_and(|copy| Some(copy.entry.object) != damaged)
-    }
-
-    /// Returns the running download of the content of `fetch`, if there is one that `fetch` may read.
-    pub(super) fn find_download_to_join(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let download = self.components().downloads.find_joinable(&fetch.key)?;
-        download.admits(fetch.as_reader()).then_some(download)
     }
 
     /// Gives `download`, whose unverified bytes `fetch` must not receive, until the deadline to be verified. Otherwise
     /// fetches the content separately.
     async fn await_verified_or_fetch_separately(
-        &self,
+        self: &Arc<Self>,
         fetch: &FetchRequest,
         download: &Arc<Download>,
     ) -> (FetchOutcome, bool) {
@@ -217,7 +274,7 @@ impl Fetcher {
         }
         // The other download occupies the digest's key. The file gets that key too once it is verified.
         let fetch = FetchRequest { key: fetch.url.key_hash(), ..fetch.clone() };
-        match self.components().downloads.find_joinable(&fetch.key) {
+        match self.downloads.find_joinable(&fetch.key) {
             Some(own) if own.object_metadata().digest.as_ref() == fetch.needed.expected.digest() => {
                 (FetchOutcome::Downloading(own), true)
             }
@@ -228,7 +285,7 @@ impl Fetcher {
     /// Awaits the `outcome` of `joined`, a fetch from another client's mirror. If that fetch fails or misses the deadline,
     /// asks the mirror of `fetch`. Also returns whether the outcome came from another request.
     async fn await_other_mirror(
-        &self,
+        self: &Arc<Self>,
         fetch: &FetchRequest,
         joined: &FetchRequest,
         outcome: BoxFuture<'_, FetchOutcome>,
@@ -262,32 +319,21 @@ impl Fetcher {
 
     /// Fetches from upstream without coordinating with other nodes, even if one of them is downloading the same
     /// content. Requests on this node for the same URL still share this fetch.
-    pub(super) async fn fetch_upstream_without_lease(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
+    pub(super) async fn fetch_upstream_without_lease(self: &Arc<Self>, fetch: &FetchRequest) -> (FetchOutcome, bool) {
         let url = fetch.named_mirror.as_ref().unwrap_or(&fetch.url).key_hash();
         let fetcher = self.clone();
         let attempt = move |fetch: FetchRequest| {
             let fetcher = fetcher.clone();
             async move {
-                let sources = fetcher.sources_for(&fetch);
-                let outcome = fetcher.fetch_from_mirrors(&fetch, &sources, None).await.refuse_new_top_level();
+                let outcome = fetcher.source_fetcher.fetch_without_peers(&fetch).await;
                 fetcher.end_overtaken_fetches(&fetch, &outcome);
                 outcome
             }
             .boxed()
         };
         let key = SharedFetchKey::OwnSources { content: fetch.key, url };
-        let (joined, outcome) = self.share_attempts(key, fetch, Arc::new(attempt));
+        let (joined, outcome) = self.attempts.share_attempts(key, fetch, Arc::new(attempt));
         (outcome.await, joined.is_some())
-    }
-}
-
-impl FetchRequest {
-    /// Returns whether this request's client has named a mirror for which the fetch `joined` does not wait.
-    pub(super) fn has_other_mirror_than(&self, joined: &Self) -> bool {
-        if self.named_mirror.is_some() {
-            return self.named_mirror != joined.named_mirror;
-        }
-        self.url != joined.url && self.sources.first().is_some_and(|source| !joined.sources.contains(source))
     }
 }
 

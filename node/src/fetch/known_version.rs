@@ -3,6 +3,8 @@
 //! The request to the client's mirror names the entity tag of that version. Only if the mirror confirms this tag do
 //! the known bytes become the body of its response, which then passes the same checks as any other response.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -14,16 +16,20 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use super::offer::AcceptedOffer;
-use super::{FetchRequest, Fetcher};
+use super::peers::PeerFetcher;
+use super::{FetchRequest, NodeHandles};
+use crate::cluster::site::Site;
 use crate::cluster::transfer::KnownContentHashes;
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::tasks;
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::supplier::{SUPPLIER_HEADER, find_supplier};
 use crate::rules::version::{add_etags, conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
 use crate::rules::{CachedResponseHead, packages};
 use crate::store::ObjectId;
-use crate::upstream::{UpstreamBody, UpstreamResponse};
+use crate::telemetry::Telemetry;
+use crate::upstream::{UpstreamBody, UpstreamClient, UpstreamResponse};
 
 /// Smaller top-level metadata is not worth a query to the servers at each revalidation.
 const SHARED_METADATA_BYTES_MIN: u64 = 1 << 20;
@@ -36,7 +42,26 @@ struct KnownVersion {
     object: ObjectId,
 }
 
-impl Fetcher {
+/// Combines a mirror's confirmation with a peer's bytes.
+pub(super) struct KnownVersionFetcher {
+    upstreams: UpstreamClient,
+    site: Site,
+    hops: Arc<NodeHeaderIdentity>,
+    telemetry: Arc<Telemetry>,
+    peers: Arc<PeerFetcher>,
+}
+
+impl KnownVersionFetcher {
+    pub(super) fn new(node: &NodeHandles, peers: &Arc<PeerFetcher>) -> Arc<Self> {
+        Arc::new(Self {
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            hops: node.hops.clone(),
+            telemetry: node.telemetry.clone(),
+            peers: peers.clone(),
+        })
+    }
+
     /// Requests top-level metadata from `source` if the site knows another version than the cached one. A 304 in the result
     /// confirms the cached version. Returns `None` if an ordinary request is needed.
     pub(super) async fn request_with_known_version(
@@ -46,12 +71,12 @@ impl Fetcher {
     ) -> Result<Option<UpstreamResponse>, Fault> {
         let Some(known) = self.find_later_version_on_servers(fetch).await else { return Ok(None) };
         let cached = fetch.cached.as_ref().map(|entry| &entry.head.headers).filter(|it| is_identified_by_tag(it));
-        let mut request = fetch.upstream_request(Method::GET, source, &self.components().hops);
+        let mut request = fetch.upstream_request(Method::GET, source, &self.hops);
         // Varnish never matches a list of tags, so the cached version is named only to a mirror that may be lagging.
         let is_supplier = find_supplier(&known.head.headers, std::slice::from_ref(source)).is_some();
         let alternative = if is_supplier { None } else { cached };
         request.headers.extend(conditions_for_either(&known.head.headers, alternative));
-        let response = self.components().upstreams.fetch(request).await?;
+        let response = self.upstreams.fetch(request).await?;
         if response.status != StatusCode::NOT_MODIFIED || cached.is_some_and(|it| has_tag_of(&response.headers, it)) {
             return Ok(Some(response));
         }
@@ -73,7 +98,7 @@ impl Fetcher {
             return None;
         }
         let cached = fetch.cached.as_ref().filter(|cached| cached.size >= SHARED_METADATA_BYTES_MIN)?;
-        let site = &self.components().site;
+        let site = &self.site;
         let queries = FuturesUnordered::new();
         for holder in site.peers_to_fetch_from(&fetch.key).sources {
             if !site.is_workstation(holder.peer) {
@@ -93,16 +118,15 @@ impl Fetcher {
     }
 
     async fn query_version(&self, fetch: &FetchRequest, peer: NodeId) -> Option<(NodeId, AcceptedOffer)> {
-        let offer =
-            self.components().site.request_metadata_from_peer(peer, &fetch.key, timeouts::PEER_RESPONSE).await?;
-        Some((peer, self.accept_offer(fetch, &fetch.key, &offer)?))
+        let offer = self.site.request_metadata_from_peer(peer, &fetch.key, timeouts::PEER_RESPONSE).await?;
+        Some((peer, self.peers.accept_offer(fetch, &fetch.key, &offer)?))
     }
 
     /// Starts to read `known`. If its peer fails or misses the deadline, the chunks end early, and the download resumes at
     /// the mirror.
     async fn read_known_content(&self, fetch: &FetchRequest, known: &KnownVersion) -> Option<mpsc::Receiver<Bytes>> {
         let deadline = Instant::now() + timeouts::DEADLINE;
-        let request = self.components().site.request_object_from_peer(
+        let request = self.site.request_object_from_peer(
             known.peer,
             &fetch.key,
             KnownContentHashes::Nothing,
@@ -115,7 +139,7 @@ impl Fetcher {
         }
 
         let (sender, chunks) = mpsc::channel(1);
-        let telemetry = self.components().telemetry.clone();
+        let telemetry = self.telemetry.clone();
         tasks::spawn("read metadata from a peer", async move {
             while let Ok(Ok(Some(chunk))) = timeout_at(deadline, body.next_chunk()).await {
                 telemetry.count_bytes_from_peers(chunk.len() as u64);

@@ -13,67 +13,76 @@ use imirror_protocol::download::timeouts;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::download::PeerStage;
-use super::peers::PeerStageResult;
-use super::{FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
+use super::mirrors::MirrorFetcher;
+use super::peer_stage::{PeerStageResult, PeerStageRunner};
+use super::{FetchOutcome, FetchRequest, SourceOutcome, Sources};
 use crate::rules::FetchPurpose;
+use crate::telemetry::Telemetry;
 
-impl Fetcher {
-    /// Tries the peers, and also upstream once they are late. The request to a silent peer stays open, because a slow
-    /// mirror will respond to that peer's earlier request first.
-    pub(super) async fn run_peer_stage(&self, fetch: &mut FetchRequest, sources: &Sources) -> PeerStageResult {
-        let original = fetch.clone();
-        let mut peers = self.fetch_or_revalidate_via_peers(fetch, sources).boxed();
-        tokio::select! {
-            biased;
-            result = &mut peers => return result,
-            // A revalidation applies the deadline itself.
-            () = wait_until_peers_are_late(&original, sources), if original.cached.is_none() => {}
-        }
+/// Tries the peers, and also upstream once they are late. The request to a silent peer stays open, because a slow
+/// mirror will respond to that peer's earlier request first.
+pub(super) async fn run_peer_stage(
+    peer_stage: &PeerStageRunner,
+    mirrors: &MirrorFetcher,
+    telemetry: &Telemetry,
+    fetch: &mut FetchRequest,
+    sources: &Sources,
+) -> PeerStageResult {
+    let original = fetch.clone();
+    let mut peers = peer_stage.fetch_or_revalidate_via_peers(fetch, sources).boxed();
+    tokio::select! {
+        biased;
+        result = &mut peers => return result,
+        // A revalidation applies the deadline itself.
+        () = wait_until_peers_are_late(&original, sources), if original.cached.is_none() => {}
+    }
 
-        let telemetry = &self.components().telemetry;
-        telemetry.record_second_attempt(original.url.as_str(), "no peer has responded with the file");
-        let mut upstream = self.fetch_from_mirrors(&original, sources, None);
-        let outcome = tokio::select! {
-            biased;
-            result = &mut peers => {
-                if matches!(result, PeerStageResult::Obtained(_)) || sources.peer_stage() == PeerStage::Offered {
-                    return result;
-                }
-                // A new request would lose the time that a slow mirror has already spent on this one.
-                match upstream.await {
-                    outcome if is_conclusive(&outcome) => outcome,
-                    _ => return result,
-                }
+    telemetry.record_second_attempt(original.url.as_str(), "no peer has responded with the file");
+    let mut upstream = mirrors.fetch_from_mirrors(&original, sources, None);
+    let outcome = tokio::select! {
+        biased;
+        result = &mut peers => {
+            if matches!(result, PeerStageResult::Obtained(_)) || sources.peer_stage() == PeerStage::Offered {
+                return result;
             }
-            outcome = &mut upstream => match outcome {
+            // A new request would lose the time that a slow mirror has already spent on this one.
+            match upstream.await {
                 outcome if is_conclusive(&outcome) => outcome,
-                outcome => return timeout(timeouts::STALLED_RELAY, peers).await.unwrap_or(PeerStageResult::Obtained(outcome)),
-            },
-        };
-
-        telemetry.record_second_attempt_win(original.url.as_str());
-        PeerStageResult::Obtained(outcome)
-    }
-
-    /// Returns the download from a follower that has taken the lead while this node is still waiting for upstream.
-    pub(super) async fn follow_new_leader(&self, fetch: &FetchRequest, sources: &Sources) -> SourceOutcome {
-        let Some(chain) = sources.chain() else { return pending().await };
-        sleep(timeouts::DEADLINE).await;
-
-        let mut _leases = None;
-        while sources.chain().is_some() {
-            chain.wait_until_reassigned().await;
-            // A later attempt may have taken over the place in the chain.
-            if sources.chain().is_none() {
-                break;
-            }
-            match self.fetch_from_peers(fetch, sources).boxed().await {
-                PeerStageResult::Obtained(outcome) => return outcome,
-                PeerStageResult::UseUpstream(leases) => _leases = Some(leases),
+                _ => return result,
             }
         }
-        pending().await
+        outcome = &mut upstream => match outcome {
+            outcome if is_conclusive(&outcome) => outcome,
+            outcome => return timeout(timeouts::STALLED_RELAY, peers).await.unwrap_or(PeerStageResult::Obtained(outcome)),
+        },
+    };
+
+    telemetry.record_second_attempt_win(original.url.as_str());
+    PeerStageResult::Obtained(outcome)
+}
+
+/// Returns the download from a follower that has taken the lead while this node is still waiting for upstream.
+pub(super) async fn follow_new_leader(
+    peer_stage: &PeerStageRunner,
+    fetch: &FetchRequest,
+    sources: &Sources,
+) -> SourceOutcome {
+    let Some(chain) = sources.chain() else { return pending().await };
+    sleep(timeouts::DEADLINE).await;
+
+    let mut _leases = None;
+    while sources.chain().is_some() {
+        chain.wait_until_reassigned().await;
+        // A later attempt may have taken over the place in the chain.
+        if sources.chain().is_none() {
+            break;
+        }
+        match peer_stage.fetch_from_peers(fetch, sources).boxed().await {
+            PeerStageResult::Obtained(outcome) => return outcome,
+            PeerStageResult::UseUpstream(leases) => _leases = Some(leases),
+        }
     }
+    pending().await
 }
 
 async fn wait_until_peers_are_late(fetch: &FetchRequest, sources: &Sources) {

@@ -1,18 +1,46 @@
 //! Decides which mirrors a fetch tries and in which order, from what each of them has recently shown.
+//!
+//! A lagging mirror can have different content under the same file name, so such files are requested first from the mirror
+//! that has the served version of the repository's top-level metadata.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use imirror_protocol::download::timeouts;
 
-use super::silence::no_response_fault;
-use super::{FetchRequest, SharedComponents};
+use super::{ChecksumMismatches, FetchRequest, NodeHandles};
 use crate::content::{Digest, Url};
-use crate::family::ContentClass;
-use crate::fault::Fault;
+use crate::family::{ContentClass, classify_url, signed_package};
+use crate::fault::{Cause, Fault};
+use crate::repository::{KnownRepositories, MetadataGenerations};
+use crate::rules::supplier::find_supplier;
+use crate::store::{CacheEntry, Store};
 use crate::telemetry::status::MirrorWeakness::SingleRange;
+use crate::upstream::UpstreamClient;
 
 /// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
 const MIRRORS_TRIED_MAX: usize = 6;
 
-impl SharedComponents {
+/// Ranks the mirrors of a fetch. It sends no requests.
+pub(crate) struct MirrorOrder {
+    store: Store,
+    upstreams: UpstreamClient,
+    repos: Arc<KnownRepositories>,
+    generations: Arc<MetadataGenerations>,
+    checksum_mismatches: Arc<ChecksumMismatches>,
+}
+
+impl MirrorOrder {
+    pub(super) fn new(node: &NodeHandles) -> Arc<Self> {
+        Arc::new(Self {
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            repos: node.repos.clone(),
+            generations: node.generations.clone(),
+            checksum_mismatches: node.checksum_mismatches.clone(),
+        })
+    }
+
     /// Returns the upstream URLs for `fetch` in the order in which to try them. If the digest is known, they include
     /// other mirrors of the same repository.
     pub(super) fn mirrors_to_try(&self, fetch: &FetchRequest) -> Vec<Url> {
@@ -40,7 +68,7 @@ impl SharedComponents {
 
     /// Returns how many mirrors `fetch` tries, apart from those that a parent proxy refuses.
     pub(super) fn mirror_limit(&self, fetch: &FetchRequest) -> usize {
-        MIRRORS_TRIED_MAX.max(self.options.repos.configured_upstream_count(&fetch.url))
+        MIRRORS_TRIED_MAX.max(self.repos.configured_upstream_count(&fetch.url))
     }
 
     /// Returns whether there is no reason to try `mirror` after another.
@@ -57,7 +85,7 @@ impl SharedComponents {
     /// Returns `sources` followed by the other known mirrors of the same repository. No client has named those for this
     /// file, so they are admitted like the node's own work.
     pub(crate) fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
-        for other in self.options.generations.urls_on_other_mirrors(url) {
+        for other in self.generations.urls_on_other_mirrors(url) {
             if !sources.contains(&other) && self.upstreams.permits_own_work_on(&other) {
                 sources.push(other);
             }
@@ -99,4 +127,86 @@ impl SharedComponents {
         self.upstreams.has_host_sent_wrong_content(mirror)
             || digest.is_some_and(|digest| self.checksum_mismatches.has_mirror_failed(mirror, digest))
     }
+
+    /// Makes `fetch` prefer the mirror of the served metadata, if it is for an index or for a rebuilt package.
+    pub(super) async fn prefer_mirror_of_served_metadata(&self, fetch: &mut FetchRequest) {
+        if fetch.preferred_mirror.is_none()
+            && let Some(top_level) = self.top_level_to_match(fetch)
+            && let Ok(Some(entry)) = self.store.lookup(top_level.key_hash()).await
+        {
+            self.prefer_mirror_of_metadata(fetch, &top_level, &entry);
+        }
+    }
+
+    /// Makes `fetch` prefer the mirror that has sent `entry`, a version of the metadata with the cache URL `top_level`.
+    pub(crate) fn prefer_mirror_of_metadata(&self, fetch: &mut FetchRequest, top_level: &Url, entry: &CacheEntry) {
+        let mirrors = self.repos.resolve(top_level).sources;
+        if let Some(supplier) = find_supplier(&entry.head.headers, &mirrors) {
+            // A name that contains a digest has the same content on every mirror, so the usual order applies.
+            if classify_url(&fetch.url).digest.is_none() {
+                fetch.preferred_mirror = fetch.source_on_mirror_of(supplier).map(|at| fetch.sources[at].clone());
+            }
+            return;
+        }
+        // The metadata may have come through a redirector. Like apt, the node bypasses that only for indexes.
+        if fetch.needed.expected.class != ContentClass::Package
+            && let Some(release) =
+                mirrors.iter().find_map(|it| self.upstreams.mirror_of_release(it, &entry.head.headers))
+            && let Some(path) = fetch.url.as_str().strip_prefix(directory_of(top_level))
+            && let Ok(url) = Url::parse(&format!("{}{path}", directory_of(&release)))
+        {
+            fetch.sources.push(url.clone());
+            fetch.preferred_mirror = Some(url);
+        }
+    }
+
+    /// Returns those of several sources of `fetch` that have supplied the top-level metadata which may list its file.
+    pub(super) async fn mirrors_of_served_metadata<'a>(&self, fetch: &'a FetchRequest) -> Vec<&'a Url> {
+        let mut suppliers = Vec::new();
+        if fetch.sources.len() == 1 || fetch.conditions.is_top_level {
+            return suppliers;
+        }
+        for top_level in self.generations.top_level_urls_for_package(&fetch.url) {
+            let mirrors = self.repos.resolve(&top_level).sources;
+            if let Ok(Some(entry)) = self.store.lookup(top_level.key_hash()).await
+                && let Some(supplier) = find_supplier(&entry.head.headers, &mirrors)
+                && let Some(index) = fetch.source_on_mirror_of(supplier)
+            {
+                suppliers.push(&fetch.sources[index]);
+            }
+        }
+        suppliers
+    }
+
+    /// Returns the URL of the top-level metadata whose served version the file of `fetch` must match, if mirrors can
+    /// disagree about that file.
+    fn top_level_to_match(&self, fetch: &FetchRequest) -> Option<Url> {
+        let generations = &self.generations;
+        if fetch.needed.expected.class != ContentClass::Package {
+            if fetch.conditions.is_top_level || fetch.needed.expected.digest().is_none() {
+                return None;
+            }
+            let mut candidates = generations.top_level_urls_for_package(&fetch.url).into_iter();
+            return candidates.find(|top_level| fetch.url.as_str().starts_with(directory_of(top_level)));
+        }
+        if fetch.sources.len() == 1 {
+            return None;
+        }
+        let listed = match signed_package(&fetch.url) {
+            Some(package) => &generations.listed_versions(&package, &classify_url(&package), |_| None),
+            None => &fetch.needed.listed,
+        };
+        let build_of_client = listed.for_client.as_ref().or(listed.guess.as_ref());
+        let expects_current_build = build_of_client.is_none() || build_of_client == listed.current.as_ref();
+        if listed.has_several_builds() && expects_current_build { listed.top_level.clone() } else { None }
+    }
+}
+
+fn directory_of(url: &Url) -> &str {
+    url.as_str().trim_end_matches(|character| character != '/')
+}
+
+pub(super) fn no_response_fault(url: &Url, waited: Duration) -> Fault {
+    let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+    Fault::new(Cause::NoResponse { host: url.host().into(), waited_ms })
 }

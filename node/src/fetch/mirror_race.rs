@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use imirror_protocol::download::timeouts::{DEADLINE, NEW_CONNECTION, SILENT_MIRROR};
+use imirror_protocol::download::timeouts::{DEADLINE, NEW_CONNECTION};
 use tokio::time::{Instant, sleep_until};
 
-use super::silence::no_response_fault;
-use super::{FetchRequest, SharedComponents};
+use super::FetchRequest;
+use super::mirror_order::{MirrorOrder, no_response_fault};
 use crate::content::Url;
 use crate::fault::{Fault, is_temporary_failure};
-use crate::os::clock::Timestamp;
+use crate::os::clock::{Clock, Timestamp};
 use crate::telemetry::status::MirrorWeakness;
 use crate::upstream::{Timeouts, UpstreamClient};
 
@@ -21,7 +21,9 @@ const USUAL_TIMEOUT: Duration = Timeouts::PACKAGE_MANAGER_DEFAULTS.head;
 
 /// What the requests for one file have shown about their mirrors so far.
 pub(super) struct MirrorRace<'a> {
-    components: &'a SharedComponents,
+    mirror_order: &'a MirrorOrder,
+    upstreams: &'a UpstreamClient,
+    clock: &'a Clock,
     fetch: &'a FetchRequest,
     times_out_at: Instant,
     first: Option<&'a Url>,
@@ -32,22 +34,22 @@ pub(super) struct MirrorRace<'a> {
     deadline: Option<Instant>,
 }
 
-impl FetchRequest {
-    /// Returns the head start of the first mirror, unless the client has named it. A faster mirror may lag, so it is
-    /// asked for a file that can change only once the first counts as silent.
-    pub(super) fn head_start(&self) -> Duration {
-        if self.can_mirrors_differ() && self.needed.expected.may_change() { SILENT_MIRROR } else { DEADLINE }
-    }
-}
-
 impl<'a> MirrorRace<'a> {
-    pub(super) fn new(components: &'a SharedComponents, fetch: &'a FetchRequest, mirrors: &'a [Url]) -> Self {
+    pub(super) fn new(
+        mirror_order: &'a MirrorOrder,
+        upstreams: &'a UpstreamClient,
+        clock: &'a Clock,
+        fetch: &'a FetchRequest,
+        mirrors: &'a [Url],
+    ) -> Self {
         Self {
-            components,
+            mirror_order,
+            upstreams,
+            clock,
             fetch,
             times_out_at: Instant::now() + USUAL_TIMEOUT,
             first: mirrors.first(),
-            pending: PendingMirrors::new(components, mirrors),
+            pending: PendingMirrors::new(upstreams, clock.now(), mirrors),
             responded: Vec::new(),
             deadline: None,
         }
@@ -71,13 +73,13 @@ impl<'a> MirrorRace<'a> {
         let Some(first) = self.first.filter(|first| self.pending.mirrors.contains(first)) else {
             return requester.wait_until_late(DEADLINE).await;
         };
-        if self.fetch.deciding_mirror() != Some(first) && !self.components.may_be_scanning(first, self.fetch) {
+        if self.fetch.deciding_mirror() != Some(first) && !self.mirror_order.may_be_scanning(first, self.fetch) {
             return requester.wait_until_late(self.fetch.head_start()).await;
         }
 
         loop {
             requester.wait_until_late(DEADLINE).await;
-            if Instant::now() >= self.times_out_at || self.components.upstreams.known_outage_error(first).is_some() {
+            if Instant::now() >= self.times_out_at || self.upstreams.known_outage_error(first).is_some() {
                 return;
             }
         }
@@ -93,7 +95,7 @@ impl<'a> MirrorRace<'a> {
         let has_result = fetch.own_mirror().or(fetch.sources.first()).is_some_and(|it| self.responded.contains(&it));
         let mut awaited: Vec<&Url> = self.pending.mirrors.iter().collect();
         if has_result {
-            awaited.retain(|mirror| !self.components.upstreams.has_weakness(mirror, MirrorWeakness::Silent));
+            awaited.retain(|mirror| !self.upstreams.has_weakness(mirror, MirrorWeakness::Silent));
         }
         if awaited.is_empty() {
             self.deadline = Some(Instant::now());
@@ -102,7 +104,7 @@ impl<'a> MirrorRace<'a> {
 
         // The client may have got its metadata from another mirror, and then needs files that its own still lacks.
         let needed = if has_result && fetch.own_mirror().is_some() {
-            self.components.mirrors_of_served_metadata(fetch).await
+            self.mirror_order.mirrors_of_served_metadata(fetch).await
         } else {
             fetch.sources.iter().collect()
         };
@@ -123,7 +125,7 @@ impl<'a> MirrorRace<'a> {
         }
 
         tracing::debug!(url = %self.fetch.url, %mirror, "no longer waiting for another mirror");
-        let waited = self.components.clock.now().since(self.pending.began_at);
+        let waited = self.clock.now().since(self.pending.began_at);
         (self.pending.mirrors.len(), no_response_fault(mirror, waited))
     }
 
@@ -140,8 +142,8 @@ pub(super) struct PendingMirrors {
 }
 
 impl PendingMirrors {
-    pub(super) fn new(components: &SharedComponents, mirrors: &[Url]) -> Self {
-        Self { upstreams: components.upstreams.clone(), began_at: components.clock.now(), mirrors: mirrors.to_vec() }
+    pub(super) fn new(upstreams: &UpstreamClient, began_at: Timestamp, mirrors: &[Url]) -> Self {
+        Self { upstreams: upstreams.clone(), began_at, mirrors: mirrors.to_vec() }
     }
 
     /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one

@@ -162,14 +162,15 @@ mod tests {
     use crate::cluster::description::ObjectMetadata;
     use crate::content::Url;
     use crate::family::{ExpectedChecksum, classify_url};
-    use crate::fetch::tests::components_caching_in;
+    use crate::fetch::FetchPlanner;
+    use crate::fetch::tests::handles_caching_in;
     use crate::os::clock::Clock;
     use crate::rules::FetchPurpose;
 
     #[tokio::test]
     async fn only_verifiable_claims_of_an_untrusted_peer_count() {
         let dir = tempfile::tempdir().unwrap();
-        let mut components = components_caching_in(&dir, &Clock::manual(Timestamp(0)));
+        let mut node = handles_caching_in(&dir, &Clock::manual(Timestamp(0)));
         let url = Url::parse("http://example.org/pool/p_1_all.deb").unwrap();
         let [right, wrong] = [1, 2].map(|byte| Digest::new(Algorithm::Sha256, &[byte; 32]).unwrap());
         let unlisted = classify_url(&url).expected_content();
@@ -185,9 +186,9 @@ mod tests {
             (false, &listed, Some(&right), 8, Err(OfferRefusal::WrongSize)),
             (false, &unlisted, Some(&right), 9, Err(OfferRefusal::Unverifiable)),
         ] {
-            components.options.trusts_peers = trusts_peers;
+            node.options.trusts_peers = trusts_peers;
             let fetch =
-                components.new_fetch(components.options.repos.resolve(&url), expected.clone(), FetchPurpose::Client);
+                FetchPlanner::new(&node).new_fetch(node.repos.resolve(&url), expected.clone(), FetchPurpose::Client);
             let headers = HeaderMap::from_iter([(http::header::AGE, 1.into())]);
             let head = CachedResponseHead { status: StatusCode::OK, headers };
             let metadata = ObjectMetadata { url: url.clone(), head, class: expected.class, digest: digest.cloned() };

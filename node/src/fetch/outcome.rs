@@ -7,7 +7,7 @@ use http::{HeaderMap, StatusCode};
 use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 
-use super::peers::UpstreamAccessLeases;
+use super::leases::UpstreamAccessLeases;
 use super::{Download, DownloadParameters};
 use crate::content::Url;
 use crate::fault::Fault;

@@ -29,7 +29,7 @@ pub(crate) enum SharedFetchKey {
     NextMetadata(KeyHash),
 }
 
-/// The pending fetches whose outcome has the type `T`.
+/// The pending fetches whose outcome has the type `T`. Cheap to clone.
 pub(super) struct PendingFetches<T>(Arc<Table<T>>);
 
 type Table<T> = Mutex<BTreeMap<SharedFetchKey, PendingFetch<T>>>;
@@ -40,6 +40,12 @@ struct PendingFetch<T> {
     outcome: watch::Sender<Option<T>>,
     /// Cancels the work, because another fetch has supplied the outcome.
     overtaken: Arc<Notify>,
+}
+
+impl<T> Clone for PendingFetches<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
 }
 
 impl<T> Default for PendingFetches<T> {

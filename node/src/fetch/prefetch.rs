@@ -5,19 +5,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{FetchOutcome, Fetcher, PrefetchThrottle};
+use super::joining::Fetcher;
+use super::planner::FetchPlanner;
+use super::{ActiveDownloads, FetchOutcome, NodeHandles, PrefetchThrottle};
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::repository::ExpectedChecksum;
+use crate::repository::{ExpectedChecksum, KnownRepositories};
 use crate::store::{CacheEntry, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
 
-impl Fetcher {
-    /// Returns whether this node, or a peer that this node would download from, has the content that a repository lists
-    /// at `url`.
-    pub async fn is_cached_on_any_node(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> bool {
-        let (key, expected) = self.components().options.cache_url_and_expected_content(url, checksum);
-        self.components().find_cached_entry(&key, &expected).await.is_some()
-            || self.components().site.is_available_from_peers(&expected.cache_lookup_key(&key))
+/// Downloads single files that no client has requested yet.
+pub(crate) struct FilePrefetcher {
+    repos: Arc<KnownRepositories>,
+    downloads: ActiveDownloads,
+    planner: Arc<FetchPlanner>,
+    fetcher: Arc<Fetcher>,
+}
+
+impl FilePrefetcher {
+    pub(super) fn new(node: &NodeHandles, planner: &Arc<FetchPlanner>, fetcher: &Arc<Fetcher>) -> Arc<Self> {
+        Arc::new(Self {
+            repos: node.repos.clone(),
+            downloads: node.downloads.clone(),
+            planner: planner.clone(),
+            fetcher: fetcher.clone(),
+        })
     }
 
     /// Prefetches the content that a repository lists at `url` into this node's cache. Returns its size in bytes if it
@@ -25,20 +36,15 @@ impl Fetcher {
     ///
     /// # Errors
     /// Fails if no source has the content, if it does not match the expected checksum, or if it cannot be cached.
-    pub async fn prefetch(
+    pub(crate) async fn prefetch(
         &self,
         url: &Url,
         checksum: Option<&ExpectedChecksum>,
         throttle: &Arc<PrefetchThrottle>,
     ) -> Result<Option<u64>, Fault> {
-        let (_, expected) = self.components().options.cache_url_and_expected_content(url, checksum);
-        let fetch = self.components().new_prefetch(
-            self.components().options.repos.resolve(url),
-            expected,
-            Duration::ZERO,
-            throttle,
-        );
-        match self.fetch(fetch).await.0 {
+        let (_, expected) = self.planner.cache_url_and_expected_content(url, checksum);
+        let fetch = self.planner.new_prefetch(self.repos.resolve(url), expected, Duration::ZERO, throttle);
+        match self.fetcher.fetch(fetch).await.0 {
             FetchOutcome::Downloading(download) => {
                 let entry = download
                     .wait_until_stored()
@@ -47,7 +53,7 @@ impl Fetcher {
                 // A download does not wait after its last chunk, so small files would otherwise escape the throttle.
                 // The throttle does not apply to a file that a client has requested.
                 if !download.has_had_readers() {
-                    let clients_are_downloading = || self.components().downloads.has_clients_reading_upstream();
+                    let clients_are_downloading = || self.downloads.has_clients_reading_upstream();
                     throttle.wait_until_prefetch_may_continue(0, clients_are_downloading).await;
                 }
                 Ok(download.source_peer().is_none().then_some(entry.size))

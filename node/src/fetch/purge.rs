@@ -9,26 +9,46 @@
 //! unused. A 404 does not end it, because the repository's cached packages would then be deleted too.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_protocol::message::{self, PurgeTarget};
 
-use super::Fetcher;
-use crate::cluster::site::PeerPurgeRequest;
+use super::{ActiveDownloads, NodeHandles};
+use crate::cluster::site::{PeerPurgeRequest, Site};
 use crate::content::{Digest, KeyHash, Url};
 use crate::fault::Fault;
-use crate::os::clock::Timestamp;
+use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
-use crate::repository::{IMPORTED_PACKAGES_BASE, RepositoryView};
-use crate::store::{CacheEntry, TIME_UNTIL_DEAD};
+use crate::repository::{IMPORTED_PACKAGES_BASE, MetadataGenerations, RepositoryView};
+use crate::store::{CacheEntry, Store, TIME_UNTIL_DEAD};
 
 /// A repository keeps its parsed metadata for this long after a request, even if its top-level metadata is not cached.
 const UNCACHED_REPOSITORY_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-impl Fetcher {
+/// Removes cached files, and the parsed metadata of their repositories.
+pub(crate) struct Purger {
+    store: Store,
+    site: Site,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    clock: Clock,
+}
+
+impl Purger {
+    pub(super) fn new(node: &NodeHandles) -> Arc<Self> {
+        Arc::new(Self {
+            store: node.store.clone(),
+            site: node.site.clone(),
+            generations: node.generations.clone(),
+            downloads: node.downloads.clone(),
+            clock: node.clock.clone(),
+        })
+    }
+
     /// Applies a purge that another node has requested to this node's cache, and returns the number of objects removed.
     /// Returns `None` if the purge has failed.
-    pub async fn apply_purge_from_peer(&self, request: &PeerPurgeRequest) -> Option<u64> {
+    pub(crate) async fn apply_purge_from_peer(&self, request: &PeerPurgeRequest) -> Option<u64> {
         let removed = self.purge_locally(&request.target, request.age, request.cause).await;
         removed
             .inspect_err(|fault| tracing::error!(%fault, "a purge requested by another node could not be completed"))
@@ -38,16 +58,14 @@ impl Fetcher {
     /// Purges content that upstream has deleted or changed from all nodes, including this one.
     pub(crate) async fn purge_on_all_nodes(&self, target: PurgeTarget) {
         let _ = self.purge_locally(&target, Duration::ZERO, message::PurgeCause::Gone).await;
-        self.components().site.announce_file_gone_upstream(target);
+        self.site.announce_file_gone_upstream(target);
     }
 
     /// Returns whether the file has been purged since the peer last revalidated its copy, which was `age` ago.
     pub(super) fn is_peer_copy_purged(&self, url: &Url, key: KeyHash, peer_url: &Url, age: Duration) -> bool {
-        match self.components().site.find_recent_purge_cause(&[key, url.key_hash()], peer_url.as_str(), age) {
+        match self.site.find_recent_purge_cause(&[key, url.key_hash()], peer_url.as_str(), age) {
             Some(message::PurgeCause::Purged) => true,
-            Some(message::PurgeCause::Gone) => {
-                !self.components().options.generations.is_listed_in_retained_metadata(url)
-            }
+            Some(message::PurgeCause::Gone) => !self.generations.is_listed_in_retained_metadata(url),
             None => false,
         }
     }
@@ -62,13 +80,13 @@ impl Fetcher {
         age: Duration,
         cause: message::PurgeCause,
     ) -> Result<u64, Fault> {
-        let cutoff = self.components().clock.now().earlier_by(age);
+        let cutoff = self.clock.now().earlier_by(age);
         if cause == message::PurgeCause::Purged {
             // A file that is missing from the index would escape the purge, and return when the index is rebuilt.
-            let store = self.components().store.clone();
+            let store = self.store.clone();
             let _ = tasks::run_blocking("wait for the cache index", move || store.wait_until_index_is_complete()).await;
         }
-        let generations = self.components().options.generations.clone();
+        let generations = self.generations.clone();
         let should_remove = move |entry: &CacheEntry| {
             entry.revalidated_at() <= cutoff
                 && (cause == message::PurgeCause::Purged || !generations.is_listed_in_retained_metadata(&entry.url))
@@ -76,13 +94,13 @@ impl Fetcher {
         match target {
             PurgeTarget::Keys(keys) => {
                 let mut keys: Vec<_> = keys.iter().map(|key| KeyHash(key.0)).collect();
-                let store = &self.components().store;
+                let store = &self.store;
                 let removed = if cause == message::PurgeCause::Purged {
                     // An operator's purge applies to the content under all its URLs. In contrast, a file that one
                     // mirror has deleted may still exist on another.
                     keys = store.all_keys_of_same_objects(keys).await?.into_iter().collect();
                     // Running downloads of the content must not be cached either. Their readers can still finish.
-                    keys.iter().for_each(|key| self.components().downloads.stop_caching_download(key));
+                    keys.iter().for_each(|key| self.downloads.stop_caching_download(key));
                     store.remove_where(keys.clone(), should_remove).await
                 } else {
                     // A client is waiting for its response.
@@ -94,12 +112,12 @@ impl Fetcher {
             }
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
-                let store = &self.components().store;
+                let store = &self.store;
                 let mut imported = Ok(0);
                 if cause == message::PurgeCause::Purged {
-                    self.components().downloads.stop_caching_url_prefix(prefix);
+                    self.downloads.stop_caching_url_prefix(prefix);
                     // An imported package has no URL in the repository, so only its digest shows that it belongs there.
-                    let views = self.components().options.generations.repository_views();
+                    let views = self.generations.repository_views();
                     let prefix = prefix.to_owned();
                     let listed =
                         tasks::run_blocking("list purged packages", move || digests_under(&prefix, &views)).await;
@@ -123,8 +141,8 @@ impl Fetcher {
     /// Frees the parsed metadata of the repositories that are no longer used. Their cached files are then listed nowhere,
     /// and so become dead. If a client returns, the node parses the metadata again.
     pub(crate) async fn drop_unused_repositories(&self) {
-        let now = self.components().clock.now();
-        let store = self.components().store.clone();
+        let now = self.clock.now();
+        let store = self.store.clone();
         let has_ended = move |url: &Url, requested_at| {
             let unused_for = now.since(requested_at);
             unused_for > TIME_UNTIL_DEAD || (unused_for > UNCACHED_REPOSITORY_TTL && store.lacks(&url.key_hash()))
@@ -138,20 +156,20 @@ impl Fetcher {
         cause: message::PurgeCause,
         is_selected: impl Fn(&Url) -> bool + Send + 'static,
     ) {
-        let store = self.components().store.clone();
+        let store = self.store.clone();
         let is_purged = move |url: &Url| is_selected(url) && store.lacks(&url.key_hash());
         match cause {
             message::PurgeCause::Purged => self.drop_repositories_where(move |url, _| is_purged(url)).await,
             message::PurgeCause::Gone => {
-                let generations = self.components().options.generations.clone();
+                let generations = self.generations.clone();
                 let _ = tasks::run_blocking("mark repositories", move || generations.mark_gone_where(is_purged)).await;
             }
         }
     }
 
     async fn drop_repositories_where(&self, has_ended: impl Fn(&Url, Timestamp) -> bool + Send + 'static) {
-        let store = self.components().store.clone();
-        let generations = self.components().options.generations.clone();
+        let store = self.store.clone();
+        let generations = self.generations.clone();
         let dropping = tasks::run_blocking("drop repositories", move || {
             generations.remove_repositories_where(has_ended);
             store.set_bytes_used_by_other_modules(generations.disk_usage_bytes());
@@ -180,7 +198,8 @@ fn digests_under(prefix: &str, views: &[RepositoryView]) -> HashSet<Digest> {
 mod tests {
     use super::*;
     use crate::family::ContentClass;
-    use crate::fetch::tests::components_caching_in;
+    use crate::fetch::FetchComponents;
+    use crate::fetch::tests::handles_caching_in;
     use crate::os::clock::Clock;
     use crate::store::{CachedResponseHead, NewObjectMetadata, WritePurpose};
 
@@ -188,8 +207,9 @@ mod tests {
     async fn repository_is_dropped_once_its_top_level_metadata_is_evicted_or_long_unused() {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let fetcher = Fetcher::new(components_caching_in(&dir, &clock));
-        let store = &fetcher.components().store;
+        let node = handles_caching_in(&dir, &clock);
+        let FetchComponents { copies, purger, .. } = FetchComponents::new(&node);
+        let store = &node.store;
         let mut entries = Vec::new();
         for suite in ["used", "unused", "evicted"] {
             let url = Url::parse(&format!("http://example.org/dists/{suite}/Release")).unwrap();
@@ -201,16 +221,16 @@ mod tests {
             let file = store.begin_download(metadata, WritePurpose::Needed).unwrap();
             file.write_at(0, release.as_bytes()).unwrap();
             let entry = file.finish_and_verify_hashes(size).and_then(|_| file.commit_to_cache()).unwrap();
-            fetcher.parse_metadata_if_new(&url, &entry).await;
+            copies.parse_metadata_if_new(&url, &entry).await;
             entries.push(entry);
         }
         store.remove(entries[2].key).await.unwrap();
 
         for (days, expected) in [(1, [true; 3]), (60, [true, true, false]), (60, [true, false, false])] {
             clock.advance(Duration::from_secs(days * 86_400));
-            let generations = &fetcher.components().options.generations;
+            let generations = &node.generations;
             generations.record_metadata_request(&entries[0].url, clock.now());
-            fetcher.drop_unused_repositories().await;
+            purger.drop_unused_repositories().await;
             assert_eq!([0, 1, 2].map(|at| generations.has_top_level_metadata(&entries[at].url)), expected);
         }
     }

@@ -4,22 +4,31 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderMap;
-use http::header::{AUTHORIZATION, COOKIE};
+use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, COOKIE, USER_AGENT};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_protocol::download::timeouts::{DEADLINE, SILENT_MIRROR};
+use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
+use imirror_protocol::wire::{BoundedBytes, OptionalTrailingField};
+use imirror_protocol::{Key, LeaseRequestDetails};
 
 use super::attempts::SharedAttempts;
-use super::{PrefetchThrottle, Rfc9111FetchState, SharedComponents, matches_digest};
+use super::{PrefetchThrottle, Rfc9111FetchState, matches_digest};
+use crate::cluster::description::encode_object_metadata;
 use crate::content::{KeyHash, Url, is_same_origin};
-use crate::family::ExpectedContent;
-use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
+use crate::family::{ContentClass, classify_url};
+use crate::repository::{ExpectedChecksum, root};
+use crate::rules::build_files::Form;
 use crate::rules::copies::Requirement;
-use crate::rules::packages::RequestDirectives;
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::reading::ReaderDescription;
 use crate::rules::supplier::find_supplier;
 use crate::rules::version::has_reliable_etag;
-use crate::rules::{FetchConditions, FetchPlan, FetchPurpose, FileVersion};
-use crate::store::{CacheEntry, ObjectId};
-use crate::upstream::Requester;
+use crate::rules::{FetchConditions, FetchPlan, FileVersion};
+use crate::store::{CacheEntry, CachedResponseHead, ObjectId};
+use crate::upstream::{Request, Requester};
+
+/// The `Cache-Control` value of a revalidation. Without it, a parent cache would respond from its own old copy.
+pub(super) const REVALIDATE_WITH_ORIGIN: HeaderValue = HeaderValue::from_static("max-age=0");
 
 /// A request to fetch content, with everything that is known about it in advance.
 #[derive(Clone)]
@@ -81,76 +90,6 @@ pub(crate) struct PrefetchOptions {
     /// The prefetch skips revalidation if any node has revalidated the file within this time.
     pub(super) age: Duration,
     pub(super) throttle: Arc<PrefetchThrottle>,
-}
-
-impl SharedComponents {
-    /// Like [`Self::new_fetch_for`], for the `expected` content and a request without cache directives.
-    pub(crate) fn new_fetch(
-        &self,
-        resolved: ResolvedUrl,
-        expected: ExpectedContent,
-        purpose: FetchPurpose,
-    ) -> FetchRequest {
-        let needed = self.requirement_for(&resolved.key, expected, RequestDirectives::default());
-        self.new_fetch_for(resolved, needed, purpose)
-    }
-
-    /// Creates a fetch without a cached version that satisfies `needed`, and decides what it is allowed to do. The fetch is
-    /// admitted as the node's own work, unless the caller replaces its requester with a client's.
-    pub(crate) fn new_fetch_for(
-        &self,
-        resolved: ResolvedUrl,
-        needed: Requirement,
-        purpose: FetchPurpose,
-    ) -> FetchRequest {
-        let ResolvedUrl { key: url, sources } = resolved;
-        let expected = &needed.expected;
-        // The wrong content may have come from a parent cache, which would send it again.
-        let mismatches = &self.checksum_mismatches;
-        let has_failed = |digest| mismatches.has_digest_failed(digest) || mismatches.of_file(&url, digest).is_some();
-        let conditions = FetchConditions {
-            purpose,
-            force_revalidate: needed.distrusts_parent_caches() || expected.digest().is_some_and(has_failed),
-            may_be_damaged: false,
-            is_top_level: root::locate_top_level_metadata(&url).is_some(),
-            has_keyring: self.options.keyring_for(&url).is_some(),
-            distrusts_peers: !self.options.trusts_peers,
-            needs_own_uplink: sources.first().is_some_and(|source| !self.upstreams.may_send_to_peer(&url, source)),
-        };
-        let requester = self.upstreams.requester_for_node(&url, sources.first().unwrap_or(&url));
-        FetchRequest {
-            key: expected.cache_lookup_key(&url),
-            is_for_build_tool: matches!(purpose, FetchPurpose::Client) && self.options.repos.is_build_file(&url),
-            url,
-            sources,
-            preferred_mirror: None,
-            named_mirror: None,
-            plan: FetchPlan::new(expected, conditions),
-            conditions,
-            needed,
-            cached: None,
-            trusts_dates: true,
-            is_retry: false,
-            prefetch: None,
-            requester,
-            attempts: None,
-            headers: HeaderMap::new(),
-            caching: CachingPolicy::Repository { checked_at: None, damaged: None },
-        }
-    }
-
-    /// Creates a prefetch request, which skips revalidation if any node has revalidated the file within `age`.
-    pub(crate) fn new_prefetch(
-        &self,
-        resolved: ResolvedUrl,
-        expected: ExpectedContent,
-        age: Duration,
-        throttle: &Arc<PrefetchThrottle>,
-    ) -> FetchRequest {
-        let prefetch = Some(PrefetchOptions { age, throttle: throttle.clone() });
-        let fetch = self.new_fetch(resolved, expected, FetchPurpose::Prefetch);
-        FetchRequest { prefetch, requester: fetch.requester.to_extra_work(), ..fetch }
-    }
 }
 
 impl FetchRequest {
@@ -290,4 +229,106 @@ impl FetchRequest {
         let others = by_digest.into_iter().chain([self.url.key_hash()]).filter(move |other| *other != key);
         std::iter::once(key).chain(others)
     }
+
+    /// Returns whether this request's client has named a mirror for which the fetch `joined` does not wait.
+    pub(super) fn has_other_mirror_than(&self, joined: &Self) -> bool {
+        if self.named_mirror.is_some() {
+            return self.named_mirror != joined.named_mirror;
+        }
+        self.url != joined.url && self.sources.first().is_some_and(|source| !joined.sources.contains(source))
+    }
+
+    /// Returns the head start of the first mirror, unless the client has named it. A faster mirror may lag, so it is
+    /// asked for a file that can change only once the first counts as silent.
+    pub(super) fn head_start(&self) -> Duration {
+        if self.can_mirrors_differ() && self.needed.expected.may_change() { SILENT_MIRROR } else { DEADLINE }
+    }
+
+    /// Returns the mirror that supplied the cached top-level metadata, if it is known and is still one of the sources.
+    pub(crate) fn supplier_of_cached_version(&self) -> Option<&Url> {
+        find_supplier(&self.cached.as_ref()?.head.headers, &self.sources)
+    }
+
+    /// Returns the cache key of the URL, under which a node that does not know the digest requests this package.
+    pub(super) fn alternative_cache_key_by_url(&self) -> Option<KeyHash> {
+        let by_url = self.url.key_hash();
+        let is_needed = self.needed.expected.class == ContentClass::Package && by_url != self.key;
+        // If the URL contains the digest, every node knows the digest, so no second key is needed.
+        (is_needed && classify_url(&self.url).digest.is_none()).then_some(by_url)
+    }
+
+    pub(super) fn download_lease_details(&self) -> LeaseRequestDetails {
+        LeaseRequestDetails {
+            alias: self.alternative_cache_key_by_url().map(|alias| Key(alias.0)),
+            // Without a size, the coordinator does not weigh another zone's link against this zone's uplink.
+            size: if self.plan.may_fall_back_to_other_zone { self.needed.expected.size() } else { None },
+            can_delegate: self.plan.may_delegate,
+        }
+    }
+
+    /// Builds the message that asks another node to perform this fetch. See [`DelegatedDownload::is_direct`].
+    pub(super) fn to_delegation_message(&self, is_direct: bool) -> Option<DelegatedDownload> {
+        let head = CachedResponseHead { status: StatusCode::OK, headers: self.headers.clone() };
+        Some(DelegatedDownload {
+            description: encode_object_metadata(
+                &self.url,
+                &head,
+                self.needed.expected.class,
+                self.needed.expected.digest(),
+            )?,
+            source: BoundedBytes::truncated(self.sources.first()?.as_str().as_bytes()),
+            size: self.needed.expected.size(),
+            is_direct,
+            client: OptionalTrailingField(
+                self.requester.client_address().map_or(RequestingClient::Node, RequestingClient::Address),
+            ),
+            run: OptionalTrailingField(self.requester.run_number()),
+        })
+    }
+
+    /// Builds this fetch's request to `url`.
+    pub(crate) fn upstream_request(&self, method: Method, url: &Url, hops: &NodeHeaderIdentity) -> Request {
+        let requester = self.requester.clone();
+        let checksum = self.needed.expected.checksum().cloned();
+        let waits_for_clients = self.waits_as_long_as_clients(url);
+        Request {
+            checksum,
+            waits_for_clients,
+            is_repeated_after_error: self.is_for_build_tool,
+            ..Request::new(method, url.clone(), self.request_headers(hops), requester)
+        }
+    }
+
+    /// Returns the headers for the upstream request. For repository content, only two client headers are forwarded: a
+    /// package manager's `User-Agent`, and `CDN-Loop` for loop detection.
+    pub(crate) fn request_headers(&self, hops: &NodeHeaderIdentity) -> HeaderMap {
+        let (mut headers, cache_control) = match self.caching {
+            CachingPolicy::Repository { .. } if self.conditions.force_revalidate => {
+                (default_request_headers(), Some(HeaderValue::from_static("no-cache")))
+            }
+            CachingPolicy::Repository { .. } => {
+                let must_reach_origin = self.needed.expected.may_change() || self.cached.is_some();
+                (default_request_headers(), must_reach_origin.then_some(REVALIDATE_WITH_ORIGIN))
+            }
+            CachingPolicy::Rfc9111(_) => (HeaderMap::new(), None),
+        };
+        headers.extend(self.headers.clone());
+        if let Some(form) = Form::of_cache_url(&self.url) {
+            form.set_request_headers(&mut headers);
+        }
+        hops.add_via_and_cdn_loop(&mut headers);
+        if let Some(cache_control) = cache_control {
+            headers.insert(CACHE_CONTROL, cache_control);
+        }
+        headers
+    }
+}
+
+/// Returns the headers for a request that the node makes on its own behalf.
+pub(crate) fn default_request_headers() -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    headers.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
+    headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
+    headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+    headers
 }

@@ -9,23 +9,30 @@ use imirror_protocol::Key;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
 
-use super::mirrors::{MirrorResponse, read_small_response};
-use super::peers::UpstreamAccessLeases;
+use super::concurrent_versions::ConcurrentVersions;
+use super::leases::UpstreamAccessLeases;
+use super::mirror_client::{MirrorResponse, read_small_response, unverifiable_status_error};
+use super::purge::Purger;
+use super::start::DownloadStarter;
+use super::stored::StoredCopies;
 use super::{
-    BufferedResponse, DownloadParameters, FetchOutcome, FetchRequest, Fetcher, FileMismatch, MetadataSource,
-    NewTopLevelMetadata, SourceOutcome, Sources, UpdateDelayReason, facts_of_entry,
+    ActiveDownloads, BufferedResponse, ChecksumMismatches, DelayedUpdates, DownloadParameters, FetchOutcome,
+    FetchRequest, FileMismatch, MetadataSource, NewTopLevelMetadata, NodeHandles, SourceOutcome, Sources,
+    UpdateDelayReason, facts_of_entry,
 };
+use crate::cluster::site::Site;
 use crate::content::Url;
 use crate::family::RegistryPath;
 use crate::fault::{ErrorSource, Fault, is_temporary_failure};
-use crate::repository::root;
+use crate::os::clock::Clock;
 use crate::repository::signature::MetadataSignature;
-use crate::rules::supplier::{find_supplier, record_supplier};
+use crate::repository::{MetadataGenerations, root};
+use crate::rules::supplier::record_supplier;
 use crate::rules::version::{FileVersion, VersionOrder, has_several_etags};
 use crate::rules::{NotCachedReason, packages};
 use crate::store::{CacheEntry, Store};
 use crate::telemetry::status::MirrorWeakness;
-use crate::upstream::UpstreamResponse;
+use crate::upstream::{UpstreamClient, UpstreamResponse};
 
 /// The results from the mirrors that have been tried so far.
 #[derive(Default)]
@@ -93,14 +100,46 @@ impl MirrorResults {
     }
 }
 
-impl FetchRequest {
-    /// Returns the mirror that supplied the cached top-level metadata, if it is known and is still one of the sources.
-    pub(crate) fn supplier_of_cached_version(&self) -> Option<&Url> {
-        find_supplier(&self.cached.as_ref()?.head.headers, &self.sources)
-    }
+/// Turns the mirrors' responses into the outcome of a fetch.
+pub(crate) struct ResponseEvaluator {
+    store: Store,
+    upstreams: UpstreamClient,
+    site: Site,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    checksum_mismatches: Arc<ChecksumMismatches>,
+    delayed_updates: Arc<DelayedUpdates>,
+    clock: Clock,
+    copies: Arc<StoredCopies>,
+    purger: Arc<Purger>,
+    starter: Arc<DownloadStarter>,
+    concurrent_versions: Arc<ConcurrentVersions>,
 }
 
-impl Fetcher {
+impl ResponseEvaluator {
+    pub(super) fn new(
+        node: &NodeHandles,
+        copies: &Arc<StoredCopies>,
+        purger: &Arc<Purger>,
+        starter: &Arc<DownloadStarter>,
+        concurrent_versions: &Arc<ConcurrentVersions>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            generations: node.generations.clone(),
+            downloads: node.downloads.clone(),
+            checksum_mismatches: node.checksum_mismatches.clone(),
+            delayed_updates: node.delayed_updates.clone(),
+            clock: node.clock.clone(),
+            copies: copies.clone(),
+            purger: purger.clone(),
+            starter: starter.clone(),
+            concurrent_versions: concurrent_versions.clone(),
+        })
+    }
+
     /// Evaluates one mirror's response. Returns `None` if the next mirror should be tried.
     pub(super) async fn evaluate_mirror_response(
         &self,
@@ -115,9 +154,9 @@ impl Fetcher {
             received.response.status = StatusCode::OK;
         }
         let got_web_page = is_web_page(fetch, &mut received.response).await;
-        self.components().upstreams.explain_proxy_denial(&mut received.response);
+        self.upstreams.explain_proxy_denial(&mut received.response);
         let response = &received.response;
-        self.components().upstreams.record_proxy_block_page(source, response, got_web_page);
+        self.upstreams.record_proxy_block_page(source, response, got_web_page);
         if !fetch.sources.contains(source) && !is_cacheable_content(fetch, response, got_web_page) {
             // The node has learned of this mirror from another client, so nothing but the content is taken from it.
             results.not_found_count += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
@@ -126,10 +165,12 @@ impl Fetcher {
         match response.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
-                if let Some(outcome) = self.find_concurrent_version(fetch, source, entry.version_identifiers()).await {
+                if let Some(outcome) =
+                    self.concurrent_versions.find_concurrent_version(fetch, source, entry.version_identifiers()).await
+                {
                     return Some(outcome.into());
                 }
-                self.components().store.mark_revalidated(
+                self.store.mark_revalidated(
                     &entry,
                     Some(packages::merge_not_modified_headers(&entry.head, &received.response.headers)),
                 );
@@ -161,7 +202,7 @@ impl Fetcher {
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 let version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
-                if let Some(outcome) = self.find_concurrent_version(fetch, source, version).await {
+                if let Some(outcome) = self.concurrent_versions.find_concurrent_version(fetch, source, version).await {
                     return Some(outcome.into());
                 }
                 match self.compare_with_cached_version(fetch, source, &received.response) {
@@ -170,8 +211,7 @@ impl Fetcher {
                     // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
                     // or a captive portal's page.
                     Some(VersionOrder::Older)
-                        if !fetch.conditions.is_top_level
-                            || self.components().options.generations.has_top_level_metadata(&fetch.url) =>
+                        if !fetch.conditions.is_top_level || self.generations.has_top_level_metadata(&fetch.url) =>
                     {
                         if fetch.supplier_of_cached_version() == Some(source) {
                             results.is_supplier_older = true;
@@ -179,7 +219,7 @@ impl Fetcher {
                         }
                         if fetch.conditions.is_top_level {
                             fetch.requester.record_older_version(source);
-                            self.components().upstreams.record_weakness(source, MirrorWeakness::Lagging);
+                            self.upstreams.record_weakness(source, MirrorWeakness::Lagging);
                         }
                         results.older_count += 1;
                         results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
@@ -256,7 +296,7 @@ impl Fetcher {
         if version == VersionOrder::Same {
             // Save a newly available `ETag` for the next conditional request.
             let has_new_etag = !entry.head.headers.contains_key(ETAG) && response.headers.contains_key(ETAG);
-            self.components().store.mark_revalidated(
+            self.store.mark_revalidated(
                 entry,
                 has_new_etag.then(|| packages::merge_not_modified_headers(&entry.head, &response.headers)),
             );
@@ -282,8 +322,8 @@ impl Fetcher {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             // If this file is top-level metadata (`InRelease`, `repomd.xml`), the client now gets a version that the
             // node has not parsed. Discard the parsed old version, because its checksums do not apply to that client.
-            if self.components().options.generations.has_top_level_metadata(&fetch.url) {
-                self.components().options.generations.remove_top_level_metadata(&fetch.url);
+            if self.generations.has_top_level_metadata(&fetch.url) {
+                self.generations.remove_top_level_metadata(&fetch.url);
             }
             return FetchOutcome::for_single_client(response).into();
         }
@@ -295,25 +335,25 @@ impl Fetcher {
         if fetch.conditions.is_top_level {
             record_supplier(&mut response.headers, source, &response.url);
         }
-        if is_whole && self.needs_staged_metadata_update(fetch).await {
+        if is_whole && self.copies.needs_staged_metadata_update(fetch).await {
             // Other nodes keep waiting until the metadata is being served, so the lease must outlast the download.
             let lease = UpstreamAccessLeases::for_download(sources.take_lease());
-            let download = self.upstream_download_parameters(fetch, sources, source, response);
+            let download = self.starter.upstream_download_parameters(fetch, sources, source, response);
             let from = MetadataSource::Mirror(source.clone());
             return SourceOutcome::NewTopLevel(Box::new(NewTopLevelMetadata { download, from, lease }));
         }
-        let download = self.upstream_download_parameters(fetch, sources, source, response);
+        let download = self.starter.upstream_download_parameters(fetch, sources, source, response);
         // Another request may have started to download the same digest while the node was waiting for this response.
         if download.metadata.has_byte_exact_digest()
-            && let Some(other) = self.components().downloads.find_joinable(&fetch.key)
+            && let Some(other) = self.downloads.find_joinable(&fetch.key)
             && other.object_metadata().digest == download.metadata.digest
         {
             return FetchOutcome::Downloading(other).into();
         }
         if fetch.can_mirrors_differ() && partial.is_none() {
-            return self.start_beside_other_mirrors(fetch, source, download).into();
+            return self.concurrent_versions.start_beside_other_mirrors(fetch, source, download).into();
         }
-        self.start_download_or_pass_through(DownloadParameters { resumed: partial, ..download }).into()
+        self.starter.start_download_or_pass_through(DownloadParameters { resumed: partial, ..download }).into()
     }
 
     /// Chooses the outcome when no mirror had the current content: the cached version, an error response or a failure.
@@ -349,12 +389,11 @@ impl Fetcher {
         if results.has_size_mismatch
             && let Some(digest) = fetch.needed.expected.digest()
         {
-            self.components().checksum_mismatches.record_file(&fetch.url, digest, FileMismatch::AllMirrorsTried);
+            self.checksum_mismatches.record_file(&fetch.url, digest, FileMismatch::AllMirrorsTried);
         }
         // Even if all mirrors respond with 404 or 410, keep serving a cached file for as long as the repository's
         // metadata lists it.
-        let is_still_listed =
-            fetch.cached.is_some() && self.components().options.generations.is_listed_in_retained_metadata(&fetch.url);
+        let is_still_listed = fetch.cached.is_some() && self.generations.is_listed_in_retained_metadata(&fetch.url);
         let is_deleted_upstream =
             results.not_found_count == mirrors_tried && results.not_found_count > 0 && !is_still_listed;
         if fetch.cached.is_some() && !is_deleted_upstream {
@@ -367,15 +406,15 @@ impl Fetcher {
             }
         }
         // The checksums from top-level metadata can outlast its cached copy.
-        let is_recorded =
-            fetch.cached.is_some() || self.components().options.generations.has_top_level_metadata(&fetch.url);
+        let is_recorded = fetch.cached.is_some() || self.generations.has_top_level_metadata(&fetch.url);
         // A mirror that has not responded may still have the file, and its clients need the copy during an outage.
         if is_deleted_upstream && is_recorded && results.abandoned_count == 0 {
             // Purge only the cache keys of this request. The same content may still exist under another mirror's URL.
-            self.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(
-                fetch.possible_cache_keys().map(|key| Key(key.0)),
-            )))
-            .await;
+            self.purger
+                .purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(
+                    fetch.possible_cache_keys().map(|key| Key(key.0)),
+                )))
+                .await;
         }
         match (
             results.error_response.take(),
@@ -410,28 +449,8 @@ impl Fetcher {
     /// Returns whether the file of `fetch` is optional, and this node can serve the metadata that clients use without it.
     async fn has_alternative_to_optional_file(&self, fetch: &FetchRequest) -> bool {
         let Some(alternative) = root::fallback_metadata_url(&fetch.url) else { return false };
-        let components = self.components();
-        let is_on_peer = fetch.plan.may_use_peers && components.site.is_available_from_peers(&alternative.key_hash());
-        is_on_peer || is_url_cached(&components.store, Some(alternative)).await
-    }
-
-    /// Returns whether a new version of this file must wait until its signature and listed files are checked, instead
-    /// of being streamed to clients at once. This applies to top-level metadata (`InRelease`, `repomd.xml`) that is
-    /// already in use or whose signature must be verified.
-    pub(super) async fn needs_staged_metadata_update(&self, fetch: &FetchRequest) -> bool {
-        if fetch.plan.needs_signature_check {
-            return true;
-        }
-        if fetch.cached.is_none() || !self.components().options.generations.has_top_level_metadata(&fetch.url) {
-            return false;
-        }
-        // If a detached signature is cached, new metadata must wait for its new signature too, because each client
-        // needs the signature that matches its version of the metadata.
-        let signature = MetadataSignature::for_metadata_url(&fetch.url).and_then(|signature| match signature {
-            MetadataSignature::Detached(signature_url) => Some(signature_url),
-            MetadataSignature::Inline => None,
-        });
-        root::has_separate_package_indexes(&fetch.url) || is_url_cached(&self.components().store, signature).await
+        let is_on_peer = fetch.plan.may_use_peers && self.site.is_available_from_peers(&alternative.key_hash());
+        is_on_peer || self.copies.is_url_cached(Some(alternative)).await
     }
 
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
@@ -441,11 +460,11 @@ impl Fetcher {
         !fetch.is_retry
             && !fetch.is_for_build_tool
             && fetch.needed.may_prefer_newer(facts_of_entry(entry))
-            && self.components().delayed_updates.should_delay_update(
+            && self.delayed_updates.should_delay_update(
                 fetch.key,
                 UpdateDelayReason::Older,
                 entry.revalidated_at(),
-                self.components().clock.now(),
+                self.clock.now(),
             )
     }
 
@@ -460,19 +479,13 @@ impl Fetcher {
             UpdateDelayReason::WebPage
         };
         !fetch.needed.expected.may_change()
-            || self.components().delayed_updates.should_delay_update(
+            || self.delayed_updates.should_delay_update(
                 fetch.key,
                 delay_reason,
                 entry.revalidated_at(),
-                self.components().clock.now(),
+                self.clock.now(),
             )
     }
-}
-
-/// Returns the error for a response with `status` in place of metadata whose signature must be verified.
-pub(super) fn unverifiable_status_error(source: &Url, status: StatusCode) -> Fault {
-    let detail = format!("status {status} instead of metadata whose signature can be verified");
-    Fault::malformed_response(source.authority(), detail)
 }
 
 /// Returns whether `url` is the signature of a pacman database, such as `core.db.sig`.
@@ -504,11 +517,6 @@ async fn is_web_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> b
 fn is_oversized_manifest(fetch: &FetchRequest, response: &UpstreamResponse) -> bool {
     let Some(path) = RegistryPath::parse(fetch.url.path()) else { return false };
     response.body.length().is_some_and(|length| path.exceeds_manifest_size_limit(length))
-}
-
-async fn is_url_cached(store: &Store, url: Option<Url>) -> bool {
-    let Some(url) = url else { return false };
-    store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some())
 }
 
 /// Returns whether both the request and the final URL use HTTPS, which rules out a captive portal.

@@ -8,13 +8,18 @@ use futures_util::future::BoxFuture;
 use http::header::CACHE_CONTROL;
 use http::{Method, StatusCode};
 
-use super::mirrors::{MirrorResponse, REVALIDATE_WITH_ORIGIN};
-use super::{Download, FetchRequest, Fetcher};
+use super::mirror_client::{MirrorClient, MirrorResponse};
+use super::mirror_order::MirrorOrder;
+use super::request::REVALIDATE_WITH_ORIGIN;
+use super::silence::SilenceWatch;
+use super::{ActiveDownloads, Download, FetchRequest, NodeHandles};
 use crate::content::Url;
+use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
 use crate::rules::version::{VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response};
 use crate::rules::{FileVersion, RequestResponseTimes, cross_server, packages};
+use crate::telemetry::Telemetry;
 use crate::upstream::UpstreamResponse;
 
 /// The result of revalidating a copy with upstream.
@@ -34,7 +39,33 @@ pub(super) enum Doubt {
     OtherMirror,
 }
 
-impl Fetcher {
+/// Asks upstream whether a peer's file or a running download is current.
+pub(super) struct Revalidator {
+    downloads: ActiveDownloads,
+    telemetry: Arc<Telemetry>,
+    clock: Clock,
+    mirror_order: Arc<MirrorOrder>,
+    silence: Arc<SilenceWatch>,
+    mirror_client: Arc<MirrorClient>,
+}
+
+impl Revalidator {
+    pub(super) fn new(
+        node: &NodeHandles,
+        mirror_order: &Arc<MirrorOrder>,
+        silence: &Arc<SilenceWatch>,
+        mirror_client: &Arc<MirrorClient>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            downloads: node.downloads.clone(),
+            telemetry: node.telemetry.clone(),
+            clock: node.clock.clone(),
+            mirror_order: mirror_order.clone(),
+            silence: silence.clone(),
+            mirror_client: mirror_client.clone(),
+        })
+    }
+
     /// Returns whether `fetch` can be served from the running `download`. If not, the download continues only for its
     /// present readers, so that another one can take its key.
     pub(super) async fn join_unless_outdated(&self, fetch: &FetchRequest, download: &Arc<Download>) -> bool {
@@ -44,7 +75,7 @@ impl Fetcher {
             Verdict::Verify(_) | Verdict::Refuse => false,
         };
         if !is_usable {
-            self.components().downloads.retire(download);
+            self.downloads.retire(download);
         }
         is_usable
     }
@@ -71,20 +102,20 @@ impl Fetcher {
             Doubt::OtherMirror => Revalidation::Outdated(None),
         };
         async move {
-            if fetch.sources.iter().all(|source| self.components().reason_not_to_wait_for(source, fetch).is_some()) {
+            if fetch.sources.iter().all(|source| self.mirror_order.reason_not_to_wait_for(source, fetch).is_some()) {
                 return unconfirmed();
             }
-            self.components().telemetry.count_revalidation();
+            self.telemetry.count_revalidation();
             let can_be_confirmed = is_arriving || fetch.has_reliable_validators(copy);
             let mut conditional = fetch.clone();
             conditional.headers.insert(CACHE_CONTROL, REVALIDATE_WITH_ORIGIN);
             if can_be_confirmed {
                 conditional.headers.extend(conditional_headers(copy.headers));
             }
-            let requested_at = self.components().clock.now();
+            let requested_at = self.clock.now();
             let response = match doubt {
                 Doubt::Age => self.mirror_response_unless_silent(conditional).await,
-                Doubt::OtherMirror => self.first_mirror_response(&conditional, &Method::GET).await.ok(),
+                Doubt::OtherMirror => self.mirror_client.first_mirror_response(&conditional, &Method::GET).await.ok(),
             };
             let Some((response, source)) = response else { return unconfirmed() };
             let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
@@ -109,7 +140,7 @@ impl Fetcher {
                     unconfirmed()
                 }
                 StatusCode::OK => {
-                    let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
+                    let exchange = RequestResponseTimes { requested_at, responded_at: self.clock.now() };
                     Revalidation::Outdated(Some(Box::new((
                         MirrorResponse { response, partial: None, exchange },
                         source,
@@ -124,10 +155,10 @@ impl Fetcher {
     /// Requests `fetch` from its mirrors. Returns `None` if they fail or stay silent. A request to a silent mirror
     /// continues in the background, because only its timeout can mark the mirror as down.
     async fn mirror_response_unless_silent(&self, fetch: FetchRequest) -> Option<(UpstreamResponse, Url)> {
-        let fetcher = self.clone();
+        let client = self.mirror_client.clone();
         let own_fetch = fetch.clone();
-        let mut request = async move { fetcher.first_mirror_response(&own_fetch, &Method::GET).await }.boxed();
-        let result = self.unless_upstream_is_silent(&fetch, false, &mut request).await.ok();
+        let mut request = async move { client.first_mirror_response(&own_fetch, &Method::GET).await }.boxed();
+        let result = self.silence.unless_upstream_is_silent(&fetch, false, &mut request).await.ok();
         if result.is_none() && !fetch.requester.is_queued() {
             tasks::spawn("wait for a silent mirror", request.map(drop));
         }
@@ -141,25 +172,26 @@ mod tests {
 
     use super::*;
     use crate::family::classify_url;
-    use crate::fetch::tests::components_caching_in;
+    use crate::fetch::FetchComponents;
+    use crate::fetch::tests::handles_caching_in;
     use crate::os::clock::{Clock, Timestamp};
     use crate::rules::FetchPurpose;
 
     #[tokio::test(start_paused = true)]
     async fn silent_mirror_is_marked_as_down_although_no_client_waits_for_the_timeout() {
         let dir = tempfile::tempdir().unwrap();
-        let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::manual(Timestamp(1_000_000_000_000))));
-        let components = fetcher.components();
+        let node = handles_caching_in(&dir, &Clock::manual(Timestamp(1_000_000_000_000)));
+        let FetchComponents { planner, revalidator, .. } = FetchComponents::new(&node);
         let mirror = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = |name| Url::parse(&format!("http://{}/{name}_1_all.deb", mirror.local_addr().unwrap())).unwrap();
         for url in [url("a"), url("b")] {
-            let resolved = components.options.repos.resolve(&url);
+            let resolved = node.repos.resolve(&url);
             let expected = classify_url(&url).expected_content();
-            let fetch = components.new_fetch(resolved, expected, FetchPurpose::Client);
-            assert!(fetcher.mirror_response_unless_silent(fetch).await.is_none());
+            let fetch = planner.new_fetch(resolved, expected, FetchPurpose::Client);
+            assert!(revalidator.mirror_response_unless_silent(fetch).await.is_none());
         }
-        assert!(components.upstreams.known_outage_error(&url("c")).is_none());
+        assert!(node.upstreams.known_outage_error(&url("c")).is_none());
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!(components.upstreams.known_outage_error(&url("c")).unwrap().cause_label(), "no-answer");
+        assert_eq!(node.upstreams.known_outage_error(&url("c")).unwrap().cause_label(), "no-answer");
     }
 }

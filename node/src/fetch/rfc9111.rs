@@ -7,22 +7,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::FutureExt;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
+use quick_cache::sync::Cache;
 
-use super::mirrors::{MirrorResponse, discard_partial_download, find_resumable_download};
+use super::mirror_client::{MirrorClient, MirrorResponse, discard_partial_download, find_resumable_download};
 use super::outcome::{TakeOnce, new_take_once_cell};
+use super::pending::PendingFetches;
 use super::prefetch::copy_into_cache;
-use super::{CachingPolicy, Download, DownloadParameters, DownloadSource, FetchRequest, Fetcher, SharedFetchKey};
+use super::start::DownloadStarter;
+use super::{
+    ActiveDownloads, CachingPolicy, Download, DownloadParameters, DownloadSource, FetchRequest, NodeHandles,
+    SharedFetchKey,
+};
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::{self, AddedVariant, CachedResponseHead, RequestResponseTimes, Variants};
-use crate::store::{CacheEntry, NewObjectMetadata};
+use crate::store::{CacheEntry, NewObjectMetadata, Store};
+use crate::telemetry::Telemetry;
 use crate::upstream::UpstreamResponse;
 
 /// Maximum number of URLs that are remembered as having unshareable responses.
-pub(super) const UNSHAREABLE_URLS_MAX: usize = 8192;
+const UNSHAREABLE_URLS_MAX: usize = 8192;
 
 /// The state of a fetch of non-repository content, which is cached according to RFC 9111.
 #[derive(Clone, Default)]
@@ -60,15 +68,48 @@ impl Rfc9111Outcome {
     }
 }
 
-impl Fetcher {
+/// Fetches content that is not part of a package repository.
+pub(crate) struct Rfc9111Fetcher {
+    store: Store,
+    downloads: ActiveDownloads,
+    hops: Arc<NodeHeaderIdentity>,
+    telemetry: Arc<Telemetry>,
+    starter: Arc<DownloadStarter>,
+    mirror_client: Arc<MirrorClient>,
+    pending: PendingFetches<Rfc9111Outcome>,
+    /// Cache keys whose responses turned out not to be shareable between clients.
+    unshareable_keys: Cache<KeyHash, ()>,
+    /// Held while a response is added to or removed from the cache.
+    lock: tokio::sync::Mutex<()>,
+}
+
+impl Rfc9111Fetcher {
+    pub(super) fn new(
+        node: &NodeHandles,
+        starter: &Arc<DownloadStarter>,
+        mirror_client: &Arc<MirrorClient>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store: node.store.clone(),
+            downloads: node.downloads.clone(),
+            hops: node.hops.clone(),
+            telemetry: node.telemetry.clone(),
+            starter: starter.clone(),
+            mirror_client: mirror_client.clone(),
+            pending: PendingFetches::default(),
+            unshareable_keys: Cache::new(UNSHAREABLE_URLS_MAX),
+            lock: tokio::sync::Mutex::default(),
+        })
+    }
+
     /// Fetches non-repository content according to RFC 9111, or joins a pending fetch of the same URL and variant. Also
     /// returns whether another request was pending.
-    pub(crate) async fn fetch_non_repository_content(&self, fetch: &FetchRequest) -> (Rfc9111Outcome, bool) {
+    pub(crate) async fn fetch_non_repository_content(self: &Arc<Self>, fetch: &FetchRequest) -> (Rfc9111Outcome, bool) {
         let CachingPolicy::Rfc9111(state) = fetch.caching.clone() else { return (Rfc9111Outcome::Bypass, false) };
-        let shared = self.0.pending_rfc9111.join(SharedFetchKey::Content(fetch.key), fetch);
+        let shared = self.pending.join(SharedFetchKey::Content(fetch.key), fetch);
         let joined = shared.joined().cloned();
         if joined.as_ref().is_some_and(|joined| {
-            fetch.cannot_share_response_with(joined) || self.0.unshareable_keys.get(&fetch.key).is_some()
+            fetch.cannot_share_response_with(joined) || self.unshareable_keys.get(&fetch.key).is_some()
         }) {
             return (Rfc9111Outcome::Bypass, true);
         }
@@ -88,25 +129,26 @@ impl Fetcher {
         // If the other request's response does not arrive in time, record the URL as unshareable. Later requests for
         // the URL then go upstream without waiting for each other, until a response turns out to be cacheable.
         let outcome = tokio::time::timeout_at(fetch.requester.deadline(), outcome).await;
-        (outcome.inspect_err(|_| self.0.unshareable_keys.insert(fetch.key, ())).unwrap_or(Rfc9111Outcome::Bypass), true)
+        (outcome.inspect_err(|_| self.unshareable_keys.insert(fetch.key, ())).unwrap_or(Rfc9111Outcome::Bypass), true)
     }
 
     /// Returns whether another fetch has obtained a response since the caller's cache lookup.
     async fn has_changed_since_lookup(&self, fetch: &FetchRequest, state: &Rfc9111FetchState) -> bool {
-        let is_downloading = self.components().downloads.is_downloading(&fetch.key);
-        let stored = self.components().store.lookup(fetch.key).await.unwrap_or_default();
+        let is_downloading = self.downloads.is_downloading(&fetch.key);
+        let stored = self.store.lookup(fetch.key).await.unwrap_or_default();
         is_downloading || stored.is_some_and(|entry| Some(entry.revalidated_at()) > state.confirmed_at)
     }
 
     async fn request_non_repository_content(&self, fetch: &FetchRequest, state: &Rfc9111FetchState) -> Rfc9111Outcome {
         if fetch.cached.is_some() {
-            self.components().telemetry.count_revalidation();
+            self.telemetry.count_revalidation();
         }
         let Some(source) = fetch.sources.first() else {
             return Rfc9111Outcome::Failed(Fault::internal("no upstream URL is known for this file"));
         };
         match self
-            .fetch_from_mirror(fetch, source, find_resumable_download(&self.components().store, fetch).await)
+            .mirror_client
+            .fetch_from_mirror(fetch, source, find_resumable_download(&self.store, fetch).await)
             .await
         {
             Ok(received) => self.evaluate_response_by_rfc9111(fetch, state, received).await,
@@ -117,16 +159,16 @@ impl Fetcher {
     /// Invalidates all cached variants of a URL, and prevents pending responses for it from being cached.
     pub(crate) async fn invalidate_url_variants(&self, url: &Url) {
         let key = url.key_hash();
-        let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
-        for pending in self.0.pending_rfc9111.requests_where(|fetch| fetch.url == *url) {
+        let _guard = self.lock.lock().await;
+        for pending in self.pending.requests_where(|fetch| fetch.url == *url) {
             if let CachingPolicy::Rfc9111(state) = &pending.caching {
                 state.is_invalidated.store(true, Ordering::Relaxed);
             }
         }
-        self.components().downloads.stop_caching_download(&key);
+        self.downloads.stop_caching_download(&key);
         // The list of `Vary` variants is cached under the URL's own cache key, so removing that entry makes all
         // variants unreachable.
-        let _ = self.components().store.remove(key).await;
+        let _ = self.store.remove(key).await;
     }
 
     /// Evaluates an upstream response according to RFC 9111.
@@ -147,9 +189,9 @@ impl Fetcher {
             self.download_if_shareable(fetch, state, received).await
         };
         match &outcome {
-            Rfc9111Outcome::Unshared(..) if !fetch.has_credentials() => self.0.unshareable_keys.insert(fetch.key, ()),
+            Rfc9111Outcome::Unshared(..) if !fetch.has_credentials() => self.unshareable_keys.insert(fetch.key, ()),
             Rfc9111Outcome::Downloading(_) | Rfc9111Outcome::Revalidated => {
-                self.0.unshareable_keys.remove(&fetch.key);
+                self.unshareable_keys.remove(&fetch.key);
             }
             _ => {}
         }
@@ -183,8 +225,8 @@ impl Fetcher {
         if storable.is_err() && fetch.has_credentials() {
             return Rfc9111Outcome::Revalidated;
         }
-        let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
-        let existing = self.components().store.lookup(entry.key).await.unwrap_or_default();
+        let _guard = self.lock.lock().await;
+        let existing = self.store.lookup(entry.key).await.unwrap_or_default();
         if state.is_invalidated.load(Ordering::Relaxed)
             || existing.is_none_or(|existing| existing.object != entry.object)
         {
@@ -192,10 +234,10 @@ impl Fetcher {
         }
         if let Err(reason) = storable {
             tracing::debug!(url = %fetch.url, ?reason, "removing the file from the cache because it is no longer cacheable");
-            let _ = self.components().store.remove(entry.key).await;
+            let _ = self.store.remove(entry.key).await;
             return Rfc9111Outcome::StartAgain;
         }
-        self.components().store.mark_revalidated(entry, Some(head));
+        self.store.mark_revalidated(entry, Some(head));
         Rfc9111Outcome::Revalidated
     }
 
@@ -228,14 +270,14 @@ impl Fetcher {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             let replaced = status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
             if fetch.cached.is_some() && replaced && !fetch.has_credentials() {
-                let _ = self.components().store.remove(fetch.key).await;
+                let _ = self.store.remove(fetch.key).await;
             }
             if let Some(partial) = resumed {
                 discard_partial_download(partial).await;
             }
             return unshared(response);
         }
-        let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
+        let _guard = self.lock.lock().await;
         if state.is_invalidated.load(Ordering::Relaxed) {
             return unshared(response);
         }
@@ -250,7 +292,7 @@ impl Fetcher {
             discard_partial_download(partial).await;
             return Rfc9111Outcome::StartAgain;
         }
-        if self.components().downloads.is_downloading(&key) {
+        if self.downloads.is_downloading(&key) {
             return unshared(response);
         }
         let head = CachedResponseHead { status, headers: rules::headers_for_caching(&response.headers, exchange) };
@@ -258,11 +300,11 @@ impl Fetcher {
             NewObjectMetadata::new(fetch.url.clone(), key, ContentClass::Other, head, response.body.length());
         *state.client_headers.lock() = rules::client_specific_headers(&response.headers);
         let source = DownloadSource::Upstream(Box::new(response));
-        let headers = fetch.request_headers(&self.components().hops);
+        let headers = fetch.request_headers(&self.hops);
         let mut download =
             DownloadParameters::new(metadata, source, fetch.sources.clone(), headers, fetch.requester.clone());
         download.resumed = resumed;
-        match self.start_download(download) {
+        match self.starter.start_download(download) {
             Ok(download) => Rfc9111Outcome::Downloading(download),
             Err((fault, None)) => Rfc9111Outcome::Failed(fault),
             Err((_, Some(response))) => Rfc9111Outcome::for_single_client(response),
@@ -274,7 +316,7 @@ impl Fetcher {
     async fn register_vary_variant(&self, fetch: &FetchRequest, headers: &HeaderMap) -> Result<KeyHash, Fault> {
         let url_key = fetch.url.key_hash();
         let names = rules::vary_header_names(headers).unwrap_or_default();
-        let list = self.components().store.lookup(url_key).await?;
+        let list = self.store.lookup(url_key).await?;
         let existing = list.as_ref().and_then(|list| Variants::from_cached_head(&list.head));
         if names.is_empty() && existing.is_none() {
             return Ok(url_key);
@@ -285,17 +327,17 @@ impl Fetcher {
             Variants::add(existing, &fetch.url, &fetch.headers, &names, generation);
         let head = variants.to_cached_head();
         if had_list && let Some(list) = list {
-            self.components().store.mark_revalidated(&list, Some(head));
+            self.store.mark_revalidated(&list, Some(head));
         } else {
             // Stop caching any running download under the URL's own cache key, because it would overwrite the list
             // of `Vary` variants that is stored under that key.
-            self.components().downloads.stop_caching_download(&url_key);
+            self.downloads.stop_caching_download(&url_key);
             // The variant list is stored in the headers of an empty object.
             let metadata = NewObjectMetadata::new(fetch.url.clone(), url_key, ContentClass::Other, head, Some(0));
-            copy_into_cache(&self.components().store, metadata, bytes::Bytes::new()).await?;
+            copy_into_cache(&self.store, metadata, bytes::Bytes::new()).await?;
         }
         for key in evicted_keys {
-            let _ = self.components().store.remove(key).await;
+            let _ = self.store.remove(key).await;
         }
         Ok(key)
     }

@@ -1,22 +1,26 @@
 //! Decides how long upstream may be silent before a client gets the stale cached version of a file. The fetch then
 //! continues in the background for the next client.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_protocol::download::timeouts::{NEW_CONNECTION, SILENT_MIRROR};
 use quick_cache::sync::Cache;
 
-use super::{FetchRequest, Fetcher};
+use super::mirror_order::{MirrorOrder, no_response_fault};
+use super::{FetchRequest, NodeHandles};
 use crate::content::{KeyHash, Url};
-use crate::fault::{Cause, Fault};
+use crate::fault::Fault;
+use crate::os::clock::Clock;
+use crate::upstream::UpstreamClient;
 
 const REMEMBERED_FILES_MAX: usize = 4096;
 
 /// The limits for files whose last response was slow, for example because the server generates them on request.
-pub(super) struct SilenceLimits(Cache<KeyHash, Duration>);
+struct SilenceLimits(Cache<KeyHash, Duration>);
 
 impl SilenceLimits {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         Self(Cache::new(REMEMBERED_FILES_MAX))
     }
 
@@ -24,8 +28,7 @@ impl SilenceLimits {
         self.0.get(key).unwrap_or(SILENT_MIRROR)
     }
 
-    /// Records how long upstream has taken to send the response headers for a file.
-    pub(super) fn record_response_time(&self, key: KeyHash, time: Duration) {
+    fn record_response_time(&self, key: KeyHash, time: Duration) {
         match time.saturating_mul(2) {
             limit if limit > SILENT_MIRROR => self.0.insert(key, limit),
             _ => drop(self.0.remove(&key)),
@@ -33,10 +36,27 @@ impl SilenceLimits {
     }
 }
 
-impl Fetcher {
+/// Ends the wait for a silent mirror.
+pub(crate) struct SilenceWatch {
+    upstreams: UpstreamClient,
+    clock: Clock,
+    mirror_order: Arc<MirrorOrder>,
+    limits: SilenceLimits,
+}
+
+impl SilenceWatch {
+    pub(super) fn new(node: &NodeHandles, mirror_order: &Arc<MirrorOrder>) -> Arc<Self> {
+        Arc::new(Self {
+            upstreams: node.upstreams.clone(),
+            clock: node.clock.clone(),
+            mirror_order: mirror_order.clone(),
+            limits: SilenceLimits::new(),
+        })
+    }
+
     /// Returns how long upstream may be silent for the file with the cache URL `url`.
     pub(crate) fn silence_limit_for(&self, url: &Url) -> Duration {
-        self.0.silence_limits.for_file(&url.key_hash())
+        self.limits.for_file(&url.key_hash())
     }
 
     /// Awaits `work`, which asks upstream about a copy that `fetch` could fall back on. `has_joined` means that
@@ -51,30 +71,29 @@ impl Fetcher {
         has_joined: bool,
         work: impl Future<Output = T>,
     ) -> Result<T, Fault> {
-        let components = self.components();
-        let mut limit = self.0.silence_limits.for_file(&fetch.key);
+        let mut limit = self.limits.for_file(&fetch.key);
         if fetch.own_mirror().is_none() {
             // The client depends on the node's failover, so the next mirror needs time to respond.
             limit = limit.max(fetch.head_start() + NEW_CONNECTION);
         }
 
-        let asked_at = components.clock.now();
+        let asked_at = self.clock.now();
         // The order changes as soon as any request records the silence, so it must be read before the wait.
-        let mirrors = if has_joined { Vec::new() } else { components.mirrors_to_try(fetch) };
+        let mirrors = if has_joined { Vec::new() } else { self.mirror_order.mirrors_to_try(fetch) };
         fetch.requester.unless_silent_for(limit, work).await.ok_or_else(|| {
             if let Some(mirror) = mirrors.first()
                 && !fetch.requester.is_queued()
             {
-                components.upstreams.record_silence(mirror, asked_at);
+                self.upstreams.record_silence(mirror, asked_at);
             }
             no_response_fault(&fetch.url, limit)
         })
     }
-}
 
-pub(super) fn no_response_fault(url: &Url, waited: Duration) -> Fault {
-    let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
-    Fault::new(Cause::NoResponse { host: url.host().into(), waited_ms })
+    /// Records how long upstream has taken to send the response headers for a file.
+    pub(super) fn record_response_time(&self, key: KeyHash, time: Duration) {
+        self.limits.record_response_time(key, time);
+    }
 }
 
 #[cfg(test)]

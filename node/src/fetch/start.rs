@@ -2,25 +2,77 @@
 
 use std::sync::Arc;
 
-use super::download::{PeerCandidate, PeerCopyFacts, StartFailure, WrongContentCallback};
-use super::offer::AcceptedOffer;
-use super::{
-    Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource, FetchOutcome,
-    FetchRequest, Fetcher, Sources,
+use super::download::{
+    DownloadEngine, EngineOptions, PeerCandidate, PeerCopyFacts, StartFailure, WrongContentCallback,
 };
+use super::mirror_order::MirrorOrder;
+use super::offer::AcceptedOffer;
+use super::stored::StoredCopies;
+use super::{
+    ChecksumMismatches, Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource,
+    FetchOutcome, FetchRequest, NodeHandles, Sources,
+};
+use crate::cluster::site::Site;
 use crate::cluster::source::PeerDownload;
 use crate::content::Url;
 use crate::family::signed_package;
 use crate::fault::Fault;
+use crate::os::clock::Clock;
+use crate::repository::{ListedFile, MetadataGenerations};
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::{CachedResponseHead, Provenance, cross_server, packages};
-use crate::store::{NewObjectMetadata, WritePurpose};
-use crate::upstream::UpstreamResponse;
+use crate::store::{NewObjectMetadata, Store, WritePurpose};
+use crate::upstream::{UpstreamClient, UpstreamResponse};
 
-impl Fetcher {
+/// Owns the download engine, and lists the sources that a download may use.
+pub(crate) struct DownloadStarter {
+    store: Store,
+    upstreams: UpstreamClient,
+    site: Site,
+    generations: Arc<MetadataGenerations>,
+    checksum_mismatches: Arc<ChecksumMismatches>,
+    hops: Arc<NodeHeaderIdentity>,
+    clock: Clock,
+    copies: Arc<StoredCopies>,
+    mirror_order: Arc<MirrorOrder>,
+    engine: Arc<DownloadEngine>,
+}
+
+impl DownloadStarter {
+    pub(super) fn new(node: &NodeHandles, copies: &Arc<StoredCopies>, mirror_order: &Arc<MirrorOrder>) -> Arc<Self> {
+        let mismatches = node.checksum_mismatches.clone();
+        let options = EngineOptions {
+            replication_rate: node.options.copy_rate,
+            trusts_peers: node.options.trusts_peers,
+            has_digest_failed: Box::new(move |digest| mismatches.has_digest_failed(digest)),
+        };
+        let engine = DownloadEngine::new(
+            node.store.clone(),
+            node.upstreams.clone(),
+            node.site.clone(),
+            node.telemetry.clone(),
+            node.clock.clone(),
+            node.downloads.clone(),
+            options,
+        );
+        Arc::new(Self {
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            generations: node.generations.clone(),
+            checksum_mismatches: node.checksum_mismatches.clone(),
+            hops: node.hops.clone(),
+            clock: node.clock.clone(),
+            copies: copies.clone(),
+            mirror_order: mirror_order.clone(),
+            engine,
+        })
+    }
+
     /// Starts a download. If the cache cannot accept an upstream response, returns the error with the response, which
     /// can then be passed through.
-    pub fn start_download(&self, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
-        self.0.engine.start(parameters)
+    pub(crate) fn start_download(&self, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
+        self.engine.start(parameters)
     }
 
     /// Streams a complete upstream response to one client without storing it. The reader resumes after a failure and
@@ -29,7 +81,7 @@ impl Fetcher {
     /// # Errors
     /// Fails under the same conditions as [`Self::start_download`].
     pub(crate) fn stream_response_uncached(
-        &self,
+        self: &Arc<Self>,
         fetch: &FetchRequest,
         response: UpstreamResponse,
     ) -> Result<DownloadReader, Fault> {
@@ -53,13 +105,13 @@ impl Fetcher {
 
     /// Builds the parameters for caching the `response` of `mirror`. They take over the lease in `sources`.
     pub(super) fn upstream_download_parameters(
-        &self,
+        self: &Arc<Self>,
         fetch: &FetchRequest,
         sources: &Sources,
         mirror: &Url,
         response: UpstreamResponse,
     ) -> DownloadParameters {
-        let head = packages::status_and_headers_to_cache(&response.headers, self.components().clock.now());
+        let head = packages::status_and_headers_to_cache(&response.headers, self.clock.now());
         // A mirror that the node has learned of from another client supplies only the content.
         let head = if fetch.sources.contains(mirror) {
             head
@@ -80,13 +132,13 @@ impl Fetcher {
 
     /// Builds the parameters for downloading the copy that `candidate` offers. They take over the lease in `sources`.
     pub(super) fn peer_download_parameters(
-        &self,
+        self: &Arc<Self>,
         fetch: &FetchRequest,
         sources: &Sources,
         candidate: &PeerCandidate,
         (body, offer): (PeerDownload, AcceptedOffer),
     ) -> DownloadParameters {
-        let store = &self.components().store;
+        let store = &self.store;
         let must_verify_first = offer.must_verify_first || !self.may_serve_unverified(fetch, &offer);
         let destination = Destination::for_peer_copy(PeerCopyFacts {
             class: fetch.needed.expected.class,
@@ -97,7 +149,7 @@ impl Fetcher {
             // A node can replace a rejected signature only if it has stored it.
             needs_own_copy: offer.provenance.is_untrusted_peer()
                 || signed_package(&fetch.url).is_some()
-                || (sources.has_lease() && self.components().site.is_in_other_zone(candidate.peer)),
+                || (sources.has_lease() && self.site.is_in_other_zone(candidate.peer)),
         });
         // Content that is arriving from upstream gets no revalidation time, so that the nodes that join this download
         // take it for upstream's too.
@@ -119,18 +171,14 @@ impl Fetcher {
 
     /// Returns whether the client of `fetch` may get the offered bytes, or their length, before they are verified.
     pub(super) fn may_serve_unverified(&self, fetch: &FetchRequest, offer: &AcceptedOffer) -> bool {
-        let download = self.0.engine.describe_unverified(
-            &fetch.url,
-            &offer.provenance,
-            offer.total,
-            fetch.needed.expected.digest(),
-        );
+        let download =
+            self.engine.describe_unverified(&fetch.url, &offer.provenance, offer.total, fetch.needed.expected.digest());
         cross_server::may_stream_unverified(download, &fetch.url, &fetch.needed.expected)
     }
 
-    fn download_options(&self, fetch: &FetchRequest) -> DownloadOptions {
+    fn download_options(self: &Arc<Self>, fetch: &FetchRequest) -> DownloadOptions {
         DownloadOptions {
-            headers: fetch.request_headers(&self.components().hops),
+            headers: fetch.request_headers(&self.hops),
             requester: fetch.requester.clone(),
             listed_size: fetch.needed.expected.size(),
             needed: Some(fetch.needed.clone()),
@@ -138,7 +186,7 @@ impl Fetcher {
             withhold_tail: fetch.plan.withholds_tail,
             must_verify_first: false,
             displaces_another: false,
-            on_complete: Some(self.download_completion_callback(fetch)),
+            on_complete: Some(self.copies.download_completion_callback(fetch)),
             on_wrong_content: self.wrong_content_callback(fetch),
             throttle: fetch.prefetch.as_ref().map(|prefetch| prefetch.throttle.clone()),
         }
@@ -146,20 +194,58 @@ impl Fetcher {
 
     /// Returns the callback for a mirror that delivers content with a wrong digest. The mismatch counts against the
     /// mirror's host only if the host has contradicted the metadata of its own repository.
-    fn wrong_content_callback(&self, fetch: &FetchRequest) -> Option<WrongContentCallback> {
-        let fetcher = self.clone();
+    fn wrong_content_callback(self: &Arc<Self>, fetch: &FetchRequest) -> Option<WrongContentCallback> {
         let digest = fetch.needed.expected.digest()?.clone();
+        let starter = self.clone();
         let accountable = if fetch.plan.blames_mirror { fetch.sources.clone() } else { Vec::new() };
         Some(Box::new(move |mirror, fault| {
-            fetcher.components().checksum_mismatches.record_mirror(mirror, &digest);
-            let listed = fetcher.components().options.generations.current_checksum(mirror);
+            starter.checksum_mismatches.record_mirror(mirror, &digest);
+            let listed = starter.generations.current_checksum(mirror);
             if accountable.contains(mirror) || listed.is_some_and(|listed| listed.digest == digest) {
                 tracing::warn!(source = %mirror, %fault, "a host sent wrong bytes; other mirrors will be tried first");
-                fetcher.components().upstreams.record_wrong_content_from_host(mirror, fault);
+                starter.upstreams.record_wrong_content_from_host(mirror, fault);
             } else {
                 tracing::info!(source = %mirror, %fault, "a host sent wrong bytes, or the requested digest is wrong");
             }
         }))
+    }
+
+    /// Returns the peers and mirrors that `fetch` may use.
+    pub(super) fn sources_for(&self, fetch: &FetchRequest) -> Sources {
+        let digest = fetch.needed.expected.digest();
+        let mut mirrors = self.mirror_order.mirrors_to_try(fetch);
+        let is_comparable = |mirror: &&Url| digest.is_some() && self.mirror_order.is_first_choice(mirror, fetch);
+        let mut comparable = mirrors.iter().take_while(is_comparable).count();
+        if let Some(last) = mirrors.iter().position(|mirror| self.mirror_order.may_be_scanning(mirror, fetch)) {
+            comparable = comparable.min(last + 1);
+        }
+        self.engine.rates.put_fastest_first(&mut mirrors[..comparable]);
+        let mut lease_details = fetch.download_lease_details();
+        if self.prefers_own_uplink(fetch) {
+            lease_details.can_delegate = false;
+        }
+        Sources::new(mirrors, fetch.plan.may_use_peers)
+            .comparing_first_mirrors(comparable)
+            .with_lease_details(lease_details)
+    }
+
+    /// Returns whether this workstation requests the changed chunks itself, and leaves the download to another node only
+    /// if that fails or is late. A workstation downloads its metadata itself. Its server may therefore not know a
+    /// zchunk file's predecessor, and would download the whole file.
+    pub(super) fn prefers_own_uplink(&self, fetch: &FetchRequest) -> bool {
+        !fetch.plan.trusts_peers && !self.zchunk_predecessors(fetch).is_empty()
+    }
+
+    /// Returns the other versions of a zchunk file that this node's metadata lists, if `fetch` may reuse their chunks.
+    pub(super) fn zchunk_predecessors(&self, fetch: &FetchRequest) -> Vec<ListedFile> {
+        // Only the digest shows whether the reused chunks were the right ones.
+        let Some(digest) = fetch.needed.expected.digest() else { return Vec::new() };
+        if !fetch.is_zchunk() || self.checksum_mismatches.has_digest_failed(digest) {
+            return Vec::new();
+        }
+        let mut versions = self.generations.versions_of_file(&fetch.url);
+        versions.retain(|file| file.checksum.digest != *digest);
+        versions
     }
 }
 

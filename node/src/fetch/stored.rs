@@ -1,5 +1,6 @@
-//! Looks up cached objects by URL, or else by digest, because the same content may have come from another mirror. Also
-//! makes each newly cached file findable by both URL and digest, and parses new repository metadata.
+//! Looks up cached objects by URL, or else by digest, because the same content may have come from another mirror, and
+//! judges them by the rule in `rules/copies.rs`. Also makes each newly cached file findable by both URL and digest, and
+//! parses new repository metadata.
 
 use std::sync::Arc;
 
@@ -7,22 +8,56 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::download::CompletionCallback;
-use super::{FetchRequest, Fetcher, FileMismatch, SharedComponents};
+use super::{ActiveDownloads, ChecksumMismatches, FetchRequest, FileMismatch, NodeHandles};
 use crate::content::{Digest, Url};
 use crate::family::{DigestOrigin, ExpectedContent, classify_url};
 use crate::fault::{Cause, Fault};
+use crate::os::clock::Clock;
 use crate::os::tasks;
-use crate::repository::{ListedFile, MetadataParseJob};
+use crate::repository::signature::MetadataSignature;
+use crate::repository::{MetadataGenerations, MetadataParseJob, root};
+use crate::rules::copies::{CopyFacts, Permit, Requirement, Verdict, judge};
+use crate::rules::packages::is_plain_file;
 use crate::rules::version::add_etags;
-use crate::rules::{CachedResponseHead, FetchPurpose, cross_server};
-use crate::store::{Blob, CacheEntry};
+use crate::rules::{CachedResponseHead, FileVersion, cross_server};
+use crate::store::{CacheEntry, Store};
+use crate::telemetry::Telemetry;
 
 /// Once an object has this many keys, it is not registered under further URLs that only a client's request connects
 /// with its digest. Such URLs are never contacted, so a client could invent any number of them. The object is still
 /// served for them.
 const CLAIMED_URLS_PER_OBJECT_MAX: usize = 16;
 
-impl SharedComponents {
+/// A stored copy that may be what a request needs.
+pub(crate) struct UsableCopy {
+    pub(crate) entry: Arc<CacheEntry>,
+    /// `None` if the copy must be revalidated first.
+    pub(crate) permit: Option<Permit>,
+}
+
+/// Finds and registers the copies in this node's cache.
+pub(crate) struct StoredCopies {
+    store: Store,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    checksum_mismatches: Arc<ChecksumMismatches>,
+    telemetry: Arc<Telemetry>,
+    clock: Clock,
+}
+
+impl StoredCopies {
+    pub(super) fn new(node: &NodeHandles) -> Arc<Self> {
+        node.store.set_bytes_used_by_other_modules(node.generations.disk_usage_bytes());
+        Arc::new(Self {
+            store: node.store.clone(),
+            generations: node.generations.clone(),
+            downloads: node.downloads.clone(),
+            checksum_mismatches: node.checksum_mismatches.clone(),
+            telemetry: node.telemetry.clone(),
+            clock: node.clock.clone(),
+        })
+    }
+
     /// Finds the cached object for a URL, provided that it matches the expected digest. An object that was cached
     /// before its digest was known is hashed once.
     pub(crate) async fn find_cached_entry(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
@@ -49,7 +84,7 @@ impl SharedComponents {
     async fn find_cached_under_other_mirrors(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
         let store = &self.store;
         let algorithm = expected.digest()?.algorithm();
-        for other in self.options.generations.urls_on_other_mirrors(url) {
+        for other in self.generations.urls_on_other_mirrors(url) {
             // Wait for a complete download that is about to be committed.
             let _ = self.downloads.join_or_wait_for_commit(&other.key_hash()).await;
             let Some(entry) = store.lookup(other.key_hash()).await.unwrap_or_default() else { continue };
@@ -75,9 +110,8 @@ impl SharedComponents {
         let entry = self.find_cached_entry(url, expected).await?;
         // Register the file under the URL only if it is the build that the current metadata lists. An older build is
         // needed only by clients that still have older metadata.
-        let is_current = || {
-            self.options.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref())
-        };
+        let is_current =
+            || self.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref());
         let is_found_by_digest = entry.key != url.key_hash() && expected.digest().is_some();
         // If the URL cannot be registered, for example on a full disk, the file can still be served.
         if is_found_by_digest
@@ -85,7 +119,7 @@ impl SharedComponents {
             && self.may_add_url(&entry, expected).await
             && let Some(linked) = self.store.add_key_for_object(&entry, url.key_hash(), url.clone()).await
         {
-            self.options.generations.recognise_package_index(url, linked.digest.as_ref());
+            self.generations.recognise_package_index(url, linked.digest.as_ref());
             return matches_digest(&linked, expected).then_some(linked);
         }
         Some(entry)
@@ -95,29 +129,10 @@ impl SharedComponents {
         expected.digest_origin() == Some(DigestOrigin::Metadata)
             || self.store.count_keys_of_object(entry).await.is_ok_and(|keys| keys < CLAIMED_URLS_PER_OBJECT_MAX)
     }
-}
-
-impl Fetcher {
-    /// Opens a file that this node has cached or can copy from a peer. Returns `None` if only upstream has it.
-    pub(crate) async fn open_file_within_site(&self, file: &ListedFile) -> Option<Arc<Blob>> {
-        let components = self.components();
-        let (url, expected) = components.options.cache_url_and_expected_content(&file.url, Some(&file.checksum));
-        let entry = match components.find_cached_entry(&url, &expected).await {
-            Some(entry) => entry,
-            None if components.site.is_available_from_peers(&expected.cache_lookup_key(&url)) => {
-                let fetch = components.new_fetch(components.options.repos.resolve(&url), expected, FetchPurpose::Node);
-                let download = self.fetch_only_from_peers(&fetch).await?;
-                download.keep_running();
-                download.wait_until_stored().await?
-            }
-            None => return None,
-        };
-        components.store.open_blob(&entry).await.ok()
-    }
 
     /// Returns the callback to run when the download for `fetch` ends.
-    pub(super) fn download_completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
-        let fetcher = self.clone();
+    pub(super) fn download_completion_callback(self: &Arc<Self>, fetch: &FetchRequest) -> CompletionCallback {
+        let copies = self.clone();
         let url = fetch.url.clone();
         let previous = fetch.cached.clone();
         let expected = fetch.needed.expected.clone();
@@ -127,7 +142,7 @@ impl Fetcher {
                 Ok(entry) => entry,
                 Err(fault) => {
                     if let (Cause::WrongDigest { .. }, Some(digest)) = (&fault.cause, expected.digest()) {
-                        let mismatches = &fetcher.components().checksum_mismatches;
+                        let mismatches = &copies.checksum_mismatches;
                         mismatches.record_digest(digest);
                         // Only a checksum from repository metadata can be outdated. One that is part of the URL cannot.
                         if expected.digest_origin() == Some(DigestOrigin::Metadata)
@@ -140,28 +155,25 @@ impl Fetcher {
                 }
             };
             if let Some(digest) = expected.digest() {
-                fetcher.components().checksum_mismatches.forget_file(&url, digest);
+                copies.checksum_mismatches.forget_file(&url, digest);
             }
             if let Some(previous) = previous.as_ref().filter(|previous| previous.object == entry.object) {
-                fetcher.components().store.update_head(entry, Some(head_with_merged_etags(entry, &previous.head)));
+                copies.store.update_head(entry, Some(head_with_merged_etags(entry, &previous.head)));
             }
-            let parse_job = fetcher.components().options.generations.parse_job_for_cached_metadata(
-                &entry.url,
-                entry.object.0,
-                entry.digest.as_ref(),
-            );
+            let parse_job =
+                copies.generations.parse_job_for_cached_metadata(&entry.url, entry.object.0, entry.digest.as_ref());
             let is_found_by_digest = entry.digest.as_ref().and_then(Digest::content_cache_key).is_some();
             if parse_job.is_none() && !is_found_by_digest {
                 return;
             }
-            let fetcher = fetcher.clone();
+            let copies = copies.clone();
             let entry = entry.clone();
             tasks::spawn("register a cached file", async move {
                 if links_url_and_digest {
-                    fetcher.components().store.link_url_and_digest(&entry).await;
+                    copies.store.link_url_and_digest(&entry).await;
                 }
                 if let Some(parse_job) = parse_job {
-                    fetcher.run_metadata_parse_job(&entry, parse_job).await;
+                    copies.run_metadata_parse_job(&entry, parse_job).await;
                 }
             });
         })
@@ -169,11 +181,9 @@ impl Fetcher {
 
     /// Parses a cached object if it is metadata that has not been parsed yet.
     pub(crate) async fn parse_metadata_if_new(&self, url: &Url, entry: &Arc<CacheEntry>) {
-        if let Some(parse_job) = self.components().options.generations.parse_job_for_cached_metadata(
-            url,
-            entry.object.0,
-            entry.digest.as_ref(),
-        ) {
+        if let Some(parse_job) =
+            self.generations.parse_job_for_cached_metadata(url, entry.object.0, entry.digest.as_ref())
+        {
             self.run_metadata_parse_job(entry, parse_job).await;
         }
     }
@@ -185,24 +195,19 @@ impl Fetcher {
         parse_job: MetadataParseJob,
     ) -> BoxFuture<'a, ()> {
         async move {
-            let Ok(blob) = self.components().store.open_blob(entry).await else { return };
-            let now = self.components().clock.now();
+            let Ok(blob) = self.store.open_blob(entry).await else { return };
+            let now = self.clock.now();
             let parsed = tasks::run_blocking("parse metadata", move || parse_job.run(blob.reader(), now)).await;
             match parsed.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
-                    self.components()
-                        .store
-                        .set_bytes_used_by_other_modules(self.components().options.generations.disk_usage_bytes());
+                    self.store.set_bytes_used_by_other_modules(self.generations.disk_usage_bytes());
                     for index in listed {
                         let expected = classify_url(&index.url).expected_content().with_checksum(&index.checksum);
-                        let Some(entry) = self.components().find_cached_entry(&index.url, &expected).await else {
+                        let Some(entry) = self.find_cached_entry(&index.url, &expected).await else {
                             continue;
                         };
                         // Record the URL under which the package index is cached, which may belong to another mirror.
-                        self.components()
-                            .options
-                            .generations
-                            .recognise_package_index(&entry.url, entry.digest.as_ref());
+                        self.generations.recognise_package_index(&entry.url, entry.digest.as_ref());
                         self.parse_metadata_if_new(&index.url, &entry).await;
                     }
                 }
@@ -210,11 +215,60 @@ impl Fetcher {
                     tracing::warn!(url = %entry.url, %error, "cannot parse the metadata; serving it unchanged");
                     let detail = format!("cannot parse the metadata; serving it unchanged: {error}");
                     let fault = Fault::malformed_response(entry.url.authority(), detail);
-                    self.components().telemetry.count_and_record_failure(now, entry.url.as_str(), &fault);
+                    self.telemetry.count_and_record_failure(now, entry.url.as_str(), &fault);
                 }
             }
         }
         .boxed()
+    }
+
+    /// Returns the stored copy of `url`, unless there is none or the rule refuses it.
+    pub(crate) async fn find_usable_copy(&self, url: &Url, needed: &Requirement) -> Option<UsableCopy> {
+        self.judge_stored(needed, self.find_cached_entry(url, &needed.expected).await?).await
+    }
+
+    /// Judges a stored copy, and hashes it if the rule requires that. Returns `None` if it is refused or unreadable.
+    pub(crate) async fn judge_stored(&self, needed: &Requirement, mut entry: Arc<CacheEntry>) -> Option<UsableCopy> {
+        let mut verdict = judge(needed, facts_of_entry(&entry));
+        if let Verdict::Verify(digest) = verdict {
+            entry = self.store.entry_with_digest(&entry, digest.algorithm()).await.ok()?;
+            verdict = judge(needed, facts_of_entry(&entry));
+        }
+        match verdict {
+            Verdict::Serve(_) | Verdict::Revalidate => Some(UsableCopy { entry, permit: verdict.permit() }),
+            Verdict::Verify(_) | Verdict::Refuse => None,
+        }
+    }
+
+    /// Looks up `url` in the cache. A client can send its next request before the file that it has received is committed.
+    pub(crate) async fn lookup_after_commit(&self, url: &Url) -> Option<Arc<CacheEntry>> {
+        let key = url.key_hash();
+        let _ = self.downloads.join_or_wait_for_commit(&key).await;
+        self.store.lookup(key).await.ok()?
+    }
+
+    /// Returns whether a new version of this file must wait until its signature and listed files are checked, instead
+    /// of being streamed to clients at once. This applies to top-level metadata (`InRelease`, `repomd.xml`) that is
+    /// already in use or whose signature must be verified.
+    pub(super) async fn needs_staged_metadata_update(&self, fetch: &FetchRequest) -> bool {
+        if fetch.plan.needs_signature_check {
+            return true;
+        }
+        if fetch.cached.is_none() || !self.generations.has_top_level_metadata(&fetch.url) {
+            return false;
+        }
+        // If a detached signature is cached, new metadata must wait for its new signature too, because each client
+        // needs the signature that matches its version of the metadata.
+        let signature = MetadataSignature::for_metadata_url(&fetch.url).and_then(|signature| match signature {
+            MetadataSignature::Detached(signature_url) => Some(signature_url),
+            MetadataSignature::Inline => None,
+        });
+        root::has_separate_package_indexes(&fetch.url) || self.is_url_cached(signature).await
+    }
+
+    pub(super) async fn is_url_cached(&self, url: Option<Url>) -> bool {
+        let Some(url) = url else { return false };
+        self.store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some())
     }
 }
 
@@ -230,4 +284,16 @@ pub(crate) fn head_with_merged_etags(entry: &CacheEntry, other: &CachedResponseH
 /// Returns whether the entry has the expected digest, or no digest is expected.
 pub(crate) fn matches_digest(entry: &CacheEntry, expected: &ExpectedContent) -> bool {
     expected.digest().is_none() || entry.digest.as_ref() == expected.digest()
+}
+
+pub(crate) fn facts_of_entry(entry: &CacheEntry) -> CopyFacts<'_> {
+    let version = FileVersion { digest: entry.digest.as_ref(), ..entry.version_identifiers() };
+    let is_plain_file = is_plain_file(&entry.url, entry.class, &entry.head);
+    CopyFacts {
+        version,
+        confirmed_at: entry.revalidated_at(),
+        is_arriving: false,
+        is_confirmed_during_request: false,
+        is_plain_file,
+    }
 }

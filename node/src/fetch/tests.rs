@@ -1,67 +1,34 @@
-use std::collections::BTreeMap;
-
 use tempfile::TempDir;
 
-use super::*;
-use crate::config::{AllowedDestination, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
-use crate::rules::access::AccessRules;
-use crate::store;
-use crate::upstream::{ClientId, ListenAddress, Parallelism, UnadmittedRequester};
+use super::{FetchComponents, NodeHandles};
+use crate::cluster::site::Site;
+use crate::config::{AllowedDestination, CacheSize};
+use crate::content::Url;
+use crate::family::classify_url;
+use crate::os::clock::Clock;
+use crate::store::{Store, StoreOptions};
+use crate::upstream::{ClientId, Parallelism, UnadmittedRequester};
 
-/// Creates the shared components of a standalone node that caches in `dir` and may connect to loopback servers.
-pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedComponents {
+/// Creates the handles of a standalone node that caches in `dir` and may connect to loopback servers.
+pub(crate) fn handles_caching_in(dir: &TempDir, clock: &Clock) -> NodeHandles {
     let dir = dir.path().to_owned();
     let size = CacheSize::Bytes(64 << 20);
-    let store = store::StoreOptions { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
+    let options = StoreOptions { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
     let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
-    let config = config::Upstream {
-        proxy: None,
-        no_proxy: Vec::new(),
-        allow,
-        hosts: Vec::new(),
-        uplink: true,
-        through_peers: config::ThroughPeers::Repositories,
-        connections_per_host: 8,
-        http2: true,
-        rate_limit: None,
-    };
-    let upstreams = UpstreamClient::new(
-        &config,
-        ListenAddress { port: 1, addresses: Vec::new() },
-        clock.clone(),
-        AccessRules::for_tests(),
-    );
-    let freshness = Freshness {
-        metadata: FreshnessWindow::Revalidate,
-        package: FreshnessWindow::Revalidate,
-        other: NonRepositoryContentPolicy::Pass,
-        always_serve_stale: false,
-    };
-    let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
-    let options = FetchOptions {
-        name: "lab1".into(),
-        freshness,
-        repos,
-        generations: Arc::default(),
-        copy_rate: None,
-        trusts_peers: true,
-    };
-    let store = Store::open(store).unwrap();
-    SharedComponents::new(options, store, upstreams, Site::standalone(), Telemetry::new(None), clock.clone()).unwrap()
+    NodeHandles::for_tests("lab1", Store::open(options).unwrap(), Site::standalone(), clock.clone(), allow).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
 async fn fetch_of_an_uncached_file_waits_until_its_client_leaves() {
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::system()));
-    let components = fetcher.components();
+    let node = handles_caching_in(&dir, &Clock::system());
+    let planner = FetchComponents::new(&node).planner;
     let ten_minutes = std::time::Duration::from_secs(600);
     for file in ["1.0/lib-1.0.pom", "maven-metadata.xml"] {
         let url = Url::parse(&format!("http://example.org/org/lib/{file}")).unwrap();
         let expected = classify_url(&url).expected_content();
-        let fetch =
-            components.new_fetch(components.options.repos.resolve(&url), expected, crate::rules::FetchPurpose::Client);
-        let request = fetch.upstream_request(http::Method::GET, &url, &components.hops);
+        let fetch = planner.new_fetch(node.repos.resolve(&url), expected, crate::rules::FetchPurpose::Client);
+        let request = fetch.upstream_request(http::Method::GET, &url, &node.hops);
         assert!(request.waits_for_clients, "{file}");
 
         let client = UnadmittedRequester::for_client(ClientId::Address([192, 0, 2, 1].into()), Parallelism::Unchanged);

@@ -3,6 +3,7 @@
 //!
 //! A client waits only for the first mirrors, which are asked at once, unless none of them has a valid version.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,18 +15,24 @@ use imirror_protocol::download::timeouts;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::mirror_client::MirrorResponse;
+use super::mirror_order::MirrorOrder;
 use super::mirror_race::PendingMirrors;
-use super::mirrors::{MirrorResponse, REVALIDATE_WITH_ORIGIN};
-use super::response::MirrorResults;
-use super::{FetchRequest, Fetcher, SourceOutcome};
+use super::request::REVALIDATE_WITH_ORIGIN;
+use super::response::{MirrorResults, ResponseEvaluator};
+use super::start::DownloadStarter;
+use super::{FetchRequest, NodeHandles, SourceOutcome};
 use crate::content::Url;
 use crate::fault::Fault;
+use crate::os::clock::Clock;
 use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
 use crate::repository::ExpectedChecksum;
 use crate::rules::RequestResponseTimes;
+use crate::rules::hops::NodeHeaderIdentity;
+use crate::telemetry::Telemetry;
 use crate::telemetry::status::MirrorWeakness;
-use crate::upstream::UpstreamBody;
+use crate::upstream::{UpstreamBody, UpstreamClient};
 
 /// How long a valid version waits for the others among the first mirrors. It allows for a TLS handshake more.
 const SLOWER_MIRROR_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,8 +54,118 @@ pub(crate) struct FoundVersion {
     response: MirrorResponse,
 }
 
+/// Begins each [`VersionSearch`], and downloads the version that it has found.
+pub(crate) struct VersionFinder {
+    upstreams: UpstreamClient,
+    hops: Arc<NodeHeaderIdentity>,
+    telemetry: Arc<Telemetry>,
+    clock: Clock,
+    mirror_order: Arc<MirrorOrder>,
+    starter: Arc<DownloadStarter>,
+    evaluator: Arc<ResponseEvaluator>,
+}
+
+impl VersionFinder {
+    pub(super) fn new(
+        node: &NodeHandles,
+        mirror_order: &Arc<MirrorOrder>,
+        starter: &Arc<DownloadStarter>,
+        evaluator: &Arc<ResponseEvaluator>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            upstreams: node.upstreams.clone(),
+            hops: node.hops.clone(),
+            telemetry: node.telemetry.clone(),
+            clock: node.clock.clone(),
+            mirror_order: mirror_order.clone(),
+            starter: starter.clone(),
+            evaluator: evaluator.clone(),
+        })
+    }
+
+    /// Begins to search the mirrors of `fetch` for the `valid` versions, of which the node has the one with `known_rank`.
+    /// `first_mirrors` is the number of mirrors that are asked at once.
+    pub(crate) fn begin_search(
+        self: &Arc<Self>,
+        fetch: &FetchRequest,
+        valid: &[ExpectedChecksum],
+        known_rank: Option<VersionRank>,
+        first_mirrors: usize,
+    ) -> VersionSearch {
+        let mirrors = self.mirror_order.mirrors_to_try(fetch);
+        let ask = |mirror: &Url| {
+            let request = self.clone().request_version(fetch.clone(), mirror.clone(), valid.to_vec());
+            let mirror = mirror.clone();
+            // The request outlives the search, so that a mirror which was only slower does not remain silent.
+            async move {
+                let result = tasks::spawn("request a version", request).await;
+                (mirror, result.unwrap_or_else(|_| Err(Fault::internal("the request ended without a result"))))
+            }
+            .boxed()
+        };
+        VersionSearch {
+            upstreams: self.upstreams.clone(),
+            attempts: HedgedAttempts::new(timeouts::DEADLINE, mirrors.iter().map(ask)).starting_with(first_mirrors),
+            pending: PendingMirrors::new(&self.upstreams, self.clock.now(), &mirrors),
+            awaited: mirrors.iter().take(first_mirrors).cloned().collect(),
+            ranks: Vec::new(),
+            newest_rank: known_rank.unwrap_or(UNLISTED),
+            found: Vec::new(),
+            mirrors,
+            first_fault: None,
+        }
+    }
+
+    async fn request_version(
+        self: Arc<Self>,
+        fetch: FetchRequest,
+        mirror: Url,
+        valid: Vec<ExpectedChecksum>,
+    ) -> Result<FoundVersion, Fault> {
+        if let Some(fault) =
+            fetch.cached.as_ref().and_then(|_| self.mirror_order.reason_not_to_wait_for(&mirror, &fetch))
+        {
+            return Err(fault);
+        }
+        let mut request = fetch.upstream_request(Method::GET, &mirror, &self.hops);
+        // The mirror need not have the version that `fetch` prefers, and a parent cache can have an older one.
+        request.checksum = None;
+        request.headers.entry(CACHE_CONTROL).or_insert(REVALIDATE_WITH_ORIGIN);
+        let requested_at = self.clock.now();
+        let mut response = self.upstreams.fetch_with_redirect_policy(request, true).await?;
+        let exchange = RequestResponseTimes { requested_at, responded_at: self.clock.now() };
+        if response.status != StatusCode::OK {
+            return Err(Fault::from_http_status(mirror.authority(), response.status, &response.headers));
+        }
+        let (body, read_result) = fetch.requester.run_local_task(response.body.read_up_to(FILE_BYTES_MAX)).await;
+        self.telemetry.count_bytes_from_upstream(body.len() as u64);
+        read_result?;
+        let rank = valid.iter().position(|it| digest_of(it.digest.algorithm(), &body).as_ref() == Some(&it.digest));
+        response.headers.insert(CONTENT_LENGTH, body.len().into());
+        let (sender, chunks) = mpsc::channel(1);
+        let _ = sender.send(body.clone()).await;
+        response.body = UpstreamBody::assembled(chunks, &response.headers, mirror.host());
+        let response = MirrorResponse { response, partial: None, exchange };
+        Ok(FoundVersion { rank: rank.unwrap_or(UNLISTED), body, mirror, response })
+    }
+
+    /// Continues `fetch`, which must expect the version in `found`, as if its own request had returned that version.
+    pub(crate) async fn fetch_found_version(&self, fetch: &FetchRequest, found: FoundVersion) -> SourceOutcome {
+        let sources = self.starter.sources_for(fetch);
+        let mut results = MirrorResults::default();
+        match self
+            .evaluator
+            .evaluate_mirror_response(fetch, &sources, &found.mirror, found.response, &mut results)
+            .await
+        {
+            Some(outcome) => outcome,
+            None => self.evaluator.outcome_after_all_mirrors(fetch, &sources, results).await,
+        }
+    }
+}
+
 pub(crate) struct VersionSearch {
-    fetcher: Fetcher,
+    upstreams: UpstreamClient,
     attempts: HedgedAttempts<'static, (Url, Result<FoundVersion, Fault>)>,
     pending: PendingMirrors,
     /// Those of the first mirrors that have no result yet.
@@ -65,39 +182,6 @@ pub(crate) struct VersionSearch {
 }
 
 impl VersionSearch {
-    /// Begins to search the mirrors of `fetch` for the `valid` versions, of which the node has the one with `known_rank`.
-    /// `first_mirrors` is the number of mirrors that are asked at once.
-    pub(crate) fn begin(
-        fetcher: &Fetcher,
-        fetch: &FetchRequest,
-        valid: &[ExpectedChecksum],
-        known_rank: Option<VersionRank>,
-        first_mirrors: usize,
-    ) -> Self {
-        let mirrors = fetcher.components().mirrors_to_try(fetch);
-        let ask = |mirror: &Url| {
-            let request = request_version(fetcher.clone(), fetch.clone(), mirror.clone(), valid.to_vec());
-            let mirror = mirror.clone();
-            // The request outlives the search, so that a mirror which was only slower does not remain silent.
-            async move {
-                let result = tasks::spawn("request a version", request).await;
-                (mirror, result.unwrap_or_else(|_| Err(Fault::internal("the request ended without a result"))))
-            }
-            .boxed()
-        };
-        Self {
-            fetcher: fetcher.clone(),
-            attempts: HedgedAttempts::new(timeouts::DEADLINE, mirrors.iter().map(ask)).starting_with(first_mirrors),
-            pending: PendingMirrors::new(fetcher.components(), &mirrors),
-            awaited: mirrors.iter().take(first_mirrors).cloned().collect(),
-            ranks: Vec::new(),
-            newest_rank: known_rank.unwrap_or(UNLISTED),
-            found: Vec::new(),
-            mirrors,
-            first_fault: None,
-        }
-    }
-
     /// Returns the first valid version in the order of the mirrors, which dnf would take, and a newer one if another of
     /// the first mirrors has one.
     ///
@@ -149,52 +233,8 @@ impl VersionSearch {
             }
         }
         for (mirror, _) in self.ranks.iter().filter(|(_, rank)| *rank > self.newest_rank) {
-            self.fetcher.components().upstreams.record_weakness(mirror, MirrorWeakness::Lagging);
+            self.upstreams.record_weakness(mirror, MirrorWeakness::Lagging);
         }
         true
-    }
-}
-
-async fn request_version(
-    fetcher: Fetcher,
-    fetch: FetchRequest,
-    mirror: Url,
-    valid: Vec<ExpectedChecksum>,
-) -> Result<FoundVersion, Fault> {
-    let components = fetcher.components();
-    if let Some(fault) = fetch.cached.as_ref().and_then(|_| components.reason_not_to_wait_for(&mirror, &fetch)) {
-        return Err(fault);
-    }
-    let mut request = fetch.upstream_request(Method::GET, &mirror, &components.hops);
-    // The mirror need not have the version that `fetch` prefers, and a parent cache can have an older one.
-    request.checksum = None;
-    request.headers.entry(CACHE_CONTROL).or_insert(REVALIDATE_WITH_ORIGIN);
-    let requested_at = components.clock.now();
-    let mut response = components.upstreams.fetch_with_redirect_policy(request, true).await?;
-    let exchange = RequestResponseTimes { requested_at, responded_at: components.clock.now() };
-    if response.status != StatusCode::OK {
-        return Err(Fault::from_http_status(mirror.authority(), response.status, &response.headers));
-    }
-    let (body, read_result) = fetch.requester.run_local_task(response.body.read_up_to(FILE_BYTES_MAX)).await;
-    components.telemetry.count_bytes_from_upstream(body.len() as u64);
-    read_result?;
-    let rank = valid.iter().position(|it| digest_of(it.digest.algorithm(), &body).as_ref() == Some(&it.digest));
-    response.headers.insert(CONTENT_LENGTH, body.len().into());
-    let (sender, chunks) = mpsc::channel(1);
-    let _ = sender.send(body.clone()).await;
-    response.body = UpstreamBody::assembled(chunks, &response.headers, mirror.host());
-    let response = MirrorResponse { response, partial: None, exchange };
-    Ok(FoundVersion { rank: rank.unwrap_or(UNLISTED), body, mirror, response })
-}
-
-impl Fetcher {
-    /// Continues `fetch`, which must expect the version in `found`, as if its own request had returned that version.
-    pub(crate) async fn fetch_found_version(&self, fetch: &FetchRequest, found: FoundVersion) -> SourceOutcome {
-        let sources = self.sources_for(fetch);
-        let mut results = MirrorResults::default();
-        match self.evaluate_mirror_response(fetch, &sources, &found.mirror, found.response, &mut results).await {
-            Some(outcome) => outcome,
-            None => self.outcome_after_all_mirrors(fetch, &sources, results).await,
-        }
     }
 }

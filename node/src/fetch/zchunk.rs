@@ -15,16 +15,20 @@ use imirror_protocol::download::timeouts;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::{FetchRequest, Fetcher};
+use super::mirror_order::MirrorOrder;
+use super::peers::PeerFetcher;
+use super::start::DownloadStarter;
+use super::{FetchRequest, NodeHandles};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::tasks;
-use crate::repository::ListedFile;
 use crate::repository::zchunk::{ReusedRange, ZchunkHeader};
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::resume::ContentRange;
 use crate::store::Blob;
+use crate::telemetry::Telemetry;
 use crate::telemetry::status::MirrorWeakness::SingleRange;
-use crate::upstream::{RangesReader, UpstreamBody, UpstreamResponse};
+use crate::upstream::{RangesReader, UpstreamBody, UpstreamClient, UpstreamResponse};
 
 /// Apache sends the whole file if a request has more ranges than this.
 const RANGES_PER_REQUEST_MAX: usize = 200;
@@ -43,14 +47,40 @@ const REQUEST_COUNTS: RangeInclusive<usize> = 8..=256;
 /// The round trips that it takes to find out, on new connections, how many ranges a server accepts.
 const ROUND_TRIPS_TO_FIND_RANGE_LIMIT: u64 = 16;
 
-impl Fetcher {
+/// Requests only the changed chunks of zchunk files.
+pub(super) struct ZchunkFetcher {
+    upstreams: UpstreamClient,
+    hops: Arc<NodeHeaderIdentity>,
+    telemetry: Arc<Telemetry>,
+    mirror_order: Arc<MirrorOrder>,
+    starter: Arc<DownloadStarter>,
+    peers: Arc<PeerFetcher>,
+}
+
+impl ZchunkFetcher {
+    pub(super) fn new(
+        node: &NodeHandles,
+        mirror_order: &Arc<MirrorOrder>,
+        starter: &Arc<DownloadStarter>,
+        peers: &Arc<PeerFetcher>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            upstreams: node.upstreams.clone(),
+            hops: node.hops.clone(),
+            telemetry: node.telemetry.clone(),
+            mirror_order: mirror_order.clone(),
+            starter: starter.clone(),
+            peers: peers.clone(),
+        })
+    }
+
     /// Requests a zchunk file from `source`, without the chunks that the site has in an earlier version. Returns `None` if
     /// the file must be requested in the ordinary way.
     ///
     /// # Errors
     /// Fails if `source` does not respond.
     pub(super) async fn request_changed_chunks(
-        &self,
+        self: &Arc<Self>,
         fetch: &FetchRequest,
         source: &Url,
     ) -> Result<Option<UpstreamResponse>, Fault> {
@@ -87,29 +117,9 @@ impl Fetcher {
         Ok(Some(response))
     }
 
-    /// Returns whether this workstation requests the changed chunks itself, and leaves the download to another node only
-    /// if that fails or is late. A workstation downloads its metadata itself. Its server may therefore not know a
-    /// zchunk file's predecessor, and would download the whole file.
-    pub(super) fn prefers_own_uplink(&self, fetch: &FetchRequest) -> bool {
-        !fetch.plan.trusts_peers && !self.zchunk_predecessors(fetch).is_empty()
-    }
-
-    /// Returns the other versions of a zchunk file that this node's metadata lists, if `fetch` may reuse their chunks.
-    fn zchunk_predecessors(&self, fetch: &FetchRequest) -> Vec<ListedFile> {
-        let components = self.components();
-        // Only the digest shows whether the reused chunks were the right ones.
-        let Some(digest) = fetch.needed.expected.digest() else { return Vec::new() };
-        if !fetch.is_zchunk() || components.checksum_mismatches.has_digest_failed(digest) {
-            return Vec::new();
-        }
-        let mut versions = components.options.generations.versions_of_file(&fetch.url);
-        versions.retain(|file| file.checksum.digest != *digest);
-        versions
-    }
-
     async fn open_zchunk_predecessor(&self, fetch: &FetchRequest) -> Option<(Arc<Blob>, ZchunkHeader)> {
-        for file in self.zchunk_predecessors(fetch) {
-            if let Some(blob) = self.open_file_within_site(&file).await {
+        for file in self.starter.zchunk_predecessors(fetch) {
+            if let Some(blob) = self.peers.open_file_within_site(&file).await {
                 let reader = blob.clone().reader();
                 let header = tasks::run_blocking("read a zchunk header", || ZchunkHeader::read(reader)).await;
                 return Some((blob, header.ok()?.ok()?));
@@ -121,7 +131,7 @@ impl Fetcher {
 
 /// Writes the bytes of a file to `output` in order.
 struct Assembly {
-    fetcher: Fetcher,
+    fetcher: Arc<ZchunkFetcher>,
     fetch: FetchRequest,
     source: Url,
     /// The shortest time that a response has taken to begin.
@@ -138,7 +148,7 @@ impl Assembly {
     /// Writes the file of `total` bytes. `first` is the response for as many bytes as `old_header` has.
     async fn run(&mut self, first: UpstreamResponse, old_header: &ZchunkHeader, total: u64) -> Result<(), Fault> {
         self.reused = self.receive_header(first, old_header.length).await?.ranges_shared_with(old_header).into();
-        let upstreams = self.fetcher.components().upstreams.clone();
+        let upstreams = self.fetcher.upstreams.clone();
         let is_single = upstreams.has_weakness(&self.source, SingleRange);
         let mut ranges_per_request = if is_single { 1 } else { RANGES_PER_REQUEST_MAX };
         let mut may_change_mirror = true;
@@ -189,9 +199,8 @@ impl Assembly {
     /// does.
     async fn change_to_mirror_with_several_ranges(&mut self, total: u64) -> Result<bool, Fault> {
         let missing = self.next_ranges(total, RANGES_PER_REQUEST_MAX, 0);
-        let components = self.fetcher.components();
-        let mut mirrors = components.mirrors_to_try(&self.fetch).into_iter();
-        let other = mirrors.find(|mirror| components.is_first_choice(mirror, &self.fetch));
+        let mut mirrors = self.fetcher.mirror_order.mirrors_to_try(&self.fetch).into_iter();
+        let other = mirrors.find(|mirror| self.fetcher.mirror_order.is_first_choice(mirror, &self.fetch));
         let Some(other) = other else { return Ok(false) };
         if missing.len() <= 1 {
             return Ok(false);
@@ -213,7 +222,7 @@ impl Assembly {
     async fn receive_rest_of_whole_file(&mut self, mut response: UpstreamResponse) -> Result<(), Fault> {
         let mut skipped = self.position;
         while let Some(mut chunk) = response.body.next_chunk().await? {
-            self.fetcher.components().telemetry.count_bytes_from_upstream(chunk.len() as u64);
+            self.fetcher.telemetry.count_bytes_from_upstream(chunk.len() as u64);
             skipped -= chunk.split_to(chunk.len().min(usize::try_from(skipped).unwrap_or(usize::MAX))).len() as u64;
             if !chunk.is_empty() {
                 self.write(chunk).await?;
@@ -239,14 +248,13 @@ impl Assembly {
     }
 
     async fn request(&mut self, ranges: &[Range<u64>]) -> Result<UpstreamResponse, Fault> {
-        let components = self.fetcher.components();
         let ranges: Vec<String> = ranges.iter().map(|range| format!("{}-{}", range.start, range.end - 1)).collect();
-        let mut request = self.fetch.upstream_request(Method::GET, &self.source, &components.hops);
+        let mut request = self.fetch.upstream_request(Method::GET, &self.source, &self.fetcher.hops);
         request
             .headers
             .extend(HeaderValue::try_from(format!("bytes={}", ranges.join(","))).map(|value| (RANGE, value)));
         let sent_at = Instant::now();
-        let response = components.upstreams.fetch_with_redirect_policy(request, true).await?;
+        let response = self.fetcher.upstreams.fetch_with_redirect_policy(request, true).await?;
         self.round_trip = self.round_trip.min(sent_at.elapsed());
         Ok(response)
     }
@@ -255,7 +263,7 @@ impl Assembly {
     async fn receive(&mut self, response: UpstreamResponse, mut inspect: impl FnMut(&[u8])) -> Result<(), Fault> {
         let mut ranges = RangesReader::new(response);
         while let Some((offset, piece)) = ranges.next_piece().await? {
-            self.fetcher.components().telemetry.count_bytes_from_upstream(piece.len() as u64);
+            self.fetcher.telemetry.count_bytes_from_upstream(piece.len() as u64);
             self.copy_until(offset).await?;
             inspect(&piece);
             self.write(piece).await?;

@@ -1,4 +1,4 @@
-//! Fetches content through a node in another zone, and downloads content on behalf of other zones.
+//! Fetches content through a node in another zone. `for_peers.rs` downloads content on behalf of other zones.
 //!
 //! A zone is a group of nodes on one fast network. A zone behind a slow link lets its parent zone, which has better
 //! internet access, do its downloads, so that both zones get the content while it crosses the link once. A zone whose
@@ -25,133 +25,45 @@
 
 use std::sync::Arc;
 
-use http::StatusCode;
-use http::header::USER_AGENT;
-use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
-use imirror_protocol::wire::{BoundedBytes, OptionalTrailingField};
-use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId};
+use imirror_protocol::{DownloadRoute, NodeId};
 
 use super::download::{PeerCandidate, PeerScope};
-use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher};
-use crate::cluster::description::{ObjectMetadata, decode_object_metadata, encode_object_metadata};
-use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url, package_manager_for_user_agent};
-use crate::fault::Fault;
-use crate::repository::{ExpectedChecksum, ResolvedUrl};
-use crate::rules::FetchPurpose;
-use crate::store::CachedResponseHead;
+use super::peers::PeerFetcher;
+use super::start::DownloadStarter;
+use super::{Download, FetchRequest, NodeHandles};
+use crate::cluster::site::Site;
+use crate::content::Url;
 use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
-use crate::upstream::Requester;
+use crate::upstream::UpstreamClient;
 
 /// Another node's uplink is tried after this many silent mirrors, so that it can respond before pacman gives up.
 const MIRRORS_BEFORE_FALLBACK_NODE_MAX: usize = 2;
 
-impl FetchRequest {
-    /// Returns the cache key of the URL, under which a node that does not know the digest requests this package.
-    pub(super) fn alternative_cache_key_by_url(&self) -> Option<KeyHash> {
-        let by_url = self.url.key_hash();
-        let is_needed = self.needed.expected.class == ContentClass::Package && by_url != self.key;
-        // If the URL contains the digest, every node knows the digest, so no second key is needed.
-        (is_needed && classify_url(&self.url).digest.is_none()).then_some(by_url)
-    }
-
-    pub(super) fn download_lease_details(&self) -> LeaseRequestDetails {
-        LeaseRequestDetails {
-            alias: self.alternative_cache_key_by_url().map(|alias| Key(alias.0)),
-            // Without a size, the coordinator does not weigh another zone's link against this zone's uplink.
-            size: if self.plan.may_fall_back_to_other_zone { self.needed.expected.size() } else { None },
-            can_delegate: self.plan.may_delegate,
-        }
-    }
-
-    /// Builds the message that asks another node to perform this fetch. See [`DelegatedDownload::is_direct`].
-    pub(super) fn to_delegation_message(&self, is_direct: bool) -> Option<DelegatedDownload> {
-        let head = CachedResponseHead { status: StatusCode::OK, headers: self.headers.clone() };
-        Some(DelegatedDownload {
-            description: encode_object_metadata(
-                &self.url,
-                &head,
-                self.needed.expected.class,
-                self.needed.expected.digest(),
-            )?,
-            source: BoundedBytes::truncated(self.sources.first()?.as_str().as_bytes()),
-            size: self.needed.expected.size(),
-            is_direct,
-            client: OptionalTrailingField(
-                self.requester.client_address().map_or(RequestingClient::Node, RequestingClient::Address),
-            ),
-            run: OptionalTrailingField(self.requester.run_number()),
-        })
-    }
+/// Falls back to another node's uplink, and explains the choice of a source.
+pub(super) struct ZoneFetcher {
+    name: String,
+    upstreams: UpstreamClient,
+    site: Site,
+    starter: Arc<DownloadStarter>,
+    peers: Arc<PeerFetcher>,
 }
 
-impl Fetcher {
-    /// Returns the content for `key` to serve a node of another zone, and downloads it if necessary.
-    ///
-    /// # Errors
-    /// Fails if the cached object cannot be read.
-    pub async fn fetch_for_other_zone(
-        &self,
-        key: &KeyHash,
-        delegation: &DelegatedDownload,
-        requester: &Requester,
-        is_from_workstation: bool,
-    ) -> Result<ContentForPeer, Fault> {
-        let Some(fetch) = self.parse_delegated_fetch(key, delegation) else { return Ok(ContentForPeer::Nothing) };
-        let fetch = FetchRequest { requester: requester.clone(), ..fetch };
-        let components = self.components();
-        // apt would pipeline its requests on one connection. The order in which they arrive here is close enough.
-        let agent = fetch.headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
-        requester.set_early(is_from_workstation && agent.is_some_and(|agent| agent.name == "apt"));
-        let find_entry = async || Some(components.find_usable_copy(&fetch.url, &fetch.needed).await?.entry);
-        let mut entry = find_entry().await;
-        if entry.is_none() {
-            let (outcome, _) = match self.find_download_to_join(&fetch) {
-                Some(download) => (FetchOutcome::Downloading(download), true),
-                None if delegation.is_direct => self.fetch_upstream_without_lease(&fetch).await,
-                None => self.fetch(fetch.clone()).await,
-            };
-            if let FetchOutcome::Downloading(download) = outcome {
-                download.add_client(requester);
-                return Ok(ContentForPeer::Partial(Box::new(download.open_for_peer())));
-            }
-            entry = find_entry().await;
-        }
-        let Some(entry) = entry else { return Ok(ContentForPeer::Nothing) };
-        let blob = components.store.open_blob(&entry).await?;
-        Ok(ContentForPeer::Stored(entry, blob))
-    }
-
-    /// Builds the fetch that a node in another zone has requested from this node in `delegation`. Returns `None` if
-    /// that message is invalid or describes content whose cache key is not `key`.
-    fn parse_delegated_fetch(&self, key: &KeyHash, delegation: &DelegatedDownload) -> Option<FetchRequest> {
-        let ObjectMetadata { url, head, class, digest } = decode_object_metadata(key, &delegation.description)?;
-        let source = Url::parse(std::str::from_utf8(&delegation.source).ok()?).ok()?;
-        let mut expected = classify_url(&url).expected_content();
-        expected.class = class;
-        if let Some(digest) = digest {
-            expected.selector =
-                VersionSelector::Exact(ExpectedChecksum { digest, size: delegation.size }, DigestOrigin::Peer);
-        }
-        // Without a digest, only this node's own configuration can establish that `source` is a mirror of `url`.
-        let resolved = self.components().options.repos.resolve(&source);
-        if resolved.key != url && expected.digest().is_none() {
-            return None;
-        }
-        let resolved = ResolvedUrl { key: url, sources: resolved.sources };
-        let fetch = FetchRequest {
-            headers: head.headers,
-            ..self.components().new_fetch(resolved, expected, FetchPurpose::Node)
-        };
-        (fetch.key == *key && fetch.plan.trusts_peers && fetch.plan.may_delegate && !fetch.has_credentials())
-            .then_some(fetch)
+impl ZoneFetcher {
+    pub(super) fn new(node: &NodeHandles, starter: &Arc<DownloadStarter>, peers: &Arc<PeerFetcher>) -> Arc<Self> {
+        Arc::new(Self {
+            name: node.options.name.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            starter: starter.clone(),
+            peers: peers.clone(),
+        })
     }
 
     /// Returns the place of another node's uplink among `mirrors`, or `None` if `fetch` may not use one. It comes first
     /// if this node is known to have no route to upstream.
     pub(super) fn place_of_fallback_node(&self, fetch: &FetchRequest, mirrors: &[Url]) -> Option<usize> {
-        let site = &self.components().site;
-        let upstreams = &self.components().upstreams;
+        let site = &self.site;
+        let upstreams = &self.upstreams;
         if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() {
             return None;
         }
@@ -167,25 +79,25 @@ impl Fetcher {
 
     /// Returns the server that downloads for this workstation, if `fetch` tries the workstation's own uplink first.
     fn postponed_server(&self, fetch: &FetchRequest) -> Option<NodeId> {
-        let is_postponed = fetch.plan.may_delegate && self.prefers_own_uplink(fetch);
-        if is_postponed { self.components().site.delegated_server(&fetch.key) } else { None }
+        let is_postponed = fetch.plan.may_delegate && self.starter.prefers_own_uplink(fetch);
+        if is_postponed { self.site.delegated_server(&fetch.key) } else { None }
     }
 
     /// Starts a download from a node that has the file or may have a working uplink. That is a node in another zone, or
     /// this workstation's server.
     pub(super) async fn fetch_from_fallback_node(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let site = &self.components().site;
+        let site = &self.site;
         let other_zone = if fetch.plan.may_delegate { site.fallback_node_in_other_zone(&fetch.key) } else { None };
         let delegate = self.postponed_server(fetch).or(other_zone).map(|peer| PeerCandidate {
             delegation: fetch.to_delegation_message(true),
             ..PeerCandidate::new(peer, fetch.key)
         });
         // This search runs beside the upstream request, which keeps the fetch's own sources and the lease.
-        let sources = self.sources_for(fetch);
+        let sources = self.starter.sources_for(fetch);
         let mut search = sources.search(site, PeerScope::Far, fetch.possible_cache_keys()).ending_with(delegate);
         while let Some(candidate) = search.next_peer().await {
             let peer = candidate.peer;
-            if let Some(download) = self.download_from_candidate_peer(fetch, &sources, &candidate).await {
+            if let Some(download) = self.peers.download_from_candidate_peer(fetch, &sources, &candidate).await {
                 self.log_source_reason(
                     fetch,
                     format_args!("read from {}, because upstream did not respond", self.describe_peer(peer)),
@@ -205,7 +117,7 @@ impl Fetcher {
                     fetch,
                     format_args!("read from {}, which had the file or was downloading it", self.describe_peer(peer)),
                 ),
-                None if self.components().site.has_no_peers() => {}
+                None if self.site.has_no_peers() => {}
                 None => self.log_source_reason(
                     fetch,
                     format_args!("fetched from upstream, because no other node had the file"),
@@ -220,7 +132,7 @@ impl Fetcher {
             DownloadRoute::RunningDownload { peer, .. } => {
                 format!("read from {}, which was already downloading the file", self.describe_peer(peer))
             }
-            DownloadRoute::Parent(peer) if self.components().site.node_details(peer).is_near => {
+            DownloadRoute::Parent(peer) if self.site.node_details(peer).is_near => {
                 format!("fetched through {}, because that node is a server", self.describe_peer(peer))
             }
             DownloadRoute::Parent(peer) => {
@@ -240,11 +152,11 @@ impl Fetcher {
 
     /// Records why a source was chosen, for `imirror why`.
     fn log_source_reason(&self, fetch: &FetchRequest, reason: std::fmt::Arguments<'_>) {
-        tracing::debug!(target: DOWNLOAD_SOURCE_LOG_TARGET, url = %fetch.url, "{} {reason}", self.components().options.name);
+        tracing::debug!(target: DOWNLOAD_SOURCE_LOG_TARGET, url = %fetch.url, "{} {reason}", self.name);
     }
 
     fn describe_peer(&self, peer: NodeId) -> String {
-        let site = &self.components().site;
+        let site = &self.site;
         match site.node_details(peer) {
             details if details.is_near => format!("{} in the same zone", site.node_display_name(peer)),
             details => format!("{} in zone {}", site.node_display_name(peer), details.zone),

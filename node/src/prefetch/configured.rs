@@ -26,8 +26,7 @@ const DIRECTORY_LISTING_BYTES_MAX: usize = 1024 * 1024;
 impl Prefetcher {
     /// Returns whether packages should be prefetched from configured repositories before any client uses them.
     pub(super) fn should_prefetch_configured_repositories(&self) -> bool {
-        !self.0.config.prepopulate.is_empty()
-            && self.0.fetcher.components().options.repos.configured_repository_names().next().is_some()
+        !self.0.config.prepopulate.is_empty() && self.0.repos.configured_repository_names().next().is_some()
     }
 
     /// Loads the metadata of each configured repository. If no client has recently requested a repository's metadata,
@@ -36,17 +35,16 @@ impl Prefetcher {
         if !self.should_prefetch_configured_repositories() {
             return;
         }
-        let fetcher = &self.0.fetcher;
-        for name in fetcher.components().options.repos.configured_repository_names() {
+        for name in self.0.repos.configured_repository_names() {
             for _ in 0..MIRROR_LIST_WAIT_SECONDS {
-                if !fetcher.components().options.repos.mirrors(name).is_empty() {
+                if !self.0.repos.mirrors(name).is_empty() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            let Ok(base) = fetcher.components().options.repos.resolve_path(name, "/") else { continue };
+            let Ok(base) = self.0.repos.resolve_path(name, "/") else { continue };
             let now = self.0.clock.now();
-            let views = fetcher.components().options.generations.repository_views();
+            let views = self.0.generations.repository_views();
             let is_under_base = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
             let in_use: Vec<_> =
                 views.iter().filter(is_under_base).filter(|view| is_repository_in_use(view, now)).collect();
@@ -124,9 +122,9 @@ impl Prefetcher {
 
     /// Returns the subdirectories of `dir`, if the first mirror serves a directory listing for it.
     async fn list_remote_dirs(&self, name: &str, dir: &str) -> Option<Vec<String>> {
-        let resolved = self.0.fetcher.components().options.repos.resolve_path(name, &format!("/{dir}")).ok()?;
+        let resolved = self.0.repos.resolve_path(name, &format!("/{dir}")).ok()?;
         let url = resolved.sources.into_iter().next()?;
-        let upstreams = &self.0.fetcher.components().upstreams;
+        let upstreams = &self.0.upstreams;
         let requester = upstreams.requester_for_node(&resolved.key, &url);
         let request = Request::new(Method::GET, url, HeaderMap::new(), requester);
         let mut response = upstreams.fetch(request).await.ok()?;
@@ -138,7 +136,7 @@ impl Prefetcher {
 
     /// Loads the top-level metadata at `path` if it exists, and returns whether it does.
     async fn load_top_level_metadata(&self, name: &str, path: &str) -> bool {
-        let Ok(top_level) = self.0.fetcher.components().options.repos.resolve_path(name, &format!("/{path}")) else {
+        let Ok(top_level) = self.0.repos.resolve_path(name, &format!("/{path}")) else {
             return false;
         };
         if let Err(fault) = self
@@ -149,7 +147,7 @@ impl Prefetcher {
         {
             tracing::info!(url = %top_level.key, %fault, "cannot check whether a configured repository has metadata at this URL");
         }
-        let exists = self.0.fetcher.components().options.generations.has_top_level_metadata(&top_level.key);
+        let exists = self.0.generations.has_top_level_metadata(&top_level.key);
         if exists {
             self.mark_in_use_and_load_indexes(&top_level.key).await;
         }
@@ -159,17 +157,13 @@ impl Prefetcher {
     /// Marks the repository with this top-level metadata as recently requested, so that it is considered for
     /// prefetching, and downloads its package indexes.
     async fn mark_in_use_and_load_indexes(&self, top_level: &Url) {
-        self.0.fetcher.components().options.generations.record_metadata_request(top_level, self.0.clock.now());
+        self.0.generations.record_metadata_request(top_level, self.0.clock.now());
         self.fetch_initial_indexes(top_level).await;
     }
 
     /// Downloads an initial set of package indexes for `top_level`, unless one of its indexes has already been parsed.
     pub(super) async fn fetch_initial_indexes(&self, top_level: &Url) {
-        for index in select_initial_indexes(
-            top_level,
-            self.0.fetcher.components().options.generations.indexes_if_none_parsed(top_level),
-            ARCH,
-        ) {
+        for index in select_initial_indexes(top_level, self.0.generations.indexes_if_none_parsed(top_level), ARCH) {
             if let Err(fault) = self.0.snapshots.prefetch_package_index(&index, &self.0.throttle).await {
                 tracing::info!(url = %index.url, %fault, "cannot prefetch a package index");
             }

@@ -29,8 +29,12 @@ use package::{ImportOutcome, Package, PackageImporter};
 pub use stream::PackageDirectory;
 use stream::{BUFFER_BYTES, Record};
 
-use crate::fetch::Fetcher;
+use crate::cluster::site::Site;
+use crate::fetch::NodeHandles;
+use crate::os::clock::Clock;
 use crate::os::tasks;
+use crate::repository::MetadataGenerations;
+use crate::store::Store;
 use crate::telemetry::status::ImportProgress;
 
 /// Maximum number of rejected files that are reported by name.
@@ -48,14 +52,31 @@ const WORKER_COUNT: usize = 4;
 const QUEUED_PACKAGES_MAX: usize = 4;
 const QUEUED_CHUNKS_MAX: usize = 8;
 
-/// A shared handle to the progress of the most recent import.
-#[derive(Clone, Default)]
-pub struct ImportHandle(Arc<Mutex<Option<ImportProgress>>>);
+/// Runs imports, one at a time. Cheap to clone.
+#[derive(Clone)]
+pub struct ImportHandle {
+    store: Store,
+    site: Site,
+    generations: Arc<MetadataGenerations>,
+    clock: Clock,
+    /// The progress of the most recent import.
+    progress: Arc<Mutex<Option<ImportProgress>>>,
+}
 
 impl ImportHandle {
+    pub fn new(node: &NodeHandles) -> Self {
+        Self {
+            store: node.store.clone(),
+            site: node.site.clone(),
+            generations: node.generations.clone(),
+            clock: node.clock.clone(),
+            progress: Arc::default(),
+        }
+    }
+
     /// Starts to import the packages under `dir`, which the node reads itself, unless an import is already running.
     /// Returns the progress of the active import.
-    pub fn start_import(&self, fetcher: &Fetcher, dir: PathBuf) -> ImportProgress {
+    pub fn start_import(&self, dir: PathBuf) -> ImportProgress {
         if let Err(running) = self.begin() {
             return running;
         }
@@ -71,31 +92,31 @@ impl ImportHandle {
             tasks::run_blocking("read packages", move || packages.write_stream(writer, |_, _| ()));
             Ok(reader)
         };
-        tasks::spawn("import", self.clone().run(fetcher.clone(), open_stream));
+        tasks::spawn("import", self.clone().run(open_stream));
         ImportProgress::default()
     }
 
     /// Imports the packages in a request body that [`PackageDirectory::write_stream`] has written, and returns the
     /// result. The import fails if another one is running.
-    pub async fn import_request_body(&self, fetcher: &Fetcher, body: Incoming) -> ImportProgress {
+    pub async fn import_request_body(&self, body: Incoming) -> ImportProgress {
         if self.begin().is_err() {
             let error = Some("another import is running. Try again when it has finished".into());
             return ImportProgress { error, finished: true, ..ImportProgress::default() };
         }
         let reader = BlockingBodyReader { body, chunk: Bytes::new(), runtime: Handle::current() };
         // Use a task, so that the import is marked as finished even if the sender disconnects.
-        tasks::spawn("import", self.clone().run(fetcher.clone(), || Ok(reader))).await.unwrap_or_default()
+        tasks::spawn("import", self.clone().run(|| Ok(reader))).await.unwrap_or_default()
     }
 
     /// Returns the progress of the most recent import, or `None` if there has been none.
     pub fn progress(&self) -> Option<ImportProgress> {
-        self.0.lock().clone()
+        self.progress.lock().clone()
     }
 
     /// Marks an import as running, or returns the progress of the import that is already running.
     #[allow(clippy::result_large_err)] // This runs once for each import.
     fn begin(&self) -> Result<(), ImportProgress> {
-        let mut progress = self.0.lock();
+        let mut progress = self.progress.lock();
         match progress.as_ref().filter(|import| !import.finished) {
             Some(running) => Err(running.clone()),
             None => {
@@ -105,17 +126,12 @@ impl ImportHandle {
         }
     }
 
-    async fn run<R: Read>(
-        self,
-        fetcher: Fetcher,
-        open_stream: impl FnOnce() -> io::Result<R> + Send + 'static,
-    ) -> ImportProgress {
+    async fn run<R: Read>(self, open_stream: impl FnOnce() -> io::Result<R> + Send + 'static) -> ImportProgress {
         let handle = self.clone();
-        let site = fetcher.components().site.clone();
-        let result = tasks::run_blocking("import", move || handle.import_stream(&fetcher, open_stream()?)).await;
-        site.announce_import();
+        let result = tasks::run_blocking("import", move || handle.import_stream(open_stream()?)).await;
+        self.site.announce_import();
         let error = result.unwrap_or_else(|panic| Err(io::Error::other(panic))).err();
-        let mut progress = self.0.lock();
+        let mut progress = self.progress.lock();
         let import = progress.get_or_insert_default();
         import.error = error.map(|error| error.to_string());
         import.finished = true;
@@ -123,9 +139,9 @@ impl ImportHandle {
     }
 
     /// Imports all packages of a stream. This function blocks.
-    fn import_stream(&self, fetcher: &Fetcher, stream: impl Read) -> io::Result<()> {
-        let views = fetcher.components().options.generations.repository_views();
-        let importer = &PackageImporter::new(fetcher, &views);
+    fn import_stream(&self, stream: impl Read) -> io::Result<()> {
+        let views = self.generations.repository_views();
+        let importer = &PackageImporter::new(&self.store, &self.clock, &views);
         thread::scope(|scope| {
             let start_worker = |_| {
                 let (queue, packages) = sync_channel(QUEUED_PACKAGES_MAX);
@@ -151,7 +167,7 @@ impl ImportHandle {
             match record {
                 Record::Start { files, other_files } => {
                     let counts = ImportProgress { files_total: files, ..ImportProgress::default() };
-                    *self.0.lock() = Some(ImportProgress { files: other_files, unknown: other_files, ..counts });
+                    *self.progress.lock() = Some(ImportProgress { files: other_files, unknown: other_files, ..counts });
                 }
                 Record::Package { path, size, digest } => {
                     let (chunks, content) = sync_channel(QUEUED_CHUNKS_MAX);
@@ -168,7 +184,7 @@ impl ImportHandle {
     }
 
     fn count(&self, outcome: ImportOutcome) {
-        let mut progress = self.0.lock();
+        let mut progress = self.progress.lock();
         let import = progress.get_or_insert_default();
         import.files += 1;
         match outcome {

@@ -44,12 +44,16 @@ use crate::cluster::site::Site;
 use crate::config;
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::fetch::{Fetcher, PrefetchThrottle};
+use crate::fetch::{
+    ActiveDownloads, FetchComponents, FetchPlanner, FilePrefetcher, NodeHandles, PeerFetcher, PrefetchThrottle,
+};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{entropy, tasks};
-use crate::repository::RepositoryView;
+use crate::repository::{KnownRepositories, MetadataGenerations, RepositoryView};
 use crate::snapshots::RepositorySnapshots;
+use crate::store::Store;
 use crate::telemetry::status;
+use crate::upstream::UpstreamClient;
 
 /// How long the prefetcher waits for the peers' responses to a query.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,7 +88,14 @@ pub struct Prefetcher(Arc<PrefetcherInner>);
 struct PrefetcherInner {
     config: config::Prefetcher,
     snapshots: RepositorySnapshots,
-    fetcher: Fetcher,
+    store: Store,
+    upstreams: UpstreamClient,
+    repos: Arc<KnownRepositories>,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    planner: Arc<FetchPlanner>,
+    peers: Arc<PeerFetcher>,
+    file_prefetcher: Arc<FilePrefetcher>,
     site: Site,
     clock: Clock,
     throttle: Arc<PrefetchThrottle>,
@@ -157,21 +168,27 @@ impl Prefetcher {
         config: config::Prefetcher,
         state_dir: &Path,
         snapshots: RepositorySnapshots,
-        site: Site,
-        clock: Clock,
+        node: &NodeHandles,
+        fetch: &FetchComponents,
     ) -> Self {
         let throttle = Arc::new(PrefetchThrottle::new(config.rate_limit));
-        let fetcher = snapshots.fetcher.clone();
         let state = Mutex::default();
         let trigger = Notify::new();
         let peer_requests = Mutex::default();
-        let usage = UsageTracker::new(state_dir, site.clone(), clock.clone());
+        let usage = UsageTracker::new(state_dir, node.site.clone(), node.clock.clone());
         Self(Arc::new(PrefetcherInner {
             config,
             snapshots,
-            fetcher,
-            site,
-            clock,
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            repos: node.repos.clone(),
+            generations: node.generations.clone(),
+            downloads: node.downloads.clone(),
+            planner: fetch.planner.clone(),
+            peers: fetch.peers.clone(),
+            file_prefetcher: fetch.file_prefetcher.clone(),
+            site: node.site.clone(),
+            clock: node.clock.clone(),
             throttle,
             state,
             peer_requests,
@@ -193,7 +210,7 @@ impl Prefetcher {
 
     async fn run_rounds(&self) {
         let mut schedule = RoundSchedule {
-            parsed_metadata: self.0.fetcher.components().options.generations.subscribe_to_parsed_metadata(),
+            parsed_metadata: self.0.generations.subscribe_to_parsed_metadata(),
             next_check: Instant::now(),
             stagger: u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default()),
         };
@@ -244,9 +261,8 @@ impl Prefetcher {
         let state = self.lock_state();
         let present = || state.items.iter().filter(|item| item.phase == PrefetchItemState::Present);
         let fetching = state.items.iter().find(|item| item.phase == PrefetchItemState::Fetching);
-        let url =
-            fetching.map(|item| self.0.fetcher.components().options.repos.resolve(&item.file.url).key.to_string());
-        let downloads = self.0.fetcher.components().downloads.status(self.0.clock.now());
+        let url = fetching.map(|item| self.0.repos.resolve(&item.file.url).key.to_string());
+        let downloads = self.0.downloads.status(self.0.clock.now());
         let current = downloads.into_iter().find(|download| Some(&download.url) == url.as_ref());
         let bytes_wanted = state.items.iter().map(|item| item.file.size).sum();
         let bytes_present = present().map(|item| item.file.size).sum();
@@ -382,9 +398,8 @@ impl Prefetcher {
 
     /// Returns the known repositories, except those whose hosts the administrator has excluded since they were used.
     fn permitted_repositories(&self) -> Vec<RepositoryView> {
-        let components = self.0.fetcher.components();
-        let mut views = components.options.generations.repository_views();
-        views.retain(|view| components.upstreams.permits_own_work_on(&view.url));
+        let mut views = self.0.generations.repository_views();
+        views.retain(|view| self.0.upstreams.permits_own_work_on(&view.url));
         views
     }
 
@@ -436,7 +451,7 @@ impl Prefetcher {
     async fn make_plan(&self, views: Vec<RepositoryView>, requests: RequestCounts) -> std::io::Result<PrefetchPlan> {
         let listed = self.0.config.prepopulate.clone();
         let now = self.0.clock.now();
-        let bytes_max = self.0.fetcher.components().store.usage().limit_bytes / 100 * PREFETCH_CACHE_PERCENT_MAX;
+        let bytes_max = self.0.store.usage().limit_bytes / 100 * PREFETCH_CACHE_PERCENT_MAX;
         let (sender, receiver) = oneshot::channel();
         // The runtime's thread pool is unsuitable, because a thread cannot raise its priority again.
         std::thread::Builder::new().name("plan".into()).spawn(move || {
@@ -460,7 +475,7 @@ impl Prefetcher {
             self.lock_state().items.iter().map(|item| (item.file.url.clone(), item.since)).collect();
         let mut items = Vec::with_capacity(new_plan.files.len());
         for file in new_plan.files {
-            let is_present = self.0.fetcher.is_cached_on_any_node(&file.url, file.checksum.as_ref()).await;
+            let is_present = self.0.peers.is_cached_on_any_node(&file.url, file.checksum.as_ref()).await;
             let phase = if is_present { PrefetchItemState::Present } else { PrefetchItemState::Waiting };
             items.push(PrefetchItem { since: since.get(&file.url).copied().unwrap_or(now), file, phase });
         }
@@ -503,14 +518,13 @@ impl Prefetcher {
 
     /// Downloads a file unless a node has it, and starts to track its usage.
     async fn fetch_unless_cached(&self, file: &PlannedFile) -> Result<(), Fault> {
-        let fetcher = &self.0.fetcher;
         let checksum = file.checksum.as_ref();
-        if fetcher.is_cached_on_any_node(&file.url, checksum).await {
+        if self.0.peers.is_cached_on_any_node(&file.url, checksum).await {
             return Ok(());
         }
         // A file that came from a peer is not counted, so that the sum over all nodes counts each file once.
-        if let Some(size) = fetcher.prefetch(&file.url, checksum, &self.0.throttle).await? {
-            let (url, expected) = fetcher.components().options.cache_url_and_expected_content(&file.url, checksum);
+        if let Some(size) = self.0.file_prefetcher.prefetch(&file.url, checksum, &self.0.throttle).await? {
+            let (url, expected) = self.0.planner.cache_url_and_expected_content(&file.url, checksum);
             self.0.usage.record_prefetch([expected.cache_lookup_key(&url), url.key_hash()], size);
         }
         Ok(())
@@ -520,8 +534,7 @@ impl Prefetcher {
     /// (the coordinator) from the file's cache key. A node whose network zone downloads through another zone is never
     /// responsible.
     fn is_responsible_for_file(&self, file: &PlannedFile) -> bool {
-        let (key, classified) =
-            self.0.fetcher.components().options.cache_url_and_expected_content(&file.url, file.checksum.as_ref());
+        let (key, classified) = self.0.planner.cache_url_and_expected_content(&file.url, file.checksum.as_ref());
         self.0.site.has_no_peers() || self.0.site.is_first_to_prefetch(&classified.cache_lookup_key(&key))
     }
 
@@ -529,7 +542,7 @@ impl Prefetcher {
     /// any node has now cached the file.
     async fn wait_for_peer_download(&self, file: &PlannedFile, planned_at: Timestamp) -> bool {
         loop {
-            if self.0.fetcher.is_cached_on_any_node(&file.url, file.checksum.as_ref()).await {
+            if self.0.peers.is_cached_on_any_node(&file.url, file.checksum.as_ref()).await {
                 return true;
             }
             if self.0.clock.now().since(planned_at) >= PEER_PREFETCH_TIMEOUT {

@@ -45,7 +45,7 @@ impl Proxy {
         let Some(key) = cache_url_for_request(&request.key, &request.headers) else {
             return self.pass_through(request, None).await;
         };
-        let is_named = self.components().options.repos.configured_name_for_url(&request.key).is_some();
+        let is_named = self.0.repos.configured_name_for_url(&request.key).is_some();
         let request = &ClientRequest { key, ..request };
         let mut serving = Box::pin(self.serve_shared_or_with_login(request));
         if !is_named || RequestDirectives::from_headers(&request.headers).only_if_cached {
@@ -96,8 +96,8 @@ impl Proxy {
     /// download and one of those headers can be a login, or if `Vary` names such a header, forwards the client's own
     /// request instead.
     async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
-        let classification = self.components().options.repos.classify(&request.key);
-        let is_up = || self.components().upstreams.known_outage_error(&request.url).is_none();
+        let classification = self.0.repos.classify(&request.key);
+        let is_up = || self.0.upstreams.known_outage_error(&request.url).is_none();
         let mut response = match self.serve_with_mismatch_retry(request, &classification).await {
             // A gateway can redirect the anonymous request to a login service that the node cannot reach.
             Err(_) if has_custom_header(&request.headers) && is_up() => return self.forward_with_login(request).await,
@@ -133,19 +133,19 @@ impl Proxy {
     /// Forwards the client's own request, and returns the response if it redirects within the repository. Gradle follows
     /// the redirects of files and directory listings, and may have no route to another host.
     async fn find_redirect_within_repository(&self, request: &ClientRequest) -> Option<ProxyResponse> {
-        if self.components().upstreams.known_outage_error(&request.url).is_some() {
+        if self.0.upstreams.known_outage_error(&request.url).is_some() {
             return None;
         }
         let response = timeout(SILENCE_LIMIT, self.pass_through(request.clone(), None)).await.ok()?.ok()?;
         let target = resolve_reference(&request.url, response.headers.get(LOCATION)?.to_str().ok()?)?;
-        let is_within = self.components().options.repos.path_on_node(&target, &request.url).is_some();
+        let is_within = self.0.repos.path_on_node(&target, &request.url).is_some();
         (response.status.is_redirection() && is_within).then_some(response)
     }
 
     /// Returns whether all upstreams count as down. They are probed first, so that the first job after an outage sees new
     /// versions. A cached release does not wait for that.
     async fn is_upstream_still_down(&self, request: &ClientRequest) -> bool {
-        let upstreams = &self.components().upstreams;
+        let upstreams = &self.0.upstreams;
         let is_down = || request.sources.iter().all(|source| upstreams.known_outage_error(source).is_some());
         if !is_down() {
             return false;
@@ -159,13 +159,13 @@ impl Proxy {
     /// Returns whether upstream responds to another request, so that only the requested file is slow. The request is
     /// for the repository's own directory, because a reverse proxy can serve other paths while its backend hangs.
     async fn is_server_responding(&self, request: &ClientRequest) -> bool {
-        let repos = &self.components().options.repos;
+        let repos = &self.0.repos;
         let Some(name) = repos.configured_name_for_url(&request.key) else { return false };
         let Ok(ResolvedUrl { sources, .. }) = repos.resolve_path(name, "/") else { return false };
         let requested = sources.iter().find(|root| request.url.as_str().starts_with(root.as_str()));
         let Some(root) = requested.or(sources.first()).cloned() else { return false };
         let probe = Request::new(Method::HEAD, root, HeaderMap::new(), request.requester.clone());
-        let response = timeout(timeouts::DEADLINE, self.components().upstreams.send(probe)).await;
+        let response = timeout(timeouts::DEADLINE, self.0.upstreams.send(probe)).await;
         matches!(response, Ok(Ok(response)) if !response.status.is_server_error())
     }
 
@@ -174,10 +174,10 @@ impl Proxy {
     fn request_until_timeout(&self, request: &ClientRequest) {
         let expected = ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Current };
         let resolved = ResolvedUrl { key: request.key.clone(), sources: request.sources.clone() };
-        let fetch = self.components().new_fetch(resolved, expected, FetchPurpose::Node);
-        let fetcher = self.fetcher.clone();
+        let fetch = self.0.planner.new_fetch(resolved, expected, FetchPurpose::Node);
+        let client = self.0.mirror_client.clone();
         tasks::spawn("wait for a silent repository", async move {
-            drop(fetcher.first_mirror_response(&fetch, &Method::HEAD).await);
+            drop(client.first_mirror_response(&fetch, &Method::HEAD).await);
         });
     }
 
@@ -202,17 +202,17 @@ impl Proxy {
                 self.store_record(url).await;
             } else if recorded == RecordedStatus::Exists && status.is_success() && is_anonymous {
                 // The file replaces this node's record. A peer's record is still true.
-                let _ = self.components().store.remove(url.key_hash()).await;
+                let _ = self.0.store.remove(url.key_hash()).await;
             } else if self.is_cached_in_site(&url).await {
                 let keys = BoundedVec::truncated([Key(url.key_hash().0)]);
-                self.fetcher.purge_on_all_nodes(PurgeTarget::Keys(keys)).await;
+                self.0.purger.purge_on_all_nodes(PurgeTarget::Keys(keys)).await;
             }
         }
     }
 
     async fn store_record(&self, url: Url) {
-        let store = &self.components().store;
-        let now = self.components().clock.now();
+        let store = &self.0.store;
+        let now = self.0.clock.now();
         let key = url.key_hash();
         if let Ok(Some(entry)) = store.lookup(key).await {
             store.record_hit(&entry, now);
@@ -236,7 +236,7 @@ impl Proxy {
             let is_sufficient = recorded == RecordedStatus::Missing || request.method == Method::HEAD;
             if is_sufficient && self.is_cached_in_site(&recorded.cache_url(&request.key)?).await {
                 let outcome = Outcome::Stale;
-                let headers = HeaderMap::from_iter([(CACHE_STATUS, self.components().hops.cache_status(outcome))]);
+                let headers = HeaderMap::from_iter([(CACHE_STATUS, self.0.hops.cache_status(outcome))]);
                 let status = recorded.http_status();
                 return Some(ProxyResponse { status, headers, content: ResponseContent::Empty, outcome, from: None });
             }
@@ -246,12 +246,12 @@ impl Proxy {
 
     /// Returns whether this node has an entry for `url`, or a peer confirms that it has one.
     async fn is_cached_in_site(&self, url: &Url) -> bool {
-        if self.components().store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some()) {
+        if self.0.store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some()) {
             return true;
         }
         let expected = ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Current };
         let resolved = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
-        let fetch = self.components().new_fetch(resolved, expected, FetchPurpose::Node);
-        self.fetcher.fetch_headers_from_peers(&fetch).await.is_some()
+        let fetch = self.0.planner.new_fetch(resolved, expected, FetchPurpose::Node);
+        self.0.peers.fetch_headers_from_peers(&fetch).await.is_some()
     }
 }

@@ -30,13 +30,13 @@ impl Proxy {
         // digest.
         let public_headers = request.headers.iter().filter(|(name, _)| !carries_credentials(name));
         request.headers = public_headers.map(|(name, value)| (name.clone(), value.clone())).collect::<HeaderMap>();
-        let downloads = &self.components().downloads;
+        let downloads = &self.0.downloads;
         if !downloads.is_downloading(&request.key.key_hash())
             && let Some(other) = classify_url(&request.key).digest.and_then(|digest| downloads.find_by_digest(&digest))
         {
             let _ = tokio::time::timeout_at(request.requester.deadline(), async {
                 if let Some(entry) = other.wait_until_stored().await {
-                    self.components().store.link_url_and_digest(&entry).await;
+                    self.0.store.link_url_and_digest(&entry).await;
                 }
             })
             .await;

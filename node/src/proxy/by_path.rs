@@ -23,8 +23,8 @@ impl Proxy {
     /// Returns the cache key and upstream URLs for a path outside the configured repository that the client uses.
     /// `path` must start with a slash.
     pub fn resolve_path_outside_repository(&self, client: ClientConnection, path: &str) -> Option<ResolvedUrl> {
-        let repos = &self.components().options.repos;
-        let name = self.snapshots.repository_used_by_client(client)?;
+        let repos = &self.0.repos;
+        let name = self.0.snapshots.repository_used_by_client(client)?;
         let mirrors = repos.mirrors(&name);
         let key = repos.resolve_path(&name, &format!("{PARENT_DIR_SEGMENT}{path}")).ok()?.key;
         let sources: Vec<Url> = mirrors.iter().flat_map(|mirror| urls_in_parent_dirs(mirror, path)).collect();
@@ -44,11 +44,11 @@ impl Proxy {
             return None;
         }
         let client = request.client?;
-        let mut checksums = self.snapshots.checksums_by_path(&request.key, client).into_iter();
+        let mut checksums = self.0.snapshots.checksums_by_path(&request.key, client).into_iter();
         let checksum = checksums.next()?;
         // Two repositories can use one path for different files. An outdated package index cannot rule that out.
         let is_unambiguous = checksums.all(|other| other.digest == checksum.digest)
-            && !self.components().options.generations.has_outdated_index(&request.key);
+            && !self.0.generations.has_outdated_index(&request.key);
         is_unambiguous.then(|| expected.clone().with_checksum(&checksum))
     }
 
@@ -60,15 +60,17 @@ impl Proxy {
         needed: &Requirement,
         by_path: &ExpectedContent,
     ) -> Option<ProxyResponse> {
-        let entry = self.components().find_cached_entry(&request.key, by_path).await?;
+        let entry = self.0.copies.find_cached_entry(&request.key, by_path).await?;
         let fetch = self.fetch_for(request, needed);
-        let is_same =
-            tokio::time::timeout_at(request.requester.deadline(), self.fetcher.mirror_has_same_file(&fetch, &entry))
-                .await;
+        let is_same = tokio::time::timeout_at(
+            request.requester.deadline(),
+            self.0.mirror_client.mirror_has_same_file(&fetch, &entry),
+        )
+        .await;
         if !is_same.unwrap_or_default() {
             return None;
         }
-        let blob = self.components().store.open_blob(&entry).await.ok()?;
+        let blob = self.0.store.open_blob(&entry).await.ok()?;
         let stored = StoredContent { entry, blob };
         let outcome = Outcome::RefreshUnmodified;
         self.respond_after_revalidation(request, needed, stored, UpstreamResult::Confirmed, outcome)
@@ -81,11 +83,11 @@ impl Proxy {
         let proxy = self.clone();
         let key = url.key_hash();
         tasks::spawn("compute a package's digest", async move {
-            if let Some(download) = proxy.components().downloads.find_joinable(&key) {
+            if let Some(download) = proxy.0.downloads.find_joinable(&key) {
                 download.wait_for_completion().await;
             }
-            if let Ok(Some(entry)) = proxy.components().store.lookup(key).await {
-                let _ = proxy.components().store.entry_with_digest(&entry, algorithm).await;
+            if let Ok(Some(entry)) = proxy.0.store.lookup(key).await {
+                let _ = proxy.0.store.entry_with_digest(&entry, algorithm).await;
             }
         });
     }

@@ -45,7 +45,7 @@ impl Proxy {
         };
         let status = status_of(&result);
         if status == StatusCode::NOT_MODIFIED {
-            self.snapshots.wait_for_arriving_top_level(&request.key).await;
+            self.0.snapshots.wait_for_arriving_top_level(&request.key).await;
         }
         if matches!(status.as_u16(), 404 | 410 | 429 | 500..)
             && let Some(response) = self.serve_most_likely_build(request, needed).await
@@ -65,7 +65,7 @@ impl Proxy {
         let agent = request.headers.get(USER_AGENT);
         let is_package_manager = agent.is_some_and(|agent| package_manager_for_user_agent(agent.as_bytes()).is_some());
         let needs_body_of = |entry: &CacheEntry| request.needs_body_of(entry);
-        if self.snapshots.is_recheck_due(&request.key, needed, client, is_package_manager, needs_body_of).await {
+        if self.0.snapshots.is_recheck_due(&request.key, needed, client, is_package_manager, needs_body_of).await {
             Cow::Owned(needed.clone().requiring_new_download())
         } else {
             Cow::Borrowed(needed)
@@ -76,7 +76,7 @@ impl Proxy {
     fn fetch_past_damaged_copies(&self, request: &ClientRequest, needed: &Requirement) -> FetchRequest {
         let fetch = self.fetch_for(request, needed);
         // During an outage, a peer's copy is better than none.
-        let is_up = |source| self.components().upstreams.known_outage_error(source).is_none();
+        let is_up = |source| self.0.upstreams.known_outage_error(source).is_none();
         if needed.suspects_damage && request.method == Method::GET && request.sources.iter().any(is_up) {
             fetch.ignoring_validators()
         } else {
@@ -99,7 +99,7 @@ impl Proxy {
             Some(response) = if_mirror_is_silent => return Ok(response),
         };
         match status_of(&result).as_u16() {
-            200 => self.snapshots.keep_signature_as_substitute(&request.key, request.client),
+            200 => self.0.snapshots.keep_signature_as_substitute(&request.key, request.client),
             403 | 404 | 410 => {
                 if let Some(substitute) = self.serve_substitute_signature(request).await
                     && !self.mirror_has_signed_package(request, needed).await
@@ -117,14 +117,15 @@ impl Proxy {
     async fn mirror_has_signed_package(&self, request: &ClientRequest, needed: &Requirement) -> bool {
         let mut fetch = self.fetch_for(request, needed);
         fetch.sources = request.sources.iter().filter_map(signed_package).collect();
-        let response = timeout(timeouts::DEADLINE, self.fetcher.fetch_for_single_client(&fetch, &Method::HEAD)).await;
+        let response =
+            timeout(timeouts::DEADLINE, self.0.mirror_client.fetch_for_single_client(&fetch, &Method::HEAD)).await;
         matches!(response, Ok(Ok(response)) if response.status == StatusCode::OK)
     }
 
     async fn serve_substitute_signature(&self, request: &ClientRequest) -> Option<ProxyResponse> {
-        let key = self.snapshots.find_substitute_signature(&request.key, request.client).await?;
+        let key = self.0.snapshots.find_substitute_signature(&request.key, request.client).await?;
         let directives = RequestDirectives { only_if_cached: true, ..RequestDirectives::default() };
-        let needed = self.components().requirement_for(&key, classify_url(&key).expected_content(), directives);
+        let needed = self.0.planner.requirement_for(&key, classify_url(&key).expected_content(), directives);
         let request = ClientRequest { sources: vec![key.clone()], key, line: None, ..request.clone() };
         self.look_up_and_serve(&request, &needed).await.ok().filter(|response| response.status.is_success())
     }
@@ -136,7 +137,7 @@ impl Proxy {
         request: &'a ClientRequest,
         needed: &Requirement,
     ) -> Cow<'a, ClientRequest> {
-        let has_failed = |digest| self.components().checksum_mismatches.has_digest_failed(digest);
+        let has_failed = |digest| self.0.checksum_mismatches.has_digest_failed(digest);
         let was_aborted = needed.expected.digest_origin() == Some(DigestOrigin::Metadata)
             && needed.expected.digest().is_some_and(has_failed);
         // apt keeps such a file if its signature is invalid, and would take every 416 for a confirmation.
@@ -167,7 +168,7 @@ impl Proxy {
         if let Some(response) = self.serve_open_object(request, needed) {
             return Ok(response);
         }
-        let checked_at = self.components().store.entry_insertion_count();
+        let checked_at = self.0.store.entry_insertion_count();
         let download = self.running_download(request, needed).await;
         let cached = match self.open_usable_copy(request, needed).await {
             Some((stored, Some(permit))) => return Ok(self.respond_from_cache(request, stored, permit, Outcome::Hit)),
@@ -184,7 +185,7 @@ impl Proxy {
             return Ok(response);
         }
         if needed.directives.only_if_cached {
-            let download = self.fetcher.fetch_only_from_peers(&self.fetch_for(request, needed)).await;
+            let download = self.0.peers.fetch_only_from_peers(&self.fetch_for(request, needed)).await;
             let response = download.and_then(|it| respond_from(&it, Outcome::PeerHit));
             return Ok(response.unwrap_or_else(|| ProxyResponse::only_if_cached_miss(request)));
         }
@@ -210,22 +211,22 @@ impl Proxy {
         }
         let mut fetch = self.fetch_past_damaged_copies(request, needed);
         let key = fetch.key;
-        let delayed_updates = &self.components().delayed_updates;
+        let delayed_updates = &self.0.delayed_updates;
         let address = request.client.map(ClientConnection::address);
-        let started_at = self.components().clock.now();
+        let started_at = self.0.clock.now();
         fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
         if let Some(StoredContent { entry, .. }) = &cached {
             fetch.cached = Some(entry.clone());
             fetch.is_retry =
                 address.is_some_and(|it| delayed_updates.has_affected_client(key, it, entry.revalidated_at()));
-            self.components().telemetry.count_revalidation();
+            self.0.telemetry.count_revalidation();
         } else if needed.expected.class == ContentClass::Package
-            && self.components().store.lookup(request.key.key_hash()).await.is_ok_and(|refused| refused.is_some())
+            && self.0.store.lookup(request.key.key_hash()).await.is_ok_and(|refused| refused.is_some())
         {
             // A parent cache probably has the same content as the copy that was refused.
             fetch = fetch.forcing_revalidation();
         }
-        let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
+        let (outcome, has_joined) = self.0.snapshots.fetch(fetch).await;
         if matches!(outcome, FetchOutcome::UpstreamOlder)
             && let Some(address) = address
         {
@@ -249,9 +250,9 @@ impl Proxy {
     ) -> Option<Result<ProxyResponse, Fault>> {
         let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
         let fetch = self.fetch_past_damaged_copies(request, needed);
-        match self.snapshots.find_signature(&top_level, fetch, request.client).await? {
+        match self.0.snapshots.find_signature(&top_level, fetch, request.client).await? {
             SignatureOutcome::Paired(entry, upstream, outcome) => {
-                let stored = StoredContent { blob: self.components().store.open_blob(&entry).await.ok()?, entry };
+                let stored = StoredContent { blob: self.0.store.open_blob(&entry).await.ok()?, entry };
                 self.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)
             }
             SignatureOutcome::Fetched(outcome, has_joined) => {
@@ -262,9 +263,9 @@ impl Proxy {
 
     /// Serves a cached file that is already open and needs no revalidation, and prepares the response for the fast path.
     fn serve_open_object(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
-        let hot = self.components().store.lookup_open_object(&request.key.key_hash())?;
+        let hot = self.0.store.lookup_open_object(&request.key.key_hash())?;
         let permit = judge(needed, facts_of_entry(&hot.entry)).permit()?;
-        if self.snapshots.checks_signature_of(&request.key) {
+        if self.0.snapshots.checks_signature_of(&request.key) {
             return None;
         }
         let stored = StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() };
@@ -279,12 +280,12 @@ impl Proxy {
     async fn running_download(&self, request: &ClientRequest, needed: &Requirement) -> Option<Arc<Download>> {
         let key = needed.expected.cache_lookup_key(&request.key);
         let url_key = request.key.key_hash();
-        let download = self.components().downloads.join_or_wait_for_commit(&key).await;
+        let download = self.0.downloads.join_or_wait_for_commit(&key).await;
         if download.is_some() && needed.expected.digest().is_none() && !needed.directives.only_if_cached {
-            return self.fetcher.find_running_download(&self.fetch_for(request, needed));
+            return self.0.concurrent_versions.find_running_download(&self.fetch_for(request, needed));
         }
         match download.filter(|download| download.admits(request.as_reader(&needed.expected))) {
-            None if key != url_key => self.components().downloads.join_or_wait_for_commit(&url_key).await,
+            None if key != url_key => self.0.downloads.join_or_wait_for_commit(&url_key).await,
             download => download,
         }
     }
@@ -296,12 +297,12 @@ impl Proxy {
         request: &ClientRequest,
         needed: &Requirement,
     ) -> Option<(StoredContent, Option<Permit>)> {
-        let entry = self.components().find_cached_and_link_url(&request.key, &needed.expected).await?;
-        let UsableCopy { entry, permit } = self.components().judge_stored(needed, entry).await?;
-        if !self.snapshots.passes_signature_check(&request.key, &entry).await {
+        let entry = self.0.copies.find_cached_and_link_url(&request.key, &needed.expected).await?;
+        let UsableCopy { entry, permit } = self.0.copies.judge_stored(needed, entry).await?;
+        if !self.0.snapshots.passes_signature_check(&request.key, &entry).await {
             return None;
         }
-        let blob = self.components().store.open_blob(&entry).await.ok()?;
+        let blob = self.0.store.open_blob(&entry).await.ok()?;
         Some((StoredContent { entry, blob }, permit))
     }
 

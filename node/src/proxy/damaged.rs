@@ -23,11 +23,9 @@ impl Proxy {
     /// # Errors
     /// Fails if the content cannot be downloaded again or has changed upstream.
     pub async fn refetch_damaged_object(&self, entry: &Arc<CacheEntry>) -> Result<DownloadReader, Fault> {
-        self.components()
-            .store
-            .remove_if_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
+        self.0.store.remove_if_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
         let fetch = self.replacement_fetch_for(entry);
-        let running = self.components().downloads.find_joinable(&entry.key);
+        let running = self.0.downloads.find_joinable(&entry.key);
         let reader = match running.and_then(|download| open_replacement(&download, &fetch)) {
             Some(reader) => reader,
             None => self.fetch_replacement(entry, fetch).await?,
@@ -41,15 +39,15 @@ impl Proxy {
     }
 
     fn replacement_fetch_for(&self, entry: &CacheEntry) -> FetchRequest {
-        let mut classification = self.components().options.repos.classify(&entry.url);
+        let mut classification = self.0.repos.classify(&entry.url);
         classification.digest = classification.digest.or_else(|| entry.digest.clone());
-        let sources = self.components().options.repos.resolve(&entry.url).sources;
+        let sources = self.0.repos.resolve(&entry.url).sources;
         let resolved = ResolvedUrl { key: entry.url.clone(), sources };
         let mut expected = classification.expected_content();
         if let VersionSelector::Exact(checksum, _) = &mut expected.selector {
             checksum.size = Some(entry.size);
         }
-        FetchRequest { key: entry.key, ..self.components().new_fetch(resolved, expected, FetchPurpose::Client) }
+        FetchRequest { key: entry.key, ..self.0.planner.new_fetch(resolved, expected, FetchPurpose::Client) }
     }
 
     async fn fetch_replacement(&self, entry: &CacheEntry, mut fetch: FetchRequest) -> Result<DownloadReader, Fault> {
@@ -58,7 +56,7 @@ impl Proxy {
         // this client must not read.
         let response = if fetch.needed.expected.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
-            match self.snapshots.fetch(fetch.clone()).await.0 {
+            match self.0.snapshots.fetch(fetch.clone()).await.0 {
                 FetchOutcome::Downloading(download) => match open_replacement(&download, &fetch) {
                     Some(reader) => return Ok(reader),
                     None => None,
@@ -71,7 +69,7 @@ impl Proxy {
         } else if entry.key == entry.url.key_hash() {
             (fetch.caching, fetch.headers) =
                 (CachingPolicy::Rfc9111(Rfc9111FetchState::default()), default_request_headers());
-            match self.fetcher.fetch_non_repository_content(&fetch).await.0 {
+            match self.0.rfc9111.fetch_non_repository_content(&fetch).await.0 {
                 Rfc9111Outcome::Downloading(download) => {
                     return open_replacement(&download, &fetch).ok_or_else(unavailable);
                 }
@@ -87,10 +85,10 @@ impl Proxy {
         };
         let response = match response {
             Some(response) => *response,
-            None => self.fetcher.fetch_for_single_client(&fetch, &Method::GET).await?,
+            None => self.0.mirror_client.fetch_for_single_client(&fetch, &Method::GET).await?,
         };
         if response.status == StatusCode::OK {
-            self.fetcher.stream_response_uncached(&fetch, response)
+            self.0.starter.stream_response_uncached(&fetch, response)
         } else {
             Err(unavailable())
         }

@@ -208,10 +208,10 @@ impl Proxy {
         client: ClientConnection,
         now: Timestamp,
     ) -> Option<FastPathHit> {
-        let entry = self.fast_path_entries.get(&line)?;
+        let entry = self.0.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.top_level.is_some_and(|top_level| !self.snapshots.is_top_level_confirmed(top_level, client, now))
-            || entry.needed.listed.change_count != self.components().options.generations.checksum_change_count()
+        if entry.top_level.is_some_and(|top_level| !self.0.snapshots.is_top_level_confirmed(top_level, client, now))
+            || entry.needed.listed.change_count != self.0.generations.checksum_change_count()
         {
             return None;
         }
@@ -227,11 +227,11 @@ impl Proxy {
         client: ClientConnection,
         now: Timestamp,
     ) -> Option<BoxFuture<'static, ()>> {
-        let entry = self.fast_path_entries.get(&line)?;
-        if self.snapshots.is_top_level_confirmed(entry.top_level?, client, now) {
+        let entry = self.0.fast_path_entries.get(&line)?;
+        if self.0.snapshots.is_top_level_confirmed(entry.top_level?, client, now) {
             return None;
         }
-        let snapshots = self.snapshots.clone();
+        let snapshots = self.0.snapshots.clone();
         let top_level = entry.needed.listed.top_level.clone()?;
         Some(Box::pin(async move {
             let named_mirror = if entry.names_mirror { Some(&entry.url) } else { None };
@@ -247,16 +247,16 @@ impl Proxy {
         if entry.age_when_last_touched.load(Ordering::Relaxed) != *age {
             // Look the file up once per second to mark it as recently used, so that the cache keeps it open.
             entry.age_when_last_touched.store(*age, Ordering::Relaxed);
-            self.components().store.lookup_open_object(&hot.entry.key);
+            self.0.store.lookup_open_object(&hot.entry.key);
         }
-        self.components().store.record_repeated_hit(&hot.entry, now);
-        self.components().site.count_client_request(&entry.request_counter);
+        self.0.store.record_repeated_hit(&hot.entry, now);
+        self.0.site.count_client_request(&entry.request_counter);
     }
 
     /// Drops the prepared responses whose file the store has closed or removed. They cannot be served again, and the limit
     /// on their number would keep those of replaced packages for years.
     pub fn drop_unusable_fast_path_entries(&self) {
-        self.fast_path_entries.retain(|_, entry| entry.hot.strong_count() > 0);
+        self.0.fast_path_entries.retain(|_, entry| entry.hot.strong_count() > 0);
     }
 
     /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
@@ -279,12 +279,12 @@ impl Proxy {
             return;
         }
         // Requests for an unverified package must be counted until its index is loaded.
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         if needed.expected.digest().is_none() && !generations.unparsed_indexes_for_package(&request.key).is_empty() {
             return;
         }
         let expected = &needed.expected;
-        let now = self.components().clock.now();
+        let now = self.0.clock.now();
         let top_level = if expected.class == ContentClass::Package { needed.listed.top_level.as_ref() } else { None };
         // Count requests by the content's digest, whichever URL they use.
         let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
@@ -304,7 +304,7 @@ impl Proxy {
             headers: copy_headers_into_one_buffer(&response.headers),
             text: OnceLock::new(),
         };
-        self.fast_path_entries.insert(line.clone(), Arc::new(entry));
+        self.0.fast_path_entries.insert(line.clone(), Arc::new(entry));
     }
 }
 

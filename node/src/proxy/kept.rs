@@ -45,7 +45,7 @@ impl Proxy {
             return None;
         }
         let directives = RequestDirectives::ONLY_IF_CACHED;
-        let needed = self.snapshots.requirement(&request.key, &classification, request.client, directives).await;
+        let needed = self.0.snapshots.requirement(&request.key, &classification, request.client, directives).await;
         let mut response = self.serve_with_fallbacks(request, &needed).await.ok()?;
         if classification.class == ContentClass::MutableMetadata {
             response.outcome = Outcome::Stale;
@@ -57,7 +57,7 @@ impl Proxy {
     /// is cached first, because the publisher's date is inside the file.
     async fn date_of_kept_metadata(&self, request: &ClientRequest) -> Option<SystemTime> {
         let top_level = self.top_level_metadata_of(&request.key)?;
-        let ResolvedUrl { key, sources } = self.components().options.repos.resolve(&top_level);
+        let ResolvedUrl { key, sources } = self.0.repos.resolve(&top_level);
         let head = ClientRequest { method: Method::HEAD, key, sources, client: None, ..request.as_unconditional_get() };
         let response = self.serve_kept_copy(&head).await?;
 
@@ -74,9 +74,9 @@ impl Proxy {
     }
 
     async fn publication_time(&self, top_level: &Url, entry: &Arc<CacheEntry>) -> Option<u64> {
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         if !generations.has_top_level_metadata(top_level) {
-            self.fetcher.parse_metadata_if_new(top_level, entry).await;
+            self.0.copies.parse_metadata_if_new(top_level, entry).await;
         }
         generations.publication_time(top_level, &entry.object.0)
     }
@@ -85,7 +85,7 @@ impl Proxy {
         if root::locate_top_level_metadata(file).is_some() {
             return Some(file.clone());
         }
-        let listing = || self.components().options.generations.top_level_url_for_file(file);
+        let listing = || self.0.generations.top_level_url_for_file(file);
         MetadataSignature::metadata_url_for_signature(file).or_else(listing)
     }
 }

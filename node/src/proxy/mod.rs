@@ -54,22 +54,29 @@ pub(crate) use generated::GeneratedCacheEntryKind;
 pub use range::{BodySegment, RemainingBodySegments};
 pub use response::{ProxyResponse, ResponseContent, StoredContent};
 
-use crate::cluster::site::ObjectRequestCounter;
+use crate::cluster::site::{ObjectRequestCounter, Site};
 use crate::config;
 use crate::content::Url;
 use crate::family::{
     ContentClass, Family, UrlClassification, VersionSelector, classify_url, is_libostree, package_name_with_arch,
 };
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Download, FetchRequest, Fetcher, SharedComponents};
-use crate::repository::ResolvedUrl;
+use crate::fetch::{
+    ActiveDownloads, ChecksumMismatches, ConcurrentVersions, DelayedUpdates, Download, DownloadStarter,
+    FetchComponents, FetchPlanner, FetchRequest, MirrorClient, NodeHandles, PeerFetcher, Purger, Rfc9111Fetcher,
+    StoredCopies,
+};
+use crate::os::clock::Clock;
+use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
 use crate::rules::build_files::own_label;
 use crate::rules::copies::{Permit, Requirement};
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{FetchPurpose, carries_credentials, hops};
 use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, ServedMetadata, WaitingRequest};
-use crate::telemetry::Outcome;
-use crate::upstream::{RequestBody, Requester, package_manager_user_agent};
+use crate::store::Store;
+use crate::telemetry::{Outcome, Telemetry};
+use crate::upstream::{RequestBody, Requester, UpstreamClient, package_manager_user_agent};
 use fail_fast::fail_fast_for_ostree;
 use fast_path::FAST_PATH_ENTRIES_MAX;
 
@@ -113,23 +120,62 @@ impl ClientRequest {
 
 /// Handles client requests. Cheap to clone.
 #[derive(Clone)]
-pub struct Proxy {
-    pub fetcher: Fetcher,
-    pub snapshots: RepositorySnapshots,
+pub struct Proxy(Arc<ProxyInner>);
+
+struct ProxyInner {
+    name: String,
+    freshness: config::Freshness,
+    store: Store,
+    upstreams: UpstreamClient,
+    site: Site,
+    repos: Arc<KnownRepositories>,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    checksum_mismatches: Arc<ChecksumMismatches>,
+    delayed_updates: Arc<DelayedUpdates>,
+    hops: Arc<NodeHeaderIdentity>,
+    telemetry: Arc<Telemetry>,
+    clock: Clock,
+    planner: Arc<FetchPlanner>,
+    copies: Arc<StoredCopies>,
+    purger: Arc<Purger>,
+    starter: Arc<DownloadStarter>,
+    concurrent_versions: Arc<ConcurrentVersions>,
+    peers: Arc<PeerFetcher>,
+    mirror_client: Arc<MirrorClient>,
+    rfc9111: Arc<Rfc9111Fetcher>,
+    snapshots: RepositorySnapshots,
     /// The prepared responses for repeated cache hits, by request line.
-    fast_path_entries: Arc<Cache<RequestLine, Arc<FastPathEntry>>>,
+    fast_path_entries: Cache<RequestLine, Arc<FastPathEntry>>,
 }
 
 impl Proxy {
-    /// Returns the components that handle requests, such as the store and the upstream HTTP client.
-    pub fn components(&self) -> &SharedComponents {
-        self.fetcher.components()
-    }
-
-    pub fn new(components: SharedComponents) -> Self {
-        let fetcher = Fetcher::new(components);
-        let fast_path_entries = Arc::new(Cache::new(FAST_PATH_ENTRIES_MAX));
-        Self { snapshots: RepositorySnapshots::new(fetcher.clone()), fetcher, fast_path_entries }
+    pub fn new(node: &NodeHandles, fetch: &FetchComponents, snapshots: RepositorySnapshots) -> Self {
+        Self(Arc::new(ProxyInner {
+            name: node.options.name.clone(),
+            freshness: node.options.freshness.clone(),
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            repos: node.repos.clone(),
+            generations: node.generations.clone(),
+            downloads: node.downloads.clone(),
+            checksum_mismatches: node.checksum_mismatches.clone(),
+            delayed_updates: node.delayed_updates.clone(),
+            hops: node.hops.clone(),
+            telemetry: node.telemetry.clone(),
+            clock: node.clock.clone(),
+            planner: fetch.planner.clone(),
+            copies: fetch.copies.clone(),
+            purger: fetch.purger.clone(),
+            starter: fetch.starter.clone(),
+            concurrent_versions: fetch.concurrent_versions.clone(),
+            peers: fetch.peers.clone(),
+            mirror_client: fetch.mirror_client.clone(),
+            rfc9111: fetch.rfc9111.clone(),
+            snapshots,
+            fast_path_entries: Cache::new(FAST_PATH_ENTRIES_MAX),
+        }))
     }
 
     /// Builds the fetch for a request for repository content, assuming that nothing is cached.
@@ -140,7 +186,7 @@ impl Proxy {
         let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| request.headers.contains_key(name));
         let trusts_dates = is_conditional || request.method == Method::HEAD;
         let requester = request.requester.clone();
-        let fetch = self.components().new_fetch_for(resolved, needed.clone(), FetchPurpose::Client);
+        let fetch = self.0.planner.new_fetch_for(resolved, needed.clone(), FetchPurpose::Client);
         FetchRequest { headers, trusts_dates, requester, ..fetch.for_client_of(request.named_mirror()) }
     }
 
@@ -167,11 +213,7 @@ impl Proxy {
                 .await
                 .unwrap_or_else(|fault| self.error_response_for_any_request(&fault, &url, has_credentials))
         };
-        if is_ostree_client {
-            fail_fast_for_ostree(&self.components().upstreams, &url, handling).await
-        } else {
-            handling.await
-        }
+        if is_ostree_client { fail_fast_for_ostree(&self.0.upstreams, &url, handling).await } else { handling.await }
     }
 
     /// Chooses among the four paths that are listed at the top of this file.
@@ -187,7 +229,7 @@ impl Proxy {
         }
         let mut classification = classify_url(&request.key);
         if !classification.class.is_repository_content()
-            && self.components().options.generations.checksum_from_python_index_page(&request.key).is_some()
+            && self.0.generations.checksum_from_python_index_page(&request.key).is_some()
         {
             // A Python source archive cannot be recognised by its name, only by its link on an index page.
             classification.class = ContentClass::Package;
@@ -197,8 +239,7 @@ impl Proxy {
         let has_credentials = request.headers.keys().any(carries_credentials);
         let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
         let is_cacheable_request = is_get_or_head && !has_credentials;
-        let options = &self.components().options;
-        if classification.family != Some(Family::Python) && options.repos.is_build_file(&request.key) {
+        if classification.family != Some(Family::Python) && self.0.repos.is_build_file(&request.key) {
             if is_cacheable_request {
                 return Box::pin(self.serve_build_file(request)).await;
             }
@@ -208,7 +249,7 @@ impl Proxy {
             if is_cacheable_request {
                 return self.serve_with_mismatch_retry(&request, &classification).await?.verify_if_empty().await;
             }
-        } else if options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 {
+        } else if self.0.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 {
             return self.serve_non_repository_content(request, body).await;
         }
         self.pass_through_and_invalidate(request, body).await
@@ -221,7 +262,7 @@ impl Proxy {
         request: &ClientRequest,
         classification: &UrlClassification,
     ) -> Result<ProxyResponse, Fault> {
-        let snapshots = &self.snapshots;
+        let snapshots = &self.0.snapshots;
         let url = &request.key;
         let directives = RequestDirectives::from_headers(&request.headers);
         let deadline = request.requester.deadline();
@@ -279,7 +320,7 @@ impl Proxy {
 
     /// Serves the content from a copy within the site, or else fetches it, and counts the request.
     async fn serve_and_count(&self, request: &ClientRequest, needed: &Requirement) -> Result<ProxyResponse, Fault> {
-        let site = &self.components().site;
+        let site = &self.0.site;
         let key = needed.expected.cache_lookup_key(&request.key);
         // The object is counted first, because its count decides whether a peer's copy is cached here too.
         site.count_client_request(&ObjectRequestCounter::new(&key, None));
@@ -301,13 +342,13 @@ impl Proxy {
         // After a failed refresh, apt tries to resume even a complete file. It keeps that file if the response is 416.
         let client_has_version = matches!(status, StatusCode::NOT_MODIFIED | StatusCode::RANGE_NOT_SATISFIABLE);
         if request.method == Method::GET && (status.is_success() || client_has_version) {
-            self.snapshots.record_metadata_served_to_client(request.client, &request.key, top_level);
+            self.0.snapshots.record_metadata_served_to_client(request.client, &request.key, top_level);
         }
     }
 
     pub(crate) fn error_response(&self, fault: &Fault, subject: &Url) -> ProxyResponse {
-        self.components().telemetry.count_and_record_failure(self.components().clock.now(), subject.as_str(), fault);
-        ProxyResponse::from_fault(fault, subject.as_str(), &self.components().options.name)
+        self.0.telemetry.count_and_record_failure(self.0.clock.now(), subject.as_str(), fault);
+        ProxyResponse::from_fault(fault, subject.as_str(), &self.0.name)
     }
 
     /// Checks the request headers for a forwarding loop.
@@ -315,7 +356,7 @@ impl Proxy {
     /// # Errors
     /// Returns `ForwardingLoop` if the request is in a loop.
     pub fn check_for_forwarding_loop(&self, headers: &HeaderMap) -> Result<(), Fault> {
-        self.components().hops.check_for_loop(headers, |name| self.components().site.has_peer_named(name))
+        self.0.hops.check_for_loop(headers, |name| self.0.site.has_peer_named(name))
     }
 }
 

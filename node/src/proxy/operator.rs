@@ -28,15 +28,15 @@ impl Proxy {
     /// Explains how a request for the URL `key` would be served. Returns the expected type and digest of the file, its
     /// cache entry if there is one, and a description for the operator.
     pub async fn explain_cache_decision(&self, key: &Url) -> (ExpectedContent, Option<Arc<CacheEntry>>, &'static str) {
-        let classification = self.components().options.repos.classify(key);
+        let classification = self.0.repos.classify(key);
         let mut expected = classification.expected_content();
         let uses_rfc9111 = !expected.class.is_repository_content()
-            && self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111;
+            && self.0.freshness.other == config::NonRepositoryContentPolicy::Rfc9111;
         let (entry, decision) = if uses_rfc9111 {
             self.rfc9111_cache_decision(key).await
         } else {
-            let needed = self.snapshots.requirement(key, &classification, None, RequestDirectives::default()).await;
-            let copy = self.components().find_usable_copy(key, &needed).await;
+            let needed = self.0.snapshots.requirement(key, &classification, None, RequestDirectives::default()).await;
+            let copy = self.0.copies.find_usable_copy(key, &needed).await;
             expected = needed.expected;
             match copy {
                 Some(UsableCopy { entry, permit: Some(permit) }) => (Some(entry), CacheDecision::Serve(permit)),
@@ -63,7 +63,7 @@ impl Proxy {
     /// not contacted. The summaries of their caches that this node holds are searched instead, which gives a wrong
     /// result about once in a few thousand lookups.
     pub async fn can_serve_without_upstream(&self, key: &Url) -> bool {
-        let classification = self.components().options.repos.classify(key);
+        let classification = self.0.repos.classify(key);
         if !classification.class.is_repository_content() {
             return matches!(
                 self.rfc9111_cache_decision(key).await.1,
@@ -73,14 +73,13 @@ impl Proxy {
         // Squid never revalidates what a sibling serves, although package managers demand that for metadata.
         let revalidate = classification.class == ContentClass::MutableMetadata;
         let directives = RequestDirectives { revalidate, ..RequestDirectives::ONLY_IF_CACHED };
-        let needed = self.snapshots.requirement(key, &classification, None, directives).await;
-        if let Some(copy) = self.components().find_usable_copy(key, &needed).await {
+        let needed = self.0.snapshots.requirement(key, &classification, None, directives).await;
+        if let Some(copy) = self.0.copies.find_usable_copy(key, &needed).await {
             return copy.permit.is_some();
         }
-        let downloads = &self.components().downloads;
-        let site = &self.components().site;
-        let fetch =
-            self.components().new_fetch_for(self.components().options.repos.resolve(key), needed, FetchPurpose::Client);
+        let downloads = &self.0.downloads;
+        let site = &self.0.site;
+        let fetch = self.0.planner.new_fetch_for(self.0.repos.resolve(key), needed, FetchPurpose::Client);
         let is_on_peer = |key| fetch.plan.may_use_peers && site.is_available_from_peers(key);
         let is_elsewhere = |key| downloads.is_downloading(key) || is_on_peer(key);
         !revalidate && [fetch.key, key.key_hash()].iter().any(is_elsewhere)
@@ -93,13 +92,13 @@ impl Proxy {
     /// Fails if the URL is too long, or if this node's cache cannot be updated. In the second case, the other nodes
     /// still receive the purge.
     pub async fn purge(&self, url: &Url, is_prefix: bool) -> Result<PurgeSummary, Fault> {
-        let site = &self.components().site;
+        let site = &self.0.site;
         let mut summary = PurgeSummary::default();
         let mut peers_with_objects = 0;
         let mut silent = BTreeSet::new();
         let mut local_fault = None;
         for target in self.purge_targets(url, is_prefix).await? {
-            match self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await {
+            match self.0.purger.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await {
                 Ok(removed) => summary.here += removed,
                 Err(fault) => local_fault = Some(fault),
             }
@@ -117,12 +116,12 @@ impl Proxy {
     async fn purge_targets(&self, url: &Url, is_prefix: bool) -> Result<Vec<PurgeTarget>, Fault> {
         let spellings = common_spellings(url);
         if is_prefix {
-            let repos = &self.components().options.repos;
+            let repos = &self.0.repos;
             return spellings.iter().map(|prefix| purge_target_for_prefix(repos, prefix.as_str())).collect();
         }
         let mut keys = BTreeSet::new();
         for url in &spellings {
-            let repos = &self.components().options.repos;
+            let repos = &self.0.repos;
             if repos.is_build_file(url) {
                 keys.extend(all_cache_urls(&repos.resolve(url).key).iter().map(|entry| Key(entry.key_hash().0)));
             }
@@ -142,12 +141,12 @@ impl Proxy {
             .iter()
             .filter_map(|entry| entry.cache_url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
-        let url = self.components().options.repos.resolve(url).key;
-        let needed = self.snapshots.requirement(&url, &classify_url(&url), None, RequestDirectives::default()).await;
+        let url = self.0.repos.resolve(url).key;
+        let needed = self.0.snapshots.requirement(&url, &classify_url(&url), None, RequestDirectives::default()).await;
         keys.extend([url.key_hash(), needed.expected.cache_lookup_key(&url)]);
         keys.extend(needed.listed.current.and_then(|current| current.digest.content_cache_key()));
-        keys.extend(self.snapshots.current_signature_cache_key(&url));
-        if let Some(entry) = self.components().store.lookup(url.key_hash()).await? {
+        keys.extend(self.0.snapshots.current_signature_cache_key(&url));
+        if let Some(entry) = self.0.store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_cache_key));
         }
         Ok(PurgeTarget::Keys(BoundedVec::truncated(keys.into_iter().map(|key| Key(key.0)))))

@@ -13,11 +13,11 @@ impl Proxy {
         if !root::has_separate_package_indexes(&request.key) || request.headers.contains_key(IF_NONE_MATCH) {
             return None;
         }
-        let entry = Box::pin(self.snapshots.fallback_for_outage(&request.key)).await?;
+        let entry = Box::pin(self.0.snapshots.fallback_for_outage(&request.key)).await?;
         if date_header(&request.headers, IF_MODIFIED_SINCE) > date_header(&entry.head.headers, LAST_MODIFIED) {
             return None;
         }
-        let blob = self.components().store.open_blob(&entry).await.ok()?;
+        let blob = self.0.store.open_blob(&entry).await.ok()?;
         Some(StoredContent { entry, blob })
     }
 }

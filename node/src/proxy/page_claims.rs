@@ -15,9 +15,9 @@ impl Proxy {
     /// downloads it again.
     pub(super) fn check_download_against_page(&self, request: &ClientRequest, outcome: &FetchOutcome) {
         let (FetchOutcome::Downloading(download), Some(client)) = (outcome, request.client) else { return };
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let Some(claimed) = generations.digest_claimed_to_client(&request.key, client.address()) else { return };
-        let store = self.components().store.clone();
+        let store = self.0.store.clone();
         let download = download.clone();
         tasks::spawn("check a package against its index page", async move {
             let Some(entry) = download.wait_until_stored().await else { return };

@@ -61,8 +61,8 @@ impl Proxy {
         {
             headers.insert(MAX_FORWARDS, remaining.saturating_sub(1).into());
         }
-        self.components().hops.add_via_and_cdn_loop(&mut headers);
-        let is_build_file = self.components().options.repos.is_build_file(&client_request.key);
+        self.0.hops.add_via_and_cdn_loop(&mut headers);
+        let is_build_file = self.0.repos.is_build_file(&client_request.key);
         let is_download = is_build_file || classify_url(&client_request.key).class.is_repository_content();
         let head = if is_download { Timeouts::LONGEST.head } else { PASS_THROUGH_TIMEOUT };
         let timeouts = Timeouts { head, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
@@ -75,13 +75,13 @@ impl Proxy {
             is_repeated_after_error,
             ..Request::new(client_request.method, client_request.url, headers, requester)
         };
-        Ok(self.pass_through_response(self.components().upstreams.send(request).await?))
+        Ok(self.pass_through_response(self.0.upstreams.send(request).await?))
     }
 
     /// Like [`Self::fetch_for_client_uncached`], for content of which no repository metadata lists a checksum.
     pub(crate) async fn forward_without_caching(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
         let expected = classify_url(&request.url).expected_content();
-        let needed = self.components().requirement_for(&request.url, expected, RequestDirectives::default());
+        let needed = self.0.planner.requirement_for(&request.url, expected, RequestDirectives::default());
         self.fetch_for_client_uncached(request, &needed).await
     }
 
@@ -97,7 +97,7 @@ impl Proxy {
             let conditions = request.headers.iter().filter(|(name, _)| is_condition(name));
             let mut fetch = self.fetch_for(request, needed);
             fetch.headers.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
-            let response = self.fetcher.fetch_for_single_client(&fetch, &request.method).await?;
+            let response = self.0.mirror_client.fetch_for_single_client(&fetch, &request.method).await?;
             self.uncached_repository_response(request, needed, response)
         }
         .boxed()
@@ -141,7 +141,7 @@ impl Proxy {
         let headers = response.headers.clone();
         let from = response.via.to_string();
         let length = response.body.length();
-        let reader = Box::new(self.fetcher.stream_response_uncached(&self.fetch_for(request, needed), response)?);
+        let reader = Box::new(self.0.starter.stream_response_uncached(&self.fetch_for(request, needed), response)?);
         let content = ResponseContent::Streamed(UncachedStream(reader), RemainingBodySegments::whole(length));
         Ok(self.build_forwarded_response(status, headers, from, content))
     }
@@ -163,8 +163,8 @@ impl Proxy {
         content: ResponseContent,
     ) -> ProxyResponse {
         // apt avoids the broken `If-Range` of Varnish before 6.4, but recognises Varnish only in a line of its own.
-        headers.append(VIA, self.components().hops.via.clone());
-        headers.append(CACHE_STATUS, self.components().hops.cache_status(Outcome::Pass));
+        headers.append(VIA, self.0.hops.via.clone());
+        headers.append(CACHE_STATUS, self.0.hops.cache_status(Outcome::Pass));
         ProxyResponse { status, headers, content, outcome: Outcome::Pass, from: Some(from) }
     }
 
@@ -174,8 +174,8 @@ impl Proxy {
         response: &BufferedResponse,
     ) -> ProxyResponse {
         let mut headers: HeaderMap = response.headers.clone();
-        append_via(&mut headers, &self.components().hops.via);
-        headers.append(CACHE_STATUS, self.components().hops.cache_status(Outcome::Miss));
+        append_via(&mut headers, &self.0.hops.via);
+        headers.append(CACHE_STATUS, self.0.hops.cache_status(Outcome::Miss));
         set_content_length(&mut headers, Some(response.body.len() as u64));
         let body = if request.method == Method::HEAD { Bytes::new() } else { response.body.clone() };
         let from = Some(response.via.clone());

@@ -37,10 +37,9 @@ impl Proxy {
         if !has_credentials && classify_url(url).class.is_repository_content() {
             return self.error_response(fault, url);
         }
-        let components = self.components();
         let subject = name_failed_private_request(url.as_str(), fault);
-        components.telemetry.count_and_record_failure(components.clock.now(), subject, fault);
-        ProxyResponse::from_fault(fault, url.as_str(), &components.options.name)
+        self.0.telemetry.count_and_record_failure(self.0.clock.now(), subject, fault);
+        ProxyResponse::from_fault(fault, url.as_str(), &self.0.name)
     }
 }
 

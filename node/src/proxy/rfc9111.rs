@@ -46,7 +46,7 @@ impl Proxy {
             let (cached, download) = self.look_up_non_repository_content(&mut fetch).await;
             let usable = cached.clone().filter(|(entry, _)| may_share_response_with(&request, &entry.head.headers));
             let decide = |stored: Option<StoredResponse<'_>>| {
-                rules::decide_cached_response_use(&request.headers, stored, self.components().clock.now())
+                rules::decide_cached_response_use(&request.headers, stored, self.0.clock.now())
             };
             let running = download
                 .as_ref()
@@ -70,8 +70,8 @@ impl Proxy {
                     }
                 }
                 (CacheDecision::ServeAndValidate(permit), Some((entry, blob)), _) => {
-                    if !fetch.sources.is_empty() && !self.components().downloads.is_downloading(&fetch.key) {
-                        let fetcher = self.fetcher.clone();
+                    if !fetch.sources.is_empty() && !self.0.downloads.is_downloading(&fetch.key) {
+                        let fetcher = self.0.rfc9111.clone();
                         tasks::spawn("revalidate in the background", async move {
                             fetcher.fetch_non_repository_content(&fetch).await
                         });
@@ -96,7 +96,7 @@ impl Proxy {
                     && response.status == StatusCode::OK
                     && entry.version_identifiers().definitely_differs_from(upstream_version, true)
                 {
-                    let _ = self.components().store.remove(entry.key).await;
+                    let _ = self.0.store.remove(entry.key).await;
                 }
                 return Ok(response);
             }
@@ -119,12 +119,12 @@ impl Proxy {
     /// Returns the cached entry for an unconditional request for `url`, and whether it could be reused.
     pub(super) async fn rfc9111_cache_decision(&self, url: &Url) -> (Option<Arc<CacheEntry>>, CacheDecision) {
         let resolved = ResolvedUrl { key: url.clone(), sources: Vec::new() };
-        let mut fetch = self.components().new_fetch(resolved, classify_url(url).expected_content(), FetchPurpose::Node);
+        let mut fetch = self.0.planner.new_fetch(resolved, classify_url(url).expected_content(), FetchPurpose::Node);
         let entry = self.look_up_non_repository_content(&mut fetch).await.0.map(|(entry, _)| entry);
         let decision = rules::decide_cached_response_use(
             &fetch.headers,
             entry.as_deref().map(as_stored_response),
-            self.components().clock.now(),
+            self.0.clock.now(),
         );
         (entry, decision)
     }
@@ -136,17 +136,17 @@ impl Proxy {
         fetch: &mut FetchRequest,
     ) -> (OpenedCacheEntry, Option<Arc<Download>>) {
         fetch.key = fetch.url.key_hash();
-        let mut download = self.components().downloads.join_or_wait_for_commit(&fetch.key).await;
-        let mut entry = self.components().store.lookup(fetch.key).await.unwrap_or_default();
+        let mut download = self.0.downloads.join_or_wait_for_commit(&fetch.key).await;
+        let mut entry = self.0.store.lookup(fetch.key).await.unwrap_or_default();
         if let Some(variants) = entry.as_ref().and_then(|entry| Variants::from_cached_head(&entry.head)) {
             fetch.key = variants.variant_key(&fetch.url, &fetch.headers);
-            download = self.components().downloads.join_or_wait_for_commit(&fetch.key).await;
-            entry = self.components().store.lookup(fetch.key).await.unwrap_or_default();
+            download = self.0.downloads.join_or_wait_for_commit(&fetch.key).await;
+            entry = self.0.store.lookup(fetch.key).await.unwrap_or_default();
         }
         let confirmed_at = entry.as_ref().map(|entry| entry.revalidated_at());
         fetch.caching = CachingPolicy::Rfc9111(Rfc9111FetchState { confirmed_at, ..Rfc9111FetchState::default() });
         let cached = match entry {
-            Some(entry) => self.components().store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
+            Some(entry) => self.0.store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
             None => None,
         };
         fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
@@ -165,7 +165,7 @@ impl Proxy {
             CachingPolicy::Rfc9111(state) => state.client_headers.clone(),
             CachingPolicy::Repository { .. } => Arc::default(),
         };
-        let (outcome, has_joined) = Box::pin(self.fetcher.fetch_non_repository_content(fetch)).await;
+        let (outcome, has_joined) = Box::pin(self.0.rfc9111.fetch_non_repository_content(fetch)).await;
         let failure = match &outcome {
             Rfc9111Outcome::Unshared(_, status) => Some(RevalidationFailure::Status(*status)),
             Rfc9111Outcome::Failed(fault) if fault.is_upstream_unreachable() => Some(RevalidationFailure::Unreachable),
@@ -173,12 +173,8 @@ impl Proxy {
         };
         if let (Some(failure), Some((entry, blob))) = (failure, &cached)
             && may_share_response_with(request, &entry.head.headers)
-            && let Some(permit) = rules::permit_after_error(
-                &request.headers,
-                as_stored_response(entry),
-                failure,
-                self.components().clock.now(),
-            )
+            && let Some(permit) =
+                rules::permit_after_error(&request.headers, as_stored_response(entry), failure, self.0.clock.now())
         {
             return Ok(Some(self.respond_from_cache(
                 request,
@@ -247,7 +243,7 @@ impl Proxy {
             invalidated.push(key);
         }
 
-        let repos = &self.components().options.repos;
+        let repos = &self.0.repos;
         let mut purged = Vec::new();
         for url in invalidated.iter().map(cache_key_url) {
             let key = repos.resolve(&url).key;
@@ -256,13 +252,13 @@ impl Proxy {
             } else if repos.is_build_file(&key) {
                 // The site remembers few purges, and most of these requests are audits or new snapshots.
                 for entry in all_cache_urls(&key) {
-                    let is_on_peer = self.components().site.is_available_from_peers(&entry.key_hash());
-                    if is_on_peer || self.fetcher.lookup_after_commit(&entry).await.is_some() {
+                    let is_on_peer = self.0.site.is_available_from_peers(&entry.key_hash());
+                    if is_on_peer || self.0.copies.lookup_after_commit(&entry).await.is_some() {
                         purged.push(entry);
                     }
                 }
             } else {
-                self.fetcher.invalidate_url_variants(&url).await;
+                self.0.rfc9111.invalidate_url_variants(&url).await;
             }
         }
 
@@ -271,7 +267,7 @@ impl Proxy {
         // correct. Only the URL is purged, because other servers may have the same digest.
         let keys: BTreeSet<_> = purged.iter().map(|url| Key(url.key_hash().0)).collect();
         for keys in Vec::from_iter(keys).chunks(KEYS_PER_PURGE_MAX) {
-            self.fetcher.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(keys.to_vec()))).await;
+            self.0.purger.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(keys.to_vec()))).await;
         }
         Ok(response)
     }
@@ -286,12 +282,12 @@ impl Proxy {
         let resolved = ResolvedUrl { key: request.key.clone(), sources };
         let expected = classify_url(&request.key).expected_content();
         let directives = RequestDirectives::from_headers(&request.headers);
-        let needed = self.components().requirement_for(&request.key, expected, directives);
+        let needed = self.0.planner.requirement_for(&request.key, expected, directives);
         FetchRequest {
             caching: CachingPolicy::Rfc9111(Rfc9111FetchState::default()),
             headers: shared.unwrap_or(headers),
             requester: request.requester.clone(),
-            ..self.components().new_fetch_for(resolved, needed, FetchPurpose::Client)
+            ..self.0.planner.new_fetch_for(resolved, needed, FetchPurpose::Client)
         }
     }
 }
@@ -332,14 +328,14 @@ mod tests {
         let proxy = &lab.proxy;
         let request = lab.client_request("/page", HeaderMap::new());
         assert_eq!(proxy.serve_non_repository_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
-        proxy.components().downloads.wait_for_running_downloads().await;
+        proxy.0.downloads.wait_for_running_downloads().await;
         let mut fetch = proxy.non_repository_fetch_for(&request);
         let (cached, _) = proxy.look_up_non_repository_content(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
-        proxy.components().store.mark_revalidated(&cached.as_ref().unwrap().0, None);
+        proxy.0.store.mark_revalidated(&cached.as_ref().unwrap().0, None);
         assert!(matches!(
-            proxy.fetcher.fetch_non_repository_content(&fetch).await,
+            proxy.0.rfc9111.fetch_non_repository_content(&fetch).await,
             (Rfc9111Outcome::StartAgain, false)
         ));
     }

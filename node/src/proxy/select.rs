@@ -72,16 +72,12 @@ impl Proxy {
     ) -> ProxyResponse {
         let request = &*request.limited_by(permit);
         let outcome = if outcome == Outcome::Hit && blob.is_held_in_memory() { Outcome::MemoryHit } else { outcome };
-        let now = self.components().clock.now();
-        self.components().store.record_hit(&entry, now);
+        let now = self.0.clock.now();
+        self.0.store.record_hit(&entry, now);
         let head = cross_server::head_for_url(&entry.head, &entry.url, &request.key);
         let age = rules::current_age(&head.headers, entry.revalidated_at(), now).as_secs();
-        let mut headers = response_headers_from_cached(
-            &head,
-            &self.components().hops.via,
-            Some(age),
-            self.components().hops.cache_status(outcome),
-        );
+        let mut headers =
+            response_headers_from_cached(&head, &self.0.hops.via, Some(age), self.0.hops.cache_status(outcome));
         // For content cached under RFC 9111, keep the stored `Date`, which each 304 updates.
         if !entry.class.is_repository_content()
             && let Some(date) = head.headers.get(DATE)
@@ -107,21 +103,16 @@ impl Proxy {
         let request = &*request.limited_by(permit);
         let OpenedDownload { head, total, reader } = download.open(request.as_reader(expected))?;
         // Add the time since the download started to upstream's `Age`.
-        let age = || rules::current_age(&head.headers, download.started, self.components().clock.now()).as_secs();
+        let age = || rules::current_age(&head.headers, download.started, self.0.clock.now()).as_secs();
         let age = head.headers.contains_key(AGE).then(age);
-        let cache_status = match download.source_peer().map(|peer| self.components().site.node_display_name(peer)) {
+        let cache_status = match download.source_peer().map(|peer| self.0.site.node_display_name(peer)) {
             Some(peer) => {
                 let stored = outcome == Outcome::PeerHit && download.destination().is_cache();
-                self.components().hops.cache_status_via_peer(
-                    &peer,
-                    download.expected_object_id().is_some(),
-                    outcome,
-                    stored,
-                )
+                self.0.hops.cache_status_via_peer(&peer, download.expected_object_id().is_some(), outcome, stored)
             }
-            None => self.components().hops.cache_status(outcome),
+            None => self.0.hops.cache_status(outcome),
         };
-        let headers = response_headers_from_cached(&head, &self.components().hops.via, age, cache_status);
+        let headers = response_headers_from_cached(&head, &self.0.hops.via, age, cache_status);
         let selected = apply_conditions_and_ranges(request, &head, total, headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
         let reads_all = selected.segments.is_some() && selected.status != StatusCode::PARTIAL_CONTENT;
@@ -145,7 +136,7 @@ impl Proxy {
         request: &ClientRequest,
         needed: &Requirement,
     ) -> Result<ProxyResponse, Fault> {
-        let Some((peer, offer)) = self.fetcher.fetch_headers_from_peers(&self.fetch_for(request, needed)).await else {
+        let Some((peer, offer)) = self.0.peers.fetch_headers_from_peers(&self.fetch_for(request, needed)).await else {
             return self.fetch_for_client_uncached(request, needed).await;
         };
         if let Some(permit) = judge(needed, offer.facts()).permit() {
@@ -154,7 +145,7 @@ impl Proxy {
         let Some(permit) = after_revalidation(needed, offer.facts(), UpstreamResult::Unconfirmed) else {
             return self.fetch_for_client_uncached(request, needed).await;
         };
-        if request.sources.iter().any(|source| self.components().upstreams.known_outage_error(source).is_none())
+        if request.sources.iter().any(|source| self.0.upstreams.known_outage_error(source).is_none())
             && let Some(Ok(response)) = request
                 .requester
                 .unless_silent_for(SILENCE_LIMIT, self.fetch_for_client_uncached(request, needed))
@@ -175,14 +166,14 @@ impl Proxy {
         permit: Permit,
     ) -> ProxyResponse {
         let outcome = if permit.is_stale() { Outcome::Stale } else { Outcome::PeerHit };
-        let peer = self.components().site.node_display_name(peer);
+        let peer = self.0.site.node_display_name(peer);
         let head = &offer.head;
         let is_cached = offer.provenance.is_cached_copy();
-        let cache_status = self.components().hops.cache_status_via_peer(&peer, is_cached, outcome, false);
+        let cache_status = self.0.hops.cache_status_via_peer(&peer, is_cached, outcome, false);
         let headers = response_headers_from_cached(
             head,
-            &self.components().hops.via,
-            Some(self.components().clock.now().since(offer.confirmed_at).as_secs()),
+            &self.0.hops.via,
+            Some(self.0.clock.now().since(offer.confirmed_at).as_secs()),
             cache_status,
         );
         let from = SquidHierarchy::Sibling(&peer).to_string();

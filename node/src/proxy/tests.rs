@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::family::cache_key_url;
 use crate::fetch::UpdateDelayReason;
-use crate::fetch::tests::components_caching_in;
+use crate::fetch::tests::handles_caching_in;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 
@@ -36,7 +36,9 @@ impl ProxyWithUpstream {
     pub(super) async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_800_000_000_000));
-        let proxy = Proxy::new(components_caching_in(&dir, &clock));
+        let node = handles_caching_in(&dir, &clock);
+        let fetch = FetchComponents::new(&node);
+        let proxy = Proxy::new(&node, &fetch, RepositorySnapshots::new(&node, &fetch, None));
         let files = Arc::<Mutex<BTreeMap<String, (u8, String)>>>::default();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = server.local_addr().unwrap().to_string();
@@ -111,16 +113,16 @@ impl ProxyWithUpstream {
     async fn modification_day_served(&self, path: &str) -> Option<u8> {
         let request = self.client_request(path, HeaderMap::new());
         let url = request.url.clone();
-        let mut parsed = self.proxy.components().options.generations.subscribe_to_parsed_metadata();
+        let mut parsed = self.proxy.0.generations.subscribe_to_parsed_metadata();
         let response = self.proxy.handle(request, None).await;
         let expected =
-            self.proxy.snapshots.requirement(&url, &classify_url(&url), None, Default::default()).await.expected;
-        if let Some(download) = self.proxy.components().downloads.find_joinable(&expected.cache_lookup_key(&url)) {
+            self.proxy.0.snapshots.requirement(&url, &classify_url(&url), None, Default::default()).await.expected;
+        if let Some(download) = self.proxy.0.downloads.find_joinable(&expected.cache_lookup_key(&url)) {
             download.wait_for_completion().await;
         }
         while path == RELEASE_PATH
             && response.outcome == Outcome::Miss
-            && !self.proxy.components().options.generations.has_top_level_metadata(&url)
+            && !self.proxy.0.generations.has_top_level_metadata(&url)
         {
             parsed.changed().await.unwrap();
         }
@@ -257,13 +259,14 @@ async fn prepared_response_is_dropped_once_its_file_has_left_the_cache() {
             lab.proxy.handle(ClientRequest { line, ..lab.client_request(path, HeaderMap::new()) }, None).await;
         }
     }
-    assert_eq!(lab.proxy.fast_path_entries.len(), 2);
+    assert_eq!(lab.proxy.0.fast_path_entries.len(), 2);
 
     let url = lab.client_request(&paths[1], HeaderMap::new()).key;
     let key = classify_url(&url).expected_content().cache_lookup_key(&url);
-    assert!(lab.proxy.components().store.remove(key).await.unwrap());
+    assert!(lab.proxy.0.store.remove(key).await.unwrap());
     lab.proxy.drop_unusable_fast_path_entries();
 
-    let remaining: Vec<_> = lab.proxy.fast_path_entries.iter().map(|(_, entry)| entry.url.path().to_owned()).collect();
+    let remaining: Vec<_> =
+        lab.proxy.0.fast_path_entries.iter().map(|(_, entry)| entry.url.path().to_owned()).collect();
     assert_eq!(remaining, paths[..1]);
 }

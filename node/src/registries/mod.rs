@@ -12,6 +12,7 @@ mod manifest;
 mod tags;
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 use http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -19,11 +20,93 @@ use imirror_common::registry::CONTENT_DIGEST_HEADER;
 
 pub use imirror_common::registry::RegistryRequest;
 
+use crate::cluster::site::Site;
 use crate::content::{Digest, Url};
 use crate::family::{RegistryPath, ResourceKind};
+use crate::fetch::{FetchComponents, FetchPlanner, NodeHandles, PeerFetcher};
 use crate::proxy::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
+use crate::rules::hops::NodeHeaderIdentity;
+use crate::store::Store;
 use crate::telemetry::Outcome;
-use crate::upstream::registry_key;
+use crate::upstream::{UpstreamClient, registry_key};
+
+/// Serves the manifests, blobs and lists of container registries.
+pub struct RegistryCache {
+    proxy: Proxy,
+    store: Store,
+    upstreams: UpstreamClient,
+    site: Site,
+    hops: Arc<NodeHeaderIdentity>,
+    planner: Arc<FetchPlanner>,
+    peers: Arc<PeerFetcher>,
+}
+
+impl RegistryCache {
+    pub fn new(node: &NodeHandles, fetch: &FetchComponents, proxy: Proxy) -> Arc<Self> {
+        Arc::new(Self {
+            proxy,
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            hops: node.hops.clone(),
+            planner: fetch.planner.clone(),
+            peers: fetch.peers.clone(),
+        })
+    }
+
+    /// Handles a registry request for a manifest, a blob, or a list of tags or referrers.
+    pub async fn handle_registry_request(&self, request: ClientRequest) -> ProxyResponse {
+        if request.method != Method::GET && request.method != Method::HEAD {
+            let mut response = error_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "UNSUPPORTED",
+                "this registry mirror only supports pulling images",
+            );
+            response.headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            return response;
+        }
+        let url = request.url.clone();
+        let registry_path = RegistryPath::parse(url.path());
+        let kind = registry_path.map_or(ResourceKind::List, |registry_path| registry_path.kind);
+        let digest = registry_path.and_then(|it| it.digest());
+        if kind == ResourceKind::Manifest {
+            self.sync_backoff_with_peers(&url);
+        }
+        let result = match (kind, &digest) {
+            (ResourceKind::Manifest, Some(digest)) => {
+                manifest::serve_manifest_by_digest(&self.proxy, &request, digest).await
+            }
+            (ResourceKind::Manifest, None) => tags::serve_manifest_by_tag(self, &request).await,
+            (ResourceKind::Blob, _) => Ok(self.proxy.handle(request, None).await),
+            (ResourceKind::List, _) => lists::serve_tag_or_referrer_list(&self.proxy, &request).await,
+        };
+        let mut response = result.unwrap_or_else(|fault| self.proxy.error_response(&fault, &url));
+        if is_forwardable_status(response.status) {
+            response.headers.extend(digest.and_then(|digest| digest_header(&digest)));
+            return response;
+        }
+        self.sync_backoff_with_peers(&url);
+        if kind == ResourceKind::Blob && response.status == StatusCode::TOO_MANY_REQUESTS {
+            return rate_limited_response(&url, &response);
+        }
+        failure_as_not_found(&url, response)
+    }
+
+    /// Exchanges with the other nodes how long manifest requests to this registry are paused after a 429; the longer pause
+    /// wins. All nodes share one public IP address, and therefore one rate limit.
+    fn sync_backoff_with_peers(&self, url: &Url) {
+        let upstreams = &self.upstreams;
+        let site = &self.site;
+        let registry = registry_key(url);
+        let local_pause = upstreams.remaining_rate_limit_pause(url);
+        let site_pause = site.remaining_upstream_backoff(&registry);
+        match local_pause.cmp(&site_pause) {
+            Ordering::Less => upstreams.pause_manifest_requests(url, site_pause),
+            Ordering::Greater => site.back_off_from_upstream(&registry, local_pause),
+            Ordering::Equal => {}
+        }
+    }
+}
 
 /// Returns the response to the API version check, `GET /v2/`.
 pub fn api_version_check_response() -> ProxyResponse {
@@ -35,63 +118,12 @@ pub fn api_version_check_response() -> ProxyResponse {
     response
 }
 
-/// Handles a registry request for a manifest, a blob, or a list of tags or referrers.
-pub async fn handle_registry_request(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
-    if request.method != Method::GET && request.method != Method::HEAD {
-        let mut response = error_response(
-            StatusCode::METHOD_NOT_ALLOWED,
-            "UNSUPPORTED",
-            "this registry mirror only supports pulling images",
-        );
-        response.headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return response;
-    }
-    let url = request.url.clone();
-    let registry_path = RegistryPath::parse(url.path());
-    let kind = registry_path.map_or(ResourceKind::List, |registry_path| registry_path.kind);
-    let digest = registry_path.and_then(|it| it.digest());
-    if kind == ResourceKind::Manifest {
-        sync_backoff_with_peers(proxy, &url);
-    }
-    let result = match (kind, &digest) {
-        (ResourceKind::Manifest, Some(digest)) => manifest::serve_manifest_by_digest(proxy, &request, digest).await,
-        (ResourceKind::Manifest, None) => tags::serve_manifest_by_tag(proxy, &request).await,
-        (ResourceKind::Blob, _) => Ok(proxy.handle(request, None).await),
-        (ResourceKind::List, _) => lists::serve_tag_or_referrer_list(proxy, &request).await,
-    };
-    let mut response = result.unwrap_or_else(|fault| proxy.error_response(&fault, &url));
-    if is_forwardable_status(response.status) {
-        response.headers.extend(digest.and_then(|digest| digest_header(&digest)));
-        return response;
-    }
-    sync_backoff_with_peers(proxy, &url);
-    if kind == ResourceKind::Blob && response.status == StatusCode::TOO_MANY_REQUESTS {
-        return rate_limited_response(&url, &response);
-    }
-    failure_as_not_found(&url, response)
-}
-
 /// Builds a 429 response for the client from a registry's 429, keeping its `Retry-After` header.
 fn rate_limited_response(url: &Url, response: &ProxyResponse) -> ProxyResponse {
     let mut limited =
         error_response(response.status, "TOOMANYREQUESTS", &format!("{} responded with 429", url.authority()));
     limited.headers.extend(response.headers.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
     limited
-}
-
-/// Exchanges with the other nodes how long manifest requests to this registry are paused after a 429; the longer pause
-/// wins. All nodes share one public IP address, and therefore one rate limit.
-fn sync_backoff_with_peers(proxy: &Proxy, url: &Url) {
-    let upstreams = &proxy.components().upstreams;
-    let site = &proxy.components().site;
-    let registry = registry_key(url);
-    let local_pause = upstreams.remaining_rate_limit_pause(url);
-    let site_pause = site.remaining_upstream_backoff(&registry);
-    match local_pause.cmp(&site_pause) {
-        Ordering::Less => upstreams.pause_manifest_requests(url, site_pause),
-        Ordering::Greater => site.back_off_from_upstream(&registry, local_pause),
-        Ordering::Equal => {}
-    }
 }
 
 /// Returns whether the status is a success, or results from the client's own conditions or ranges.

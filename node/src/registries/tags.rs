@@ -9,12 +9,12 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Method, StatusCode};
 
-use super::{CONTENT_DIGEST_HEADER, digest_header, manifest};
+use super::{CONTENT_DIGEST_HEADER, RegistryCache, digest_header, manifest};
 use crate::content::{Digest, Url};
 use crate::family::{ContentClass, ExpectedContent, RegistryPath, VersionSelector};
 use crate::fault::{Cause, Fault, is_temporary_failure};
 use crate::fetch::default_request_headers;
-use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, ResponseContent};
+use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, ProxyResponse, ResponseContent};
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
 use crate::rules::packages::RequestDirectives;
@@ -26,26 +26,31 @@ use crate::upstream::{Request, UpstreamResponse};
 const TAG_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the manifest that a tag currently points to.
-pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+pub(super) async fn serve_manifest_by_tag(
+    cache: &RegistryCache,
+    request: &ClientRequest,
+) -> Result<ProxyResponse, Fault> {
     if request.headers.contains_key(AUTHORIZATION) {
-        return Ok(Box::pin(proxy.handle(request.clone(), None)).await);
+        return Ok(Box::pin(cache.proxy.handle(request.clone(), None)).await);
     }
     let last_known = LastKnownTagManifest::for_tag(&request.url)?;
-    let cached = last_known.find(proxy).await;
-    let digest = match resolve_tag(proxy, request, cached.is_some()).await {
+    let cached = last_known.find(cache).await;
+    let digest = match resolve_tag(cache, request, cached.is_some()).await {
         Ok(response) if response.status == StatusCode::OK => match content_digest_header(&response) {
             Some(digest) => digest,
             // Some old registries do not send `Docker-Content-Digest`.
             None => {
-                return proxy.forward_without_caching(request).await;
+                return cache.proxy.forward_without_caching(request).await;
             }
         },
         Ok(response) if !is_temporary_failure(response.status) => {
-            last_known.remove(proxy).await;
+            last_known.remove(cache).await;
             // Forward the registry's error without `Content-Length`. The node sent a HEAD request, so it does not have
             // the body that this header announces.
-            let mut client_response =
-                ProxyResponse { content: ResponseContent::Text(Bytes::new()), ..proxy.pass_through_response(response) };
+            let mut client_response = ProxyResponse {
+                content: ResponseContent::Text(Bytes::new()),
+                ..cache.proxy.pass_through_response(response)
+            };
             client_response.headers.remove(CONTENT_LENGTH);
             return Ok(client_response);
         }
@@ -56,7 +61,7 @@ pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest
             let fault = failure.map_or_else(|fault| fault, fault_from_status);
             let cached = match cached {
                 Some(entry) => Some((entry.head.clone(), entry.digest.clone())),
-                None => last_known.find_at_peers(proxy, request).await,
+                None => last_known.find_at_peers(cache, request).await,
             };
             let cached = cached.filter(|(head, _)| accepts_manifest_type(&request.headers, head));
             tracing::debug!(url = %request.url, %fault, "cannot revalidate the image tag with the registry; using its last known digest, if any");
@@ -66,23 +71,23 @@ pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest
     let url = manifest_url_for_digest(&request.url, &digest)?;
     let request =
         ClientRequest { url: url.clone(), key: url.clone(), sources: vec![url], line: None, ..request.clone() };
-    let mut client_response = manifest::serve_manifest_by_digest(proxy, &request, &digest).await?;
+    let mut client_response = manifest::serve_manifest_by_digest(&cache.proxy, &request, &digest).await?;
     client_response.headers.extend(digest_header(&digest));
-    last_known.save(proxy, &digest).await;
+    last_known.save(cache, &digest).await;
     Ok(client_response)
 }
 
 /// Sends a HEAD request for an image tag. If the manifest that the tag last resolved to is cached
 /// (`has_cached_manifest`), fails fast when the registry is slow or down, so that this manifest can be served.
 async fn resolve_tag(
-    proxy: &Proxy,
+    cache: &RegistryCache,
     client_request: &ClientRequest,
     has_cached_manifest: bool,
 ) -> Result<UpstreamResponse, Fault> {
     let mut headers = tag_lookup_headers(&client_request.headers);
-    headers.extend(proxy.components().hops.loop_detection_headers(&client_request.headers));
+    headers.extend(cache.hops.loop_detection_headers(&client_request.headers));
     let request = Request::new(Method::HEAD, client_request.url.clone(), headers, client_request.requester.clone());
-    let upstreams = &proxy.components().upstreams;
+    let upstreams = &cache.upstreams;
     if !has_cached_manifest {
         return upstreams.fetch(request).await;
     }
@@ -135,36 +140,40 @@ impl LastKnownTagManifest {
         GeneratedCacheEntryKind::LastManifest.cache_url_for(tag).map(Self)
     }
 
-    async fn find(&self, proxy: &Proxy) -> Option<Arc<CacheEntry>> {
-        proxy.components().store.lookup(self.0.key_hash()).await.unwrap_or_default()
+    async fn find(&self, cache: &RegistryCache) -> Option<Arc<CacheEntry>> {
+        cache.store.lookup(self.0.key_hash()).await.unwrap_or_default()
     }
 
     /// Returns the headers and the digest of the manifest that a peer has cached for the tag.
     async fn find_at_peers(
         &self,
-        proxy: &Proxy,
+        cache: &RegistryCache,
         request: &ClientRequest,
     ) -> Option<(CachedResponseHead, Option<Digest>)> {
         let expected = ExpectedContent { class: ContentClass::ImmutableMetadata, selector: VersionSelector::Immutable };
         let resolved = ResolvedUrl { key: self.0.clone(), sources: Vec::new() };
-        let needed = proxy.components().requirement_for(&self.0, expected, RequestDirectives::ONLY_IF_CACHED);
-        let fetch = proxy.components().new_fetch_for(resolved, needed, FetchPurpose::Node);
-        let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
-        proxy.buffered_response(request, &fetch.needed, &download, RegistryPath::MANIFEST_BYTES_MAX).await.ok()?;
+        let needed = cache.planner.requirement_for(&self.0, expected, RequestDirectives::ONLY_IF_CACHED);
+        let fetch = cache.planner.new_fetch_for(resolved, needed, FetchPurpose::Node);
+        let download = cache.peers.fetch_only_from_peers(&fetch).await?;
+        cache
+            .proxy
+            .buffered_response(request, &fetch.needed, &download, RegistryPath::MANIFEST_BYTES_MAX)
+            .await
+            .ok()?;
         Some((download.object_metadata().head.clone(), download.object_metadata().digest.clone()))
     }
 
-    async fn save(&self, proxy: &Proxy, digest: &Digest) {
+    async fn save(&self, cache: &RegistryCache, digest: &Digest) {
         let Some(key) = digest.content_cache_key() else { return };
-        let store = &proxy.components().store;
+        let store = &cache.store;
         let Some(manifest) = store.lookup(key).await.unwrap_or_default() else { return };
-        if self.find(proxy).await.is_none_or(|cached| cached.object != manifest.object) {
+        if self.find(cache).await.is_none_or(|cached| cached.object != manifest.object) {
             store.add_key_for_object(&manifest, self.0.key_hash(), self.0.clone()).await;
         }
     }
 
-    async fn remove(&self, proxy: &Proxy) {
-        let _ = proxy.components().store.remove(self.0.key_hash()).await;
+    async fn remove(&self, cache: &RegistryCache) {
+        let _ = cache.store.remove(self.0.key_hash()).await;
     }
 }
 

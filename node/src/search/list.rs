@@ -54,7 +54,7 @@ impl FileSearch {
     pub(crate) async fn list_site_files(&self, query: FileListQuery, audience: Audience) -> Result<FileListing, Fault> {
         let query = validate_query(query)?;
         let _turn = self.wait_for_turn(audience).await?;
-        let site = &self.components().site;
+        let site = &self.site;
         let members = site.status().members;
         let peer_query = PeerQuery::MatchingFiles(query.clone());
         let (own, others) = tokio::join!(
@@ -88,8 +88,8 @@ impl FileSearch {
         if let Some((.., matches)) = recent.iter().find(|(cached_query, ..)| *cached_query == query) {
             return Ok(matches.clone());
         }
-        let store = self.components().store.clone();
-        let site = self.components().site.clone();
+        let store = self.store.clone();
+        let site = self.site.clone();
         run_exclusive_scan("list the cached files", recent, move |recent, requester| {
             let copies_of = |key: &KeyHash| 1 + site.copies_on_other_nodes(key) as u64;
             let pattern = SearchPattern::new(&query.pattern);
@@ -114,7 +114,7 @@ impl FileSearch {
 
     /// Returns the hits and the last use of those `keys` that this node has cached.
     pub(crate) async fn look_up_file_usage(&self, keys: Vec<KeyHash>) -> Result<Vec<HitsAndLastUse>, Fault> {
-        let store = self.components().store.clone();
+        let store = self.store.clone();
         run_blocking("look up the listed files", move || {
             let mut uses = Vec::new();
             store.summarise_entries_for_keys(&keys, |entry| uses.push(HitsAndLastUse::from_entry(&entry)));

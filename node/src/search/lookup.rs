@@ -24,7 +24,7 @@ impl FileSearch {
         let rank = |state: &UrlLookupResult| (state.stored.is_some(), state.copies_elsewhere > 0);
         let mut best = self.look_up_spelling(&url, audience).await;
         let mut spellings = common_spellings(&url);
-        if self.components().options.repos.is_build_file(&url) {
+        if self.repos.is_build_file(&url) {
             spellings.extend(Form::cache_urls(&url));
         }
         for spelling in spellings.iter().skip(1) {
@@ -37,16 +37,16 @@ impl FileSearch {
     }
 
     async fn look_up_spelling(&self, url: &Url, audience: Audience) -> UrlLookupResult {
-        let resolved = self.components().options.repos.resolve(url);
+        let resolved = self.repos.resolve(url);
         let (classified, mut entry, mut next_action) = self.proxy.explain_cache_decision(&resolved.key).await;
-        let caches_other_content = self.components().options.freshness.other == NonRepositoryContentPolicy::Rfc9111;
+        let caches_other_content = self.freshness.other == NonRepositoryContentPolicy::Rfc9111;
         if audience == Audience::Visitor && caches_other_content && !classified.class.is_repository_content() {
             // The state of other content would reveal what people browse.
             entry = None;
             next_action = "follow HTTP caching rules; only root can see whether this URL is cached";
         }
         let in_memory = |entry: &CacheEntry| {
-            self.components().store.lookup_open_object(&entry.key).is_some_and(|hot| hot.blob.is_held_in_memory())
+            self.store.lookup_open_object(&entry.key).is_some_and(|hot| hot.blob.is_held_in_memory())
         };
         let stored = entry.map(|entry| StoredObject {
             object: entry.object.to_string(),
@@ -58,21 +58,17 @@ impl FileSearch {
         });
         let listed = self.checksum_from_metadata(&resolved.key, stored.as_ref());
         let name = package_name_with_arch(&resolved.key);
-        let popularity = name.and_then(|name| self.components().site.package_request_count(&name));
+        let popularity = name.and_then(|name| self.site.package_request_count(&name));
         let nodes = self.names_of_peers_with_file(&resolved.key);
         let mut next_action = match (&stored, nodes.first()) {
             (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
             _ => next_action.into(),
         };
-        for limit in self.components().upstreams.learned_limits(resolved.sources.first()) {
+        for limit in self.upstreams.learned_limits(resolved.sources.first()) {
             next_action += &format!("; {limit}");
         }
-        let download = self
-            .components()
-            .downloads
-            .status(self.components().clock.now())
-            .into_iter()
-            .find(|download| download.url == resolved.key.as_str());
+        let download =
+            self.downloads.status(self.clock.now()).into_iter().find(|download| download.url == resolved.key.as_str());
         UrlLookupResult {
             url: without_own_labels(url.as_str()).to_owned(),
             key: resolved.key.to_string(),
@@ -92,10 +88,7 @@ impl FileSearch {
 
     /// Returns how many peers have the file, looking it up both by URL and by its expected digest.
     fn count_peers_with_file(&self, url: &Url) -> u64 {
-        self.cache_keys_for_url(url)
-            .map(|key| self.components().site.copies_on_other_nodes(&key) as u64)
-            .max()
-            .unwrap_or(0)
+        self.cache_keys_for_url(url).map(|key| self.site.copies_on_other_nodes(&key) as u64).max().unwrap_or(0)
     }
 
     /// Returns the names of the peers that have cached the file at `url`, in the order in which this node would try
@@ -103,14 +96,13 @@ impl FileSearch {
     fn names_of_peers_with_file(&self, url: &Url) -> Vec<String> {
         let plans = self
             .cache_keys_for_url(url)
-            .map(|key| self.components().site.peers_to_fetch_from(&key).into_all_sources().collect::<Vec<_>>());
+            .map(|key| self.site.peers_to_fetch_from(&key).into_all_sources().collect::<Vec<_>>());
         let sources = plans.max_by_key(Vec::len).unwrap_or_default();
-        sources.into_iter().map(|source| self.components().site.node_display_name(source.peer)).collect()
+        sources.into_iter().map(|source| self.site.node_display_name(source.peer)).collect()
     }
 
     fn cache_keys_for_url(&self, url: &Url) -> impl Iterator<Item = KeyHash> {
-        let checksum =
-            self.components().options.generations.metadata_about_file(url).and_then(|listed| listed.checksum);
+        let checksum = self.generations.metadata_about_file(url).and_then(|listed| listed.checksum);
         let keys = [Some(url.key_hash()), checksum.and_then(|checksum| checksum.digest.content_cache_key())];
         keys.into_iter().flatten()
     }
@@ -122,11 +114,11 @@ impl FileSearch {
         url: &Url,
         stored: Option<&StoredObject>,
     ) -> Option<status::ChecksumInRepositoryMetadata> {
-        let Some(listed) = self.components().options.generations.metadata_about_file(url) else {
+        let Some(listed) = self.generations.metadata_about_file(url) else {
             let generation = "superseded".into();
             let superseded =
                 status::ChecksumInRepositoryMetadata { root: String::new(), generation, digest: None, verified: None };
-            let standing = self.components().options.generations.standing_of_package(url, Timestamp::default());
+            let standing = self.generations.standing_of_package(url, Timestamp::default());
             return (standing == Standing::Replaced).then_some(superseded);
         };
         let digest = listed.checksum.map(|checksum| checksum.digest.to_string());

@@ -18,10 +18,17 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
+use crate::cluster::site::Site;
+use crate::config;
 use crate::fault::{Cause, Fault};
-use crate::fetch::SharedComponents;
+use crate::fetch::{ActiveDownloads, NodeHandles};
+use crate::os::clock::Clock;
 use crate::proxy::Proxy;
+use crate::repository::{KnownRepositories, MetadataGenerations};
+use crate::store::Store;
+use crate::telemetry::Telemetry;
 use crate::telemetry::status::Audience;
+use crate::upstream::UpstreamClient;
 use list::RecentIndexScans;
 use sizes::SizeScan;
 
@@ -35,6 +42,16 @@ const VISITOR_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Runs the searches of this node's users, and this node's part of the searches on its peers.
 pub(crate) struct FileSearch {
     proxy: Proxy,
+    name: String,
+    freshness: config::Freshness,
+    store: Store,
+    upstreams: UpstreamClient,
+    site: Site,
+    repos: Arc<KnownRepositories>,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    clock: Clock,
+    telemetry: Arc<Telemetry>,
     /// The address on which this node serves clients.
     listen: SocketAddr,
     recent_scans: RecentIndexScans,
@@ -45,9 +62,19 @@ pub(crate) struct FileSearch {
 }
 
 impl FileSearch {
-    pub(crate) fn new(proxy: Proxy, listen: SocketAddr) -> Self {
+    pub(crate) fn new(node: &NodeHandles, proxy: Proxy, listen: SocketAddr) -> Self {
         Self {
             proxy,
+            name: node.options.name.clone(),
+            freshness: node.options.freshness.clone(),
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            repos: node.repos.clone(),
+            generations: node.generations.clone(),
+            downloads: node.downloads.clone(),
+            clock: node.clock.clone(),
+            telemetry: node.telemetry.clone(),
             listen,
             recent_scans: RecentIndexScans::default(),
             latest_size_scan: Arc::default(),
@@ -64,9 +91,5 @@ impl FileSearch {
         let detail = format!("the node has reached its limit of {VISITOR_SEARCHES_MAX} searches. Try again later");
         let permit = tokio::time::timeout(VISITOR_WAIT_MAX, self.visitor_searches.acquire()).await;
         permit.map(Result::ok).map_err(|_| Fault::new(Cause::Limit { detail: detail.into() }))
-    }
-
-    fn components(&self) -> &SharedComponents {
-        self.proxy.components()
     }
 }

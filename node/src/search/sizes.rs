@@ -30,7 +30,7 @@ impl FileSearch {
     /// that of a `[repos.NAME]` section, or a base URL. The result is empty if this node is busy with other searches.
     pub(crate) async fn site_repository_sizes(&self, names: Vec<String>) -> BTreeMap<String, u64> {
         let Ok(_turn) = self.wait_for_turn(Audience::Visitor).await else { return BTreeMap::new() };
-        let repos = &self.components().options.repos;
+        let repos = &self.repos;
         let with_base = |name: String| {
             let base =
                 if name.contains('/') { name.clone() } else { repos.resolve_path(&name, "").ok()?.key.to_string() };
@@ -40,7 +40,7 @@ impl FileSearch {
         let bases_by_name: BTreeMap<_, _> = names.into_iter().filter_map(with_base).collect();
         let bases: Vec<String> = bases_by_name.values().take(MEASURED_REPOSITORIES_MAX).cloned().collect();
 
-        let site = &self.components().site;
+        let site = &self.site;
         let members = site.status().members;
         let query = PeerQuery::RepositorySizes(bases.clone());
         let (own, others) = tokio::join!(
@@ -61,7 +61,7 @@ impl FileSearch {
         if let Some(scan) = latest.as_ref().filter(|scan| scan.bases == bases && Instant::now() < scan.expires_at) {
             return Ok(scan.sizes.clone());
         }
-        let store = self.components().store.clone();
+        let store = self.store.clone();
         run_exclusive_scan("measure the repositories", latest, move |latest, _| {
             let started = Instant::now();
             let mut sizes = vec![0; bases.len()];

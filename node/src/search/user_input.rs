@@ -29,21 +29,15 @@ impl FileSearch {
         if shown != text {
             return Err(bad_request(BadUrl::UserInfo.to_string()));
         }
-        let is_repo = |name: &str| self.components().options.repos.has_configured_repository(name);
+        let is_repo = |name: &str| self.repos.has_configured_repository(name);
         let to_upstream_url = |uri: &str| {
             let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad_request(e.to_string()))?;
             match parse_target(&Method::GET, &uri, &HeaderMap::new(), is_repo, |_| false, None)? {
                 ParsedTarget::Resource(url) | ParsedTarget::ByDigest(url) => Ok(url),
-                ParsedTarget::Repo { name, rest } => {
-                    Ok(self.components().options.repos.resolve_path(&name, &rest)?.key)
+                ParsedTarget::Repo { name, rest } => Ok(self.repos.resolve_path(&name, &rest)?.key),
+                ParsedTarget::MirrorList { list, rest } => {
+                    Ok(self.repos.find_or_register_mirror_list(&list, self.clock.now())?.resolve_path(&rest)?.key)
                 }
-                ParsedTarget::MirrorList { list, rest } => Ok(self
-                    .components()
-                    .options
-                    .repos
-                    .find_or_register_mirror_list(&list, self.components().clock.now())?
-                    .resolve_path(&rest)?
-                    .key),
                 ParsedTarget::AboveRepo(path) => Err(unknown_path_error(&path)),
                 _ => Err(bad_request("this URL refers to the node itself, not to a cached file".into())),
             }
@@ -56,13 +50,13 @@ impl FileSearch {
         let listen = self.listen;
         let port = url.port();
         let peer_addresses: Vec<_> =
-            self.components().site.nodes_for_mirror_list(0).into_iter().filter_map(|(_, address)| address).collect();
+            self.site.nodes_for_mirror_list(0).into_iter().filter_map(|(_, address)| address).collect();
         // If no node of the site listens on the URL's port, the URL cannot point at a node, so its host name need not
         // be resolved.
         if port != listen.port() && peer_addresses.iter().all(|other| other.port() != port) {
             return false;
         }
-        if port == listen.port() && url.host().eq_ignore_ascii_case(&self.components().options.name) {
+        if port == listen.port() && url.host().eq_ignore_ascii_case(&self.name) {
             return true;
         }
         let Ok(mut addresses) = tokio::net::lookup_host((url.host(), port)).await else { return false };

@@ -83,7 +83,7 @@ impl FileSearch {
     /// Queries all peers for their logged requests and events for the files that match `name`. Each result is paired
     /// with the peer's name.
     async fn peer_file_histories(&self, name: &str, audience: Audience) -> Vec<(String, Vec<FileRequestHistory>)> {
-        let site = &self.components().site;
+        let site = &self.site;
         let query = PeerQuery::FileHistory(name.into(), audience);
         let members = site.status().members;
         let histories = site.query_peers(&members, &query, FILE_HISTORY_QUERY_TIMEOUT).await;
@@ -103,10 +103,13 @@ impl FileSearch {
         } else {
             SearchTarget::Name(SearchPattern::new(name))
         };
-        let proxy = self.proxy.clone();
+        let store = self.store.clone();
+        let repos = self.repos.clone();
+        let generations = self.generations.clone();
+        let telemetry = self.telemetry.clone();
         let lock = self.why_scan.clone().lock_owned().await;
         run_exclusive_scan("search the request history", lock, move |(), requester| {
-            let mut histories = LocalSearch { components: proxy.components(), audience, requester }.run(&target);
+            let mut histories = LocalSearch { store, repos, generations, telemetry, audience, requester }.run(&target);
             sort_histories(&mut histories);
             histories.truncate(MATCHING_FILES_PER_NODE_MAX);
             Ok(histories)

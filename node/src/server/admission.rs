@@ -8,13 +8,14 @@ use imirror_protocol::transfer::DelegatedDownload;
 
 use super::client::ClientService;
 use crate::cluster::description::decode_object_metadata;
+use crate::cluster::site::Site;
 use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url, has_maven_layout};
 use crate::fault::Fault;
-use crate::fetch::SharedComponents;
-use crate::repository::ResolvedUrl;
+use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
 use crate::rules::access::{AccessRequest, Admitted, Content, Route};
 use crate::rules::build_files::may_leave_its_directory;
+use crate::upstream::UpstreamClient;
 
 /// How a client has asked for a file.
 pub(super) struct NamedFile {
@@ -40,12 +41,17 @@ impl NamedFile {
         self.route != Route::NamedRepository && self.resolved.sources.contains(&self.named)
     }
 
-    fn describe(&self, components: &SharedComponents, client: Option<IpAddr>, method: &Method) -> AccessRequest {
-        let options = &components.options;
+    fn describe(
+        &self,
+        repos: &KnownRepositories,
+        generations: &MetadataGenerations,
+        client: Option<IpAddr>,
+        method: &Method,
+    ) -> AccessRequest {
         let key = &self.resolved.key;
         let file = self.resolved.sources.first().unwrap_or(key);
         // A repository's metadata can list packages outside its directory. No other file there belongs to it.
-        let has_configured_prefix = options.repos.configured_name_for_url(file).is_some();
+        let has_configured_prefix = repos.configured_name_for_url(file).is_some();
         let is_inside_repository = has_configured_prefix && !may_leave_its_directory(file);
         let names_repository = has_configured_prefix || self.route == Route::NamedRepository;
         let is_configured =
@@ -61,9 +67,9 @@ impl NamedFile {
         if access.content == Content::Repository || !matches!(*method, Method::GET | Method::HEAD) {
             return access;
         }
-        let is_declared = is_configured && (options.repos.keep_fresh_for_url(file).is_some() || has_maven_layout(file));
+        let is_declared = is_configured && (repos.keep_fresh_for_url(file).is_some() || has_maven_layout(file));
         // A Python source archive cannot be recognised by its name, only by its link on an index page.
-        let is_linked = options.generations.checksum_from_python_index_page(file).is_some();
+        let is_linked = generations.checksum_from_python_index_page(file).is_some();
         if is_declared || is_linked { AccessRequest { content: Content::Repository, ..access } } else { access }
     }
 }
@@ -74,14 +80,14 @@ impl ClientService {
     /// # Errors
     /// Fails if the access rules refuse the request.
     pub(super) fn admit(&self, client: IpAddr, method: &Method, file: &NamedFile) -> Result<Admitted, Fault> {
-        let access = file.describe(self.proxy.components(), Some(client), method);
-        self.proxy.components().upstreams.admit(access)
+        let access = file.describe(&self.repos, &self.generations, Some(client), method);
+        self.upstreams.admit(access)
     }
 
     /// Returns whether `client` may use the server of `url`, and this node can reach it.
     pub(super) async fn can_reach_for(&self, client: IpAddr, url: &Url) -> bool {
         let Ok(admitted) = self.admit_lookup(client, Route::Probe, url) else { return false };
-        self.proxy.components().upstreams.is_reachable(url, &admitted).await
+        self.upstreams.is_reachable(url, &admitted).await
     }
 
     /// Admits a request that makes the node fetch a mirror list or probe a server.
@@ -89,13 +95,16 @@ impl ClientService {
     /// # Errors
     /// Fails if the access rules refuse the request.
     pub(super) fn admit_lookup(&self, client: IpAddr, route: Route, url: &Url) -> Result<Admitted, Fault> {
-        self.proxy.components().upstreams.admit(AccessRequest::for_lookup(Some(client), route, url))
+        self.upstreams.admit(AccessRequest::for_lookup(Some(client), route, url))
     }
 }
 
 /// Admits a download for a client of `peer`. Returns `None` if the request is malformed or refused.
 pub(super) fn admit_delegation(
-    components: &SharedComponents,
+    upstreams: &UpstreamClient,
+    site: &Site,
+    repos: &KnownRepositories,
+    generations: &MetadataGenerations,
     peer: NodeId,
     key: &KeyHash,
     delegation: &DelegatedDownload,
@@ -105,7 +114,7 @@ pub(super) fn admit_delegation(
     // A file's cache key has the host that the client has named, even if the source comes from a mirror list.
     let resolved = ResolvedUrl { key: metadata.url.clone(), sources: vec![source.clone()] };
     let file = NamedFile { route: Route::Proxy, named: metadata.url, resolved };
-    let client = components.site.address_of_forwarded_client(peer, delegation.client.0);
-    let access = file.describe(components, client, &Method::GET).sent_as(&source, &HeaderMap::new());
-    components.upstreams.admit_for_peer(access).ok()
+    let client = site.address_of_forwarded_client(peer, delegation.client.0);
+    let access = file.describe(repos, generations, client, &Method::GET).sent_as(&source, &HeaderMap::new());
+    upstreams.admit_for_peer(access).ok()
 }

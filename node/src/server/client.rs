@@ -33,9 +33,11 @@ use super::meter::{RequestTarget, ResponseRecorder};
 use super::peeking_stream::RequestPeekingStream;
 use super::pipeline::RequestPipeline;
 use super::redirected::HostIsNodeCache;
+use crate::cluster::site::Site;
 use crate::config;
 use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
+use crate::fetch::{SilenceWatch, StoredCopies};
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
 use crate::os::sendfile::{SendfileQueue, SendfileStream};
@@ -43,9 +45,14 @@ use crate::os::{net, tasks};
 use crate::proxy::privacy::has_credentials;
 use crate::proxy::read_ahead::ReadAheadLimiter;
 use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
-use crate::repository::KnownRepositories;
+use crate::python_index::PythonIndexPages;
+use crate::registries::RegistryCache;
+use crate::repository::{KnownRepositories, MetadataGenerations};
+use crate::rules::hops::NodeHeaderIdentity;
+use crate::snapshots::RepositorySnapshots;
+use crate::store::Store;
 use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
-use crate::upstream::{RequestOrder, UnadmittedRequester, identify_client, original_parallelism};
+use crate::upstream::{RequestOrder, UnadmittedRequester, UpstreamClient, identify_client, original_parallelism};
 use crate::web::backend::NodeQueries;
 use crate::web::queries::percent_decode;
 
@@ -97,6 +104,17 @@ pub(super) struct NodeGeneratedErrorMarker;
 /// The HTTP server for clients, with the state that all client connections share.
 pub struct ClientService {
     pub proxy: Proxy,
+    pub registries: Arc<RegistryCache>,
+    pub python_pages: Arc<PythonIndexPages>,
+    pub snapshots: RepositorySnapshots,
+    pub(crate) store: Store,
+    pub(crate) upstreams: UpstreamClient,
+    pub(crate) site: Site,
+    pub(crate) generations: Arc<MetadataGenerations>,
+    pub(crate) hops: Arc<NodeHeaderIdentity>,
+    pub(crate) copies: Arc<StoredCopies>,
+    pub(crate) silence: Arc<SilenceWatch>,
+    pub always_serve_stale: bool,
     pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
     pub telemetry: Arc<Telemetry>,

@@ -16,29 +16,34 @@ use imirror_protocol::NodeId;
 use imirror_protocol::transfer::RequestingClient;
 
 use crate::cluster::links::PeerStream;
-use crate::cluster::site::{DetourPurpose, DetourRequest};
+use crate::cluster::site::{DetourPurpose, DetourRequest, Site};
 use crate::config::HostPort;
 use crate::content::Url;
 use crate::family::RegistryPath;
 use crate::fault::Fault;
-use crate::fetch::SharedComponents;
 use crate::rules::access::{AccessRequest, Admitted, Content, Route, Secret, is_private_address};
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::upstream::{
     Request, RequestBody, Timeouts, UnadmittedRequester, UpstreamBody, UpstreamClient, UpstreamResponse,
 };
 use crate::web::response::text_response;
 
 /// Serves one detour. Returns `None` if this node declines it, or if it is interrupted.
-pub(crate) async fn serve_detour(components: &SharedComponents, peer: NodeId, stream: PeerStream) -> Option<()> {
+pub(crate) async fn serve_detour(
+    upstreams: &UpstreamClient,
+    site: &Site,
+    hops: &NodeHeaderIdentity,
+    peer: NodeId,
+    stream: PeerStream,
+) -> Option<()> {
     let (stream, request) = stream.read_detour_request().await?;
     let server = HostPort { host: request.host.clone(), port: request.port };
     let root = Url::from_parts(request.purpose == DetourPurpose::Https, &server.to_string(), "/").ok()?;
-    let upstreams = &components.upstreams;
-    let hops = components.hops.loop_detection_headers(&HeaderMap::new());
+    let hops = hops.loop_detection_headers(&HeaderMap::new());
     if !upstreams.has_own_route(root.host(), root.port()) {
         return None;
     }
-    let access = describe_detour(components, peer, &request, &root);
+    let access = describe_detour(site, peer, &request, &root);
     let detour = &ForwardedDetour { upstreams, request: &request, access, root };
     let stream = if request.purpose == DetourPurpose::Tunnel {
         let open = async {
@@ -63,12 +68,12 @@ pub(crate) async fn serve_detour(components: &SharedComponents, peer: NodeId, st
 
 /// Returns the facts about a detour. Only the peer can know that a URL is the target of a package's redirect, a mirror
 /// from a list, or a registry's token service.
-fn describe_detour(components: &SharedComponents, peer: NodeId, request: &DetourRequest, root: &Url) -> AccessRequest {
+fn describe_detour(site: &Site, peer: NodeId, request: &DetourRequest, root: &Url) -> AccessRequest {
     let client = match &request.access {
         Some(access) => access.client.map_or(RequestingClient::Node, RequestingClient::Address),
         None => RequestingClient::Unknown,
     };
-    let client = components.site.address_of_forwarded_client(peer, client);
+    let client = site.address_of_forwarded_client(peer, client);
     let for_root = |route, content| AccessRequest::for_server(client, route, root.host(), root.port(), content);
     if request.purpose == DetourPurpose::Tunnel {
         return for_root(Route::Tunnel, Content::Other);

@@ -60,7 +60,7 @@ impl ClientService {
         if matches!(classification.family, Some(Family::Rpm | Family::Arch)) && file.route != Route::MirrorList {
             self.telemetry.record_hook(self.clock.now(), client, true);
         }
-        let cached = self.proxy.components().find_cached_entry(&key, &classification.expected_content()).await;
+        let cached = self.copies.find_cached_entry(&key, &classification.expected_content()).await;
         let may_be_stale = classification.class == ContentClass::MutableMetadata
             && cached.as_ref().is_some_and(|it| self.clock.now().since(it.revalidated_at()) > JUST_REVALIDATED_WINDOW);
         let request = ClientRequest {
@@ -80,13 +80,13 @@ impl ClientService {
             // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
             Outcome::Stale => (StatusCode::BAD_GATEWAY, "stale\n"),
             // With 502, every client would go to the inconsistent mirror itself.
-            _ if self.proxy.snapshots.has_held_update(&key, started_at) => (StatusCode::CONFLICT, "pending\n"),
+            _ if self.snapshots.has_held_update(&key, started_at) => (StatusCode::CONFLICT, "pending\n"),
             // The apt hooks of earlier releases bypass the node after this response.
-            _ if self.proxy.snapshots.has_client_outdated_version(client, &key) => (StatusCode::OK, "updated\n"),
+            _ if self.snapshots.has_client_outdated_version(client, &key) => (StatusCode::OK, "updated\n"),
             _ => (StatusCode::OK, "current\n"),
         };
         let mut response = ProxyResponse::text(status, text, Outcome::Own);
-        let target = self.proxy.components().upstreams.release_redirect(&key);
+        let target = self.upstreams.release_redirect(&key);
         response.headers.extend(target.and_then(|url| url.as_str().parse().ok()).map(|url| (LOCATION, url)));
         if let Some(entry) = cached.filter(|_| outcome == Outcome::Stale) {
             response.headers.insert(REVALIDATED_AT_HEADER, entry.revalidated_at().0.into());

@@ -127,7 +127,7 @@ impl ClientService {
         if is_held_back {
             self.run_reports.record(run, RunEvent::Held(url));
         }
-        if let Some(target) = &self.proxy.components().upstreams.release_redirect(&request.key) {
+        if let Some(target) = &self.upstreams.release_redirect(&request.key) {
             self.run_reports.record(run, RunEvent::Moved { url, target });
         }
         response
@@ -154,7 +154,7 @@ impl ClientService {
         if root::locate_top_level_metadata(&request.key).is_none() {
             return Some(handling.await);
         }
-        let limit = SILENCE_BEFORE_REDIRECT.max(self.proxy.fetcher.silence_limit_for(&request.key));
+        let limit = SILENCE_BEFORE_REDIRECT.max(self.silence.silence_limit_for(&request.key));
         request.requester.unless_silent_for(limit, handling).await
     }
 

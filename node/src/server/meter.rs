@@ -230,14 +230,14 @@ impl ResponseRecorder {
         tasks::spawn("count a hit", async move {
             let Some(entry) = download.wait_until_stored().await else { return };
             // Once another request has opened the file, its hits are counted in that request's copy of the entry.
-            let store = &service.proxy.components().store;
+            let store = &service.store;
             let open = store.lookup_open_object(&entry.key).filter(|open| open.entry.object == entry.object);
             store.record_hit(open.as_ref().map_or(&entry, |open| &open.entry), service.clock.now());
         });
     }
 
     fn is_denied_by_proxy(&self, response: &ProxyResponse) -> bool {
-        let upstreams = &self.client.service.proxy.components().upstreams;
+        let upstreams = &self.client.service.upstreams;
         self.target
             .upstream_url()
             .is_some_and(|url| upstreams.may_be_proxy_denial(url, response.status, &response.headers))

@@ -36,12 +36,16 @@ use tokio::time::{Instant, timeout};
 use super::admission::admit_delegation;
 use super::upload_limit::{LIMITED_WRITE_BYTES_MAX, UploadLimit};
 use crate::cluster::description::encode_object_metadata;
+use crate::cluster::site::Site;
 use crate::content::KeyHash;
-use crate::fetch::{ContentForPeer, Fetcher, PeerReader, RELAY_PIECE_BYTES, RelayFailure};
+use crate::fetch::{
+    ContentForPeer, FetchComponents, NodeHandles, PeerReader, PeerSupplier, RELAY_PIECE_BYTES, RelayFailure,
+};
 use crate::os::clock::Clock;
-use crate::store::{Blob, CacheEntry, ObjectId};
+use crate::repository::{KnownRepositories, MetadataGenerations};
+use crate::store::{Blob, CacheEntry, ObjectId, Store};
 use crate::telemetry::Telemetry;
-use crate::upstream::{ClientId, Parallelism, UnadmittedRequester};
+use crate::upstream::{ClientId, Parallelism, UnadmittedRequester, UpstreamClient};
 
 /// Maximum number of bytes that are written to a peer in one call.
 const PEER_WRITE_BYTES_MAX: u64 = 256 * 1024;
@@ -104,7 +108,12 @@ pub enum TransferOutcome {
 pub struct PeerTransferService(Arc<PeerTransferServiceInner>);
 
 struct PeerTransferServiceInner {
-    fetcher: Fetcher,
+    supplier: Arc<PeerSupplier>,
+    store: Store,
+    upstreams: UpstreamClient,
+    site: Site,
+    repos: Arc<KnownRepositories>,
+    generations: Arc<MetadataGenerations>,
     telemetry: Arc<Telemetry>,
     clock: Clock,
     limits: TransferLimits,
@@ -120,12 +129,17 @@ struct ActiveTransferCounts {
 }
 
 impl PeerTransferService {
-    pub fn new(fetcher: Fetcher, telemetry: Arc<Telemetry>, clock: Clock, limits: TransferLimits) -> Self {
+    pub fn new(node: &NodeHandles, fetch: &FetchComponents, limits: TransferLimits) -> Self {
         let upload_limit = limits.limits_upload_rate.then(UploadLimit::new);
         Self(Arc::new(PeerTransferServiceInner {
-            fetcher,
-            telemetry,
-            clock,
+            supplier: fetch.supplier.clone(),
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            repos: node.repos.clone(),
+            generations: node.generations.clone(),
+            telemetry: node.telemetry.clone(),
+            clock: node.clock.clone(),
             limits,
             in_progress: Mutex::default(),
             upload_limit,
@@ -135,7 +149,7 @@ impl PeerTransferService {
     /// Serves one request for a file from `peer`. Each stream between nodes begins with a tag that gives its purpose,
     /// and that tag must already have been read from `stream`. The future can be cancelled at any time.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> TransferOutcome {
-        let site = &self.0.fetcher.components().site;
+        let site = &self.0.site;
         let interface_speed =
             self.0.upload_limit.as_ref().and_then(|_| site.node_details(site.own_node_id()).interface_speed);
         let mut stream = PeerRequestStream { stream, service: self, interface_speed };
@@ -161,7 +175,7 @@ impl PeerTransferService {
             Ok(Ok(None)) => return stream.send_object_not_found().await,
             Ok(Err(_)) | Err(_) => return Ok(TransferOutcome::BadRequest),
         };
-        if !self.0.limits.serves_other_zones && self.0.fetcher.components().site.is_in_other_zone(peer) {
+        if !self.0.limits.serves_other_zones && self.0.site.is_in_other_zone(peer) {
             return stream.send_object_not_found().await;
         }
         match self.acquire_transfer_slot(peer) {
@@ -196,7 +210,7 @@ impl PeerTransferService {
     ) -> io::Result<TransferOutcome> {
         let received_at = Instant::now();
         let key = KeyHash(request.key.0);
-        let is_workstation = self.0.fetcher.components().site.is_workstation(peer);
+        let is_workstation = self.0.site.is_workstation(peer);
         let client = match &request.delegation.0 {
             Some(delegation) if is_workstation => ClientId::WorkstationRun(peer, delegation.run.0),
             _ => ClientId::Peer(peer),
@@ -206,14 +220,16 @@ impl PeerTransferService {
         let mut content = pin!(async {
             match &request.delegation.0 {
                 Some(delegation) => {
-                    let Some(admitted) = admit_delegation(self.0.fetcher.components(), peer, &key, delegation) else {
+                    let PeerTransferServiceInner { upstreams, site, repos, generations, .. } = &*self.0;
+                    let Some(admitted) = admit_delegation(upstreams, site, repos, generations, peer, &key, delegation)
+                    else {
                         return Ok(ContentForPeer::Nothing);
                     };
                     let requester = requester.admitted_as(admitted);
-                    self.0.fetcher.fetch_for_other_zone(&key, delegation, &requester, is_workstation).await
+                    self.0.supplier.fetch_for_other_zone(&key, delegation, &requester, is_workstation).await
                 }
                 None => {
-                    self.0.fetcher.find_content_for_peer(&key, request.known_object.map(ObjectId), &requester).await
+                    self.0.supplier.find_content_for_peer(&key, request.known_object.map(ObjectId), &requester).await
                 }
             }
         });
@@ -277,7 +293,7 @@ impl PeerTransferService {
                     Ok(chunk) => chunk,
                     Err(fault) => {
                         self.0.telemetry.count_and_record_failure(self.0.clock.now(), entry.url.as_str(), &fault);
-                        self.0.fetcher.components().store.remove_if_damaged(entry, &fault);
+                        self.0.store.remove_if_damaged(entry, &fault);
                         return Ok(TransferOutcome::Interrupted);
                     }
                 };

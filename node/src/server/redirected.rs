@@ -96,7 +96,7 @@ impl ClientService {
     }
 
     async fn probe_whether_host_is_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
-        let upstreams = &self.proxy.components().upstreams;
+        let upstreams = &self.upstreams;
         // A host name that resolves to this machine is an alias of this node. So is a host name that resolves to the
         // client, because the client is then a reverse proxy in front of this node.
         let is_node_or_client = |address: &IpAddr| address.to_canonical() == client || net::is_own_address(*address);

@@ -99,7 +99,7 @@ impl ClientService {
                 // that uses the node as its proxy needs the original links.
                 if is_addressed_to_node && python_index::is_python_index_request(&url, headers) {
                     let (client_request, _) = self.admit_client_request(request, url, file, recorder)?;
-                    return Ok(python_index::serve_python_index_page(&self.proxy, &client_request).await);
+                    return Ok(self.python_pages.serve_python_index_page(&client_request).await);
                 }
                 if is_addressed_to_node {
                     self.serve_mirror_url(request, file, recorder).await
@@ -127,8 +127,7 @@ impl ClientService {
                     // Setting `line` to `None` keeps container registry content off the fast path, which serves
                     // repeated cache hits with pre-rendered headers. Those headers lack `Docker-Content-Digest`, which
                     // some clients require.
-                    Ok(registries::handle_registry_request(&self.proxy, ClientRequest { line: None, ..client_request })
-                        .await)
+                    Ok(self.registries.handle_registry_request(ClientRequest { line: None, ..client_request }).await)
                 }
                 None => self.forward_path_outside_repository(request, client, &path, recorder).await,
             },
@@ -212,7 +211,7 @@ impl ClientService {
             Endpoint::Assets => assets::serve_web_ui_asset(target.subpath(), headers)
                 .unwrap_or_else(|| Refusal::NotFound.into_response()),
             Endpoint::SetupScript => {
-                let nodes = lists::nodes_for_setup_script(&requester, &self.proxy.components().site);
+                let nodes = lists::nodes_for_setup_script(&requester, &self.site);
                 let key = self.queries.site_keys().current.public_key().to_string();
                 let other_ports = requester.other_possible_ports(self.public_address.as_ref().map(|it| it.port));
                 let variables = setup::SetupScriptVariables { nodes, source: own_address, other_ports, key };
@@ -231,14 +230,12 @@ impl ClientService {
                 self.telemetry.record_repository_report(client.address, report);
                 text_response(StatusCode::OK, "text/plain", "")
             }
-            Endpoint::Tunnels => {
-                match self.proxy.components().upstreams.check_https_tunnel(client.address, target.subpath()) {
-                    Ok(()) => text_response(StatusCode::OK, "text/plain", ""),
-                    Err(refusal) => text_response(StatusCode::FORBIDDEN, "text/plain", format!("{refusal}\n")),
-                }
-            }
+            Endpoint::Tunnels => match self.upstreams.check_https_tunnel(client.address, target.subpath()) {
+                Ok(()) => text_response(StatusCode::OK, "text/plain", ""),
+                Err(refusal) => text_response(StatusCode::FORBIDDEN, "text/plain", format!("{refusal}\n")),
+            },
             Endpoint::Resolves => {
-                let upstreams = &self.proxy.components().upstreams;
+                let upstreams = &self.upstreams;
                 let access = AccessRequest::for_server(
                     Some(client.address),
                     Route::Probe,
@@ -299,7 +296,7 @@ impl ClientService {
         let resolved = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
-            mirrors.sort_by_cached_key(|mirror| self.proxy.components().upstreams.known_outage_error(mirror).is_some());
+            mirrors.sort_by_cached_key(|mirror| self.upstreams.known_outage_error(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
@@ -325,7 +322,7 @@ impl ClientService {
             return self.serve_through_cache(request, NamedFile::in_named_repository(resolved), recorder).await;
         }
         let url = url_for_unqualified_host(path).ok_or_else(|| unknown_path_error(path))?;
-        if self.proxy.components().upstreams.resolved_addresses(url.host()).await.is_empty() {
+        if self.upstreams.resolved_addresses(url.host()).await.is_empty() {
             return Err(unknown_path_error(path));
         }
         let resolved = self.repos.resolve(&url);
@@ -388,7 +385,7 @@ impl ClientService {
         port: u16,
     ) -> Result<ProxyResponse, Fault> {
         let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, port, Content::Other);
-        let admitted = self.proxy.components().upstreams.admit(access)?;
+        let admitted = self.upstreams.admit(access)?;
         self.proxy.check_for_forwarding_loop(request.headers())?;
         let Some(client_slot) = self.client_quota.try_acquire(client) else {
             return Ok(self.tunnel_limit_response());
@@ -396,13 +393,9 @@ impl ClientService {
         let Ok(tunnel_slot) = self.tunnel_slots.clone().try_acquire_owned() else {
             return Ok(self.tunnel_limit_response());
         };
-        let hops = self.proxy.components().hops.loop_detection_headers(request.headers());
-        let (mut upstream, hop) = self
-            .proxy
-            .components()
-            .upstreams
-            .open_tunnel(&admitted, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect)
-            .await?;
+        let hops = self.hops.loop_detection_headers(request.headers());
+        let (mut upstream, hop) =
+            self.upstreams.open_tunnel(&admitted, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect).await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
             let _slots = (client_slot, tunnel_slot);

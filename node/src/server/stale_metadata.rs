@@ -78,7 +78,7 @@ impl ClientService {
             kind,
             route,
             is_marked: run.is_some(),
-            always_serve_stale: self.proxy.components().options.freshness.always_serve_stale,
+            always_serve_stale: self.always_serve_stale,
             is_read_only: self.clients.repositories_only || self.repos.is_read_only(&request.key),
         };
         let stale_copy_use = facts.stale_copy_use();
@@ -139,16 +139,16 @@ impl ClientService {
         response: &ProxyResponse,
         started_at: Timestamp,
     ) -> bool {
-        response.outcome == Outcome::RefreshUnmodified && self.proxy.snapshots.has_held_update(&request.key, started_at)
+        response.outcome == Outcome::RefreshUnmodified && self.snapshots.has_held_update(&request.key, started_at)
     }
 
     async fn is_uplink_down(&self, request: &ClientRequest) -> bool {
-        self.proxy.components().upstreams.is_uplink_down(&request.url, &self.mirrors_in_use(), &request.requester).await
+        self.upstreams.is_uplink_down(&request.url, &self.mirrors_in_use(), &request.requester).await
     }
 
     /// Returns the upstream URLs of the known top-level metadata, beginning with the most recently requested.
     fn mirrors_in_use(&self) -> Vec<ResolvedUrl> {
-        let mut repositories = self.proxy.components().options.generations.top_level_requests();
+        let mut repositories = self.generations.top_level_requests();
         repositories.sort_unstable_by_key(|(_, requested_at)| Reverse(*requested_at));
         repositories.iter().map(|(url, _)| self.repos.resolve(url)).collect()
     }

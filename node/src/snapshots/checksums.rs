@@ -64,8 +64,7 @@ impl RepositorySnapshots {
             self.refresh_installer_checksums(url, classification, request.deadline).await;
         } else if !directives.only_if_cached {
             if classification.digest.is_none()
-                && let Some(top_level) =
-                    self.components().options.generations.listed_versions(url, classification, |_| None).top_level
+                && let Some(top_level) = self.0.generations.listed_versions(url, classification, |_| None).top_level
             {
                 self.confirm_top_level_metadata(&top_level, classification.class, request).await;
             }
@@ -90,16 +89,15 @@ impl RepositorySnapshots {
         client: Option<ClientConnection>,
         directives: RequestDirectives,
     ) -> Requirement {
-        let options = &self.components().options;
         let class = classification.class;
-        let now = self.components().clock.now();
+        let now = self.0.clock.now();
         if class == ContentClass::MutableMetadata {
             self.wait_for_switch(url).await;
         }
         // A machine that is being installed may never have read the checksum file that its address once received.
         let client = if classification.is_installer { None } else { client };
-        let generation = |top_level: &Url| self.state.client_generations.generation(client?, top_level, class, now);
-        let mut listed = options.generations.listed_versions_after_parsing(url, classification, generation).await;
+        let generation = |top_level: &Url| self.0.client_generations.generation(client?, top_level, class, now);
+        let mut listed = self.0.generations.listed_versions_after_parsing(url, classification, generation).await;
         if class == ContentClass::MutableMetadata && listed.retained.is_empty() {
             listed.for_client = Box::pin(self.checksum_of_patch(url, generation)).await;
         }
@@ -110,11 +108,11 @@ impl RepositorySnapshots {
             && listed.for_client.is_some()
             && let Some(client) = client
             && let Some(top_level) = &listed.top_level
-            && let Some(object) = self.state.client_generations.get(client, top_level)
+            && let Some(object) = self.0.client_generations.get(client, top_level)
         {
-            self.state.rechecks.record_acceptance(object);
+            self.0.rechecks.record_acceptance(object);
         }
-        requirement(url, classification, directives, listed, options.freshness_policy_for(url), now)
+        requirement(url, classification, directives, listed, self.0.planner.freshness_policy_for(url), now)
     }
 
     /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.
@@ -122,12 +120,12 @@ impl RepositorySnapshots {
     /// and length look right.
     async fn is_cached_package_outdated(&self, url: &Url, client: Option<ClientConnection>) -> bool {
         // A cache lookup is cheaper than searching all repositories, and most of these packages are not cached.
-        let Some(entry) = self.components().store.lookup(url.key_hash()).await.unwrap_or_default() else {
+        let Some(entry) = self.0.store.lookup(url.key_hash()).await.unwrap_or_default() else {
             return false;
         };
         let checksums = client.map(|client| self.checksums_by_path(url, client)).unwrap_or_default();
         let Some(first) = checksums.first() else { return false };
-        let hashed_entry = self.components().store.entry_with_digest(&entry, first.digest.algorithm()).await;
+        let hashed_entry = self.0.store.entry_with_digest(&entry, first.digest.algorithm()).await;
         hashed_entry.is_ok_and(|hashed_entry| {
             checksums.iter().any(|checksum| hashed_entry.digest.as_ref() != Some(&checksum.digest))
         })
@@ -136,19 +134,19 @@ impl RepositorySnapshots {
     /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
     /// host.
     pub(crate) fn checksums_by_path(&self, url: &Url, client: ClientConnection) -> Vec<ExpectedChecksum> {
-        let generations = &self.components().options.generations;
-        generations.checksums_by_path_suffix(url, |top_level| self.state.client_generations.get(client, top_level))
+        let generations = &self.0.generations;
+        generations.checksums_by_path_suffix(url, |top_level| self.0.client_generations.get(client, top_level))
     }
 
     /// Returns whether upstream's content for an uncached package did not match the expected checksum.
     pub(crate) async fn has_upstream_checksum_mismatch(&self, url: &Url, expected: &ExpectedContent) -> bool {
         expected.class == ContentClass::Package
             && self.recorded_mismatch(url, expected).is_some()
-            && self.components().find_cached_entry(url, expected).await.is_none()
+            && self.0.copies.find_cached_entry(url, expected).await.is_none()
     }
 
     fn recorded_mismatch(&self, url: &Url, expected: &ExpectedContent) -> Option<FileMismatch> {
-        self.components().checksum_mismatches.of_file(url, expected.digest()?)
+        self.0.checksum_mismatches.of_file(url, expected.digest()?)
     }
 
     /// Decides what to serve after upstream's file did not match the checksum in `original`, by looking the checksum up
@@ -163,7 +161,7 @@ impl RepositorySnapshots {
         classification: &UrlClassification,
         original: &Requirement,
     ) -> ChecksumMismatchDecision {
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let mut current = self.requirement(url, classification, None, original.directives).await;
         if self.has_upstream_checksum_mismatch(url, &current.expected).await {
             if let Some(top_level) = generations.top_level_url_for_file(url) {
@@ -175,9 +173,9 @@ impl RepositorySnapshots {
             }
             let newest = self.requirement(url, classification, None, original.directives).await;
             if let Some(digest) = current.expected.digest().filter(|digest| newest.expected.digest() == Some(digest)) {
-                let sources = self.components().append_known_mirrors(url, sources.to_vec());
+                let sources = self.0.mirror_order.append_known_mirrors(url, sources.to_vec());
                 let are_distrusted =
-                    || sources.iter().all(|source| self.components().has_sent_wrong_content(source, Some(digest)));
+                    || sources.iter().all(|source| self.0.mirror_order.has_sent_wrong_content(source, Some(digest)));
                 if self.recorded_mismatch(url, &current.expected) == Some(FileMismatch::AllMirrorsTried)
                     || are_distrusted()
                 {
@@ -185,7 +183,7 @@ impl RepositorySnapshots {
                 }
                 // The revalidated metadata still lists this checksum, and some mirrors have not been tried. Clear the
                 // recorded mismatch so that the file is requested again.
-                self.components().checksum_mismatches.forget_file(url, digest);
+                self.0.checksum_mismatches.forget_file(url, digest);
             }
             current = newest;
         }
@@ -194,8 +192,8 @@ impl RepositorySnapshots {
 
     /// Returns whether the top-level metadata with the key `top_level` is current enough for a package request.
     pub(crate) fn is_top_level_confirmed(&self, top_level: KeyHash, client: ClientConnection, now: Timestamp) -> bool {
-        self.state.refreshes.is_done(client, top_level, now)
-            || self.state.client_generations.is_on_connection(client, top_level)
+        self.0.refreshes.is_done(client, top_level, now)
+            || self.0.client_generations.is_on_connection(client, top_level)
     }
 
     /// Revalidates `top_level` before its checksums decide a request for a file of this `class`, unless the client has
@@ -206,18 +204,18 @@ impl RepositorySnapshots {
         class: ContentClass,
         request: WaitingRequest<'_>,
     ) {
-        let now = self.components().clock.now();
+        let now = self.0.clock.now();
         if let Some(client) = request.client
-            && !self.state.client_generations.is_same_run(client, top_level, class, now)
+            && !self.0.client_generations.is_same_run(client, top_level, class, now)
         {
             let revalidation = self.revalidate_for_client(top_level.clone(), request, now);
-            self.state.refreshes.revalidate_if_due(client, top_level.key_hash(), now, revalidation).await;
+            self.0.refreshes.revalidate_if_due(client, top_level.key_hash(), now, revalidation).await;
         }
     }
 
     /// Revalidates `top_level` in a separate task, and waits until the deadline unless upstream has just been silent.
     async fn revalidate_for_client(&self, top_level: Url, request: WaitingRequest<'_>, now: Timestamp) {
-        let is_unresponsive = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
+        let is_unresponsive = self.0.refreshes.is_upstream_unresponsive(&top_level, now);
         let snapshots = self.clone();
         let mirror = request.named_mirror.cloned();
         let late_at = Instant::now() + timeouts::DEADLINE;
@@ -226,8 +224,8 @@ impl RepositorySnapshots {
             let mut revalidation =
                 pin!(snapshots.revalidate_top_level_on_mirror_of(&top_level, mirror.as_ref(), directives));
             let responded = timeout_at(late_at, &mut revalidation).await;
-            let now = snapshots.components().clock.now();
-            snapshots.state.refreshes.record_revalidation_result(&top_level, responded == Ok(true), now);
+            let now = snapshots.0.clock.now();
+            snapshots.0.refreshes.record_revalidation_result(&top_level, responded == Ok(true), now);
             if responded.is_err() {
                 revalidation.await;
             }
@@ -242,11 +240,10 @@ impl RepositorySnapshots {
     /// to fetch that file itself, because firmware and boot loaders never request it. If no checksum file is known and
     /// the requested file is not cached yet, the usual location of the checksum file is tried.
     async fn refresh_installer_checksums(&self, url: &Url, classification: &UrlClassification, deadline: Instant) {
-        let fetcher = &self.fetcher;
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let mut checksum_file = generations.top_level_url_for_file(url);
         if checksum_file.is_none()
-            && fetcher.components().find_cached_entry(url, &classification.expected_content()).await.is_none()
+            && self.0.copies.find_cached_entry(url, &classification.expected_content()).await.is_none()
         {
             checksum_file = checksum_file_url(url);
         }
@@ -259,8 +256,9 @@ impl RepositorySnapshots {
         // If upstream has removed the checksum list, its checksums no longer apply.
         if responded
             && generations.has_top_level_metadata(&checksum_file)
-            && fetcher
-                .components()
+            && self
+                .0
+                .copies
                 .find_cached_entry(&checksum_file, &classify_url(&checksum_file).expected_content())
                 .await
                 .is_none()
@@ -271,25 +269,24 @@ impl RepositorySnapshots {
 
     /// Returns the name of the most recently requested configured repository whose top-level metadata this client has.
     pub(crate) fn repository_used_by_client(&self, client: ClientConnection) -> Option<String> {
-        let views = self.components().options.generations.repository_views().into_iter();
-        let used = views.filter(|view| self.state.client_generations.get(client, &view.url).is_some());
-        let repositories = used.filter_map(|used| {
-            Some((used.requested_at, self.components().options.repos.configured_name_for_url(&used.url)?.to_owned()))
-        });
+        let views = self.0.generations.repository_views().into_iter();
+        let used = views.filter(|view| self.0.client_generations.get(client, &view.url).is_some());
+        let repositories = used
+            .filter_map(|used| Some((used.requested_at, self.0.repos.configured_name_for_url(&used.url)?.to_owned())));
         repositories.max().map(|(_, name)| name)
     }
 
     /// Returns whether the version of `top_level` that was last served to the address `client` has been replaced.
     pub(crate) fn has_client_outdated_version(&self, client: IpAddr, top_level: &Url) -> bool {
-        let served = self.state.client_generations.version_for_address(client, top_level);
-        served.is_some_and(|served| self.components().options.generations.is_earlier_version(top_level, &served))
+        let served = self.0.client_generations.version_for_address(client, top_level);
+        served.is_some_and(|served| self.0.generations.is_earlier_version(top_level, &served))
     }
 
     /// Waits briefly until the top-level metadata at `url` is cached, if it is small and still arriving. A client that has
     /// that version already gets no body, and would otherwise request packages before the node knows their checksums.
     pub(crate) async fn wait_for_arriving_top_level(&self, url: &Url) {
         if root::locate_top_level_metadata(url).is_some()
-            && let Some(download) = self.components().downloads.find_joinable(&url.key_hash())
+            && let Some(download) = self.0.downloads.find_joinable(&url.key_hash())
             && download.total_len().is_none_or(|bytes| bytes <= AWAITED_TOP_LEVEL_BYTES_MAX)
         {
             download.is_complete_by(Instant::now() + timeouts::DEADLINE).await;
@@ -308,38 +305,36 @@ impl RepositorySnapshots {
         if root::locate_top_level_metadata(url).is_none() {
             return;
         }
-        let now = self.components().clock.now();
-        self.components().options.generations.record_metadata_request(url, now);
-        let record_version = |object| self.state.client_generations.record(client, url, object, now);
+        let now = self.0.clock.now();
+        self.0.generations.record_metadata_request(url, now);
+        let record_version = |object| self.0.client_generations.record(client, url, object, now);
         match top_level {
             ServedMetadata::Stored(entry) => {
                 record_version(Some(entry.object.0));
                 // Parse the metadata again if the stored result of parsing it has been lost from disk.
-                let Some(parse_job) =
-                    self.components().options.generations.reparse_job_if_parsed_form_lost(url, entry.object.0)
-                else {
+                let Some(parse_job) = self.0.generations.reparse_job_if_parsed_form_lost(url, entry.object.0) else {
                     return;
                 };
                 let snapshots = self.clone();
                 let key = entry.key;
                 tasks::spawn("parse metadata again", async move {
-                    if let Some(entry) = snapshots.components().store.lookup(key).await.unwrap_or_default() {
-                        snapshots.fetcher.run_metadata_parse_job(&entry, parse_job).await;
+                    if let Some(entry) = snapshots.0.store.lookup(key).await.unwrap_or_default() {
+                        snapshots.0.copies.run_metadata_parse_job(&entry, parse_job).await;
                     }
                 });
             }
             ServedMetadata::Partial(download) if !download.could_not_be_cached() => {
-                let record = self.state.client_generations.record_arriving(client, url, download.clone(), now);
+                let record = self.0.client_generations.record_arriving(client, url, download.clone(), now);
                 let snapshots = self.clone();
                 let download = download.clone();
                 let top_level = url.clone();
-                let replacement = self.components().options.generations.begin_replacement(url);
+                let replacement = self.0.generations.begin_replacement(url);
                 tasks::spawn("record served metadata", async move {
                     let _replacement = replacement;
                     download.wait_for_completion().await;
                     record.settle();
                     if download.could_not_be_cached() {
-                        snapshots.components().options.generations.remove_top_level_metadata(&top_level);
+                        snapshots.0.generations.remove_top_level_metadata(&top_level);
                     }
                 });
             }
@@ -347,7 +342,7 @@ impl RepositorySnapshots {
             // version, because its checksums may be outdated.
             ServedMetadata::Partial(_) | ServedMetadata::PassedThrough => {
                 record_version(None);
-                self.components().options.generations.remove_top_level_metadata(url);
+                self.0.generations.remove_top_level_metadata(url);
             }
         }
     }

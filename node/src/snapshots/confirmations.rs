@@ -35,8 +35,8 @@ impl RepositorySnapshots {
     /// Returns the requirement of `fetch`, for which only a confirmation by the client's mirror counts.
     pub(crate) async fn requirement_for_own_mirror(&self, fetch: FetchRequest) -> Requirement {
         let Some(url) = url_with_own_period(&fetch) else { return fetch.needed };
-        let stored = self.components().store.lookup(fetch.key).await.unwrap_or_default();
-        let confirmed_at = match self.state.confirmations.0.get(&url).zip(stored) {
+        let stored = self.0.store.lookup(fetch.key).await.unwrap_or_default();
+        let confirmed_at = match self.0.confirmations.0.get(&url).zip(stored) {
             Some(((object, confirmed_at), stored)) if object == stored.object => confirmed_at,
             _ => Timestamp::default(),
         };
@@ -48,10 +48,10 @@ impl RepositorySnapshots {
         let Some(url) = url_with_own_period(fetch) else { return };
         match (outcome, &fetch.cached) {
             (FetchOutcome::Revalidated, Some(entry)) | (FetchOutcome::Replaced(entry), _) => {
-                self.state.confirmations.0.insert(url, (entry.object, entry.revalidated_at()));
+                self.0.confirmations.0.insert(url, (entry.object, entry.revalidated_at()));
             }
             (FetchOutcome::Downloading(download), _) => {
-                let state = self.state.clone();
+                let state = self.0.clone();
                 let download = download.clone();
                 tasks::spawn("record a mirror's version", async move {
                     if let Some(entry) = download.wait_until_stored().await {

@@ -34,9 +34,9 @@ impl RepositorySnapshots {
         next: &MetadataListing,
     ) -> bool {
         let url = &fetch.url;
-        let delayed_updates = &self.components().delayed_updates;
+        let delayed_updates = &self.0.delayed_updates;
         let mut in_use = Vec::new();
-        for change in self.components().options.generations.files_changed_by_new_metadata(url, next) {
+        for change in self.0.generations.files_changed_by_new_metadata(url, next) {
             let is_checked = fetch.prefetch.is_some() || is_small_overwritten_index(next, &change.new);
             if is_checked && !in_use.contains(&change.new) && self.was_requested_by_client(&change.old).await {
                 in_use.push(change.new);
@@ -53,7 +53,7 @@ impl RepositorySnapshots {
             // again only after an update without missing files.
             let since =
                 if reason == UpdateDelayReason::Unfinished { cached.revalidated_at() } else { Timestamp::default() };
-            if delayed_updates.should_delay_update(fetch.key, reason, since, self.components().clock.now()) {
+            if delayed_updates.should_delay_update(fetch.key, reason, since, self.0.clock.now()) {
                 tracing::info!(%url, part = %file.url, "a file that the new repository metadata lists is not available yet; serving the previous metadata");
                 return true;
             }
@@ -71,7 +71,7 @@ impl RepositorySnapshots {
     /// the node's own downloads are cached only under their digests.
     async fn was_requested_by_client(&self, file: &ListedFile) -> bool {
         for url in [Some(&file.url), file.by_hash_url().as_ref()].into_iter().flatten() {
-            let entry = self.components().store.lookup(url.key_hash()).await.unwrap_or_default();
+            let entry = self.0.store.lookup(url.key_hash()).await.unwrap_or_default();
             if entry.is_some_and(|entry| entry.digest.as_ref() == Some(&file.checksum.digest)) {
                 return true;
             }
@@ -90,22 +90,21 @@ impl RepositorySnapshots {
     ) -> Result<(), UpdateDelayReason> {
         let mut fetch =
             FetchRequest { headers: top_level.headers.clone(), ..self.fetch_for_listed_file(file, next.by_hash) };
-        self.components().prefer_mirror_of_metadata(&mut fetch, &top_level.url, entry);
+        self.0.mirror_order.prefer_mirror_of_metadata(&mut fetch, &top_level.url, entry);
         // The peer may have the file without having announced it yet.
         if let (MetadataSource::Peer(peer), Some(key)) = (from, file.checksum.digest.content_cache_key()) {
-            self.fetcher.replicate_from_peer(key, *peer).await;
+            self.0.peers.replicate_from_peer(key, *peer).await;
         }
         let result = self.check_by_downloading(fetch).await;
         result.map_err(|reason| if is_package_index(next, file) { reason } else { UpdateDelayReason::Optional })
     }
 
     async fn check_by_downloading(&self, fetch: FetchRequest) -> Result<(), UpdateDelayReason> {
-        let is_cached =
-            async || self.components().find_cached_entry(&fetch.url, &fetch.needed.expected).await.is_some();
+        let is_cached = async || self.0.copies.find_cached_entry(&fetch.url, &fetch.needed.expected).await.is_some();
         if is_cached().await {
             return Ok(());
         }
-        let reason = match self.fetcher.fetch(fetch.clone()).await.0 {
+        let reason = match self.0.fetcher.fetch(fetch.clone()).await.0 {
             FetchOutcome::Downloading(download) => {
                 download.wait_for_completion().await;
                 if download.could_not_be_cached() {

@@ -25,7 +25,7 @@ impl RepositorySnapshots {
     /// Returns the version of the top-level metadata at `url` to serve during an outage, unless that is the current one.
     pub(crate) async fn fallback_for_outage(&self, url: &Url) -> Option<Arc<CacheEntry>> {
         // A purge of the current version applies to the fallback too.
-        self.components().store.lookup(url.key_hash()).await.ok()??;
+        self.0.store.lookup(url.key_hash()).await.ok()??;
         let entry = self.find_fallback(url).await.filter(|fallback| fallback.is_needed)?.entry;
         self.passes_signature_check(url, &entry).await.then_some(entry)
     }
@@ -34,21 +34,19 @@ impl RepositorySnapshots {
     /// Requiring all of them would let an index that clients no longer use pin the old fallback.
     pub(super) async fn keep_as_fallback(&self, url: &Url, current: &Arc<CacheEntry>) {
         if self.find_fallback(url).await.is_none_or(|old| old.has_newer_index || !old.is_needed) {
-            self.components().store.add_key_for_object(current, fallback_key(url), url.clone()).await;
+            self.0.store.add_key_for_object(current, fallback_key(url), url.clone()).await;
         }
     }
 
     async fn find_fallback(&self, url: &Url) -> Option<Fallback> {
-        let components = self.components();
-        let entry = components.store.lookup(fallback_key(url)).await.ok()??;
+        let entry = self.0.store.lookup(fallback_key(url)).await.ok()??;
         let is_cached =
-            async |file: &ListedFile| self.fetcher.is_cached_on_any_node(&file.url, Some(&file.checksum)).await;
-        let is_unfinished =
-            |key| components.downloads.is_downloading(&key) || components.store.has_resumable_download(&key);
+            async |file: &ListedFile| self.0.peers.is_cached_on_any_node(&file.url, Some(&file.checksum)).await;
+        let is_unfinished = |key| self.0.downloads.is_downloading(&key) || self.0.store.has_resumable_download(&key);
         let mut old_indexes = BTreeSet::new();
         let mut new_indexes = BTreeSet::new();
         let mut lacks_other_file = false;
-        for change in components.options.generations.files_changed_since(url, &entry.object.0)? {
+        for change in self.0.generations.files_changed_since(url, &entry.object.0)? {
             if change.is_package_index {
                 old_indexes.extend(is_cached(&change.old).await.then(|| index_identity(change.old.url.as_str())));
                 new_indexes.extend(is_cached(&change.new).await.then(|| index_identity(change.new.url.as_str())));

@@ -121,22 +121,21 @@ impl RepositorySnapshots {
     /// Loads the index of the package at `url` if no digest is known, and if one is needed or worth its cost. Returns
     /// whether the client may have rejected the site's copy, which an index that is still missing could verify.
     pub(super) async fn load_index_if_useful(&self, url: &Url, request: WaitingRequest<'_>) -> bool {
-        let components = self.components();
         let key = url.key_hash();
-        let generations = &components.options.generations;
+        let generations = &self.0.generations;
         if generations.current_checksum(url).is_some() {
             return false;
         }
         // No copy of an untrusted peer is accepted without a digest.
-        if !components.options.trusts_peers && !components.site.has_no_peers() {
+        if !self.0.trusts_peers && !self.0.site.has_no_peers() {
             self.load_index_that_lists(url, request, IndexDemand::Required).await;
             return false;
         }
-        let repeating = request.client.filter(|client| self.state.unverified_requests.record(*client, key));
+        let repeating = request.client.filter(|client| self.0.unverified_requests.record(*client, key));
         // A client can repeat its request before the file that it has just received is committed.
-        let _ = components.downloads.join_or_wait_for_commit(&key).await;
-        let stored_bytes = components.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);
-        let is_in_site = stored_bytes.is_some() || components.site.is_available_from_peers(&key);
+        let _ = self.0.downloads.join_or_wait_for_commit(&key).await;
+        let stored_bytes = self.0.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);
+        let is_in_site = stored_bytes.is_some() || self.0.site.is_available_from_peers(&key);
         if !is_in_site || package_name_with_arch(url).is_none() {
             return false;
         }
@@ -156,7 +155,7 @@ impl RepositorySnapshots {
     /// Loads package indexes until one lists the package at `url`, unless its checksum is already known. A request that
     /// does not require the digest waits only for an index that is no larger than its package.
     pub(super) async fn load_index_that_lists(&self, url: &Url, request: WaitingRequest<'_>, demand: IndexDemand) {
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         if generations.listed_versions_after_parsing(url, &classify_url(url), |_| None).await.current.is_some() {
             return;
         }
@@ -181,13 +180,13 @@ impl RepositorySnapshots {
         mut demand: IndexDemand,
         is_awaited: bool,
     ) {
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let mut examined = Vec::new();
         let unparsed = || generations.unparsed_indexes_for_package(&url);
         while let Some(index) = unparsed().into_iter().find(|index| !examined.contains(index))
             && examined.len() < INDEXES_PER_REQUEST_MAX
         {
-            let attempt = self.state.index_load_attempts.of(&index);
+            let attempt = self.0.index_load_attempts.of(&index);
             let attempt = if is_awaited { Ok(attempt.lock_owned().await) } else { attempt.try_lock_owned() };
             let Ok(mut attempt) = attempt else { return };
             if generations.current_checksum(&url).is_some() || !attempt.is_justified(&index, demand) {
@@ -199,7 +198,7 @@ impl RepositorySnapshots {
                 self.confirm_top_level_metadata(&top_level, ContentClass::Package, request).await;
             }
             // The index may have been patched or replaced in the meantime.
-            if unparsed().contains(&index) && attempt.begin_if_due(&index, self.components().clock.now()) {
+            if unparsed().contains(&index) && attempt.begin_if_due(&index, self.0.clock.now()) {
                 self.load_index(&index, is_awaited).await;
                 if let IndexDemand::Earned(_) = demand {
                     demand = IndexDemand::Earned(0);
@@ -216,13 +215,13 @@ impl RepositorySnapshots {
             fetch.requester = fetch.requester.to_extra_work();
         }
         if let Some(entry) = self.find_or_download(&fetch).await {
-            self.fetcher.parse_metadata_if_new(&fetch.url, &entry).await;
+            self.0.copies.parse_metadata_if_new(&fetch.url, &entry).await;
         }
     }
 
     /// Builds the node's own fetch of `file`. `is_by_hash` says whether the repository has `by-hash` URLs.
     pub(super) fn fetch_for_listed_file(&self, file: &ListedFile, is_by_hash: bool) -> FetchRequest {
-        let repos = &self.components().options.repos;
+        let repos = &self.0.repos;
         let mut resolved = repos.resolve(&file.url);
         if is_by_hash && let Some(hashed) = file.by_hash_url() {
             // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
@@ -230,14 +229,14 @@ impl RepositorySnapshots {
             resolved.sources.splice(0..0, repos.resolve(&hashed).sources);
         }
         let expected = classify_url(&resolved.key).expected_content().with_checksum(&file.checksum);
-        self.components().new_fetch(resolved, expected, FetchPurpose::Node)
+        self.0.planner.new_fetch(resolved, expected, FetchPurpose::Node)
     }
 
     /// Returns the cached file of `fetch`, after downloading it if necessary.
     pub(super) async fn find_or_download(&self, fetch: &FetchRequest) -> Option<Arc<CacheEntry>> {
-        let find = || self.components().find_cached_entry(&fetch.url, &fetch.needed.expected);
+        let find = || self.0.copies.find_cached_entry(&fetch.url, &fetch.needed.expected);
         if find().await.is_none()
-            && let FetchOutcome::Downloading(download) = self.fetcher.fetch(fetch.clone()).await.0
+            && let FetchOutcome::Downloading(download) = self.0.fetcher.fetch(fetch.clone()).await.0
         {
             download.wait_for_completion().await;
         }

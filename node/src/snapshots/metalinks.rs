@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::RepositorySnapshots;
 use crate::family::classify_url;
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, FoundVersion, SourceOutcome, VersionRank, VersionSearch};
+use crate::fetch::{FetchOutcome, FetchRequest, FoundVersion, SourceOutcome, VersionRank};
 use crate::os::tasks;
 use crate::repository::ExpectedChecksum;
 use crate::repository::metalink::RepomdVersions;
@@ -34,7 +34,7 @@ impl RepositorySnapshots {
             return FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"));
         };
         let cached = self.find_newest_cached(&fetch, &valid).await;
-        let is_on_peer = newest.plan.may_use_peers && self.components().site.is_available_from_peers(&newest.key);
+        let is_on_peer = newest.plan.may_use_peers && self.0.site.is_available_from_peers(&newest.key);
         let (client_is_served, _serving) = oneshot::channel();
         if let Some((0, entry)) = &cached {
             return self.use_cached_repomd(&fetch, entry).await;
@@ -58,7 +58,7 @@ impl RepositorySnapshots {
     ) -> Option<(VersionRank, Arc<CacheEntry>)> {
         for (rank, checksum) in valid.iter().enumerate() {
             let expected = fetch.needed.expected.clone().with_checksum(checksum);
-            if let Some(entry) = self.components().find_cached_entry(&fetch.url, &expected).await {
+            if let Some(entry) = self.0.copies.find_cached_entry(&fetch.url, &expected).await {
                 return Some((rank, entry));
             }
         }
@@ -74,11 +74,11 @@ impl RepositorySnapshots {
         cached_rank: Option<VersionRank>,
         mut client_is_served: oneshot::Sender<()>,
     ) -> Result<FoundVersion, Fault> {
-        let searches = &self.state.version_searches;
-        let now = self.components().clock.now();
+        let searches = &self.0.version_searches;
+        let now = self.0.clock.now();
         let is_due = searches.get(&newest.key).is_none_or(|at| now.since(at) >= SEARCH_INTERVAL_MIN);
         let mut search =
-            VersionSearch::begin(&self.fetcher, newest, valid, cached_rank, if is_due { FIRST_MIRRORS } else { 1 });
+            self.0.version_finder.begin_search(newest, valid, cached_rank, if is_due { FIRST_MIRRORS } else { 1 });
         let (mut found, newer) = search.find_without_delay().await?;
         if let Some(newer) = newer
             && !self.is_found_incomplete(newest, &newer.body).await
@@ -97,7 +97,7 @@ impl RepositorySnapshots {
                     // Two switches of one repository must not overlap, so the client's own comes first.
                     client_is_served.closed().await;
                     let expected = classify_url(&fetch.url).expected_content();
-                    let cached = snapshots.components().find_cached_entry(&fetch.url, &expected).await;
+                    let cached = snapshots.0.copies.find_cached_entry(&fetch.url, &expected).await;
                     snapshots.use_found_repomd(FetchRequest { cached, ..fetch }, &valid, found).await;
                 }
             });
@@ -112,7 +112,7 @@ impl RepositorySnapshots {
         found: FoundVersion,
     ) -> FetchOutcome {
         let fetch = fetch.with_checksum(&valid[found.rank]);
-        let outcome = match self.fetcher.fetch_found_version(&fetch, found).await {
+        let outcome = match self.0.version_finder.fetch_found_version(&fetch, found).await {
             SourceOutcome::Final(outcome) => outcome,
             SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
         };
@@ -127,12 +127,12 @@ impl RepositorySnapshots {
             let failure = self.mirror_list_of(url).and_then(|(lists, repo)| lists.refresh_failure(&repo));
             return failure.map_or(FetchOutcome::Revalidated, FetchOutcome::Stale);
         }
-        let Some(linked) = self.components().store.add_key_for_object(entry, url.key_hash(), url.clone()).await else {
+        let Some(linked) = self.0.store.add_key_for_object(entry, url.key_hash(), url.clone()).await else {
             return FetchOutcome::Failed(Fault::internal(
                 "The cached file was removed while this request was being handled. Try again.",
             ));
         };
-        self.fetcher.parse_metadata_if_new(url, &linked).await;
+        self.0.copies.parse_metadata_if_new(url, &linked).await;
         FetchOutcome::Replaced(linked)
     }
 
@@ -148,7 +148,7 @@ impl RepositorySnapshots {
             },
             _ => return outcome,
         };
-        self.components().store.link_url_and_digest(&entry).await;
+        self.0.store.link_url_and_digest(&entry).await;
         outcome
     }
 }

@@ -33,9 +33,9 @@ impl RepositorySnapshots {
     /// Returns the first few packages in `index` that the node's metadata does not list.
     async fn new_packages_in(&self, index: &ListedFile, location: TopLevelMetadataLocation) -> Option<Vec<Url>> {
         let entry = self.find_or_download(&self.fetch_for_listed_file(index, false)).await?;
-        let blob = self.components().store.open_blob(&entry).await.ok()?;
+        let blob = self.0.store.open_blob(&entry).await.ok()?;
         let format = location.kind.metadata_format()?;
-        let generations = self.components().options.generations.clone();
+        let generations = self.0.generations.clone();
         let reading = tasks::run_blocking("read a package index", move || {
             let mut packages = Vec::new();
             let result = list::read_package_index(format, blob.reader(), |package| {
@@ -51,8 +51,8 @@ impl RepositorySnapshots {
     }
 
     async fn is_missing(&self, fetch: &FetchRequest, file: &Url) -> bool {
-        let mirrors = self.components().options.repos.resolve(file).sources;
-        self.components().upstreams.has_any_mirror_file(&mirrors, &fetch.headers, &fetch.requester).await == Some(false)
+        let mirrors = self.0.repos.resolve(file).sources;
+        self.0.upstreams.has_any_mirror_file(&mirrors, &fetch.headers, &fetch.requester).await == Some(false)
     }
 }
 

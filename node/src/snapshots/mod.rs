@@ -33,15 +33,26 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
+use crate::cluster::site::Site;
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::family::classify_url;
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, SharedComponents, UsableCopy};
+use crate::fetch::{
+    ActiveDownloads, ChecksumMismatches, DelayedUpdates, DownloadStarter, FetchComponents, FetchOutcome, FetchPlanner,
+    FetchRequest, Fetcher, FilePrefetcher, IntegrityChecker, MirrorClient, MirrorOrder, NodeHandles, PeerFetcher,
+    PrefetchThrottle, ResponseEvaluator, SourceFetcher, StoredCopies, UsableCopy, VersionFinder,
+};
 use crate::mirror_lists::MirrorListRefresher;
-use crate::os::clock::Timestamp;
-use crate::repository::{KnownRepository, ListedFile, TRACKED_REPOSITORIES_MAX, metalink, root};
+use crate::os::clock::{Clock, Timestamp};
+use crate::repository::{
+    KnownRepositories, KnownRepository, ListedFile, MetadataGenerations, TRACKED_REPOSITORIES_MAX, metalink, root,
+};
 use crate::rules::FetchPurpose;
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::packages::RequestDirectives;
+use crate::store::Store;
+use crate::telemetry::Telemetry;
+use crate::upstream::UpstreamClient;
 use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
 use signatures::read_metadata_into_memory;
 
@@ -62,12 +73,36 @@ const CONCURRENT_SIGNATURE_CHECKS_MAX: usize = 2;
 /// Serves each client the package indexes and packages that match the version of the repository metadata that it
 /// received. Cheap to clone.
 #[derive(Clone)]
-pub struct RepositorySnapshots {
-    pub fetcher: Fetcher,
-    state: Arc<RepositorySnapshotsInner>,
-}
+pub struct RepositorySnapshots(Arc<RepositorySnapshotsInner>);
 
 struct RepositorySnapshotsInner {
+    trusts_peers: bool,
+    store: Store,
+    upstreams: UpstreamClient,
+    site: Site,
+    repos: Arc<KnownRepositories>,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    checksum_mismatches: Arc<ChecksumMismatches>,
+    delayed_updates: Arc<DelayedUpdates>,
+    hops: Arc<NodeHeaderIdentity>,
+    telemetry: Arc<Telemetry>,
+    clock: Clock,
+    planner: Arc<FetchPlanner>,
+    copies: Arc<StoredCopies>,
+    integrity: Arc<IntegrityChecker>,
+    mirror_order: Arc<MirrorOrder>,
+    starter: Arc<DownloadStarter>,
+    peers: Arc<PeerFetcher>,
+    mirror_client: Arc<MirrorClient>,
+    evaluator: Arc<ResponseEvaluator>,
+    version_finder: Arc<VersionFinder>,
+    source_fetcher: Arc<SourceFetcher>,
+    fetcher: Arc<Fetcher>,
+    file_prefetcher: Arc<FilePrefetcher>,
+    /// Without a refresher, the mirror lists in `repos` are used as they are.
+    mirror_lists: Option<Arc<MirrorListRefresher>>,
+
     client_generations: ClientMetadataVersions,
     refreshes: MetadataRevalidationLimiter,
     confirmations: confirmations::MirrorConfirmations,
@@ -89,13 +124,33 @@ struct RepositorySnapshotsInner {
 }
 
 impl RepositorySnapshots {
-    /// Returns the components that handle requests, such as the store and the upstream HTTP client.
-    pub fn components(&self) -> &SharedComponents {
-        self.fetcher.components()
-    }
-
-    pub fn new(fetcher: Fetcher) -> Self {
-        let state = Arc::new(RepositorySnapshotsInner {
+    pub fn new(node: &NodeHandles, fetch: &FetchComponents, mirror_lists: Option<Arc<MirrorListRefresher>>) -> Self {
+        Self(Arc::new(RepositorySnapshotsInner {
+            trusts_peers: node.options.trusts_peers,
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            repos: node.repos.clone(),
+            generations: node.generations.clone(),
+            downloads: node.downloads.clone(),
+            checksum_mismatches: node.checksum_mismatches.clone(),
+            delayed_updates: node.delayed_updates.clone(),
+            hops: node.hops.clone(),
+            telemetry: node.telemetry.clone(),
+            clock: node.clock.clone(),
+            planner: fetch.planner.clone(),
+            copies: fetch.copies.clone(),
+            integrity: fetch.integrity.clone(),
+            mirror_order: fetch.mirror_order.clone(),
+            starter: fetch.starter.clone(),
+            peers: fetch.peers.clone(),
+            mirror_client: fetch.mirror_client.clone(),
+            evaluator: fetch.evaluator.clone(),
+            version_finder: fetch.version_finder.clone(),
+            source_fetcher: fetch.source_fetcher.clone(),
+            fetcher: fetch.fetcher.clone(),
+            file_prefetcher: fetch.file_prefetcher.clone(),
+            mirror_lists,
             client_generations: ClientMetadataVersions::new(),
             refreshes: MetadataRevalidationLimiter::new(),
             confirmations: confirmations::MirrorConfirmations::default(),
@@ -108,8 +163,7 @@ impl RepositorySnapshots {
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
             patching_slot: Semaphore::new(1),
-        });
-        Self { fetcher, state }
+        }))
     }
 
     /// Fetches a file, and switches its repository to the next generation if the file is new top-level metadata.
@@ -122,7 +176,7 @@ impl RepositorySnapshots {
         };
         // Boxing keeps the state of a miss out of the future of every request, which would have to be copied for hits.
         async move {
-            let (outcome, has_joined) = self.fetcher.share_fetch(&fetch, work).await;
+            let (outcome, has_joined) = self.0.fetcher.share_fetch(&fetch, work).await;
             self.record_confirmation(&fetch, &outcome);
             (outcome, has_joined)
         }
@@ -131,7 +185,7 @@ impl RepositorySnapshots {
 
     /// Fetches a file without joining a concurrent fetch of the same key.
     async fn fetch_without_collapsing(&self, fetch: FetchRequest) -> FetchOutcome {
-        let repo = self.components().options.repos.find_by_repomd_url(&fetch.url);
+        let repo = self.0.repos.find_by_repomd_url(&fetch.url);
         if let Some(permitted) = repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
             return self.fetch_repomd_listed_in_metalink(fetch, &permitted).await;
         }
@@ -141,7 +195,7 @@ impl RepositorySnapshots {
     /// Returns the repository of a `repomd.xml` that has a mirror list, with the list's refresher. A metalink names the
     /// valid versions of that file, so a revalidation finds nothing new unless the metalink is refreshed first.
     fn mirror_list_of(&self, top_level: &Url) -> Option<(&Arc<MirrorListRefresher>, Arc<KnownRepository>)> {
-        self.components().mirror_lists.as_ref().zip(self.components().options.repos.find_by_repomd_url(top_level))
+        self.0.mirror_lists.as_ref().zip(self.0.repos.find_by_repomd_url(top_level))
     }
 
     /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
@@ -157,14 +211,13 @@ impl RepositorySnapshots {
         requested: Option<&Url>,
         directives: RequestDirectives,
     ) -> bool {
-        let needed =
-            self.components().requirement_for(top_level, classify_url(top_level).expected_content(), directives);
+        let needed = self.0.planner.requirement_for(top_level, classify_url(top_level).expected_content(), directives);
         let new_fetch = |needed| {
-            let resolved = self.components().options.repos.resolve(top_level);
-            self.components().new_fetch_for(resolved, needed, FetchPurpose::Node).for_client_of(requested)
+            let resolved = self.0.repos.resolve(top_level);
+            self.0.planner.new_fetch_for(resolved, needed, FetchPurpose::Node).for_client_of(requested)
         };
         let needed = self.requirement_for_own_mirror(new_fetch(needed)).await;
-        let cached = match self.components().find_usable_copy(top_level, &needed).await {
+        let cached = match self.0.copies.find_usable_copy(top_level, &needed).await {
             Some(UsableCopy { permit: Some(_), .. }) => return true,
             copy => copy.map(|copy| copy.entry),
         };
@@ -177,7 +230,7 @@ impl RepositorySnapshots {
         let outcome = self.fetch(fetch).await.0;
         if let FetchOutcome::Downloading(download) = &outcome {
             // The caller may stop waiting, and must not take the old checksums for current then.
-            let _replacement = self.components().options.generations.begin_replacement(top_level);
+            let _replacement = self.0.generations.begin_replacement(top_level);
             download.wait_for_completion().await;
         }
         !matches!(outcome, FetchOutcome::Failed(_) | FetchOutcome::Stale(_))
@@ -192,7 +245,7 @@ impl RepositorySnapshots {
         }
         let revalidated =
             timeout(timeouts::DEADLINE, self.revalidate_top_level_metadata(url, RequestDirectives::default())).await;
-        let stored = self.components().find_cached_entry(url, &needed.expected).await?;
+        let stored = self.0.copies.find_cached_entry(url, &needed.expected).await?;
         let is_top_level = root::locate_top_level_metadata(url).is_some();
         if !is_top_level {
             return None;
@@ -201,7 +254,7 @@ impl RepositorySnapshots {
         let stored = fallback.unwrap_or(stored);
         let digest = Digest::new(
             Algorithm::Sha256,
-            &Sha256::digest(read_metadata_into_memory(&self.components().store, &stored).await.ok()?),
+            &Sha256::digest(read_metadata_into_memory(&self.0.store, &stored).await.ok()?),
         )?;
         Some(metalink::RepomdVersion::new(&digest, Some(stored.size)))
     }
@@ -217,20 +270,18 @@ impl RepositorySnapshots {
         age: Duration,
         throttle: &Arc<PrefetchThrottle>,
     ) -> Result<(), Fault> {
-        let fetcher = &self.fetcher;
-        let (key, expected) = fetcher.components().options.cache_url_and_expected_content(top_level, None);
-        let cached = fetcher.components().find_cached_entry(&key, &expected).await;
+        let (key, expected) = self.0.planner.cache_url_and_expected_content(top_level, None);
+        let cached = self.0.copies.find_cached_entry(&key, &expected).await;
         if let Some((refresher, repo)) = self.mirror_list_of(&key) {
             refresher.refresh_now(&repo).await;
         }
-        let fetch =
-            self.components().new_prefetch(self.components().options.repos.resolve(top_level), expected, age, throttle);
+        let fetch = self.0.planner.new_prefetch(self.0.repos.resolve(top_level), expected, age, throttle);
         // Do not share this fetch with client requests, which may require a fresher result than `age` allows.
         match self.fetch_without_collapsing(FetchRequest { cached, ..fetch }).await {
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => return Err(fault),
             FetchOutcome::Downloading(download) => {
                 if let Some(entry) = download.wait_until_stored().await {
-                    fetcher.parse_metadata_if_new(&key, &entry).await;
+                    self.0.copies.parse_metadata_if_new(&key, &entry).await;
                 }
             }
             _ => {}
@@ -241,23 +292,20 @@ impl RepositorySnapshots {
     /// Downloads and parses a package index that the top-level metadata lists.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`Fetcher::prefetch`].
+    /// Fails under the same conditions as [`FilePrefetcher::prefetch`].
     pub async fn prefetch_package_index(
         &self,
         package_index: &ListedFile,
         throttle: &Arc<PrefetchThrottle>,
     ) -> Result<(), Fault> {
-        let fetcher = &self.fetcher;
-        let (key, expected) = fetcher
-            .components()
-            .options
-            .cache_url_and_expected_content(&package_index.url, Some(&package_index.checksum));
+        let (key, expected) =
+            self.0.planner.cache_url_and_expected_content(&package_index.url, Some(&package_index.checksum));
         // A copy on a peer is not enough, because this node has to parse the package index.
-        if fetcher.components().find_cached_entry(&key, &expected).await.is_none() {
-            fetcher.prefetch(&package_index.url, Some(&package_index.checksum), throttle).await?;
+        if self.0.copies.find_cached_entry(&key, &expected).await.is_none() {
+            self.0.file_prefetcher.prefetch(&package_index.url, Some(&package_index.checksum), throttle).await?;
         }
-        if let Some(entry) = fetcher.components().find_cached_entry(&key, &expected).await {
-            fetcher.parse_metadata_if_new(&key, &entry).await;
+        if let Some(entry) = self.0.copies.find_cached_entry(&key, &expected).await {
+            self.0.copies.parse_metadata_if_new(&key, &entry).await;
         }
         Ok(())
     }

@@ -28,11 +28,11 @@ impl RepositorySnapshots {
         let snapshots = self.clone();
         let key = url.key_hash();
         tasks::spawn("keep a package's signature", async move {
-            if let Some(download) = snapshots.components().downloads.find_joinable(&key) {
+            if let Some(download) = snapshots.0.downloads.find_joinable(&key) {
                 download.wait_for_completion().await;
             }
-            let _ = snapshots.components().downloads.join_or_wait_for_commit(&key).await;
-            if let Ok(Some(entry)) = snapshots.components().store.lookup(key).await {
+            let _ = snapshots.0.downloads.join_or_wait_for_commit(&key).await;
+            if let Ok(Some(entry)) = snapshots.0.store.lookup(key).await {
                 snapshots.cache_as_substitute(&entry, substitute).await;
             }
         });
@@ -42,17 +42,16 @@ impl RepositorySnapshots {
     /// mirrors of the package are asked first.
     pub(crate) async fn find_substitute_signature(&self, url: &Url, client: Option<ClientConnection>) -> Option<Url> {
         let substitute = self.substitute_url(url, client)?;
-        let components = self.components();
         let fetch_from = |package: &Url| {
-            let resolved = components.options.repos.resolve(&signature_of_package(package)?);
+            let resolved = self.0.repos.resolve(&signature_of_package(package)?);
             let expected = classify_url(&resolved.key).expected_content();
-            let fetch = components.new_fetch(resolved, expected, FetchPurpose::Node);
+            let fetch = self.0.planner.new_fetch(resolved, expected, FetchPurpose::Node);
             Some(async move { self.find_or_download(&fetch).await.ok_or(()) }.boxed())
         };
-        let others = components.options.generations.urls_on_other_mirrors(&signed_package(url)?);
+        let others = self.0.generations.urls_on_other_mirrors(&signed_package(url)?);
         let fetches: Vec<_> = others.iter().filter_map(fetch_from).collect();
         if !fetches.is_empty()
-            && !self.fetcher.is_cached_on_any_node(&substitute, None).await
+            && !self.0.peers.is_cached_on_any_node(&substitute, None).await
             && let Ok(Ok((entry, _))) = timeout(timeouts::DEADLINE, select_ok(fetches)).await
         {
             self.cache_as_substitute(&entry, substitute.clone()).await;
@@ -76,14 +75,14 @@ impl RepositorySnapshots {
         package: &Url,
         client: Option<ClientConnection>,
     ) -> Option<(Url, ExpectedChecksum)> {
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let listed = generations.listed_versions(package, &classify_url(package), |_| None);
         if let Some(found) = listed.top_level.zip(listed.current) {
             return Some(found);
         }
         let client = client?;
         generations.repository_views().into_iter().find_map(|view| {
-            let version = self.state.client_generations.get(client, &view.url)?;
+            let version = self.0.client_generations.get(client, &view.url)?;
             let checksum =
                 generations.checksums_by_path_suffix(package, |url| (*url == view.url).then_some(version)).pop()?;
             Some((view.url, checksum))
@@ -91,7 +90,7 @@ impl RepositorySnapshots {
     }
 
     async fn cache_as_substitute(&self, entry: &Arc<CacheEntry>, substitute: Url) {
-        let store = &self.components().store;
+        let store = &self.0.store;
         let key = substitute.key_hash();
         if store.lookup(key).await.is_ok_and(|old| old.is_none_or(|old| old.object != entry.object)) {
             store.add_key_for_object(entry, key, substitute).await;

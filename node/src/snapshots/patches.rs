@@ -39,22 +39,21 @@ impl RepositorySnapshots {
         client_generation: impl Fn(&Url) -> Option<ClientGeneration>,
     ) -> Option<ExpectedChecksum> {
         let (list_url, name) = locate_patch_list(url)?;
-        let components = self.components();
         let classification = classify_url(&list_url);
-        let listed = components.options.generations.listed_versions(&list_url, &classification, client_generation);
+        let listed = self.0.generations.listed_versions(&list_url, &classification, client_generation);
         let expected = classification.expected_content().with_checksum(&listed.for_client?);
-        let entry = components.find_cached_entry(&list_url, &expected).await?;
+        let entry = self.0.copies.find_cached_entry(&list_url, &expected).await?;
         if entry.size > SEARCHED_LIST_BYTES_MAX {
             return None;
         }
-        let text = read_metadata_into_memory(&components.store, &entry).await.ok()?;
+        let text = read_metadata_into_memory(&self.0.store, &entry).await.ok()?;
         PatchList::parse(&text).ok()?.checksum_of(name).cloned()
     }
 
     /// If a client has requested a patch for a package index at `url`, updates that index in the background.
     pub(crate) fn follow_patch_request(&self, url: &Url) {
         let Some((index, list)) = locate_patched_index(url) else { return };
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let listed = |url: Url| Some(ListedFile { checksum: generations.current_checksum(&url)?, url });
         let (Some(index), Some(list)) = (listed(index), listed(list)) else { return };
         let digest_in_url = classify_url(url).digest;
@@ -63,8 +62,8 @@ impl RepositorySnapshots {
         if !is_patch || formats.iter().any(|format| generations.has_parsed_index(format)) {
             return;
         }
-        let Ok(mut attempt) = self.state.index_load_attempts.of(&index).try_lock_owned() else { return };
-        if attempt.begin_if_due(&index, self.components().clock.now()) {
+        let Ok(mut attempt) = self.0.index_load_attempts.of(&index).try_lock_owned() else { return };
+        if attempt.begin_if_due(&index, self.0.clock.now()) {
             let snapshots = self.clone();
             tasks::spawn("patch a package index", async move {
                 if let Err(error) = snapshots.patch_index(&index, &list, digest_in_url.is_some()).await {
@@ -76,8 +75,8 @@ impl RepositorySnapshots {
     }
 
     async fn patch_index(&self, index: &ListedFile, list: &ListedFile, is_by_hash: bool) -> io::Result<()> {
-        let store = &self.components().store;
-        let generations = &self.components().options.generations;
+        let store = &self.0.store;
+        let generations = &self.0.generations;
         let entry = self.download_for_patching(&self.fetch_for_listed_file(list, is_by_hash)).await?;
         let patch_list = PatchList::parse(&read_metadata_into_memory(store, &entry).await.map_err(io::Error::other)?)?;
         let (base_digest, base, listed_patches) = self.open_newest_base(index, &patch_list).await?;
@@ -92,7 +91,7 @@ impl RepositorySnapshots {
             return Ok(());
         };
         let patched = self.cache_patched_index(index, base, patches).await?;
-        self.fetcher.run_metadata_parse_job(&patched, parse_job).await;
+        self.0.copies.run_metadata_parse_job(&patched, parse_job).await;
         if patched.key != patched_index_key(base_digest) {
             let _ = store.remove(patched_index_key(base_digest)).await;
         }
@@ -105,8 +104,8 @@ impl RepositorySnapshots {
         index: &ListedFile,
         list: &'l PatchList,
     ) -> io::Result<(&'l Digest, Arc<Blob>, &'l [ListedPatch])> {
-        let store = &self.components().store;
-        let generations = &self.components().options.generations;
+        let store = &self.0.store;
+        let generations = &self.0.generations;
         for (digest, patches) in list.upgrade_paths().take(VERSIONS_BEHIND_MAX) {
             if patches.iter().filter_map(|patch| patch.checksum.size).fold(0, u64::saturating_add) > PATCH_BYTES_MAX {
                 break;
@@ -117,7 +116,7 @@ impl RepositorySnapshots {
                 return Ok((digest, blob, patches));
             }
             for format in generations.formats_of_index(&index.url, digest) {
-                if let Some(blob) = self.fetcher.open_file_within_site(&format).await {
+                if let Some(blob) = self.0.peers.open_file_within_site(&format).await {
                     return Ok((digest, blob, patches));
                 }
             }
@@ -142,9 +141,9 @@ impl RepositorySnapshots {
         base: Arc<Blob>,
         patches: Vec<Arc<Blob>>,
     ) -> io::Result<Arc<CacheEntry>> {
-        let store = self.components().store.clone();
+        let store = self.0.store.clone();
         let ListedFile { url, checksum } = index.clone();
-        let head = packages::status_and_headers_to_cache(&HeaderMap::new(), self.components().clock.now());
+        let head = packages::status_and_headers_to_cache(&HeaderMap::new(), self.0.clock.now());
         let metadata = NewObjectMetadata::new(
             url,
             patched_index_key(&checksum.digest),
@@ -152,7 +151,7 @@ impl RepositorySnapshots {
             head,
             None,
         );
-        let _permit = self.state.patching_slot.acquire().await;
+        let _permit = self.0.patching_slot.acquire().await;
         let patch = move || {
             let partial = store.begin_download(metadata, WritePurpose::Needed).map_err(io::Error::other)?;
             let output = BufWriter::with_capacity(WRITE_BUFFER_BYTES, Appender(&partial));

@@ -84,12 +84,12 @@ impl RepositorySnapshots {
         needs_body_of: impl Fn(&CacheEntry) -> bool,
     ) -> bool {
         let is_examined = needed.is_examined_for_damage(url);
-        let is_repeated = self.state.rechecks.record_request(client, url);
+        let is_repeated = self.0.rechecks.record_request(client, url);
         let may_be_rejected_package = is_repeated && is_package_manager && needed.listed.retained.is_empty();
         if !is_examined && !may_be_rejected_package {
             return false;
         }
-        let Some(cached) = self.fetcher.lookup_after_commit(url).await.filter(|cached| needs_body_of(cached)) else {
+        let Some(cached) = self.0.copies.lookup_after_commit(url).await.filter(|cached| needs_body_of(cached)) else {
             return false;
         };
         if root::locate_top_level_metadata(url).is_some() {
@@ -103,8 +103,8 @@ impl RepositorySnapshots {
         } else {
             Repetition::First
         };
-        let examination = Box::pin(self.fetcher.examine_copy(&cached)).await;
-        examination.needs_new_download(repetition, self.components().clock.now())
+        let examination = Box::pin(self.0.integrity.examine_copy(&cached)).await;
+        examination.needs_new_download(repetition, self.0.clock.now())
     }
 
     fn is_top_level_recheck_due(
@@ -118,18 +118,18 @@ impl RepositorySnapshots {
             return false;
         }
         let object = cached.object.0;
-        let is_unparsable = self.components().options.generations.is_unparsable(&object);
+        let is_unparsable = self.0.generations.is_unparsable(&object);
         // A database such as pacman's is large, and parsing it has verified the checksum of its compression format.
         if !is_unparsable && root::is_own_package_index(url) {
             return false;
         }
-        let is_repeated = self.state.client_generations.get(client, url) == Some(object);
+        let is_repeated = self.0.client_generations.get(client, url) == Some(object);
         // A small file is often unsigned, so that a client accepts it despite damage.
-        let is_proven = cached.size > SMALL_FILE_BYTES_MAX && self.state.rechecks.accepted.get(&object).is_some();
+        let is_proven = cached.size > SMALL_FILE_BYTES_MAX && self.0.rechecks.accepted.get(&object).is_some();
         let may_have_failed = is_repeated && is_package_manager && !is_proven;
-        let now = self.components().clock.now();
+        let now = self.0.clock.now();
         let age = now.since(cached.stored_at);
-        self.state.rechecks.begin_if_due(object, age, is_unparsable || is_repeated, now) || may_have_failed
+        self.0.rechecks.begin_if_due(object, age, is_unparsable || is_repeated, now) || may_have_failed
     }
 }
 

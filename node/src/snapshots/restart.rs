@@ -18,7 +18,7 @@ const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 impl RepositorySnapshots {
     pub async fn save_client_versions(&self, state_dir: &Path) {
-        let Ok(bytes) = postcard::to_stdvec(&self.state.client_generations.versions_by_address()) else { return };
+        let Ok(bytes) = postcard::to_stdvec(&self.0.client_generations.versions_by_address()) else { return };
         let path = state_dir.join(FILE_NAME);
         let save = move || replace_file(&path, &bytes, FileMode::Private, Durability::Unsynced);
         if let Ok(Err(error)) = tasks::run_blocking("save the clients' versions", save).await {
@@ -36,7 +36,7 @@ impl RepositorySnapshots {
             io::Result::Ok(bytes)
         };
         if let Ok(Ok(bytes)) = tasks::run_blocking("load the clients' versions", take).await {
-            self.state.client_generations.restore(postcard::from_bytes(&bytes).unwrap_or_default());
+            self.0.client_generations.restore(postcard::from_bytes(&bytes).unwrap_or_default());
         }
     }
 }

@@ -45,27 +45,27 @@ impl RepositorySnapshots {
         top_level: &Arc<CacheEntry>,
     ) -> Result<(), Fault> {
         let url = &fetch.url;
-        let keyring = self.components().options.keyring_for(&fetch.url);
+        let keyring = self.0.planner.keyring_for(&fetch.url);
         let mut signature = None;
         if let Some(MetadataSignature::Detached(signature_url)) = MetadataSignature::for_metadata_url(url) {
-            let cached_signature = self.components().store.lookup(signature_url.key_hash()).await.unwrap_or_default();
+            let cached_signature = self.0.store.lookup(signature_url.key_hash()).await.unwrap_or_default();
             if keyring.is_none() && cached_signature.is_none() {
                 return Ok(());
             }
             // Keep the previous signature for clients that still have the previous metadata.
             if let (Some(cached_signature), Some(old)) =
-                (cached_signature, self.components().options.generations.current_metadata_hash(url))
+                (cached_signature, self.0.generations.current_metadata_hash(url))
             {
                 let key = signature_cache_key(&old);
-                if self.components().store.lookup(key).await.unwrap_or_default().is_none() {
-                    self.components().store.add_key_for_object(&cached_signature, key, signature_url.clone()).await;
+                if self.0.store.lookup(key).await.unwrap_or_default().is_none() {
+                    self.0.store.add_key_for_object(&cached_signature, key, signature_url.clone()).await;
                 }
             }
             signature = match from {
                 MetadataSource::Mirror(mirror) => self.fetch_signature(fetch, mirror, top_level).await?,
                 // Copy the signature that the peer has cached for this version.
                 MetadataSource::Peer(peer) => {
-                    self.fetcher.replicate_from_peer(signature_cache_key_for_entry(top_level), *peer).await;
+                    self.0.peers.replicate_from_peer(signature_cache_key_for_entry(top_level), *peer).await;
                     None
                 }
             };
@@ -78,14 +78,14 @@ impl RepositorySnapshots {
         });
         verified.inspect_err(|fault| {
             tracing::warn!(%url, %source, %fault, "rejected top-level metadata because its signature cannot be verified");
-            self.components().upstreams.record_wrong_content_from_host(source, fault);
+            self.0.upstreams.record_wrong_content_from_host(source, fault);
         })
     }
 
     /// Replaces the signature that is cached under its URL with that of `top_level`, which is about to be served.
     pub(super) async fn activate_signature(&self, url: &Url, top_level: &Arc<CacheEntry>) {
         let Some(MetadataSignature::Detached(url)) = MetadataSignature::for_metadata_url(url) else { return };
-        let store = &self.components().store;
+        let store = &self.0.store;
         match self.cached_signature(&top_level.object.0, &url).await {
             Some(signature) => _ = store.add_key_for_object(&signature, url.key_hash(), url).await,
             None => _ = store.remove(url.key_hash()).await,
@@ -94,7 +94,7 @@ impl RepositorySnapshots {
 
     /// Returns the signature at `url` that is known to belong to the metadata `object`.
     async fn cached_signature(&self, object: &ContentId, url: &Url) -> Option<Arc<CacheEntry>> {
-        let cached = self.components().store.lookup(signature_cache_key(object)).await.unwrap_or_default();
+        let cached = self.0.store.lookup(signature_cache_key(object)).await.unwrap_or_default();
         // Another server can publish the same metadata with any signature.
         cached.filter(|signature| is_same_origin(&signature.url, url))
     }
@@ -112,14 +112,14 @@ impl RepositorySnapshots {
         else {
             return Ok(None);
         };
-        let request = Request { checksum: None, ..fetch.upstream_request(Method::GET, &url, &self.components().hops) };
-        let response = self.components().upstreams.fetch(request).await?;
+        let request = Request { checksum: None, ..fetch.upstream_request(Method::GET, &url, &self.0.hops) };
+        let response = self.0.upstreams.fetch(request).await?;
         let has_body_end = response.body.has_body_framing() || fetch.plan.needs_signature_check;
         let response = read_small_response(response).await?;
         if response.status != StatusCode::OK || !has_body_end || is_html(&response.body) {
             return Ok(None);
         }
-        let head = packages::status_and_headers_to_cache(&response.headers, self.components().clock.now());
+        let head = packages::status_and_headers_to_cache(&response.headers, self.0.clock.now());
         let length = Some(response.body.len() as u64);
         let metadata = NewObjectMetadata::new(
             signature_url,
@@ -128,27 +128,27 @@ impl RepositorySnapshots {
             head,
             length,
         );
-        copy_into_cache(&self.components().store, metadata, response.body.clone()).await?;
+        copy_into_cache(&self.0.store, metadata, response.body.clone()).await?;
         Ok(Some(response.body.to_vec()))
     }
 
     /// Returns whether the cached file at `url` must pass [`Self::passes_signature_check`] each time it is served.
     pub(crate) fn checks_signature_of(&self, url: &Url) -> bool {
-        self.components().options.keyring_for(url).is_some()
+        self.0.planner.keyring_for(url).is_some()
     }
 
     /// Returns whether cached top-level metadata has a valid signature, or needs none. The metadata may have been
     /// cached before the keyring was configured.
     pub(crate) async fn passes_signature_check(&self, url: &Url, top_level: &Arc<CacheEntry>) -> bool {
-        let Some(keyring) = self.components().options.keyring_for(url) else { return true };
+        let Some(keyring) = self.0.planner.keyring_for(url) else { return true };
         let Some(kind) = MetadataSignature::for_metadata_url(url) else { return false };
-        if self.state.trusted.get(&top_level.object.0).is_some() {
+        if self.0.trusted.get(&top_level.object.0).is_some() {
             return true;
         }
         let signature = match kind {
             MetadataSignature::Detached(_) => {
-                match self.components().store.lookup(signature_cache_key_for_entry(top_level)).await {
-                    Ok(Some(signature)) => read_metadata_into_memory(&self.components().store, &signature).await.ok(),
+                match self.0.store.lookup(signature_cache_key_for_entry(top_level)).await {
+                    Ok(Some(signature)) => read_metadata_into_memory(&self.0.store, &signature).await.ok(),
                     _ => return false,
                 }
             }
@@ -171,16 +171,15 @@ impl RepositorySnapshots {
             None => return Err("the node cannot verify signatures for this repository type; remove `keyring`".into()),
             _ => {}
         }
-        let bytes =
-            read_metadata_into_memory(&self.components().store, top_level).await.map_err(|fault| fault.to_string())?;
+        let bytes = read_metadata_into_memory(&self.0.store, top_level).await.map_err(|fault| fault.to_string())?;
         let keyring = keyring.to_owned();
-        let _permit = self.state.verification_slots.acquire().await;
+        let _permit = self.0.verification_slots.acquire().await;
         let verified = tasks::run_blocking("verify a signature", move || {
             verify_metadata_signature(&keyring, &bytes, signature.as_deref())
         })
         .await;
         verified.map_err(|panic| panic.to_string())??;
-        self.state.trusted.insert(top_level.object.0, ());
+        self.0.trusted.insert(top_level.object.0, ());
         Ok(())
     }
 
@@ -194,16 +193,16 @@ impl RepositorySnapshots {
         client: Option<ClientConnection>,
     ) -> Option<SignatureOutcome> {
         use SignatureOutcome::{Fetched, Paired};
-        let store = &self.components().store;
+        let store = &self.0.store;
         let url = fetch.url.clone();
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let mut current = generations.current_metadata_hash(top_level);
         if generations.is_being_replaced(top_level) {
             current = None;
         }
         let class = ContentClass::MutableMetadata;
-        let now = self.components().clock.now();
-        let object = match client.and_then(|it| self.state.client_generations.generation(it, top_level, class, now)) {
+        let now = self.0.clock.now();
+        let object = match client.and_then(|it| self.0.client_generations.generation(it, top_level, class, now)) {
             Some(ClientGeneration::Known(object)) => object,
             Some(ClientGeneration::Guessed(_)) | None => current?,
         };
@@ -213,7 +212,7 @@ impl RepositorySnapshots {
             Some(paired) if current != Some(object) || is_fresh(paired) => {
                 return Some(Paired(paired.clone(), UpstreamResult::Unconfirmed, Outcome::Hit));
             }
-            Some(_) => self.components().telemetry.count_revalidation(),
+            Some(_) => self.0.telemetry.count_revalidation(),
             None if fetch.needed.directives.only_if_cached => return None,
             None => {}
         }
@@ -284,9 +283,9 @@ impl RepositorySnapshots {
         metadata: Option<&Arc<CacheEntry>>,
     ) -> Option<bool> {
         if let Some(metadata) = metadata
-            && let Some(keyring) = self.components().options.keyring_for(&metadata.url)
+            && let Some(keyring) = self.0.planner.keyring_for(&metadata.url)
         {
-            let bytes = read_metadata_into_memory(&self.components().store, signature).await.ok();
+            let bytes = read_metadata_into_memory(&self.0.store, signature).await.ok();
             return Some(self.verify_signature(keyring, metadata, bytes).await.is_ok());
         }
         self.upstream_serves_metadata(fetch, metadata_urls(fetch), object, metadata).await
@@ -294,11 +293,8 @@ impl RepositorySnapshots {
 
     /// Returns the cache key of the current signature, if `url` is the signature of top-level metadata.
     pub(crate) fn current_signature_cache_key(&self, url: &Url) -> Option<KeyHash> {
-        let top_level = self
-            .components()
-            .options
-            .generations
-            .current_metadata_hash(&MetadataSignature::metadata_url_for_signature(url)?)?;
+        let top_level =
+            self.0.generations.current_metadata_hash(&MetadataSignature::metadata_url_for_signature(url)?)?;
         Some(signature_cache_key(&top_level))
     }
 }

@@ -31,12 +31,12 @@ impl RepositorySnapshots {
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also decides
     /// whether to serve that version.
     pub(super) async fn fetch_file_or_switch_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
-        if self.components().options.generations.is_being_replaced(&fetch.url)
+        if self.0.generations.is_being_replaced(&fetch.url)
             && let Some(download) = self.streamable_next_version(&fetch)
         {
             return FetchOutcome::Downloading(download);
         }
-        let next = match self.fetcher.fetch_from_sources(&mut fetch).await {
+        let next = match self.0.source_fetcher.fetch_from_sources(&mut fetch).await {
             SourceOutcome::Final(outcome) => return outcome,
             SourceOutcome::NewTopLevel(next) => next,
         };
@@ -58,7 +58,7 @@ impl RepositorySnapshots {
         let result = tokio::select! {
             biased;
             () = self.wait_until_given_up(&fetch, &supplier), if has_own_mirror_responded => return outcome,
-            result = self.fetcher.fetch_from_sources(&mut retry) => result,
+            result = self.0.source_fetcher.fetch_from_sources(&mut retry) => result,
         };
         match result {
             SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
@@ -69,9 +69,9 @@ impl RepositorySnapshots {
 
     /// Waits for as long as the client of `fetch` may wait for `mirror`, which is another client's.
     async fn wait_until_given_up(&self, fetch: &FetchRequest, mirror: &Url) {
-        let upstreams = &self.components().upstreams;
+        let upstreams = &self.0.upstreams;
         if !upstreams.should_avoid_silent_mirror(mirror, &fetch.requester) {
-            let began_at = self.components().clock.now();
+            let began_at = self.0.clock.now();
             tokio::time::sleep(timeouts::DEADLINE).await;
             upstreams.record_silence(mirror, began_at);
         }
@@ -80,13 +80,13 @@ impl RepositorySnapshots {
     /// Records that the mirror lacks a file that the new version of `top_level` lists. The returned outcome makes the node
     /// keep serving the old version.
     fn hold_update(&self, top_level: &Url) -> FetchOutcome {
-        self.state.held_updates.insert(top_level.key_hash(), self.components().clock.now());
+        self.0.held_updates.insert(top_level.key_hash(), self.0.clock.now());
         FetchOutcome::UpstreamOlder
     }
 
     /// Returns whether a fetch has found the next generation of `top_level` incomplete at or after the time `since`.
     pub(crate) fn has_held_update(&self, top_level: &Url, since: Timestamp) -> bool {
-        self.state.held_updates.get(&top_level.key_hash()).is_some_and(|held_at| held_at >= since)
+        self.0.held_updates.get(&top_level.key_hash()).is_some_and(|held_at| held_at >= since)
     }
 
     /// Downloads the new top-level metadata `next` and starts to serve it, or joins the request that is already doing so.
@@ -98,7 +98,7 @@ impl RepositorySnapshots {
         download.options.withhold_tail = false;
         download.options.on_complete = None;
         download.options.throttle = None;
-        let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(key), fetch);
+        let shared = self.0.fetcher.join_pending(SharedFetchKey::NextMetadata(key), fetch);
         let snapshots = self.clone();
         let old = fetch.clone();
         let work = async move { snapshots.cache_metadata_or_pass_through(&old, &from, download).await };
@@ -107,7 +107,7 @@ impl RepositorySnapshots {
             biased;
             outcome = &mut switch => outcome,
             Some(download) = self.next_version_if_slow(fetch) => {
-                let replacement = self.components().options.generations.begin_replacement(&fetch.url);
+                let replacement = self.0.generations.begin_replacement(&fetch.url);
                 tasks::spawn("switch to streamed metadata", switch.map(|_| drop(replacement)));
                 download.keep_running();
                 return FetchOutcome::Downloading(download);
@@ -131,7 +131,7 @@ impl RepositorySnapshots {
     /// If `url` is listed by top-level metadata whose next version has been streamed, waits briefly for the switch. A
     /// package index could otherwise be neither verified nor recognised.
     pub(super) async fn wait_for_switch(&self, url: &Url) {
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let Some(top_level) = generations.top_level_url_for_file(url) else { return };
         let mut parsed = generations.subscribe_to_parsed_metadata();
         let deadline = Instant::now() + timeouts::SILENT_MIRROR;
@@ -141,8 +141,8 @@ impl RepositorySnapshots {
     /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first, or
     /// the mirror has just been inconsistent.
     fn streamable_next_version(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let download = self.components().downloads.find_joinable(&next_version_key(fetch))?;
-        let recently = self.components().clock.now().earlier_by(UpdateDelayReason::Unfinished.longest_delay());
+        let download = self.0.downloads.find_joinable(&next_version_key(fetch))?;
+        let recently = self.0.clock.now().earlier_by(UpdateDelayReason::Unfinished.longest_delay());
         (fetch.plan.may_pass_through
             && fetch.needed.expected.digest().is_none()
             && !self.has_held_update(&fetch.url, recently))
@@ -157,7 +157,7 @@ impl RepositorySnapshots {
         from: &MetadataSource,
         download: DownloadParameters,
     ) -> FetchOutcome {
-        let (fault, pass_through) = match self.fetcher.start_download(download) {
+        let (fault, pass_through) = match self.0.starter.start_download(download) {
             Ok(download) => match self.finish_download_and_activate(fetch, from, &download).await {
                 Ok(outcome) => return outcome,
                 Err(fault) => {
@@ -172,7 +172,7 @@ impl RepositorySnapshots {
             Some(outcome) => {
                 // Discard the parsed old metadata, because clients now request the files that the new metadata lists.
                 // The old checksums may not match those files.
-                self.components().options.generations.remove_top_level_metadata(&fetch.url);
+                self.0.generations.remove_top_level_metadata(&fetch.url);
                 outcome
             }
             None => FetchOutcome::Failed(fault),
@@ -191,12 +191,12 @@ impl RepositorySnapshots {
             .ok_or_else(|| Fault::internal("the new top-level metadata could not be downloaded and cached"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
-                self.components().store.mark_revalidated(cached, Some(head_with_merged_etags(cached, &entry.head)));
+                self.0.store.mark_revalidated(cached, Some(head_with_merged_etags(cached, &entry.head)));
                 Ok(FetchOutcome::Revalidated)
             }
             None => fetch.requester.run_local_task(self.activate_new_metadata(fetch, from, &entry).boxed()).await,
         };
-        let _ = self.components().store.remove(entry.key).await;
+        let _ = self.0.store.remove(entry.key).await;
         switched
     }
 
@@ -207,19 +207,18 @@ impl RepositorySnapshots {
         entry: &Arc<CacheEntry>,
     ) -> Result<FetchOutcome, Fault> {
         let url = &fetch.url;
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         self.fetch_and_verify_signature(fetch, from, entry).await?;
         let location = root::locate_top_level_metadata(url)
             .ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
-        let blob = self.components().store.open_blob(entry).await?;
+        let blob = self.0.store.open_blob(entry).await?;
         let parsed = tasks::run_blocking("read top-level metadata", move || {
             root::parse_top_level_metadata(location.kind, &root::read_top_level_metadata(blob.reader())?)
         });
         let listing = parsed.await.ok().and_then(Result::ok);
 
         // Several mirrors can deliver updates at once, and an older one must not replace a newer one.
-        let Ok(lock) =
-            self.state.switch_locks.get_or_insert_with(&url.key_hash(), || Ok::<_, Infallible>(Arc::default()));
+        let Ok(lock) = self.0.switch_locks.get_or_insert_with(&url.key_hash(), || Ok::<_, Infallible>(Arc::default()));
         let _switching = lock.lock().await;
         if let Some(served) = self.find_concurrent_switch(fetch, from, entry, listing.as_ref()).await {
             return Ok(FetchOutcome::Replaced(served));
@@ -232,7 +231,7 @@ impl RepositorySnapshots {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 if let MetadataSource::Mirror(mirror) = from {
                     fetch.requester.record_older_version(mirror);
-                    self.components().upstreams.record_weakness(mirror, MirrorWeakness::Lagging);
+                    self.0.upstreams.record_weakness(mirror, MirrorWeakness::Lagging);
                 }
                 return Ok(FetchOutcome::UpstreamOlder);
             }
@@ -246,18 +245,14 @@ impl RepositorySnapshots {
 
         self.activate_signature(url, entry).await;
         // The checksums in the new metadata must be known before any client receives it.
-        self.fetcher.parse_metadata_if_new(url, entry).await;
+        self.0.copies.parse_metadata_if_new(url, entry).await;
         let removed_error =
             || Fault::internal("the new top-level metadata was removed from the cache during the update");
-        let linked = self
-            .components()
-            .store
-            .add_key_for_object(entry, url.key_hash(), url.clone())
-            .await
-            .ok_or_else(removed_error)?;
+        let linked =
+            self.0.store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(removed_error)?;
         if matches!(from, MetadataSource::Mirror(_)) {
             // A hook queries the freshness next, which should not cost another upstream request.
-            self.components().store.mark_revalidated(&linked, None);
+            self.0.store.mark_revalidated(&linked, None);
         }
         Ok(FetchOutcome::Replaced(linked))
     }
@@ -270,7 +265,7 @@ impl RepositorySnapshots {
         entry: &CacheEntry,
         listing: Option<&MetadataListing>,
     ) -> Option<Arc<CacheEntry>> {
-        let served = self.components().store.lookup(fetch.url.key_hash()).await.ok()??;
+        let served = self.0.store.lookup(fetch.url.key_hash()).await.ok()??;
         let has_switched = match &fetch.cached {
             Some(cached) => served.object != cached.object,
             None => served.revalidated_at() > fetch.needed.requested_at,
@@ -278,7 +273,7 @@ impl RepositorySnapshots {
         if !fetch.can_mirrors_differ() || !has_switched {
             return None;
         }
-        let generations = &self.components().options.generations;
+        let generations = &self.0.generations;
         let has_earlier_date = served.version_identifiers().compare(entry.version_identifiers(), false)
             == VersionOrder::Older
             && !matches!(from, MetadataSource::Mirror(mirror) if fetch.overrides_date_of(mirror, &served.head.headers));

@@ -32,7 +32,7 @@ impl RepositorySnapshots {
         if is_named_by_metalink {
             return true;
         }
-        let has_long_been_older = || !self.fetcher.should_ignore_older_version(fetch, cached);
+        let has_long_been_older = || !self.0.evaluator.should_ignore_older_version(fetch, cached);
         let Some(supplier) = fetch.supplier_of_cached_version() else { return has_long_been_older() };
         if !matches!(from, MetadataSource::Mirror(mirror) if mirror == supplier) {
             return false;
@@ -43,7 +43,7 @@ impl RepositorySnapshots {
         let others = fetch.sources.iter().filter(|mirror| *mirror != supplier).take(OTHER_MIRRORS_QUERIED_MAX);
         let (at_supplier, at_others) = tokio::join!(query(supplier), join_all(others.map(query)));
         if at_supplier == Some(true) || at_others.contains(&Some(true)) {
-            self.components().store.mark_revalidated(cached, None);
+            self.0.store.mark_revalidated(cached, None);
             return false;
         }
         let is_withdrawn = at_supplier.is_some() && (at_others.is_empty() || at_others.contains(&Some(false)));
@@ -65,7 +65,7 @@ impl RepositorySnapshots {
         let cached_headers = metadata.map(|metadata| &metadata.head.headers).filter(|it| has_reliable_etag(it));
         check.headers.extend(cached_headers.map(conditional_headers).unwrap_or_default());
         let compare = async {
-            let (mut response, _) = self.fetcher.first_mirror_response(&check, &Method::GET).await.ok()?;
+            let (mut response, _) = self.0.mirror_client.first_mirror_response(&check, &Method::GET).await.ok()?;
             match response.status {
                 StatusCode::NOT_MODIFIED => {
                     Some(not_modified_confirms_cached_response(cached_headers?, &response.headers))

@@ -13,13 +13,13 @@ pub mod watch;
 use http::Method;
 
 use crate::content::Url;
-use crate::proxy::Proxy;
 use crate::repository::KnownRepositories;
 use crate::rules::access::{AccessRequest, Admitted, Route};
+use crate::upstream::UpstreamClient;
 
 /// Returns an admission if the access rules would let Squid download `url` from this node.
-fn admit(proxy: &Proxy, repos: &KnownRepositories, url: &Url) -> Option<Admitted> {
+fn admit(upstreams: &UpstreamClient, repos: &KnownRepositories, url: &Url) -> Option<Admitted> {
     let route = if repos.configured_name_for_url(url).is_some() { Route::NamedRepository } else { Route::Proxy };
     let access = AccessRequest::new(None, route, &Method::GET, &repos.resolve(url).key, url);
-    proxy.components().upstreams.admit(access).ok()
+    upstreams.admit(access).ok()
 }

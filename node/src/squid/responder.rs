@@ -16,9 +16,11 @@ use crate::content::Url;
 use crate::family::classify_url;
 use crate::os::{net, tasks};
 use crate::proxy::Proxy;
-use crate::repository::KnownRepositories;
+use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules::packages::RequestDirectives;
+use crate::snapshots::RepositorySnapshots;
 use crate::telemetry::Telemetry;
+use crate::upstream::UpstreamClient;
 
 /// Maximum number of concurrent cache lookups for ICP queries. Further queries immediately get
 /// `IcpResponse::MissNoFetch`.
@@ -34,6 +36,9 @@ const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 /// The ICP server, which tells Squid whether this node or one of its peers has a URL cached.
 pub struct IcpResponder {
     pub proxy: Proxy,
+    pub snapshots: RepositorySnapshots,
+    pub upstreams: UpstreamClient,
+    pub generations: Arc<MetadataGenerations>,
     pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
     /// Whether the node caches content that is neither a package nor repository metadata.
@@ -117,7 +122,7 @@ impl IcpResponder {
 
     async fn response_for(&self, url: &Url) -> IcpResponse {
         let key = self.repos.resolve(url).key;
-        if super::admit(&self.proxy, &self.repos, url).is_none() {
+        if super::admit(&self.upstreams, &self.repos, url).is_none() {
             // Squid would pass this node's 403 on to its client.
             return IcpResponse::MissNoFetch;
         }
@@ -141,8 +146,8 @@ impl IcpResponder {
     /// have newer metadata than the node, and be served an old build of a package.
     async fn follow_refresh(&self, url: &Url) {
         let key = self.repos.resolve(url).key;
-        if self.proxy.components().options.generations.has_top_level_metadata(&key) {
-            self.proxy.snapshots.revalidate_top_level_metadata(&key, RequestDirectives::default()).await;
+        if self.generations.has_top_level_metadata(&key) {
+            self.snapshots.revalidate_top_level_metadata(&key, RequestDirectives::default()).await;
         }
     }
 

@@ -1,7 +1,6 @@
 //! A faulty site member for tests. It is built from the node's own components, and sends wrong content or sends
 //! slowly.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -15,17 +14,13 @@ use imirror::cluster::discovery::DiscoveryOptions;
 use imirror::cluster::identity::Identity;
 use imirror::cluster::links::PeerStream;
 use imirror::cluster::site::{LoadAndCacheUsage, NetworkSettings, NodeSettings, PeerPurgeRequest, Site, SiteCallbacks};
-use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
+use imirror::config::CacheSize;
 use imirror::content::{Algorithm, Digest, KeyHash, Url};
 use imirror::family::ContentClass;
-use imirror::fetch::{self, Fetcher, SharedComponents};
+use imirror::fetch::{FetchComponents, NodeHandles};
 use imirror::os::clock::Clock;
-use imirror::repository::KnownRepositories;
-use imirror::rules::access::AccessRules;
 use imirror::server::peer::{PeerTransferService, TransferLimits};
 use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
-use imirror::telemetry::Telemetry;
-use imirror::upstream::{ListenAddress, UpstreamClient};
 use imirror_protocol::NodeId;
 use imirror_protocol::token::Token;
 use sha2::{Digest as _, Sha256};
@@ -101,44 +96,8 @@ impl CorruptPeer {
             let real_digest: [u8; 32] = Sha256::digest(content).into();
             let key = behaviour.claimed_digest.map_or(url.key_hash(), |it| to_digest(it).content_cache_key().unwrap());
             store_object(&store, url, key, behaviour.claimed_digest.map(|_| to_digest(real_digest)), content);
-            let upstream = config::Upstream {
-                proxy: None,
-                no_proxy: Vec::new(),
-                allow: Vec::new(),
-                hosts: Vec::new(),
-                uplink: true,
-                through_peers: config::ThroughPeers::Repositories,
-                connections_per_host: 8,
-                http2: true,
-                rate_limit: None,
-            };
-            let upstreams = UpstreamClient::new(
-                &upstream,
-                ListenAddress { port: 1, addresses: Vec::new() },
-                clock.clone(),
-                AccessRules::for_tests(),
-            );
-            let telemetry = Telemetry::new(None);
-            let freshness = Freshness {
-                metadata: FreshnessWindow::Revalidate,
-                package: FreshnessWindow::Revalidate,
-                other: NonRepositoryContentPolicy::Pass,
-                always_serve_stale: false,
-            };
-            let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
-            let generations = Arc::default();
-            let options = fetch::FetchOptions {
-                name: "liar".into(),
-                freshness,
-                repos,
-                generations,
-                copy_rate: None,
-                trusts_peers: true,
-            };
-            let services =
-                SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone());
-            let fetcher = Fetcher::new(services.unwrap());
-            let service = PeerTransferService::new(fetcher, telemetry, clock, TransferLimits::default());
+            let node = NodeHandles::for_tests("liar", store, site.clone(), clock, Vec::new()).unwrap();
+            let service = PeerTransferService::new(&node, &FetchComponents::new(&node), TransferLimits::default());
             let discovery = DiscoveryOptions {
                 seeds: vec![seed.to_owned()],
                 remembered_file: dir.path().join("peers"),

@@ -59,7 +59,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.components.proxy.components().store.close();
+        self.components.store.close();
     }
 }
 

@@ -9,8 +9,8 @@ use tokio::net::{TcpListener, TcpStream};
 use super::engine::{BACKPRESSURE_DOWNLOAD_COUNT, CACHE_COMMIT_THREADS_MAX};
 use super::*;
 use crate::content::{Algorithm, Digest, Url};
-use crate::fetch::Fetcher;
-use crate::fetch::tests::components_caching_in;
+use crate::fetch::tests::handles_caching_in;
+use crate::fetch::{DownloadStarter, FetchComponents, NodeHandles};
 use crate::os::clock::Clock;
 use crate::os::test_process;
 use crate::rules::reading::ReaderProtections;
@@ -20,8 +20,10 @@ use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
 /// A timeout that no passing test reaches.
 const UNREACHED_TIMEOUT: Duration = Duration::from_secs(600);
 
-fn fetcher_caching_in(dir: &TempDir) -> Fetcher {
-    Fetcher::new(components_caching_in(dir, &Clock::manual(Timestamp(1_000_000_000_000))))
+fn node_caching_in(dir: &TempDir) -> (NodeHandles, Arc<DownloadStarter>) {
+    let node = handles_caching_in(dir, &Clock::manual(Timestamp(1_000_000_000_000)));
+    let starter = FetchComponents::new(&node).starter;
+    (node, starter)
 }
 
 /// Returns the response of a server that sends its headers and whole body in one write.
@@ -63,9 +65,9 @@ fn bytes_received_with_headers_are_readable_immediately() {
     let runtime = { runtime }.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
     let download = async {
         let dir = tempfile::tempdir().unwrap();
-        let fetcher = fetcher_caching_in(&dir);
+        let (node, starter) = node_caching_in(&dir);
         let content = vec![7; 300_000];
-        let response = upstream_response(&fetcher.components().upstreams, &content).await;
+        let response = upstream_response(&node.upstreams, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, released) = mpsc::channel::<()>();
         let blocker = tasks::run_blocking("hold", move || released.recv());
@@ -89,7 +91,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
             HeaderMap::new(),
             Requester::for_tests(),
         );
-        let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
+        let Ok(download) = starter.start_download(new_download) else { panic!("the download did not start") };
         let first =
             download.unprotected_reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
         assert!(
@@ -124,12 +126,12 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     const SECOND_READER_OFFSET: usize = 2_000_000;
     const NEAR_END_OFFSET: usize = TOTAL_BYTES - 1000;
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
+    let (node, starter) = node_caching_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
     let request = Request { timeouts, ..Request::for_tests(Method::GET, url.clone(), HeaderMap::new()) };
-    let upstreams = fetcher.components().upstreams.clone();
+    let upstreams = node.upstreams.clone();
     let request_task = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
     assert_eq!(read_range_start(&mut main).await, None);
@@ -155,7 +157,7 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
         HeaderMap::new(),
         Requester::for_tests(),
     );
-    let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(new_download) else { panic!("the download did not start") };
     // Reading far beyond the received bytes triggers a parallel range request, to which the server responds late.
     let mut reader = download.unprotected_reader();
     let far = SECOND_READER_OFFSET as u64..TOTAL_BYTES as u64;
@@ -200,7 +202,7 @@ const UNCONFIRMING_HEADERS: [[&str; 2]; 3] =
 async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> (Vec<u8>, bool) {
     const TOTAL_BYTES: u64 = 400_000;
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
+    let (node, starter) = node_caching_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let (cut, is_cut) = tokio::sync::oneshot::channel();
@@ -222,7 +224,7 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
         }
     });
     let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
-    let response = fetcher.components().upstreams.fetch(request).await.unwrap();
+    let response = node.upstreams.fetch(request).await.unwrap();
     let mut hasher = DigestHasher::new(Algorithm::Sha256);
     hasher.update(&vec![1; TOTAL_BYTES as usize]);
     let metadata = NewObjectMetadata {
@@ -237,7 +239,7 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
     let source = DownloadSource::Upstream(Box::new(response));
     let parameters =
         DownloadParameters::new(metadata, source, vec![url.clone()], HeaderMap::new(), Requester::for_tests());
-    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
     let protections = ReaderProtections { reads_only_part: true, may_skip_end: true, ..ReaderProtections::default() };
     let mut reader = DownloadReader::new(download.clone(), protections, &[url]);
     wait_until(&download, || download.partial.received_byte_count() == TOTAL_BYTES / 2).await;
@@ -277,7 +279,7 @@ async fn range_is_completed_if_the_file_is_unchanged_although_no_validator_confi
 async fn read_despite_digest_mismatch(earlier_bytes: usize) -> Result<Vec<u8>, Fault> {
     const TOTAL_BYTES: usize = 400_000;
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
+    let (node, starter) = node_caching_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let (release, is_released) = tokio::sync::oneshot::channel();
@@ -291,17 +293,17 @@ async fn read_despite_digest_mismatch(earlier_bytes: usize) -> Result<Vec<u8>, F
         stream.write_all(&[1]).await.unwrap();
     });
     let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
-    let response = fetcher.components().upstreams.fetch(request).await.unwrap();
+    let response = node.upstreams.fetch(request).await.unwrap();
     let headers = response.headers.clone();
     let mut parameters = package_download_parameters(response);
     parameters.metadata.head.headers = headers;
     parameters.metadata.total = Some(TOTAL_BYTES as u64);
     parameters.metadata.digest = Digest::new(Algorithm::Sha256, &[0; 32]);
     if earlier_bytes > 0 {
-        let partial = fetcher.components().store.begin_download(parameters.metadata.clone(), WritePurpose::Needed);
+        let partial = node.store.begin_download(parameters.metadata.clone(), WritePurpose::Needed);
         parameters.resumed.insert(partial.unwrap()).write_at(0, &vec![2; earlier_bytes]).unwrap();
     }
-    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
     let mut reader = download.unprotected_reader();
     reader.accept_digest_mismatch_from(&[url]);
 
@@ -324,13 +326,13 @@ async fn file_with_a_wrong_digest_is_not_completed_if_it_has_bytes_of_an_earlier
 #[tokio::test(flavor = "multi_thread")]
 async fn file_with_a_wrong_digest_is_requested_again_if_the_next_mirror_lacks_it() {
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
-    let mut parameters = package_download_parameters(upstream_response(&fetcher.components().upstreams, b"file").await);
+    let (node, starter) = node_caching_in(&dir);
+    let mut parameters = package_download_parameters(upstream_response(&node.upstreams, b"file").await);
     parameters.metadata.digest = Digest::new(Algorithm::Sha256, &[0; 32]);
     let own_mirror = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfile".into()).await;
     let next_mirror = serve(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".into(), usize::MAX).await;
     parameters.sources = Sources::new(vec![own_mirror.clone(), next_mirror], false);
-    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
     let mut reader = download.unprotected_reader();
     reader.accept_digest_mismatch_from(&[own_mirror]);
     assert_eq!(reader.next_chunk_in_memory(0..4).await.unwrap().unwrap(), "file");
@@ -366,12 +368,12 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
     }
 
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
+    let (node, starter) = node_caching_in(&dir);
     let (release, released) = mpsc::channel();
-    fetcher.components().store.set_observer(Arc::new(BusyDisk(Mutex::new(released))));
+    node.store.set_observer(Arc::new(BusyDisk(Mutex::new(released))));
     let mut downloads = Vec::new();
     for file in 0..FILE_COUNT {
-        let response = upstream_response(&fetcher.components().upstreams, format!("file {file}").as_bytes()).await;
+        let response = upstream_response(&node.upstreams, format!("file {file}").as_bytes()).await;
         let url = response.url.clone();
         let total = response.body.length();
         let class = ContentClass::Package;
@@ -392,7 +394,7 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
             HeaderMap::new(),
             Requester::for_tests(),
         );
-        let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
+        let Ok(download) = starter.start_download(new_download) else { panic!("the download did not start") };
         wait_until(&download, || download.has_all_bytes()).await;
         downloads.push(download);
     }
@@ -428,16 +430,16 @@ fn package_download_parameters(response: UpstreamResponse) -> DownloadParameters
 async fn unread_chunked_download_stops_after_its_listed_size() {
     const LISTED_BYTES: u64 = 1_000_000;
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
+    let (node, starter) = node_caching_in(&dir);
     let mut message = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n800000\r\n".to_vec();
     message.resize(message.len() + 0x80_0000, 7);
     message.extend_from_slice(b"\r\n0\r\n\r\n");
-    let response = raw_upstream_response(&fetcher.components().upstreams, message).await;
+    let response = raw_upstream_response(&node.upstreams, message).await;
     let mut parameters = package_download_parameters(response);
     parameters.options.listed_size = Some(LISTED_BYTES);
-    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
     wait_until(&download, || !download.should_continue() || download.ending.get().is_some()).await;
-    fetcher.components().downloads.suspend_all().await;
+    node.downloads.suspend_all().await;
     let received = download.partial.received_byte_count();
     assert!((LISTED_BYTES..4 * LISTED_BYTES).contains(&received), "{received} bytes");
 }
@@ -445,12 +447,12 @@ async fn unread_chunked_download_stops_after_its_listed_size() {
 #[tokio::test(flavor = "multi_thread")]
 async fn complete_prefetch_is_committed_while_prefetching_is_paused() {
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
+    let (node, starter) = node_caching_in(&dir);
     let throttle = Arc::new(PrefetchThrottle::new(None));
     throttle.set_downloads_allowed(false);
-    let mut parameters = package_download_parameters(upstream_response(&fetcher.components().upstreams, b"x").await);
+    let mut parameters = package_download_parameters(upstream_response(&node.upstreams, b"x").await);
     parameters.options.throttle = Some(throttle.clone());
-    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
     let stored = tokio::time::timeout(Duration::from_secs(60), download.wait_until_stored()).await;
     // Release the download even if the test fails, so that the runtime can shut down.
     throttle.set_downloads_allowed(true);
@@ -461,14 +463,14 @@ async fn complete_prefetch_is_committed_while_prefetching_is_paused() {
 async fn reader_that_arrives_after_a_replica_has_given_up_gets_the_file() {
     const HEAD: &str = "HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: 4\r\n\r\n";
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
-    let response = raw_upstream_response(&fetcher.components().upstreams, HEAD.into()).await;
+    let (node, starter) = node_caching_in(&dir);
+    let response = raw_upstream_response(&node.upstreams, HEAD.into()).await;
     let headers = response.headers.clone();
     let mut parameters = package_download_parameters(response);
     parameters.metadata.head.headers = headers;
     parameters.destination = Destination::Cache(WritePurpose::Replica);
     parameters.sources = Sources::new(vec![serve_once(format!("{HEAD}file").into()).await], false);
-    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
     assert!(download.wait_until_stored().await.is_none());
     assert_eq!(download.unprotected_reader().next_chunk(0..4).await.unwrap().unwrap(), "file");
 }
@@ -476,7 +478,7 @@ async fn reader_that_arrives_after_a_replica_has_given_up_gets_the_file() {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_waits_for_a_download_that_must_be_verified_first_instead_of_joining_it() {
     let dir = tempfile::tempdir().unwrap();
-    let fetcher = fetcher_caching_in(&dir);
+    let (node, starter) = node_caching_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let send_first_byte = async {
@@ -486,16 +488,16 @@ async fn request_waits_for_a_download_that_must_be_verified_first_instead_of_joi
         stream
     };
     let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
-    let (response, mut stream) = tokio::join!(fetcher.components().upstreams.fetch(request), send_first_byte);
+    let (response, mut stream) = tokio::join!(node.upstreams.fetch(request), send_first_byte);
     let key = url.key_hash();
     let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let metadata = NewObjectMetadata::new(url.clone(), key, ContentClass::Package, head, Some(2));
     let source = DownloadSource::Upstream(Box::new(response.unwrap()));
     let mut parameters = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new(), Requester::for_tests());
     parameters.options.must_verify_first = true;
-    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
 
-    let mut joining = std::pin::pin!(fetcher.components().downloads.join_or_wait_for_commit(&key));
+    let mut joining = std::pin::pin!(node.downloads.join_or_wait_for_commit(&key));
     assert!(joining.as_mut().now_or_never().is_none());
     stream.write_all(b"b").await.unwrap();
     assert!(joining.await.is_none() && download.committed_cache_entry().is_some());

@@ -6,17 +6,14 @@ mod archive;
 use std::sync::Arc;
 
 use http::header::CONTENT_ENCODING;
-use imirror_protocol::download::timeouts;
 use quick_cache::sync::Cache;
-use tokio::time::timeout;
 
-use super::Fetcher;
+use super::NodeHandles;
+use super::stored::StoredCopies;
 use crate::content::{Algorithm, Digest, KeyHash, Url};
-use crate::family::{ContentClass, classify_url};
-use crate::os::tasks;
-use crate::rules::FetchPurpose;
+use crate::family::ContentClass;
 use crate::rules::copies::damage::{Examination, IdenticalDownloads, Integrity};
-use crate::store::{CacheEntry, ObjectId, run_blocking};
+use crate::store::{CacheEntry, ObjectId, Store, run_blocking};
 
 /// Build repositories publish these in files such as `NAME.sha1`, and in headers such as `X-Checksum-Sha1`.
 const PUBLISHED_ALGORITHMS: [Algorithm; 4] = [Algorithm::Sha1, Algorithm::Sha256, Algorithm::Sha512, Algorithm::Md5];
@@ -27,61 +24,35 @@ const EXAMINED_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// A longer checksum file is a list of several files.
 const CHECKSUM_FILE_BYTES_MAX: u64 = 512;
 
-/// A peer waits only briefly for a response, and so examines a larger file itself.
-const EXAMINED_FOR_PEER_BYTES_MAX: u64 = 8 * 1024 * 1024;
-
 const REMEMBERED_COPIES_MAX: usize = 32 * 1024;
 
-/// Remembers the results for each copy, so that it is read only once.
-pub(super) struct IntegrityRecords {
+/// Examines stored copies, and remembers the results, so that each copy is read only once.
+pub(crate) struct IntegrityChecker {
+    store: Store,
+    copies: Arc<StoredCopies>,
     digests: Cache<(ObjectId, Algorithm), Digest>,
     archives: Cache<ObjectId, Integrity>,
-    downloads: Cache<(KeyHash, ObjectId), IdenticalDownloads>,
+    identical_downloads: Cache<(KeyHash, ObjectId), IdenticalDownloads>,
 }
 
-impl Default for IntegrityRecords {
-    fn default() -> Self {
-        Self {
+impl IntegrityChecker {
+    pub(super) fn new(node: &NodeHandles, copies: &Arc<StoredCopies>) -> Arc<Self> {
+        Arc::new(Self {
+            store: node.store.clone(),
+            copies: copies.clone(),
             digests: Cache::new(REMEMBERED_COPIES_MAX),
             archives: Cache::new(REMEMBERED_COPIES_MAX),
-            downloads: Cache::new(REMEMBERED_COPIES_MAX),
-        }
+            identical_downloads: Cache::new(REMEMBERED_COPIES_MAX),
+        })
     }
-}
 
-impl Fetcher {
     pub(crate) async fn examine_copy(&self, entry: &Arc<CacheEntry>) -> Examination {
-        let records = &self.0.integrity_records.downloads;
+        let records = &self.identical_downloads;
         let key = (entry.key, entry.object);
         let downloads =
             records.get(&key).unwrap_or(IdenticalDownloads::new(entry.stored_at)).including(entry.stored_at);
         records.insert(key, downloads);
         Examination { integrity: self.check_integrity(entry).await.unwrap_or(Integrity::Unknown), downloads }
-    }
-
-    /// Returns whether a copy that a peer has requested appears to be damaged, and upstream may supply another. During an
-    /// outage, the peer needs this copy, whose checksum may merely be wrong.
-    pub(super) async fn should_withhold_from_peer(&self, entry: &Arc<CacheEntry>) -> bool {
-        if entry.size > EXAMINED_FOR_PEER_BYTES_MAX || !Box::pin(self.examine_copy(entry)).await.shows_damage() {
-            return false;
-        }
-        let components = self.components();
-        let expected = classify_url(&entry.url).expected_content();
-        let fetch = components.new_fetch(components.options.repos.resolve(&entry.url), expected, FetchPurpose::Node);
-        // The probe outlives the peer's short wait, so that an outage is known at its next request.
-        let upstreams = components.upstreams.clone();
-        let probe = tasks::spawn("look for an intact copy", async move {
-            upstreams.has_any_mirror_file(&fetch.sources, &fetch.headers, &fetch.requester).await
-        });
-        let has_failed = matches!(timeout(timeouts::PEER_RESPONSE / 2, probe).await, Ok(Ok(None | Some(false))));
-        !has_failed
-    }
-
-    /// Looks up `url` in the cache. A client can send its next request before the file that it has received is committed.
-    pub(crate) async fn lookup_after_commit(&self, url: &Url) -> Option<Arc<CacheEntry>> {
-        let key = url.key_hash();
-        let _ = self.components().downloads.join_or_wait_for_commit(&key).await;
-        self.components().store.lookup(key).await.ok()?
     }
 
     async fn check_integrity(&self, entry: &Arc<CacheEntry>) -> Option<Integrity> {
@@ -97,11 +68,11 @@ impl Fetcher {
             return Some(Integrity::Damaged);
         }
         let check = async {
-            let blob = self.components().store.open_blob(entry).await?;
+            let blob = self.store.open_blob(entry).await?;
             let check = move || Ok(archive::check_archive(blob.len(), |offset| blob.clone().reader_from(offset)));
             run_blocking("check an archive", check).await
         };
-        self.0.integrity_records.archives.get_or_insert_async(&entry.object, check).await.ok()
+        self.archives.get_or_insert_async(&entry.object, check).await.ok()
     }
 
     /// `entry` can be a file or its checksum file. If the two disagree, either can be the damaged one.
@@ -112,11 +83,11 @@ impl Fetcher {
     ) -> Option<Integrity> {
         let suffix = format!(".{}", algorithm.name());
         if let Some(url) = entry.url.as_str().strip_suffix(&suffix) {
-            let file = self.lookup_after_commit(&Url::parse(url).ok()?).await?;
+            let file = self.copies.lookup_after_commit(&Url::parse(url).ok()?).await?;
             return self.compare_with_checksum_file(&file, entry, algorithm).await;
         }
         let checksum_url = Url::parse(&format!("{}{suffix}", entry.url.as_str())).ok()?;
-        if let Some(checksum_file) = self.lookup_after_commit(&checksum_url).await {
+        if let Some(checksum_file) = self.copies.lookup_after_commit(&checksum_url).await {
             return self.compare_with_checksum_file(entry, &checksum_file, algorithm).await;
         }
         let header = entry.head.headers.get(format!("x-checksum-{}", algorithm.name()))?;
@@ -132,7 +103,7 @@ impl Fetcher {
         if !(1..=CHECKSUM_FILE_BYTES_MAX).contains(&checksum_file.size) {
             return None;
         }
-        let blob = self.components().store.open_blob(checksum_file).await.ok()?;
+        let blob = self.store.open_blob(checksum_file).await.ok()?;
         let text = blob.read_bytes(0..blob.len()).await.ok()?;
         self.compare_with_checksum(file, &text, algorithm).await
     }
@@ -148,9 +119,8 @@ impl Fetcher {
             return None;
         }
         let checksum = text.split(u8::is_ascii_whitespace).find(|word| word.len() == 2 * algorithm.digest_len())?;
-        let hashing = self.components().store.digest_of(file, algorithm);
-        let digest =
-            self.0.integrity_records.digests.get_or_insert_async(&(file.object, algorithm), hashing).await.ok()?;
+        let hashing = self.store.digest_of(file, algorithm);
+        let digest = self.digests.get_or_insert_async(&(file.object, algorithm), hashing).await.ok()?;
         Some(Integrity::from_comparison(checksum.eq_ignore_ascii_case(digest.hex().as_bytes())))
     }
 }

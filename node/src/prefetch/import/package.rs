@@ -9,12 +9,13 @@ use tokio::runtime::Handle;
 use crate::content::{Algorithm, Digest};
 use crate::family::ContentClass;
 use crate::fault::Cause;
-use crate::fetch::{Fetcher, write_and_commit};
+use crate::fetch::write_and_commit;
+use crate::os::clock::Clock;
 use crate::repository::RepositoryView;
 use crate::repository::catalogue::PackageCatalogue;
 use crate::rules::packages;
 use crate::snapshots::imported_package_url;
-use crate::store::{NewObjectMetadata, WritePurpose};
+use crate::store::{NewObjectMetadata, Store, WritePurpose};
 
 /// A package whose content is still arriving.
 pub(super) struct Package {
@@ -40,16 +41,17 @@ pub(super) enum ImportOutcome {
 
 /// The state that the workers of one import share.
 pub(super) struct PackageImporter<'a> {
-    fetcher: &'a Fetcher,
+    store: &'a Store,
+    clock: &'a Clock,
     listed: ListedPackages<'a>,
     runtime: Handle,
 }
 
 impl<'a> PackageImporter<'a> {
     /// Creates an importer that checks packages against the repositories in `views`. Must be called in the runtime.
-    pub(super) fn new(fetcher: &'a Fetcher, views: &'a [RepositoryView]) -> Self {
+    pub(super) fn new(store: &'a Store, clock: &'a Clock, views: &'a [RepositoryView]) -> Self {
         let listed = ListedPackages::of_views(views);
-        Self { fetcher, listed, runtime: Handle::current() }
+        Self { store, clock, listed, runtime: Handle::current() }
     }
 
     /// Caches a package under its digest, and under its file name for [`imported_package_url`]. This function blocks.
@@ -59,9 +61,8 @@ impl<'a> PackageImporter<'a> {
     }
 
     fn import_or_reject(&self, package: &Package) -> Result<ImportOutcome, String> {
-        let components = self.fetcher.components();
         let Package { size, digest, .. } = package;
-        let store = &components.store;
+        let store = self.store;
         let file_name = package.file_name();
         let url = imported_package_url(file_name).ok_or("not a package")?;
         let key = digest.content_cache_key().ok_or("not a package")?;
@@ -71,7 +72,7 @@ impl<'a> PackageImporter<'a> {
         if self.listed.contradicts(file_name, *size, digest) {
             return Err("the file does not match the checksum in its repository's metadata".into());
         }
-        let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), components.clock.now());
+        let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), self.clock.now());
         // A download of the same content would use the digest as its key, so the import uses the key of the file name.
         let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, Some(*size));
         let partial =

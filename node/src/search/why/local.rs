@@ -2,19 +2,19 @@
 //! a private request influences neither what a visitor sees nor what this node sends to a visitor's node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::FileRequestHistory;
 use crate::content::Url;
 use crate::family::{SearchPattern, classify_url, package_name_from_path};
-use crate::fetch::SharedComponents;
 use crate::proxy::spelling::{canonical_spelling, common_spellings};
-use crate::repository::package_request_url;
+use crate::repository::{KnownRepositories, MetadataGenerations, package_request_url};
 use crate::rules::build_files::{Form, RecordedStatus, without_own_labels};
 use crate::search::scan::Requester;
-use crate::store::EntrySummary;
+use crate::store::{EntrySummary, Store};
 use crate::telemetry::redaction::redact_secrets_in_urls;
 use crate::telemetry::status::{Audience, LogEventKind, LoggedRequest, UrlLogEvent};
-use crate::telemetry::{Outcome, reasons};
+use crate::telemetry::{Outcome, Telemetry, reasons};
 
 /// The maximum number of matching URLs that `imirror why` takes from the cache, and separately from the package
 /// indexes.
@@ -28,7 +28,10 @@ pub(super) enum SearchTarget {
 
 /// One search on this node. All methods block on the disk.
 pub(super) struct LocalSearch<'a> {
-    pub(super) components: &'a SharedComponents,
+    pub(super) store: Store,
+    pub(super) repos: Arc<KnownRepositories>,
+    pub(super) generations: Arc<MetadataGenerations>,
+    pub(super) telemetry: Arc<Telemetry>,
     pub(super) audience: Audience,
     pub(super) requester: &'a Requester,
 }
@@ -63,19 +66,18 @@ impl LocalSearch<'_> {
 
     /// Returns whether `url` is repository content that this node has cached or that repository metadata lists.
     fn is_public(&self, url: &Url) -> bool {
-        let SharedComponents { store, options, .. } = self.components;
-        let key = options.repos.resolve(url).key;
+        let key = self.repos.resolve(url).key;
         let keys: Vec<_> =
             common_spellings(&key).into_iter().chain(Form::cache_urls(&key)).map(|url| url.key_hash()).collect();
         let mut is_cached = false;
-        store.summarise_entries_for_keys(&keys, |entry| is_cached |= entry.class.is_repository_content());
-        is_cached || options.generations.metadata_about_file(&key).is_some()
+        self.store.summarise_entries_for_keys(&keys, |entry| is_cached |= entry.class.is_repository_content());
+        is_cached || self.generations.metadata_about_file(&key).is_some()
     }
 
     /// Returns the files whose URLs satisfy `is_match`, each with its past requests. Every such URL contains `keyword`.
     fn find_files(&self, keyword: &str, is_match: impl Fn(&str) -> bool) -> Vec<(Url, Vec<LoggedRequest>)> {
         let is_match = |url: &str| !self.requester.has_left() && is_match(url);
-        let cache_key = |url: &Url| self.components.options.repos.resolve(url).key;
+        let cache_key = |url: &Url| self.repos.resolve(url).key;
         // Group by cache key and canonical spelling, so that a file appears once for all mirrors and all clients.
         let mut files: BTreeMap<String, (Url, Vec<LoggedRequest>)> = BTreeMap::new();
         for key in self.cached_urls(is_match).iter().chain(&self.urls_in_package_indexes(is_match)).map(cache_key) {
@@ -99,7 +101,7 @@ impl LocalSearch<'_> {
     }
 
     fn logged_requests(&self, keyword: &str, is_match: impl Fn(&LoggedRequest) -> bool) -> Vec<LoggedRequest> {
-        let Some(log) = self.components.telemetry.access_log() else { return Vec::new() };
+        let Some(log) = self.telemetry.access_log() else { return Vec::new() };
         let mut requests = log.search(keyword, is_match, || self.requester.has_left());
         if self.audience == Audience::Visitor {
             requests.retain(|request| request.outcome != Some(Outcome::Pass));
@@ -110,11 +112,11 @@ impl LocalSearch<'_> {
 
     /// Combines the requests for a file with its recent log events and failures.
     fn history_with_events(&self, url: &Url, requests: Vec<LoggedRequest>) -> FileRequestHistory {
-        let key = self.components.options.repos.resolve(url).key;
+        let key = self.repos.resolve(url).key;
         let urls = [key.as_str(), url.as_str()].into_iter().chain(requests.iter().map(|request| request.url.as_str()));
         let names: BTreeSet<String> = urls.map(comparable_url).collect();
         let is_same_file = |url: &str| !self.requester.has_left() && names.contains(&comparable_url(url));
-        let failures = self.components.telemetry.recent_failures().into_iter().filter(|it| is_same_file(&it.what));
+        let failures = self.telemetry.recent_failures().into_iter().filter(|it| is_same_file(&it.what));
         let failures = failures.map(|failure| UrlLogEvent {
             at: failure.at,
             url: failure.what,
@@ -139,14 +141,14 @@ impl LocalSearch<'_> {
         };
         // Ignore errors. If the cache index cannot be read, `imirror why` still reports matches from the package
         // indexes and the access log.
-        let _ = self.components.store.for_each_entry_summary(is_match, add);
+        let _ = self.store.for_each_entry_summary(is_match, add);
         found
     }
 
     /// Returns the URL of the newest version of each matching package in each package index.
     fn urls_in_package_indexes(&self, is_match: impl Fn(&str) -> bool) -> Vec<Url> {
         let mut found = Vec::new();
-        for view in self.components.options.generations.repository_views() {
+        for view in self.generations.repository_views() {
             let base = view.base.as_str().trim_end_matches('/');
             for catalogue in view.catalogues.iter().take_while(|_| !self.requester.has_left()) {
                 let packages = (0..catalogue.len()).filter_map(|index| catalogue.package_summary(index));

@@ -14,13 +14,17 @@ use super::*;
 use crate::config::{self, ClientNetwork, FreshnessWindow};
 use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
-use crate::fetch::tests::components_caching_in;
+use crate::fetch::FetchComponents;
+use crate::fetch::tests::handles_caching_in;
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, Proxy};
+use crate::python_index::PythonIndexPages;
+use crate::registries::RegistryCache;
 use crate::server::client::ClientService;
 use crate::server::redirected::HostIsNodeCache;
+use crate::snapshots::RepositorySnapshots;
 use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use crate::telemetry::metrics::{self, PeerTrafficCounters};
 use crate::telemetry::status::{self, Health};
@@ -57,12 +61,14 @@ impl TestNode {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let mut components = components_caching_in(&dir, &clock);
-        components.options.freshness.package = FreshnessWindow::For(Duration::from_secs(1000));
-        let store = components.store.clone();
-        let telemetry = components.telemetry.clone();
-        let repos = components.options.repos.clone();
-        let proxy = Proxy::new(components);
+        let mut node = handles_caching_in(&dir, &clock);
+        node.options.freshness.package = FreshnessWindow::For(Duration::from_secs(1000));
+        let store = node.store.clone();
+        let telemetry = node.telemetry.clone();
+        let repos = node.repos.clone();
+        let fetch = FetchComponents::new(&node);
+        let snapshots = RepositorySnapshots::new(&node, &fetch, None);
+        let proxy = Proxy::new(&node, &fetch, snapshots.clone());
         let allow = vec![ClientNetwork::Net("127.0.0.0/8".parse().unwrap())];
         let clients = config::Clients {
             web_ui: allow.clone(),
@@ -71,11 +77,22 @@ impl TestNode {
             connect_hosts: Vec::new(),
             repositories_only: false,
         };
-        let upstreams = proxy.components().upstreams.clone();
+        let upstreams = node.upstreams.clone();
         let mirror_lists =
             MirrorListRefresher::new(repos.clone(), upstreams.clone(), dir.path().join("lists"), clock.clone());
         let service = Arc::new(ClientService {
+            registries: RegistryCache::new(&node, &fetch, proxy.clone()),
+            python_pages: PythonIndexPages::new(&node, &fetch, proxy.clone()),
             proxy,
+            snapshots,
+            store: node.store.clone(),
+            upstreams: node.upstreams.clone(),
+            site: node.site.clone(),
+            generations: node.generations.clone(),
+            hops: node.hops.clone(),
+            copies: fetch.copies.clone(),
+            silence: fetch.silence.clone(),
+            always_serve_stale: false,
             repos,
             clients,
             telemetry,

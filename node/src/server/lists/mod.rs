@@ -95,7 +95,7 @@ pub(super) async fn serve_node_list(
     requester: &NodeListRequester<'_>,
     service: &ClientService,
 ) -> Result<Response<Bytes>, Fault> {
-    let site = &service.proxy.components().site;
+    let site = &service.site;
     let repos = &*service.repos;
     if let NodeListKind::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
@@ -142,7 +142,6 @@ pub(super) async fn serve_node_list(
             let repomd = match repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
                 Some(permitted) => Some(permitted),
                 None => service
-                    .proxy
                     .snapshots
                     .digest_and_size_for_metalink(&resolved.key)
                     .await

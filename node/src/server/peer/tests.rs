@@ -21,8 +21,8 @@ use crate::cluster::transfer::{
 };
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::ContentClass;
-use crate::fetch::tests::components_caching_in;
-use crate::fetch::{Destination, Download, DownloadParameters, DownloadSource};
+use crate::fetch::tests::handles_caching_in;
+use crate::fetch::{ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, DownloadStarter};
 use crate::os::clock::Timestamp;
 use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use crate::upstream::Requester;
@@ -43,7 +43,8 @@ fn example_content(len: usize) -> Vec<u8> {
 /// A node with a real cache, whose peer requests arrive over in-memory streams instead of the network.
 struct TestNode {
     store: Store,
-    fetcher: Fetcher,
+    starter: Arc<DownloadStarter>,
+    downloads: ActiveDownloads,
     upstreams: UpstreamClient,
     telemetry: Arc<Telemetry>,
     clock: Clock,
@@ -60,13 +61,11 @@ impl TestNode {
 
     fn with_limits(dir: &TempDir, limits: TransferLimits) -> Self {
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let components = components_caching_in(dir, &clock);
-        let store = components.store.clone();
-        let upstreams = components.upstreams.clone();
-        let telemetry = components.telemetry.clone();
-        let fetcher = Fetcher::new(components);
-        let service = PeerTransferService::new(fetcher.clone(), telemetry.clone(), clock.clone(), limits);
-        Self { store, fetcher, upstreams, telemetry, clock, service }
+        let node = handles_caching_in(dir, &clock);
+        let fetch = FetchComponents::new(&node);
+        let service = PeerTransferService::new(&node, &fetch, limits);
+        let NodeHandles { store, downloads, upstreams, telemetry, .. } = node;
+        Self { store, starter: fetch.starter, downloads, upstreams, telemetry, clock, service }
     }
 
     fn cache_object(&self, content: &[u8]) -> Arc<CacheEntry> {
@@ -101,7 +100,7 @@ impl TestNode {
         if !keep {
             new_download.destination = Destination::TemporaryFile;
         }
-        let Ok(download) = self.fetcher.start_download(new_download) else { panic!("the download did not start") };
+        let Ok(download) = self.starter.start_download(new_download) else { panic!("the download did not start") };
         (download, server)
     }
 
@@ -359,7 +358,7 @@ async fn request_for_object_metadata_gets_no_content() {
     let (reply, outcome) = node.send_request(head, async |reply| reply).await;
     assert!(matches!(reply, Ok(PeerResponse::PartialHead(PartialObjectInfo { total: Some(5), .. }))), "{reply:?}");
     assert_eq!(outcome, TransferOutcome::Sent);
-    node.fetcher.components().downloads.suspend_all().await;
+    node.downloads.suspend_all().await;
 }
 
 #[tokio::test]
@@ -370,13 +369,13 @@ async fn running_download_is_offered_with_the_age_of_the_file_that_it_copies() {
         let origin = MockUpstream::start().await;
         let (mut parameters, _server) = node.request_from_upstream(&origin, Some(5), None).await;
         parameters.metadata.confirmed_at = copied_age.map(|age| node.clock.now().earlier_by(age));
-        let Ok(_download) = node.fetcher.start_download(parameters) else { panic!("the download did not start") };
+        let Ok(_download) = node.starter.start_download(parameters) else { panic!("the download did not start") };
         node.clock.advance(Duration::from_secs(1));
         let head = ObjectRequest { want: RequestedPart::Head, ..object_request(origin.url().as_str()) };
         let (reply, _) = node.send_request(head, async |reply| reply).await;
         let Ok(PeerResponse::PartialHead(offer)) = reply else { panic!("{reply:?}") };
         assert_eq!(offer.confirmed_age.0, expected_millis);
-        node.fetcher.components().downloads.suspend_all().await;
+        node.downloads.suspend_all().await;
     }
 }
 
@@ -475,7 +474,7 @@ async fn interrupted_download_is_reported_to_the_peer() {
         let mut partial_transfer = expect_running_download_response(reply);
         server.write_all(b"abc").await.unwrap();
         read_partial_until_length(&mut partial_transfer, &mut Vec::new(), 3).await;
-        node.fetcher.components().downloads.suspend_all().await;
+        node.downloads.suspend_all().await;
         partial_transfer.next_chunk().await
     };
     let (end, outcome) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
@@ -490,8 +489,7 @@ async fn workstation_does_not_keep_a_server_waiting_for_a_download_that_never_st
     let dir = tempfile::tempdir().unwrap();
     let limit = Duration::from_secs(1);
     let node = TestNode::with_limits(&dir, TransferLimits { server_wait: Some(limit), ..TransferLimits::default() });
-    let _announcement =
-        node.fetcher.components().downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
+    let _announcement = node.downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
     let request =
         node.send_request(object_request(PACKAGE_URL), async |reply| matches!(reply, Ok(PeerResponse::NotHere)));
     assert_eq!(timeout(2 * limit, request).await, Ok((true, TransferOutcome::NotHere)));
@@ -501,8 +499,7 @@ async fn workstation_does_not_keep_a_server_waiting_for_a_download_that_never_st
 async fn peer_request_waits_for_a_download_that_is_about_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::new(&dir);
-    let announcement =
-        node.fetcher.components().downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
+    let announcement = node.downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
     let (requester_end, server_end) = duplex(1024);
     // Keep-alive frames stop the peer's first-byte timeout from expiring.
     let timeout = TransferTimeouts { first_byte: timeouts::PEER_KEEP_ALIVE * 3, ..long_timeouts() };
