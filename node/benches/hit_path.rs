@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use imirror::proxy::{ClientConnection, ClientRequest, Proxy, ProxyResponse, Requ
 use imirror::snapshots::RepositorySnapshots;
 use imirror::store::{self, CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use imirror::telemetry::{AccessLog, AccessRecord, Outcome, RequestedContentKind, Telemetry};
-use imirror::upstream::UpstreamClient;
+use imirror::upstream::Routes;
 use tokio::runtime::{Builder, Runtime};
 
 #[global_allocator]
@@ -37,7 +38,7 @@ struct BenchNode {
     runtime: Runtime,
     proxy: Proxy,
     store: Store,
-    upstreams: UpstreamClient,
+    routes: Arc<Routes>,
     clock: Clock,
     dir: tempfile::TempDir,
 }
@@ -52,11 +53,14 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let size = CacheSize::Bytes(1 << 30);
     let options = store::StoreOptions { dir, size, memory_size: 64 << 20, open_files: 1000, clock: clock.clone() };
     let store = Store::open(options).unwrap();
+    let in_runtime = runtime.enter();
     let mut handles = NodeHandles::for_tests("lab1", store, Site::standalone(), clock.clone(), Vec::new()).unwrap();
+    drop(in_runtime);
     handles.options.freshness.package = FreshnessWindow::Immutable;
     let fetch = FetchComponents::new(&handles);
     let proxy = Proxy::new(&handles, &fetch, RepositorySnapshots::new(&handles, &fetch, None));
-    let node = BenchNode { runtime, proxy, store: handles.store, upstreams: handles.upstreams, clock, dir: temp_dir };
+    let node =
+        BenchNode { runtime, proxy, store: handles.store, routes: handles.upstream.routes, clock, dir: temp_dir };
     for size in OBJECT_SIZES {
         node.cache_object(size);
         // The fast path can serve an object only after the full request handler has served it once.
@@ -102,7 +106,7 @@ impl BenchNode {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         let client_request = ClientRequest {
-            requester: self.upstreams.requester_for_node(&url, &url),
+            requester: self.routes.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
             sources: vec![url.clone()],
@@ -197,7 +201,7 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
         headers.insert(RANGE, HeaderValue::from_static("bytes=1000-1999"));
         let url = url(size);
         let client_request = ClientRequest {
-            requester: node.upstreams.requester_for_node(&url, &url),
+            requester: node.routes.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
             sources: vec![url.clone()],

@@ -179,8 +179,8 @@ async fn server_cpu_time(connection: &Connection) -> Duration {
 
 /// Runs the node that sends objects to the measuring process.
 fn serve(dir: &Path, size: u64) {
-    let service = create_peer_service(dir, size);
     runtime().block_on(async {
+        let service = create_peer_service(dir, size);
         let endpoint = open_endpoint(dir);
         println!("{}", endpoint.local_addr().unwrap());
         let served = async {

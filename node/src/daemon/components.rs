@@ -45,7 +45,7 @@ use crate::statistics::{ClientHostNames, SiteStatistics};
 use crate::store::{self, Store};
 use crate::telemetry::status::CacheVerificationProgress;
 use crate::telemetry::{AccessLog, Telemetry};
-use crate::upstream::{ListenAddress, UpstreamClient};
+use crate::upstream::{ListenAddress, SiteMembership, UpstreamComponents};
 use crate::web::events::EventBroadcaster;
 
 const NETWORK_UP_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ pub(super) struct Components {
     pub(super) mirror_lists: Arc<MirrorListRefresher>,
     pub(super) countme: CountmeReporter,
     pub(super) store: Store,
-    pub(super) upstreams: UpstreamClient,
+    pub(super) upstream: UpstreamComponents,
     pub(super) downloads: ActiveDownloads,
     pub(super) hops: Arc<NodeHeaderIdentity>,
     pub(super) copies: Arc<StoredCopies>,
@@ -138,21 +138,25 @@ impl Components {
         let telemetry = Telemetry::new(log);
         let listen_address =
             ListenAddress { port: config.listen.port(), addresses: net::primary_own_address().into_iter().collect() };
-        let upstreams = UpstreamClient::new(&config.upstream, listen_address, clock.clone(), AccessRules::new(&config));
-        upstreams.enable_repository_pauses(&config.repos, site.clone());
-        if role.trusts_peers {
-            upstreams.enable_detours(site.clone());
-        }
+        let membership = SiteMembership { site: &site, repos: &config.repos, trusts_peers: role.trusts_peers };
+        let rules = AccessRules::new(&config);
+        let upstream =
+            UpstreamComponents::start(&config.upstream, listen_address, clock.clone(), rules, Some(membership));
         let repos = Arc::new(KnownRepositories::new(&config.repos)?);
         let mirror_lists = MirrorListRefresher::new(
             repos.clone(),
-            upstreams.clone(),
+            upstream.routes.clone(),
+            upstream.host_health.clone(),
+            upstream.client.clone(),
             config.state_dir.join("metalinks"),
             clock.clone(),
         );
-        let countme_args = (upstreams.clone(), config.state_dir.join("countme"), clock.clone());
+        let host_health = upstream.host_health.clone();
+        let client = upstream.client.clone();
+        let countme_file = config.state_dir.join("countme");
+        let countme_clock = clock.clone();
         let countme = tasks::run_blocking("load the countme state", move || {
-            CountmeReporter::open(countme_args.0, countme_args.1, countme_args.2)
+            CountmeReporter::open(host_health, client, countme_file, countme_clock)
         })
         .await?;
         let copy_rate = config.replication.rate_limit;
@@ -165,7 +169,7 @@ impl Components {
         let node = NodeHandles::new(
             options,
             store,
-            upstreams,
+            upstream,
             site.clone(),
             repos.clone(),
             generations.clone(),
@@ -205,7 +209,7 @@ impl Components {
             mirror_lists,
             countme,
             store: node.store,
-            upstreams: node.upstreams,
+            upstream: node.upstream,
             downloads: node.downloads,
             hops: node.hops,
             copies: fetch.copies,
@@ -298,7 +302,12 @@ impl Components {
             python_pages: self.python_pages.clone(),
             snapshots: self.snapshots.clone(),
             store: self.store.clone(),
-            upstreams: self.upstreams.clone(),
+            routes: self.upstream.routes.clone(),
+            host_health: self.upstream.host_health.clone(),
+            connector: self.upstream.connector.clone(),
+            transport: self.upstream.transport.clone(),
+            upstreams: self.upstream.client.clone(),
+            uplink_checks: self.upstream.uplink_checks.clone(),
             site: self.site.clone(),
             generations: self.generations.clone(),
             hops: self.hops.clone(),
@@ -328,7 +337,7 @@ impl Components {
         Arc::new(IcpResponder {
             proxy: self.proxy.clone(),
             snapshots: self.snapshots.clone(),
-            upstreams: self.upstreams.clone(),
+            routes: self.upstream.routes.clone(),
             generations: self.generations.clone(),
             repos: self.repos.clone(),
             clients: self.config.clients.clone(),

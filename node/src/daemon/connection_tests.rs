@@ -112,8 +112,8 @@ impl Components {
     }
 
     async fn test_central_proxy(&self) {
-        let upstreams = self.upstreams.clone();
-        let Some(central) = CentralProxyClient::new(&self.config.central_proxy, upstreams) else { return };
+        let connector = self.upstream.connector.clone();
+        let Some(central) = CentralProxyClient::new(&self.config.central_proxy, connector) else { return };
         let fault = central.check_reachable_and_accepts_node().await.err();
         *self.connection_tests.central_proxy_fault.lock() = fault;
     }

@@ -61,11 +61,12 @@ fn cause_and_details(fault: &Fault) -> String {
 
 impl Components {
     pub(super) fn assess_health(&self) -> Health {
-        let upstreams = &self.upstreams;
         let mut alarms = self.failures_at_unproven_servers().alarms;
         let has_any_worked = self.has_any_upstream_worked();
         let dispensable = self.dispensable_mirrors();
-        let (skipped, outages): (Vec<_>, Vec<_>) = upstreams
+        let (skipped, outages): (Vec<_>, Vec<_>) = self
+            .upstream
+            .host_health
             .outages(|server| {
                 !has_any_worked
                     || alarms.contains_key(server)
@@ -82,7 +83,7 @@ impl Components {
             lines.dedup();
             lines
         };
-        let mut blocked = upstreams.blocked_hops();
+        let mut blocked = self.upstream.routes.blocked_hops();
         blocked.retain(|(hop, ..)| outages.iter().all(|(host, _)| host != hop));
         let mut unreachable = describe(outages, cause_and_details);
         unreachable.extend(blocked.into_iter().map(|(hop, fault, server)| {
@@ -98,7 +99,7 @@ impl Components {
             degraded: self.store.usage().degraded.into_iter().collect(),
             unreachable,
             skipped_mirrors: describe(skipped, cause_and_details),
-            checksum_mismatches: describe(upstreams.hosts_that_sent_wrong_content(), Fault::to_string),
+            checksum_mismatches: describe(self.upstream.host_health.hosts_that_sent_wrong_content(), Fault::to_string),
         }
     }
 
@@ -128,9 +129,8 @@ impl Components {
 
     /// Returns the mirrors (`HOST:PORT`) whose failure reaches no client, because the node uses another one.
     fn dispensable_mirrors(&self) -> BTreeSet<String> {
-        let upstreams = &self.upstreams;
         let failed: BTreeSet<String> =
-            upstreams.outages(|_| true).iter().map(|(name, _)| server_of_outage(name)).collect();
+            self.upstream.host_health.outages(|_| true).iter().map(|(name, _)| server_of_outage(name)).collect();
         let named = self.config.repos.keys().map(|repo| self.repos.mirrors(repo));
         let listed = self.repos.repositories_with_mirror_lists().into_iter().map(|repo| repo.mirrors());
         // A client that names a server itself has no other mirror, even if that server is also in a list.
@@ -139,13 +139,13 @@ impl Components {
         let repositories =
             named.chain(listed).chain(single).map(|mirrors| mirrors.iter().map(host_and_port).collect()).collect();
         dispensable_servers(repositories, |server| {
-            !failed.contains(server) && upstreams.has_responded_without_error(server)
+            !failed.contains(server) && self.upstream.host_health.has_responded_without_error(server)
         })
     }
 
     /// Returns whether any upstream server has worked, in this run or an earlier one.
     fn has_any_upstream_worked(&self) -> bool {
-        self.upstreams.has_any_server_responded()
+        self.upstream.host_health.has_any_server_responded()
             || self.statistics.own_totals_including(&self.telemetry.traffic_since_start()).total.bytes_from_upstream > 0
     }
 
@@ -155,7 +155,7 @@ impl Components {
         // The saved traffic statistics have no ports, so they count only for the standard ports.
         let host = server.strip_suffix(":80").or(server.strip_suffix(":443")).map(|it| it.trim_matches(['[', ']']));
         let mut configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
-        self.upstreams.has_responded(server)
+        self.upstream.host_health.has_responded(server)
             || host.is_some_and(|host| self.telemetry.has_served_from_upstream_server(host))
             || configured.any(|mirror| host_and_port(&mirror) == server)
             || self.generations.repository_statuses().iter().any(|(base, _)| host_and_port(base) == server)

@@ -134,14 +134,14 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
     }
-    if let Err(error) = components.upstreams.load_ca_certificates().await {
+    if let Err(error) = components.upstream.connector.load_ca_certificates().await {
         tracing::warn!("downloads over HTTPS will fail: {error}");
     }
     if components.config.is_workstation() {
         workstation::start_background_tasks(&components);
     } else {
-        let upstreams = components.upstreams.clone();
-        tasks::spawn("close idle upstream connections", upstreams.run_idle_connection_cleanup());
+        let idle_connections = components.upstream.idle_connections.clone();
+        tasks::spawn("close idle upstream connections", idle_connections.run_idle_connection_cleanup());
         tasks::spawn("test the other servers", components.clone().test_addresses_periodically());
         tasks::spawn("test the central proxy", components.clone().test_central_proxy_while_it_fails());
     }

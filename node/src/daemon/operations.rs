@@ -102,8 +102,8 @@ impl NodeQueries for Components {
             client_notes: self.failures_at_unproven_servers().notes,
             slow_clients: self.telemetry.slow_clients(self.clock.now()),
             upstream_rates: self.telemetry.upstream_rates(),
-            upstream_limits: self.upstreams.learned_limits(None),
-            weak_mirrors: self.upstreams.weak_mirrors(),
+            upstream_limits: self.upstream.host_limits.learned_limits(None),
+            weak_mirrors: self.upstream.host_health.weak_mirrors(),
             settings: self.settings_status(),
             address_tests: self.connection_tests.addresses.lock().clone(),
         };
@@ -209,7 +209,7 @@ impl NodeQueries for Components {
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
         let name = |url: String| {
             let url = Url::parse(&url).ok()?;
-            store_id::fetch_metadata_in_background(&self.proxy, &self.upstreams, &self.repos, &url);
+            store_id::fetch_metadata_in_background(&self.proxy, &self.upstream.routes, &self.repos, &url);
             store_id::store_id(&self.repos, &self.generations, &url)
         };
         urls.into_iter().map(name).collect()
@@ -322,16 +322,18 @@ impl Components {
     async fn test_uplink(&self) -> status::UplinkCheck {
         self.refresh_peer_status_reports().await;
         let status = self.status();
-        let upstreams = &self.upstreams;
         if !self.config.upstream.uplink && !status.has_peers() {
             let download = Some(Err("it has no uplink, and is connected to no other node".to_owned()));
-            return status::UplinkCheck { download, ..upstreams.check_uplink(&self.config.upstream, &[]).await };
+            return status::UplinkCheck {
+                download,
+                ..self.upstream.uplink_checks.check_uplink(&self.config.upstream, &[]).await
+            };
         }
         // A peer's repositories count only if this node trusts its peers.
         let repos = if self.config.is_workstation() { status.repos.iter().collect() } else { status.site_repos() };
         let urls = repos.into_iter().flat_map(RepositoryStatus::urls);
         let urls: Vec<_> = urls.filter_map(|url| Url::parse(url).ok()).collect();
-        upstreams.check_uplink(&self.config.upstream, &urls).await
+        self.upstream.uplink_checks.check_uplink(&self.config.upstream, &urls).await
     }
 
     /// Returns the site's most requested packages as far as this node knows them without the peers' status reports.

@@ -25,13 +25,13 @@ use crate::server::peer::PeerTransferService;
 use crate::store::{CacheEntry, Store, StoreObserver};
 use crate::telemetry::Telemetry;
 use crate::telemetry::status::PeerStatusReport;
-use crate::upstream::UpstreamClient;
+use crate::upstream::HttpTransport;
 use crate::web::backend::NodeQueries;
 
 /// Implements the `SiteCallbacks` callbacks through which the cluster serves, copies and purges this node's objects.
 pub(super) struct ClusterCallbacks {
     store: Store,
-    upstreams: UpstreamClient,
+    transport: Arc<HttpTransport>,
     peers: Arc<PeerFetcher>,
     purger: Arc<Purger>,
     telemetry: Arc<Telemetry>,
@@ -47,7 +47,7 @@ impl ClusterCallbacks {
         let purging = Arc::new(Semaphore::new(1));
         Self {
             store: components.store.clone(),
-            upstreams: components.upstreams.clone(),
+            transport: components.upstream.transport.clone(),
             peers: components.peers.clone(),
             purger: components.purger.clone(),
             telemetry: components.telemetry.clone(),
@@ -73,7 +73,15 @@ impl SiteCallbacks for ClusterCallbacks {
         let components = self.components.upgrade().filter(|it| it.role.trusts_peers && !it.site.is_workstation(peer));
         Box::pin(async move {
             if let Some(components) = components {
-                serve_detour(&components.upstreams, &components.site, &components.hops, peer, stream).await;
+                serve_detour(
+                    &components.upstream.routes,
+                    &components.upstream.transport,
+                    &components.site,
+                    &components.hops,
+                    peer,
+                    stream,
+                )
+                .await;
             }
         })
     }
@@ -110,7 +118,7 @@ impl SiteCallbacks for ClusterCallbacks {
     }
 
     fn share_upstream_bandwidth_limit(&self, nodes: usize) -> bool {
-        self.upstreams.divide_rate_limit_among_nodes(nodes)
+        self.transport.divide_rate_limit_among_nodes(nodes)
     }
 
     fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {

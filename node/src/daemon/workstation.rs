@@ -24,15 +24,15 @@ pub(super) fn lower_priority() {
 /// Starts the tasks that only a workstation runs.
 pub(super) fn start_background_tasks(components: &Components) {
     let store = components.store.clone();
-    let upstreams = components.upstreams.clone();
+    let idle_connections = components.upstream.idle_connections.clone();
     let mut network_changes = components.site.watch_network_changes();
     tasks::spawn("clean up", async move {
         loop {
             tokio::select! {
-                () = tokio::time::sleep(CLEANUP_INTERVAL) => upstreams.close_expired_connections(),
+                () = tokio::time::sleep(CLEANUP_INTERVAL) => idle_connections.close_expired_connections(),
                 // A connection from the former network does not fail, but stays silent until a request times out.
                 Ok(()) = network_changes.changed() => {
-                    upstreams.close_idle_connections(Duration::ZERO);
+                    idle_connections.close_idle_connections(Duration::ZERO);
                 }
             }
             let store = store.clone();

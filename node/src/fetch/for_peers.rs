@@ -27,7 +27,7 @@ use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations
 use crate::rules::FetchPurpose;
 use crate::rules::packages::RequestDirectives;
 use crate::store::{Blob, CacheEntry, ObjectId, Store};
-use crate::upstream::{Requester, UnadmittedRequester, UpstreamClient};
+use crate::upstream::{Requester, UnadmittedRequester, UplinkChecks};
 
 /// A peer waits only briefly for a response, and so examines a larger file itself.
 const EXAMINED_FOR_PEER_BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -42,7 +42,7 @@ pub enum ContentForPeer {
 /// Supplies the content for the peers' requests.
 pub(crate) struct PeerSupplier {
     store: Store,
-    upstreams: UpstreamClient,
+    uplink_checks: Arc<UplinkChecks>,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
     downloads: ActiveDownloads,
@@ -63,7 +63,7 @@ impl PeerSupplier {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            uplink_checks: node.upstream.uplink_checks.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),
             downloads: node.downloads.clone(),
@@ -184,9 +184,9 @@ impl PeerSupplier {
         let expected = classify_url(&entry.url).expected_content();
         let fetch = self.planner.new_fetch(self.repos.resolve(&entry.url), expected, FetchPurpose::Node);
         // The probe outlives the peer's short wait, so that an outage is known at its next request.
-        let upstreams = self.upstreams.clone();
+        let uplink_checks = self.uplink_checks.clone();
         let probe = tasks::spawn("look for an intact copy", async move {
-            upstreams.has_any_mirror_file(&fetch.sources, &fetch.headers, &fetch.requester).await
+            uplink_checks.has_any_mirror_file(&fetch.sources, &fetch.headers, &fetch.requester).await
         });
         let has_failed = matches!(timeout(timeouts::PEER_RESPONSE / 2, probe).await, Ok(Ok(None | Some(false))));
         !has_failed

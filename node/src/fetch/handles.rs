@@ -14,7 +14,7 @@ use crate::rules::access::AccessRules;
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
-use crate::upstream::{ListenAddress, UpstreamClient};
+use crate::upstream::{ListenAddress, UpstreamComponents};
 
 /// Settings for fetching and serving content.
 #[derive(Debug, Clone)]
@@ -32,7 +32,7 @@ pub struct FetchOptions {
 pub struct NodeHandles {
     pub options: FetchOptions,
     pub store: Store,
-    pub upstreams: UpstreamClient,
+    pub upstream: UpstreamComponents,
     pub site: Site,
     /// The configured repositories and their mirrors.
     pub repos: Arc<KnownRepositories>,
@@ -54,7 +54,7 @@ impl NodeHandles {
     pub(crate) fn new(
         options: FetchOptions,
         store: Store,
-        upstreams: UpstreamClient,
+        upstream: UpstreamComponents,
         site: Site,
         repos: Arc<KnownRepositories>,
         generations: Arc<MetadataGenerations>,
@@ -65,7 +65,7 @@ impl NodeHandles {
         Ok(Self {
             options,
             store,
-            upstreams,
+            upstream,
             site,
             repos,
             generations,
@@ -80,7 +80,7 @@ impl NodeHandles {
     }
 
     /// Returns the handles for a test or a benchmark. The node has no configured repositories, revalidates every file, and
-    /// may connect to the private addresses in `allow`.
+    /// may connect to the private addresses in `allow`. Needs a Tokio runtime.
     ///
     /// # Errors
     /// Fails if `name` is not a valid header value.
@@ -103,7 +103,8 @@ impl NodeHandles {
             rate_limit: None,
         };
         let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
-        let upstreams = UpstreamClient::new(&config, listen_address, clock.clone(), AccessRules::for_tests());
+        let upstream =
+            UpstreamComponents::start(&config, listen_address, clock.clone(), AccessRules::for_tests(), None);
 
         let freshness = config::Freshness {
             metadata: FreshnessWindow::Revalidate,
@@ -113,6 +114,6 @@ impl NodeHandles {
         };
         let options = FetchOptions { name: name.into(), freshness, copy_rate: None, trusts_peers: true };
         let repos = Arc::new(KnownRepositories::new(&BTreeMap::new())?);
-        Ok(Self::new(options, store, upstreams, site, repos, Arc::default(), Telemetry::new(None), clock)?)
+        Ok(Self::new(options, store, upstream, site, repos, Arc::default(), Telemetry::new(None), clock)?)
     }
 }

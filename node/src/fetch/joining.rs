@@ -25,12 +25,12 @@ use super::stored::StoredCopies;
 use super::{ActiveDownloads, CachingPolicy, Download, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey};
 use crate::os::tasks;
 use crate::store::Store;
-use crate::upstream::UpstreamClient;
+use crate::upstream::HostHealth;
 
 /// Fetches repository content once for all concurrent requests.
 pub(crate) struct Fetcher {
     store: Store,
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
     downloads: ActiveDownloads,
     pending: PendingFetches<FetchOutcome>,
     copies: Arc<StoredCopies>,
@@ -58,7 +58,7 @@ impl Fetcher {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
             downloads: node.downloads.clone(),
             pending: node.pending.clone(),
             copies: copies.clone(),
@@ -212,7 +212,7 @@ impl Fetcher {
 
     /// Returns whether a client's own mirror is silent about a file that can change, although that mirror seems to be up.
     fn may_have_lost_request(&self, fetch: &FetchRequest) -> bool {
-        let is_up = |mirror| self.upstreams.known_outage_error(mirror).is_none();
+        let is_up = |mirror| self.host_health.known_outage_error(mirror).is_none();
         fetch.needed.expected.may_change()
             && fetch.requester.as_waiting_client(Standing::Requesting).is_some()
             && !fetch.requester.is_queued()

@@ -44,7 +44,7 @@ struct KnownVersion {
 
 /// Combines a mirror's confirmation with a peer's bytes.
 pub(super) struct KnownVersionFetcher {
-    upstreams: UpstreamClient,
+    upstreams: Arc<UpstreamClient>,
     site: Site,
     hops: Arc<NodeHeaderIdentity>,
     telemetry: Arc<Telemetry>,
@@ -54,7 +54,7 @@ pub(super) struct KnownVersionFetcher {
 impl KnownVersionFetcher {
     pub(super) fn new(node: &NodeHandles, peers: &Arc<PeerFetcher>) -> Arc<Self> {
         Arc::new(Self {
-            upstreams: node.upstreams.clone(),
+            upstreams: node.upstream.client.clone(),
             site: node.site.clone(),
             hops: node.hops.clone(),
             telemetry: node.telemetry.clone(),

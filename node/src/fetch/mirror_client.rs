@@ -25,7 +25,7 @@ use crate::rules::version::{
 };
 use crate::rules::{RequestResponseTimes, packages, resume};
 use crate::store::{CacheEntry, PartialObject, Store};
-use crate::upstream::{UpstreamClient, UpstreamResponse};
+use crate::upstream::{HostHealth, UpstreamClient, UpstreamResponse};
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 64 * 1024;
@@ -46,7 +46,8 @@ pub(super) type ResumablePartial = Option<Arc<PartialObject>>;
 
 /// Requests files and their headers from mirrors.
 pub(crate) struct MirrorClient {
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
     hops: Arc<NodeHeaderIdentity>,
     clock: Clock,
     mirror_order: Arc<MirrorOrder>,
@@ -64,7 +65,8 @@ impl MirrorClient {
         zchunk: &Arc<ZchunkFetcher>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
+            upstreams: node.upstream.client.clone(),
             hops: node.hops.clone(),
             clock: node.clock.clone(),
             mirror_order: mirror_order.clone(),
@@ -196,7 +198,7 @@ impl MirrorClient {
             requests.push(async move { (self.upstreams.fetch(request).await, url) }.boxed());
         }
 
-        let mut race = MirrorRace::new(&self.mirror_order, &self.upstreams, &self.clock, fetch, &mirrors);
+        let mut race = MirrorRace::new(&self.mirror_order, &self.host_health, &self.clock, fetch, &mirrors);
         let mut responses = HedgedAttempts::new(timeouts::DEADLINE, requests);
         loop {
             let next = responses.next_with_timer(|_| race.wait_until_next_is_due()).await;

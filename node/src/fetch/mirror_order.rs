@@ -16,7 +16,7 @@ use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules::supplier::find_supplier;
 use crate::store::{CacheEntry, Store};
 use crate::telemetry::status::MirrorWeakness::SingleRange;
-use crate::upstream::UpstreamClient;
+use crate::upstream::{HostHealth, Routes, UplinkChecks, UpstreamClient};
 
 /// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
 const MIRRORS_TRIED_MAX: usize = 6;
@@ -24,7 +24,10 @@ const MIRRORS_TRIED_MAX: usize = 6;
 /// Ranks the mirrors of a fetch. It sends no requests.
 pub(crate) struct MirrorOrder {
     store: Store,
-    upstreams: UpstreamClient,
+    routes: Arc<Routes>,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
+    uplink_checks: Arc<UplinkChecks>,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
     checksum_mismatches: Arc<ChecksumMismatches>,
@@ -34,7 +37,10 @@ impl MirrorOrder {
     pub(super) fn new(node: &NodeHandles) -> Arc<Self> {
         Arc::new(Self {
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            routes: node.upstream.routes.clone(),
+            host_health: node.upstream.host_health.clone(),
+            upstreams: node.upstream.client.clone(),
+            uplink_checks: node.upstream.uplink_checks.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),
             checksum_mismatches: node.checksum_mismatches.clone(),
@@ -61,7 +67,8 @@ impl MirrorOrder {
 
         // A proxy with a list of allowed hosts refuses most mirrors at once, and those do not count.
         let limit = self.mirror_limit(fetch);
-        let last = (0..mirrors.len()).filter(|index| !self.upstreams.may_proxy_refuse(&mirrors[*index])).nth(limit - 1);
+        let last =
+            (0..mirrors.len()).filter(|index| !self.host_health.may_proxy_refuse(&mirrors[*index])).nth(limit - 1);
         mirrors.truncate(last.map_or(limit.max(fetch.sources.len()), |last| last + 1));
         mirrors
     }
@@ -79,14 +86,14 @@ impl MirrorOrder {
     /// Returns whether `mirror` is the one that `fetch` must wait for, and is behind a parent proxy. That proxy may be silent
     /// or slow because it scans the file, and would download the file again for a request to any other mirror.
     pub(super) fn may_be_scanning(&self, mirror: &Url, fetch: &FetchRequest) -> bool {
-        (fetch.own_mirror() == Some(mirror) || fetch.prefetch.is_some()) && self.upstreams.uses_parent_proxy(mirror)
+        (fetch.own_mirror() == Some(mirror) || fetch.prefetch.is_some()) && self.routes.uses_parent_proxy(mirror)
     }
 
     /// Returns `sources` followed by the other known mirrors of the same repository. No client has named those for this
     /// file, so they are admitted like the node's own work.
     pub(crate) fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
         for other in self.generations.urls_on_other_mirrors(url) {
-            if !sources.contains(&other) && self.upstreams.permits_own_work_on(&other) {
+            if !sources.contains(&other) && self.routes.permits_own_work_on(&other) {
                 sources.push(other);
             }
         }
@@ -95,18 +102,17 @@ impl MirrorOrder {
 
     /// Lists the reasons to try `mirror` later, with the most serious first.
     fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 7] {
-        let upstreams = &self.upstreams;
         let digest = fetch.needed.expected.digest();
         // If nothing verifies the metadata, passing over the client's mirror could hide an update.
         let decides_version = fetch.conditions.is_top_level && digest.is_none() && !fetch.plan.needs_signature_check;
         [
-            upstreams.known_outage_error(mirror).is_some(),
+            self.host_health.known_outage_error(mirror).is_some(),
             !decides_version && self.has_sent_wrong_content(mirror, digest),
-            upstreams.should_avoid_silent_mirror(mirror, &fetch.requester),
+            self.uplink_checks.should_avoid_silent_mirror(mirror, &fetch.requester),
             // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
             !fetch.sources.contains(mirror),
-            digest.is_some() && upstreams.is_blocked_by_proxy(mirror),
-            fetch.is_zchunk() && upstreams.has_weakness(mirror, SingleRange),
+            digest.is_some() && self.host_health.is_blocked_by_proxy(mirror),
+            fetch.is_zchunk() && self.host_health.has_weakness(mirror, SingleRange),
             fetch.preferred_mirror.as_ref().is_some_and(|preferred| preferred != mirror),
         ]
     }
@@ -114,9 +120,9 @@ impl MirrorOrder {
     /// Returns why a request that has a copy to fall back on should not wait for `mirror`. Metadata waits for a mirror that
     /// has only been silent, because a stale copy would hide updates.
     pub(super) fn reason_not_to_wait_for(&self, mirror: &Url, fetch: &FetchRequest) -> Option<Fault> {
-        self.upstreams.known_outage_error(mirror).or_else(|| {
+        self.host_health.known_outage_error(mirror).or_else(|| {
             (fetch.needed.expected.class == ContentClass::Package
-                && self.upstreams.should_avoid_silent_mirror(mirror, &fetch.requester))
+                && self.uplink_checks.should_avoid_silent_mirror(mirror, &fetch.requester))
             .then(|| no_response_fault(mirror, timeouts::SILENT_MIRROR))
         })
     }
@@ -124,7 +130,7 @@ impl MirrorOrder {
     /// Returns whether `mirror` has sent wrong content for `digest`, or its host has recently contradicted its
     /// repository's metadata.
     pub(crate) fn has_sent_wrong_content(&self, mirror: &Url, digest: Option<&Digest>) -> bool {
-        self.upstreams.has_host_sent_wrong_content(mirror)
+        self.host_health.has_host_sent_wrong_content(mirror)
             || digest.is_some_and(|digest| self.checksum_mismatches.has_mirror_failed(mirror, digest))
     }
 
@@ -150,8 +156,9 @@ impl MirrorOrder {
         }
         // The metadata may have come through a redirector. Like apt, the node bypasses that only for indexes.
         if fetch.needed.expected.class != ContentClass::Package
-            && let Some(release) =
-                mirrors.iter().find_map(|it| self.upstreams.mirror_of_release(it, &entry.head.headers))
+            && let Some(release) = mirrors
+                .iter()
+                .find_map(|it| self.upstreams.release_redirects().mirror_of_release(it, &entry.head.headers))
             && let Some(path) = fetch.url.as_str().strip_prefix(directory_of(top_level))
             && let Ok(url) = Url::parse(&format!("{}{path}", directory_of(&release)))
         {

@@ -3,6 +3,7 @@
 //! A client waits for its own mirror as it would without a node. Once that mirror has responded, the others get only
 //! until the deadline. A client of a repository's name has no mirror of its own, and waits for the whole search.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
@@ -15,14 +16,14 @@ use crate::content::Url;
 use crate::fault::{Fault, is_temporary_failure};
 use crate::os::clock::{Clock, Timestamp};
 use crate::telemetry::status::MirrorWeakness;
-use crate::upstream::{Timeouts, UpstreamClient};
+use crate::upstream::{HostHealth, Timeouts};
 
 const USUAL_TIMEOUT: Duration = Timeouts::PACKAGE_MANAGER_DEFAULTS.head;
 
 /// What the requests for one file have shown about their mirrors so far.
 pub(super) struct MirrorRace<'a> {
     mirror_order: &'a MirrorOrder,
-    upstreams: &'a UpstreamClient,
+    host_health: &'a Arc<HostHealth>,
     clock: &'a Clock,
     fetch: &'a FetchRequest,
     times_out_at: Instant,
@@ -37,19 +38,19 @@ pub(super) struct MirrorRace<'a> {
 impl<'a> MirrorRace<'a> {
     pub(super) fn new(
         mirror_order: &'a MirrorOrder,
-        upstreams: &'a UpstreamClient,
+        host_health: &'a Arc<HostHealth>,
         clock: &'a Clock,
         fetch: &'a FetchRequest,
         mirrors: &'a [Url],
     ) -> Self {
         Self {
             mirror_order,
-            upstreams,
+            host_health,
             clock,
             fetch,
             times_out_at: Instant::now() + USUAL_TIMEOUT,
             first: mirrors.first(),
-            pending: PendingMirrors::new(upstreams, clock.now(), mirrors),
+            pending: PendingMirrors::new(host_health, clock.now(), mirrors),
             responded: Vec::new(),
             deadline: None,
         }
@@ -79,7 +80,7 @@ impl<'a> MirrorRace<'a> {
 
         loop {
             requester.wait_until_late(DEADLINE).await;
-            if Instant::now() >= self.times_out_at || self.upstreams.known_outage_error(first).is_some() {
+            if Instant::now() >= self.times_out_at || self.host_health.known_outage_error(first).is_some() {
                 return;
             }
         }
@@ -95,7 +96,7 @@ impl<'a> MirrorRace<'a> {
         let has_result = fetch.own_mirror().or(fetch.sources.first()).is_some_and(|it| self.responded.contains(&it));
         let mut awaited: Vec<&Url> = self.pending.mirrors.iter().collect();
         if has_result {
-            awaited.retain(|mirror| !self.upstreams.has_weakness(mirror, MirrorWeakness::Silent));
+            awaited.retain(|mirror| !self.host_health.has_weakness(mirror, MirrorWeakness::Silent));
         }
         if awaited.is_empty() {
             self.deadline = Some(Instant::now());
@@ -136,14 +137,14 @@ impl<'a> MirrorRace<'a> {
 
 /// The mirrors without a result, in the order in which they are asked.
 pub(super) struct PendingMirrors {
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
     began_at: Timestamp,
     mirrors: Vec<Url>,
 }
 
 impl PendingMirrors {
-    pub(super) fn new(upstreams: &UpstreamClient, began_at: Timestamp, mirrors: &[Url]) -> Self {
-        Self { upstreams: upstreams.clone(), began_at, mirrors: mirrors.to_vec() }
+    pub(super) fn new(host_health: &Arc<HostHealth>, began_at: Timestamp, mirrors: &[Url]) -> Self {
+        Self { host_health: host_health.clone(), began_at, mirrors: mirrors.to_vec() }
     }
 
     /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
@@ -152,7 +153,7 @@ impl PendingMirrors {
         let Some(index) = self.mirrors.iter().position(|it| it == mirror) else { return };
         self.mirrors.remove(index);
         if status.is_some() {
-            self.mirrors[..index].iter().for_each(|earlier| self.upstreams.record_silence(earlier, self.began_at));
+            self.mirrors[..index].iter().for_each(|earlier| self.host_health.record_silence(earlier, self.began_at));
         }
     }
 }

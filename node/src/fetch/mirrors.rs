@@ -24,7 +24,7 @@ use crate::os::clock::Clock;
 use crate::os::hedge::HedgedAttempts;
 use crate::rules::cross_server;
 use crate::store::Store;
-use crate::upstream::UpstreamClient;
+use crate::upstream::HostHealth;
 
 /// How often the download lease is renewed while a request waits for a connection to its mirror.
 const QUEUED_LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ enum Attempt<'a> {
 /// Runs the upstream stage of a fetch.
 pub(super) struct MirrorFetcher {
     store: Store,
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
     clock: Clock,
     mirror_order: Arc<MirrorOrder>,
     zones: Arc<ZoneFetcher>,
@@ -58,7 +58,7 @@ impl MirrorFetcher {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
             clock: node.clock.clone(),
             mirror_order: mirror_order.clone(),
             zones: zones.clone(),
@@ -117,7 +117,7 @@ impl MirrorFetcher {
 
             let mut attempts = HedgedAttempts::new(timeouts::DEADLINE, candidates);
             let mut results = MirrorResults::default();
-            let mut race = MirrorRace::new(&self.mirror_order, &self.upstreams, &self.clock, fetch, mirrors);
+            let mut race = MirrorRace::new(&self.mirror_order, &self.host_health, &self.clock, fetch, mirrors);
             loop {
                 let next = attempts.next_with_timer(|_| race.wait_until_next_is_due());
                 let needs_fallback_node = fallback_place.is_some() && results.is_upstream_unreachable();

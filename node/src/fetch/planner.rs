@@ -17,13 +17,13 @@ use crate::rules::copies::{FreshnessPolicy, Requirement};
 use crate::rules::listed_versions::ListedVersions;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{FetchConditions, FetchPlan, FetchPurpose};
-use crate::upstream::UpstreamClient;
+use crate::upstream::Routes;
 
 /// Creates the requirements of requests, and their [`FetchRequest`]s.
 pub(crate) struct FetchPlanner {
     freshness: config::Freshness,
     trusts_peers: bool,
-    upstreams: UpstreamClient,
+    routes: Arc<Routes>,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
     checksum_mismatches: Arc<ChecksumMismatches>,
@@ -35,7 +35,7 @@ impl FetchPlanner {
         Arc::new(Self {
             freshness: node.options.freshness.clone(),
             trusts_peers: node.options.trusts_peers,
-            upstreams: node.upstreams.clone(),
+            routes: node.upstream.routes.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),
             checksum_mismatches: node.checksum_mismatches.clone(),
@@ -74,9 +74,9 @@ impl FetchPlanner {
             is_top_level: root::locate_top_level_metadata(&url).is_some(),
             has_keyring: self.keyring_for(&url).is_some(),
             distrusts_peers: !self.trusts_peers,
-            needs_own_uplink: sources.first().is_some_and(|source| !self.upstreams.may_send_to_peer(&url, source)),
+            needs_own_uplink: sources.first().is_some_and(|source| !self.routes.may_send_to_peer(&url, source)),
         };
-        let requester = self.upstreams.requester_for_node(&url, sources.first().unwrap_or(&url));
+        let requester = self.routes.requester_for_node(&url, sources.first().unwrap_or(&url));
         FetchRequest {
             key: expected.cache_lookup_key(&url),
             is_for_build_tool: matches!(purpose, FetchPurpose::Client) && self.repos.is_build_file(&url),

@@ -32,7 +32,7 @@ use crate::rules::version::{FileVersion, VersionOrder, has_several_etags};
 use crate::rules::{NotCachedReason, packages};
 use crate::store::{CacheEntry, Store};
 use crate::telemetry::status::MirrorWeakness;
-use crate::upstream::{UpstreamClient, UpstreamResponse};
+use crate::upstream::{HostHealth, UpstreamResponse};
 
 /// The results from the mirrors that have been tried so far.
 #[derive(Default)]
@@ -103,7 +103,7 @@ impl MirrorResults {
 /// Turns the mirrors' responses into the outcome of a fetch.
 pub(crate) struct ResponseEvaluator {
     store: Store,
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
     site: Site,
     generations: Arc<MetadataGenerations>,
     downloads: ActiveDownloads,
@@ -126,7 +126,7 @@ impl ResponseEvaluator {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
             site: node.site.clone(),
             generations: node.generations.clone(),
             downloads: node.downloads.clone(),
@@ -154,9 +154,9 @@ impl ResponseEvaluator {
             received.response.status = StatusCode::OK;
         }
         let got_web_page = is_web_page(fetch, &mut received.response).await;
-        self.upstreams.explain_proxy_denial(&mut received.response);
+        self.host_health.explain_proxy_denial(&mut received.response);
         let response = &received.response;
-        self.upstreams.record_proxy_block_page(source, response, got_web_page);
+        self.host_health.record_proxy_block_page(source, response, got_web_page);
         if !fetch.sources.contains(source) && !is_cacheable_content(fetch, response, got_web_page) {
             // The node has learned of this mirror from another client, so nothing but the content is taken from it.
             results.not_found_count += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
@@ -219,7 +219,7 @@ impl ResponseEvaluator {
                         }
                         if fetch.conditions.is_top_level {
                             fetch.requester.record_older_version(source);
-                            self.upstreams.record_weakness(source, MirrorWeakness::Lagging);
+                            self.host_health.record_weakness(source, MirrorWeakness::Lagging);
                         }
                         results.older_count += 1;
                         results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));

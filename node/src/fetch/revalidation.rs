@@ -190,8 +190,8 @@ mod tests {
             let fetch = planner.new_fetch(resolved, expected, FetchPurpose::Client);
             assert!(revalidator.mirror_response_unless_silent(fetch).await.is_none());
         }
-        assert!(node.upstreams.known_outage_error(&url("c")).is_none());
+        assert!(node.upstream.host_health.known_outage_error(&url("c")).is_none());
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!(node.upstreams.known_outage_error(&url("c")).unwrap().cause_label(), "no-answer");
+        assert_eq!(node.upstream.host_health.known_outage_error(&url("c")).unwrap().cause_label(), "no-answer");
     }
 }

@@ -12,7 +12,7 @@ use super::{FetchRequest, NodeHandles};
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
-use crate::upstream::UpstreamClient;
+use crate::upstream::HostHealth;
 
 const REMEMBERED_FILES_MAX: usize = 4096;
 
@@ -38,7 +38,7 @@ impl SilenceLimits {
 
 /// Ends the wait for a silent mirror.
 pub(crate) struct SilenceWatch {
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
     clock: Clock,
     mirror_order: Arc<MirrorOrder>,
     limits: SilenceLimits,
@@ -47,7 +47,7 @@ pub(crate) struct SilenceWatch {
 impl SilenceWatch {
     pub(super) fn new(node: &NodeHandles, mirror_order: &Arc<MirrorOrder>) -> Arc<Self> {
         Arc::new(Self {
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
             clock: node.clock.clone(),
             mirror_order: mirror_order.clone(),
             limits: SilenceLimits::new(),
@@ -84,7 +84,7 @@ impl SilenceWatch {
             if let Some(mirror) = mirrors.first()
                 && !fetch.requester.is_queued()
             {
-                self.upstreams.record_silence(mirror, asked_at);
+                self.host_health.record_silence(mirror, asked_at);
             }
             no_response_fault(&fetch.url, limit)
         })

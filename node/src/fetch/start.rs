@@ -22,12 +22,12 @@ use crate::repository::{ListedFile, MetadataGenerations};
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::{CachedResponseHead, Provenance, cross_server, packages};
 use crate::store::{NewObjectMetadata, Store, WritePurpose};
-use crate::upstream::{UpstreamClient, UpstreamResponse};
+use crate::upstream::{HostHealth, UpstreamResponse};
 
 /// Owns the download engine, and lists the sources that a download may use.
 pub(crate) struct DownloadStarter {
     store: Store,
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
     site: Site,
     generations: Arc<MetadataGenerations>,
     checksum_mismatches: Arc<ChecksumMismatches>,
@@ -48,7 +48,10 @@ impl DownloadStarter {
         };
         let engine = DownloadEngine::new(
             node.store.clone(),
-            node.upstreams.clone(),
+            node.upstream.client.clone(),
+            node.upstream.routes.clone(),
+            node.upstream.host_health.clone(),
+            node.upstream.host_limits.clone(),
             node.site.clone(),
             node.telemetry.clone(),
             node.clock.clone(),
@@ -57,7 +60,7 @@ impl DownloadStarter {
         );
         Arc::new(Self {
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
             site: node.site.clone(),
             generations: node.generations.clone(),
             checksum_mismatches: node.checksum_mismatches.clone(),
@@ -203,7 +206,7 @@ impl DownloadStarter {
             let listed = starter.generations.current_checksum(mirror);
             if accountable.contains(mirror) || listed.is_some_and(|listed| listed.digest == digest) {
                 tracing::warn!(source = %mirror, %fault, "a host sent wrong bytes; other mirrors will be tried first");
-                starter.upstreams.record_wrong_content_from_host(mirror, fault);
+                starter.host_health.record_wrong_content_from_host(mirror, fault);
             } else {
                 tracing::info!(source = %mirror, %fault, "a host sent wrong bytes, or the requested digest is wrong");
             }

@@ -32,7 +32,7 @@ use crate::rules::RequestResponseTimes;
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::telemetry::Telemetry;
 use crate::telemetry::status::MirrorWeakness;
-use crate::upstream::{UpstreamBody, UpstreamClient};
+use crate::upstream::{HostHealth, UpstreamBody, UpstreamClient};
 
 /// How long a valid version waits for the others among the first mirrors. It allows for a TLS handshake more.
 const SLOWER_MIRROR_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,7 +56,8 @@ pub(crate) struct FoundVersion {
 
 /// Begins each [`VersionSearch`], and downloads the version that it has found.
 pub(crate) struct VersionFinder {
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
     hops: Arc<NodeHeaderIdentity>,
     telemetry: Arc<Telemetry>,
     clock: Clock,
@@ -73,7 +74,8 @@ impl VersionFinder {
         evaluator: &Arc<ResponseEvaluator>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
+            upstreams: node.upstream.client.clone(),
             hops: node.hops.clone(),
             telemetry: node.telemetry.clone(),
             clock: node.clock.clone(),
@@ -104,9 +106,9 @@ impl VersionFinder {
             .boxed()
         };
         VersionSearch {
-            upstreams: self.upstreams.clone(),
+            host_health: self.host_health.clone(),
             attempts: HedgedAttempts::new(timeouts::DEADLINE, mirrors.iter().map(ask)).starting_with(first_mirrors),
-            pending: PendingMirrors::new(&self.upstreams, self.clock.now(), &mirrors),
+            pending: PendingMirrors::new(&self.host_health, self.clock.now(), &mirrors),
             awaited: mirrors.iter().take(first_mirrors).cloned().collect(),
             ranks: Vec::new(),
             newest_rank: known_rank.unwrap_or(UNLISTED),
@@ -165,7 +167,7 @@ impl VersionFinder {
 }
 
 pub(crate) struct VersionSearch {
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
     attempts: HedgedAttempts<'static, (Url, Result<FoundVersion, Fault>)>,
     pending: PendingMirrors,
     /// Those of the first mirrors that have no result yet.
@@ -233,7 +235,7 @@ impl VersionSearch {
             }
         }
         for (mirror, _) in self.ranks.iter().filter(|(_, rank)| *rank > self.newest_rank) {
-            self.upstreams.record_weakness(mirror, MirrorWeakness::Lagging);
+            self.host_health.record_weakness(mirror, MirrorWeakness::Lagging);
         }
         true
     }

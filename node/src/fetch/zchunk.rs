@@ -28,7 +28,7 @@ use crate::rules::resume::ContentRange;
 use crate::store::Blob;
 use crate::telemetry::Telemetry;
 use crate::telemetry::status::MirrorWeakness::SingleRange;
-use crate::upstream::{RangesReader, UpstreamBody, UpstreamClient, UpstreamResponse};
+use crate::upstream::{HostHealth, RangesReader, UpstreamBody, UpstreamClient, UpstreamResponse};
 
 /// Apache sends the whole file if a request has more ranges than this.
 const RANGES_PER_REQUEST_MAX: usize = 200;
@@ -49,7 +49,8 @@ const ROUND_TRIPS_TO_FIND_RANGE_LIMIT: u64 = 16;
 
 /// Requests only the changed chunks of zchunk files.
 pub(super) struct ZchunkFetcher {
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
     hops: Arc<NodeHeaderIdentity>,
     telemetry: Arc<Telemetry>,
     mirror_order: Arc<MirrorOrder>,
@@ -65,7 +66,8 @@ impl ZchunkFetcher {
         peers: &Arc<PeerFetcher>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
+            upstreams: node.upstream.client.clone(),
             hops: node.hops.clone(),
             telemetry: node.telemetry.clone(),
             mirror_order: mirror_order.clone(),
@@ -148,8 +150,8 @@ impl Assembly {
     /// Writes the file of `total` bytes. `first` is the response for as many bytes as `old_header` has.
     async fn run(&mut self, first: UpstreamResponse, old_header: &ZchunkHeader, total: u64) -> Result<(), Fault> {
         self.reused = self.receive_header(first, old_header.length).await?.ranges_shared_with(old_header).into();
-        let upstreams = self.fetcher.upstreams.clone();
-        let is_single = upstreams.has_weakness(&self.source, SingleRange);
+        let host_health = self.fetcher.host_health.clone();
+        let is_single = host_health.has_weakness(&self.source, SingleRange);
         let mut ranges_per_request = if is_single { 1 } else { RANGES_PER_REQUEST_MAX };
         let mut may_change_mirror = true;
         for sent in 0..=*REQUEST_COUNTS.end() {
@@ -172,7 +174,7 @@ impl Assembly {
                 ranges_per_request = accepted.max(1);
             }
             if ranges_per_request == 1 && missing.len() > 1 {
-                upstreams.record_weakness(&self.source, SingleRange);
+                host_health.record_weakness(&self.source, SingleRange);
                 if std::mem::take(&mut may_change_mirror) && self.change_to_mirror_with_several_ranges(total).await? {
                     ranges_per_request = RANGES_PER_REQUEST_MAX;
                 }

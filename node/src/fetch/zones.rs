@@ -34,7 +34,7 @@ use super::{Download, FetchRequest, NodeHandles};
 use crate::cluster::site::Site;
 use crate::content::Url;
 use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
-use crate::upstream::UpstreamClient;
+use crate::upstream::{HostHealth, Routes};
 
 /// Another node's uplink is tried after this many silent mirrors, so that it can respond before pacman gives up.
 const MIRRORS_BEFORE_FALLBACK_NODE_MAX: usize = 2;
@@ -42,7 +42,8 @@ const MIRRORS_BEFORE_FALLBACK_NODE_MAX: usize = 2;
 /// Falls back to another node's uplink, and explains the choice of a source.
 pub(super) struct ZoneFetcher {
     name: String,
-    upstreams: UpstreamClient,
+    routes: Arc<Routes>,
+    host_health: Arc<HostHealth>,
     site: Site,
     starter: Arc<DownloadStarter>,
     peers: Arc<PeerFetcher>,
@@ -52,7 +53,8 @@ impl ZoneFetcher {
     pub(super) fn new(node: &NodeHandles, starter: &Arc<DownloadStarter>, peers: &Arc<PeerFetcher>) -> Arc<Self> {
         Arc::new(Self {
             name: node.options.name.clone(),
-            upstreams: node.upstreams.clone(),
+            routes: node.upstream.routes.clone(),
+            host_health: node.upstream.host_health.clone(),
             site: node.site.clone(),
             starter: starter.clone(),
             peers: peers.clone(),
@@ -63,7 +65,6 @@ impl ZoneFetcher {
     /// if this node is known to have no route to upstream.
     pub(super) fn place_of_fallback_node(&self, fetch: &FetchRequest, mirrors: &[Url]) -> Option<usize> {
         let site = &self.site;
-        let upstreams = &self.upstreams;
         if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() {
             return None;
         }
@@ -71,9 +72,9 @@ impl ZoneFetcher {
             return None;
         }
         // A detour would send the file over the link without leaving a copy in the other zone.
-        let detour = fetch.sources.first().and_then(|it| upstreams.detour_server(it.host(), it.port()));
+        let detour = fetch.sources.first().and_then(|it| self.routes.detour_server(it.host(), it.port()));
         let has_far_detour = fetch.plan.may_delegate && detour.is_some_and(|server| site.is_in_other_zone(server));
-        let is_down = mirrors.iter().all(|mirror| upstreams.known_outage_error(mirror).is_some());
+        let is_down = mirrors.iter().all(|mirror| self.host_health.known_outage_error(mirror).is_some());
         Some(if has_far_detour || is_down { 0 } else { mirrors.len().min(MIRRORS_BEFORE_FALLBACK_NODE_MAX) })
     }
 

@@ -20,7 +20,7 @@ use crate::os::clock::{Clock, Timestamp};
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 use crate::rules::access::Admitted;
-use crate::upstream::{Request, Requester, Timeouts, UpstreamClient};
+use crate::upstream::{HostHealth, Request, Requester, Timeouts, UpstreamClient};
 
 /// The length of a week in seconds.
 const WEEK_SECONDS: u64 = 7 * 24 * 3600;
@@ -50,7 +50,8 @@ type CountedClients = BTreeMap<(IpAddr, KeyHash), FirstAndLastCountedWeek>;
 /// Sends the `countme` requests, and remembers which clients were counted in which week. Cheap to clone.
 #[derive(Clone)]
 pub struct CountmeReporter {
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
     clock: Clock,
     clients: Arc<Mutex<CountedClients>>,
     /// The state file. The lock keeps concurrent requests from writing it at the same time.
@@ -61,9 +62,10 @@ pub struct CountmeReporter {
 impl CountmeReporter {
     /// Loads the file that records the weeks in which the node sent dnf's `countme` request for each client. Does
     /// blocking disk I/O.
-    pub fn open(upstreams: UpstreamClient, file: PathBuf, clock: Clock) -> Self {
+    pub fn open(host_health: Arc<HostHealth>, upstreams: Arc<UpstreamClient>, file: PathBuf, clock: Clock) -> Self {
         let clients = parse_counted_clients(&std::fs::read_to_string(&file).unwrap_or_default());
         Self {
+            host_health,
             upstreams,
             clock,
             clients: Arc::new(Mutex::new(clients)),
@@ -78,7 +80,7 @@ impl CountmeReporter {
     pub fn send_weekly_countme(&self, list: &Url, admitted: &Admitted, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf_user_agent(agent)) else { return };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };
-        if self.upstreams.known_outage_error(list).is_some() {
+        if self.host_health.known_outage_error(list).is_some() {
             return;
         }
         let key = (client, list.key_hash());

@@ -25,7 +25,7 @@ use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
 use crate::repository::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
 use crate::rules::access::{AccessRequest, Route};
-use crate::upstream::{Request, UnadmittedRequester, UpstreamClient};
+use crate::upstream::{HostHealth, Request, Routes, UnadmittedRequester, UpstreamClient};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
 const MIRROR_LIST_BYTES_MAX: usize = 1024 * 1024;
@@ -58,7 +58,9 @@ const REPOMD_LINE_PREFIX: &str = "#root ";
 /// Keeps the mirrors of all repositories that have a mirror list up to date.
 pub struct MirrorListRefresher {
     repos: Arc<KnownRepositories>,
-    upstreams: UpstreamClient,
+    routes: Arc<Routes>,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
     /// The directory for saved mirror lists, with one file per list.
     dir: PathBuf,
     /// Signals the background task to refresh all mirror lists immediately.
@@ -69,9 +71,18 @@ pub struct MirrorListRefresher {
 }
 
 impl MirrorListRefresher {
-    pub fn new(repos: Arc<KnownRepositories>, upstreams: UpstreamClient, dir: PathBuf, clock: Clock) -> Arc<Self> {
+    pub fn new(
+        repos: Arc<KnownRepositories>,
+        routes: Arc<Routes>,
+        host_health: Arc<HostHealth>,
+        upstreams: Arc<UpstreamClient>,
+        dir: PathBuf,
+        clock: Clock,
+    ) -> Arc<Self> {
         Arc::new(Self {
             repos,
+            routes,
+            host_health,
             upstreams,
             dir,
             refresh_trigger: watch::Sender::default(),
@@ -152,7 +163,7 @@ impl MirrorListRefresher {
     /// Refreshes a mirror list unless it was downloaded within `REPOMD_DIGESTS_AGE_MAX`. If its server is silent
     /// for `REPOMD_DIGESTS_REFRESH_TIMEOUT`, the caller continues with the previous list.
     pub async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
-        if repo.mirror_list_url().is_some_and(|list| self.upstreams.known_outage_error(list).is_none()) {
+        if repo.mirror_list_url().is_some_and(|list| self.host_health.known_outage_error(list).is_none()) {
             // After an outage, the previous metalink would hide the updates that were published in the meantime.
             let has_failed = repo.attempts.try_lock().is_ok_and(|attempts| attempts.failures > 0);
             let min_interval = if has_failed { FIRST_LIST_FETCH_RETRY_DELAY } else { REPOMD_DIGESTS_AGE_MAX };
@@ -163,7 +174,7 @@ impl MirrorListRefresher {
 
     /// Returns why the repository's mirror list may be outdated: its last refresh has failed, or its server is down.
     pub fn refresh_failure(&self, repo: &KnownRepository) -> Option<Fault> {
-        repo.mirror_list_error().or_else(|| self.upstreams.known_outage_error(repo.mirror_list_url()?))
+        repo.mirror_list_error().or_else(|| self.host_health.known_outage_error(repo.mirror_list_url()?))
     }
 
     /// Refreshes a mirror list regardless of its age, for a caller that no client is waiting for.
@@ -216,7 +227,7 @@ impl MirrorListRefresher {
             .insert(ACCEPT, HeaderValue::from_static("application/metalink4+xml, application/metalink+xml, */*;q=0.5"));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
-        let admitted = self.upstreams.admit(AccessRequest::for_lookup(None, Route::MirrorList, url))?;
+        let admitted = self.routes.admit(AccessRequest::for_lookup(None, Route::MirrorList, url))?;
         let request = Request::new(Method::GET, url.clone(), headers, self.requester.admitted_as(admitted));
         let mut response = self.upstreams.fetch(request).await?;
         let host: Arc<str> = response.url.authority().into();

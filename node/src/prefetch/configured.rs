@@ -124,10 +124,9 @@ impl Prefetcher {
     async fn list_remote_dirs(&self, name: &str, dir: &str) -> Option<Vec<String>> {
         let resolved = self.0.repos.resolve_path(name, &format!("/{dir}")).ok()?;
         let url = resolved.sources.into_iter().next()?;
-        let upstreams = &self.0.upstreams;
-        let requester = upstreams.requester_for_node(&resolved.key, &url);
+        let requester = self.0.routes.requester_for_node(&resolved.key, &url);
         let request = Request::new(Method::GET, url, HeaderMap::new(), requester);
-        let mut response = upstreams.fetch(request).await.ok()?;
+        let mut response = self.0.upstreams.fetch(request).await.ok()?;
         let (page, read_result) = response.body.read_up_to(DIRECTORY_LISTING_BYTES_MAX).await;
         read_result.ok()?;
         let dirs = parse_dir_listing(&String::from_utf8_lossy(&page));

@@ -53,7 +53,7 @@ use crate::repository::{KnownRepositories, MetadataGenerations, RepositoryView};
 use crate::snapshots::RepositorySnapshots;
 use crate::store::Store;
 use crate::telemetry::status;
-use crate::upstream::UpstreamClient;
+use crate::upstream::{Routes, UpstreamClient};
 
 /// How long the prefetcher waits for the peers' responses to a query.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,7 +89,8 @@ struct PrefetcherInner {
     config: config::Prefetcher,
     snapshots: RepositorySnapshots,
     store: Store,
-    upstreams: UpstreamClient,
+    routes: Arc<Routes>,
+    upstreams: Arc<UpstreamClient>,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
     downloads: ActiveDownloads,
@@ -180,7 +181,8 @@ impl Prefetcher {
             config,
             snapshots,
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            routes: node.upstream.routes.clone(),
+            upstreams: node.upstream.client.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),
             downloads: node.downloads.clone(),
@@ -399,7 +401,7 @@ impl Prefetcher {
     /// Returns the known repositories, except those whose hosts the administrator has excluded since they were used.
     fn permitted_repositories(&self) -> Vec<RepositoryView> {
         let mut views = self.0.generations.repository_views();
-        views.retain(|view| self.0.upstreams.permits_own_work_on(&view.url));
+        views.retain(|view| self.0.routes.permits_own_work_on(&view.url));
         views
     }
 

@@ -97,7 +97,7 @@ impl Proxy {
     /// request instead.
     async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
         let classification = self.0.repos.classify(&request.key);
-        let is_up = || self.0.upstreams.known_outage_error(&request.url).is_none();
+        let is_up = || self.0.host_health.known_outage_error(&request.url).is_none();
         let mut response = match self.serve_with_mismatch_retry(request, &classification).await {
             // A gateway can redirect the anonymous request to a login service that the node cannot reach.
             Err(_) if has_custom_header(&request.headers) && is_up() => return self.forward_with_login(request).await,
@@ -133,7 +133,7 @@ impl Proxy {
     /// Forwards the client's own request, and returns the response if it redirects within the repository. Gradle follows
     /// the redirects of files and directory listings, and may have no route to another host.
     async fn find_redirect_within_repository(&self, request: &ClientRequest) -> Option<ProxyResponse> {
-        if self.0.upstreams.known_outage_error(&request.url).is_some() {
+        if self.0.host_health.known_outage_error(&request.url).is_some() {
             return None;
         }
         let response = timeout(SILENCE_LIMIT, self.pass_through(request.clone(), None)).await.ok()?.ok()?;
@@ -145,13 +145,12 @@ impl Proxy {
     /// Returns whether all upstreams count as down. They are probed first, so that the first job after an outage sees new
     /// versions. A cached release does not wait for that.
     async fn is_upstream_still_down(&self, request: &ClientRequest) -> bool {
-        let upstreams = &self.0.upstreams;
-        let is_down = || request.sources.iter().all(|source| upstreams.known_outage_error(source).is_some());
+        let is_down = || request.sources.iter().all(|source| self.0.host_health.known_outage_error(source).is_some());
         if !is_down() {
             return false;
         }
         if !(is_released(&request.key) && self.is_cached_in_site(&request.key).await) {
-            upstreams.probe_host_if_down(&request.url, &request.requester).await;
+            self.0.uplink_checks.probe_host_if_down(&request.url, &request.requester).await;
         }
         is_down()
     }

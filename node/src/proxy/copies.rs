@@ -76,7 +76,7 @@ impl Proxy {
     fn fetch_past_damaged_copies(&self, request: &ClientRequest, needed: &Requirement) -> FetchRequest {
         let fetch = self.fetch_for(request, needed);
         // During an outage, a peer's copy is better than none.
-        let is_up = |source| self.0.upstreams.known_outage_error(source).is_none();
+        let is_up = |source| self.0.host_health.known_outage_error(source).is_none();
         if needed.suspects_damage && request.method == Method::GET && request.sources.iter().any(is_up) {
             fetch.ignoring_validators()
         } else {

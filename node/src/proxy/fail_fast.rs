@@ -8,7 +8,7 @@ use http::{HeaderMap, StatusCode};
 
 use super::{ProxyResponse, ResponseContent};
 use crate::content::Url;
-use crate::upstream::UpstreamClient;
+use crate::upstream::HostHealth;
 
 /// How long a libostree request waits for a response before the node checks whether upstream is down. This is one
 /// second longer than it takes to mark a host as down.
@@ -20,11 +20,11 @@ const CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE: Duration = Duration::from_millis(500);
 
 /// Returns the response from `handling`, or an empty 404 if the request fails or upstream is down.
 pub(super) async fn fail_fast_for_ostree(
-    upstreams: &UpstreamClient,
+    host_health: &HostHealth,
     url: &Url,
     handling: impl Future<Output = ProxyResponse>,
 ) -> ProxyResponse {
-    let is_down = || upstreams.known_outage_error(url).is_some();
+    let is_down = || host_health.known_outage_error(url).is_some();
     let mut handling = pin!(handling);
     let timeout = if is_down() { CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE } else { UPSTREAM_OUTAGE_CHECK_DELAY };
     let response = match tokio::time::timeout(timeout, &mut handling).await {

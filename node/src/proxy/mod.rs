@@ -76,7 +76,7 @@ use crate::rules::{FetchPurpose, carries_credentials, hops};
 use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, ServedMetadata, WaitingRequest};
 use crate::store::Store;
 use crate::telemetry::{Outcome, Telemetry};
-use crate::upstream::{RequestBody, Requester, UpstreamClient, package_manager_user_agent};
+use crate::upstream::{HostHealth, RequestBody, Requester, UplinkChecks, UpstreamClient, package_manager_user_agent};
 use fail_fast::fail_fast_for_ostree;
 use fast_path::FAST_PATH_ENTRIES_MAX;
 
@@ -126,7 +126,9 @@ struct ProxyInner {
     name: String,
     freshness: config::Freshness,
     store: Store,
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
+    uplink_checks: Arc<UplinkChecks>,
     site: Site,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
@@ -155,7 +157,9 @@ impl Proxy {
             name: node.options.name.clone(),
             freshness: node.options.freshness.clone(),
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
+            upstreams: node.upstream.client.clone(),
+            uplink_checks: node.upstream.uplink_checks.clone(),
             site: node.site.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),
@@ -213,7 +217,7 @@ impl Proxy {
                 .await
                 .unwrap_or_else(|fault| self.error_response_for_any_request(&fault, &url, has_credentials))
         };
-        if is_ostree_client { fail_fast_for_ostree(&self.0.upstreams, &url, handling).await } else { handling.await }
+        if is_ostree_client { fail_fast_for_ostree(&self.0.host_health, &url, handling).await } else { handling.await }
     }
 
     /// Chooses among the four paths that are listed at the top of this file.

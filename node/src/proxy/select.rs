@@ -145,7 +145,7 @@ impl Proxy {
         let Some(permit) = after_revalidation(needed, offer.facts(), UpstreamResult::Unconfirmed) else {
             return self.fetch_for_client_uncached(request, needed).await;
         };
-        if request.sources.iter().any(|source| self.0.upstreams.known_outage_error(source).is_none())
+        if request.sources.iter().any(|source| self.0.host_health.known_outage_error(source).is_none())
             && let Some(Ok(response)) = request
                 .requester
                 .unless_silent_for(SILENCE_LIMIT, self.fetch_for_client_uncached(request, needed))

@@ -57,7 +57,7 @@ const SERVE_PAGE_ATTEMPTS_MAX: usize = 3;
 pub struct PythonIndexPages {
     proxy: Proxy,
     store: Store,
-    upstreams: UpstreamClient,
+    upstreams: Arc<UpstreamClient>,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
     hops: Arc<NodeHeaderIdentity>,
@@ -72,7 +72,7 @@ impl PythonIndexPages {
         Arc::new(Self {
             proxy,
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            upstreams: node.upstream.client.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),
             hops: node.hops.clone(),

@@ -28,13 +28,14 @@ use crate::proxy::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::store::Store;
 use crate::telemetry::Outcome;
-use crate::upstream::{UpstreamClient, registry_key};
+use crate::upstream::{HostHealth, UpstreamClient, registry_key};
 
 /// Serves the manifests, blobs and lists of container registries.
 pub struct RegistryCache {
     proxy: Proxy,
     store: Store,
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
     site: Site,
     hops: Arc<NodeHeaderIdentity>,
     planner: Arc<FetchPlanner>,
@@ -46,7 +47,8 @@ impl RegistryCache {
         Arc::new(Self {
             proxy,
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
+            upstreams: node.upstream.client.clone(),
             site: node.site.clone(),
             hops: node.hops.clone(),
             planner: fetch.planner.clone(),
@@ -95,13 +97,12 @@ impl RegistryCache {
     /// Exchanges with the other nodes how long manifest requests to this registry are paused after a 429; the longer pause
     /// wins. All nodes share one public IP address, and therefore one rate limit.
     fn sync_backoff_with_peers(&self, url: &Url) {
-        let upstreams = &self.upstreams;
         let site = &self.site;
         let registry = registry_key(url);
-        let local_pause = upstreams.remaining_rate_limit_pause(url);
+        let local_pause = self.host_health.remaining_rate_limit_pause(url);
         let site_pause = site.remaining_upstream_backoff(&registry);
         match local_pause.cmp(&site_pause) {
-            Ordering::Less => upstreams.pause_manifest_requests(url, site_pause),
+            Ordering::Less => self.host_health.pause_manifest_requests(url, site_pause),
             Ordering::Greater => site.back_off_from_upstream(&registry, local_pause),
             Ordering::Equal => {}
         }

@@ -87,14 +87,13 @@ async fn resolve_tag(
     let mut headers = tag_lookup_headers(&client_request.headers);
     headers.extend(cache.hops.loop_detection_headers(&client_request.headers));
     let request = Request::new(Method::HEAD, client_request.url.clone(), headers, client_request.requester.clone());
-    let upstreams = &cache.upstreams;
     if !has_cached_manifest {
-        return upstreams.fetch(request).await;
+        return cache.upstreams.fetch(request).await;
     }
-    if let Some(fault) = upstreams.known_outage_error(&client_request.url) {
+    if let Some(fault) = cache.host_health.known_outage_error(&client_request.url) {
         return Err(fault);
     }
-    let response = client_request.requester.unless_silent_for(TAG_LOOKUP_TIMEOUT, upstreams.fetch(request));
+    let response = client_request.requester.unless_silent_for(TAG_LOOKUP_TIMEOUT, cache.upstreams.fetch(request));
     response.await.unwrap_or_else(|| {
         let waited_ms = u64::try_from(TAG_LOOKUP_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         Err(Fault::new(Cause::NoResponse { host: client_request.url.host().into(), waited_ms }))

@@ -64,7 +64,7 @@ impl FileSearch {
             (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
             _ => next_action.into(),
         };
-        for limit in self.upstreams.learned_limits(resolved.sources.first()) {
+        for limit in self.host_limits.learned_limits(resolved.sources.first()) {
             next_action += &format!("; {limit}");
         }
         let download =

@@ -28,7 +28,7 @@ use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::store::Store;
 use crate::telemetry::Telemetry;
 use crate::telemetry::status::Audience;
-use crate::upstream::UpstreamClient;
+use crate::upstream::HostLimits;
 use list::RecentIndexScans;
 use sizes::SizeScan;
 
@@ -45,7 +45,7 @@ pub(crate) struct FileSearch {
     name: String,
     freshness: config::Freshness,
     store: Store,
-    upstreams: UpstreamClient,
+    host_limits: Arc<HostLimits>,
     site: Site,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
@@ -68,7 +68,7 @@ impl FileSearch {
             name: node.options.name.clone(),
             freshness: node.options.freshness.clone(),
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            host_limits: node.upstream.host_limits.clone(),
             site: node.site.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),

@@ -15,7 +15,7 @@ use crate::fault::Fault;
 use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
 use crate::rules::access::{AccessRequest, Admitted, Content, Route};
 use crate::rules::build_files::may_leave_its_directory;
-use crate::upstream::UpstreamClient;
+use crate::upstream::Routes;
 
 /// How a client has asked for a file.
 pub(super) struct NamedFile {
@@ -81,13 +81,13 @@ impl ClientService {
     /// Fails if the access rules refuse the request.
     pub(super) fn admit(&self, client: IpAddr, method: &Method, file: &NamedFile) -> Result<Admitted, Fault> {
         let access = file.describe(&self.repos, &self.generations, Some(client), method);
-        self.upstreams.admit(access)
+        self.routes.admit(access)
     }
 
     /// Returns whether `client` may use the server of `url`, and this node can reach it.
     pub(super) async fn can_reach_for(&self, client: IpAddr, url: &Url) -> bool {
         let Ok(admitted) = self.admit_lookup(client, Route::Probe, url) else { return false };
-        self.upstreams.is_reachable(url, &admitted).await
+        self.uplink_checks.is_reachable(url, &admitted).await
     }
 
     /// Admits a request that makes the node fetch a mirror list or probe a server.
@@ -95,13 +95,13 @@ impl ClientService {
     /// # Errors
     /// Fails if the access rules refuse the request.
     pub(super) fn admit_lookup(&self, client: IpAddr, route: Route, url: &Url) -> Result<Admitted, Fault> {
-        self.upstreams.admit(AccessRequest::for_lookup(Some(client), route, url))
+        self.routes.admit(AccessRequest::for_lookup(Some(client), route, url))
     }
 }
 
 /// Admits a download for a client of `peer`. Returns `None` if the request is malformed or refused.
 pub(super) fn admit_delegation(
-    upstreams: &UpstreamClient,
+    routes: &Routes,
     site: &Site,
     repos: &KnownRepositories,
     generations: &MetadataGenerations,
@@ -116,5 +116,5 @@ pub(super) fn admit_delegation(
     let file = NamedFile { route: Route::Proxy, named: metadata.url, resolved };
     let client = site.address_of_forwarded_client(peer, delegation.client.0);
     let access = file.describe(repos, generations, client, &Method::GET).sent_as(&source, &HeaderMap::new());
-    upstreams.admit_for_peer(access).ok()
+    routes.admit_for_peer(access).ok()
 }

@@ -52,7 +52,10 @@ use crate::rules::hops::NodeHeaderIdentity;
 use crate::snapshots::RepositorySnapshots;
 use crate::store::Store;
 use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
-use crate::upstream::{RequestOrder, UnadmittedRequester, UpstreamClient, identify_client, original_parallelism};
+use crate::upstream::{
+    Connector, HostHealth, HttpTransport, RequestOrder, Routes, UnadmittedRequester, UplinkChecks, UpstreamClient,
+    identify_client, original_parallelism,
+};
 use crate::web::backend::NodeQueries;
 use crate::web::queries::percent_decode;
 
@@ -108,7 +111,12 @@ pub struct ClientService {
     pub python_pages: Arc<PythonIndexPages>,
     pub snapshots: RepositorySnapshots,
     pub(crate) store: Store,
-    pub(crate) upstreams: UpstreamClient,
+    pub(crate) routes: Arc<Routes>,
+    pub(crate) host_health: Arc<HostHealth>,
+    pub(crate) connector: Arc<Connector>,
+    pub(crate) transport: Arc<HttpTransport>,
+    pub(crate) upstreams: Arc<UpstreamClient>,
+    pub(crate) uplink_checks: Arc<UplinkChecks>,
     pub(crate) site: Site,
     pub(crate) generations: Arc<MetadataGenerations>,
     pub(crate) hops: Arc<NodeHeaderIdentity>,

@@ -24,13 +24,14 @@ use crate::fault::Fault;
 use crate::rules::access::{AccessRequest, Admitted, Content, Route, Secret, is_private_address};
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::upstream::{
-    Request, RequestBody, Timeouts, UnadmittedRequester, UpstreamBody, UpstreamClient, UpstreamResponse,
+    HttpTransport, Request, RequestBody, Routes, Timeouts, UnadmittedRequester, UpstreamBody, UpstreamResponse,
 };
 use crate::web::response::text_response;
 
 /// Serves one detour. Returns `None` if this node declines it, or if it is interrupted.
 pub(crate) async fn serve_detour(
-    upstreams: &UpstreamClient,
+    routes: &Routes,
+    transport: &HttpTransport,
     site: &Site,
     hops: &NodeHeaderIdentity,
     peer: NodeId,
@@ -40,20 +41,20 @@ pub(crate) async fn serve_detour(
     let server = HostPort { host: request.host.clone(), port: request.port };
     let root = Url::from_parts(request.purpose == DetourPurpose::Https, &server.to_string(), "/").ok()?;
     let hops = hops.loop_detection_headers(&HeaderMap::new());
-    if !upstreams.has_own_route(root.host(), root.port()) {
+    if !routes.has_own_route(root.host(), root.port()) {
         return None;
     }
     let access = describe_detour(site, peer, &request, &root);
-    let detour = &ForwardedDetour { upstreams, request: &request, access, root };
+    let detour = &ForwardedDetour { routes, transport, request: &request, access, root };
     let stream = if request.purpose == DetourPurpose::Tunnel {
         let open = async {
-            upstreams.open_tunnel_for_peer(&detour.admit().await?, detour.root.host(), request.port, &hops).await
+            transport.open_tunnel_for_peer(&detour.admit().await?, detour.root.host(), request.port, &hops).await
         };
         let (mut stream, (mut tunnel, _)) = stream.accept_detour_after(&request, open).await?;
         tokio::io::copy_bidirectional(&mut stream, &mut tunnel).await.ok()?;
         stream
     } else {
-        let connect = async { upstreams.connect_for_peer(&detour.admit().await?, &detour.root, &hops).await };
+        let connect = async { transport.connect_for_peer(&detour.admit().await?, &detour.root, &hops).await };
         let (mut stream, ()) = stream.accept_detour_after(&request, connect).await?;
         let service =
             service_fn(|request| async move { Ok::<_, Infallible>(into_response(detour.send(request).await)) });
@@ -85,7 +86,8 @@ fn describe_detour(site: &Site, peer: NodeId, request: &DetourRequest, root: &Ur
 }
 
 struct ForwardedDetour<'a> {
-    upstreams: &'a UpstreamClient,
+    routes: &'a Routes,
+    transport: &'a HttpTransport,
     request: &'a DetourRequest,
     access: AccessRequest,
     /// The root URL of the only server that the detour leads to.
@@ -94,10 +96,10 @@ struct ForwardedDetour<'a> {
 
 impl ForwardedDetour<'_> {
     async fn admit(&self) -> Result<Admitted, Fault> {
-        let admitted = self.upstreams.admit_for_peer(self.access.clone())?;
+        let admitted = self.routes.admit_for_peer(self.access.clone())?;
         let host = self.root.host();
         if self.request.needs_public_address
-            && self.upstreams.resolved_addresses(host).await.into_iter().any(is_private_address)
+            && self.routes.resolved_addresses(host).await.into_iter().any(is_private_address)
         {
             return Err(Fault::forbidden(format!("{host} has a private address, and is not in `[upstream] hosts`")));
         }
@@ -109,12 +111,12 @@ impl ForwardedDetour<'_> {
         let url = self.root.with_path_and_query(head.uri.path_and_query().map_or("/", |path| path.as_str()))?;
         let body = (!body.is_end_stream()).then(|| into_request_body(body));
         let access = self.describe_exchange(&head.method, &url, &head.headers, body.is_some());
-        let requester = UnadmittedRequester::for_node().admitted_as(self.upstreams.admit_for_peer(access)?);
+        let requester = UnadmittedRequester::for_node().admitted_as(self.routes.admit_for_peer(access)?);
         head.headers.remove(HOST);
         // The other server applies its client's timeout, and then closes the detour.
         let timeouts = Timeouts::LONGEST;
         let request = Request { body, timeouts, ..Request::new(head.method, url, head.headers, requester) };
-        self.upstreams.send_for_peer(request).await
+        self.transport.send_for_peer(request).await
     }
 
     /// Corrects the facts about the detour by what the request itself shows.

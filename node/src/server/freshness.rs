@@ -86,7 +86,7 @@ impl ClientService {
             _ => (StatusCode::OK, "current\n"),
         };
         let mut response = ProxyResponse::text(status, text, Outcome::Own);
-        let target = self.upstreams.release_redirect(&key);
+        let target = self.upstreams.release_redirects().target_of(&key);
         response.headers.extend(target.and_then(|url| url.as_str().parse().ok()).map(|url| (LOCATION, url)));
         if let Some(entry) = cached.filter(|_| outcome == Outcome::Stale) {
             response.headers.insert(REVALIDATED_AT_HEADER, entry.revalidated_at().0.into());

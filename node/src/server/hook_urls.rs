@@ -127,7 +127,7 @@ impl ClientService {
         if is_held_back {
             self.run_reports.record(run, RunEvent::Held(url));
         }
-        if let Some(target) = &self.upstreams.release_redirect(&request.key) {
+        if let Some(target) = &self.upstreams.release_redirects().target_of(&request.key) {
             self.run_reports.record(run, RunEvent::Moved { url, target });
         }
         response

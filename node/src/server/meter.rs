@@ -237,10 +237,9 @@ impl ResponseRecorder {
     }
 
     fn is_denied_by_proxy(&self, response: &ProxyResponse) -> bool {
-        let upstreams = &self.client.service.upstreams;
-        self.target
-            .upstream_url()
-            .is_some_and(|url| upstreams.may_be_proxy_denial(url, response.status, &response.headers))
+        self.target.upstream_url().is_some_and(|url| {
+            self.client.service.host_health.may_be_proxy_denial(url, response.status, &response.headers)
+        })
     }
 
     /// Records the URL and the outcome of a cache hit that is served from a response that the node kept ready.

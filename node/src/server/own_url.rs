@@ -34,7 +34,7 @@ impl ClientService {
             Ok(address) => net::is_own_address(address),
             Err(_) if self.is_own_host_name(host) => true,
             Err(_) => {
-                let lookup = self.upstreams.resolved_addresses(host);
+                let lookup = self.routes.resolved_addresses(host);
                 timeout(LOOKUP_TIMEOUT, lookup).await.ok()?.into_iter().any(net::is_own_address)
             }
         };

@@ -45,7 +45,7 @@ use crate::os::clock::Clock;
 use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::store::{Blob, CacheEntry, ObjectId, Store};
 use crate::telemetry::Telemetry;
-use crate::upstream::{ClientId, Parallelism, UnadmittedRequester, UpstreamClient};
+use crate::upstream::{ClientId, Parallelism, Routes, UnadmittedRequester};
 
 /// Maximum number of bytes that are written to a peer in one call.
 const PEER_WRITE_BYTES_MAX: u64 = 256 * 1024;
@@ -110,7 +110,7 @@ pub struct PeerTransferService(Arc<PeerTransferServiceInner>);
 struct PeerTransferServiceInner {
     supplier: Arc<PeerSupplier>,
     store: Store,
-    upstreams: UpstreamClient,
+    routes: Arc<Routes>,
     site: Site,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
@@ -134,7 +134,7 @@ impl PeerTransferService {
         Self(Arc::new(PeerTransferServiceInner {
             supplier: fetch.supplier.clone(),
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            routes: node.upstream.routes.clone(),
             site: node.site.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),
@@ -220,8 +220,8 @@ impl PeerTransferService {
         let mut content = pin!(async {
             match &request.delegation.0 {
                 Some(delegation) => {
-                    let PeerTransferServiceInner { upstreams, site, repos, generations, .. } = &*self.0;
-                    let Some(admitted) = admit_delegation(upstreams, site, repos, generations, peer, &key, delegation)
+                    let PeerTransferServiceInner { routes, site, repos, generations, .. } = &*self.0;
+                    let Some(admitted) = admit_delegation(routes, site, repos, generations, peer, &key, delegation)
                     else {
                         return Ok(ContentForPeer::Nothing);
                     };

@@ -96,19 +96,21 @@ impl ClientService {
     }
 
     async fn probe_whether_host_is_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
-        let upstreams = &self.upstreams;
         // A host name that resolves to this machine is an alias of this node. So is a host name that resolves to the
         // client, because the client is then a reverse proxy in front of this node.
         let is_node_or_client = |address: &IpAddr| address.to_canonical() == client || net::is_own_address(*address);
-        if upstreams.resolved_addresses(url.host()).await.iter().any(is_node_or_client) {
+        if self.routes.resolved_addresses(url.host()).await.iter().any(is_node_or_client) {
             return Some(true);
         }
         let probe_url = url.with_path_and_query(Endpoint::HealthCheck.path()).ok()?;
-        if upstreams.known_outage_error(&probe_url).is_some() || self.admit_lookup(client, Route::Probe, url).is_err() {
+        if self.host_health.known_outage_error(&probe_url).is_some()
+            || self.admit_lookup(client, Route::Probe, url).is_err()
+        {
             return None;
         }
         let permit = HOST_PROBES.try_acquire().ok()?;
-        let upstreams = upstreams.clone();
+        let routes = self.routes.clone();
+        let upstreams = self.upstreams.clone();
         let hosts = self.hosts.clone();
         let clock = self.clock.clone();
         // Probe in a separate task, so that a late result is still cached for the next request.
@@ -116,7 +118,7 @@ impl ClientService {
             let _permit = permit;
             let host = probe_url.host().to_owned();
             let headers = HeaderMap::new();
-            let requester = upstreams.requester_for_node(&probe_url, &probe_url);
+            let requester = routes.requester_for_node(&probe_url, &probe_url);
             let request = Request::new(Method::GET, probe_url, headers, requester);
             let is_node = is_node_health_response(upstreams.send(request).await.ok()?).await?;
             hosts.0.insert(host, (clock.now(), is_node));

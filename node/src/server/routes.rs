@@ -230,12 +230,11 @@ impl ClientService {
                 self.telemetry.record_repository_report(client.address, report);
                 text_response(StatusCode::OK, "text/plain", "")
             }
-            Endpoint::Tunnels => match self.upstreams.check_https_tunnel(client.address, target.subpath()) {
+            Endpoint::Tunnels => match self.routes.check_https_tunnel(client.address, target.subpath()) {
                 Ok(()) => text_response(StatusCode::OK, "text/plain", ""),
                 Err(refusal) => text_response(StatusCode::FORBIDDEN, "text/plain", format!("{refusal}\n")),
             },
             Endpoint::Resolves => {
-                let upstreams = &self.upstreams;
                 let access = AccessRequest::for_server(
                     Some(client.address),
                     Route::Probe,
@@ -243,10 +242,10 @@ impl ClientService {
                     0,
                     Content::Repository,
                 );
-                if let Err(refusal) = upstreams.check_access(Step::Serve(&access)) {
+                if let Err(refusal) = self.routes.check_access(Step::Serve(&access)) {
                     return Ok(ProxyResponse::text(StatusCode::FORBIDDEN, format!("{refusal}\n"), Outcome::Own));
                 }
-                let lookup = upstreams.resolved_addresses(target.subpath());
+                let lookup = self.routes.resolved_addresses(target.subpath());
                 let ends = ConnectionEnds { client: client.address, node: client.local.map(|local| local.ip()) };
                 compare_addresses(target.query, lookup, ends).await
             }
@@ -296,7 +295,7 @@ impl ClientService {
         let resolved = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
-            mirrors.sort_by_cached_key(|mirror| self.upstreams.known_outage_error(mirror).is_some());
+            mirrors.sort_by_cached_key(|mirror| self.host_health.known_outage_error(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
@@ -322,7 +321,7 @@ impl ClientService {
             return self.serve_through_cache(request, NamedFile::in_named_repository(resolved), recorder).await;
         }
         let url = url_for_unqualified_host(path).ok_or_else(|| unknown_path_error(path))?;
-        if self.upstreams.resolved_addresses(url.host()).await.is_empty() {
+        if self.routes.resolved_addresses(url.host()).await.is_empty() {
             return Err(unknown_path_error(path));
         }
         let resolved = self.repos.resolve(&url);
@@ -385,7 +384,7 @@ impl ClientService {
         port: u16,
     ) -> Result<ProxyResponse, Fault> {
         let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, port, Content::Other);
-        let admitted = self.upstreams.admit(access)?;
+        let admitted = self.routes.admit(access)?;
         self.proxy.check_for_forwarding_loop(request.headers())?;
         let Some(client_slot) = self.client_quota.try_acquire(client) else {
             return Ok(self.tunnel_limit_response());
@@ -395,7 +394,7 @@ impl ClientService {
         };
         let hops = self.hops.loop_detection_headers(request.headers());
         let (mut upstream, hop) =
-            self.upstreams.open_tunnel(&admitted, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect).await?;
+            self.transport.open_tunnel(&admitted, &hops, Timeouts::PACKAGE_MANAGER_DEFAULTS.connect).await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
             let _slots = (client_slot, tunnel_slot);

@@ -143,7 +143,7 @@ impl ClientService {
     }
 
     async fn is_uplink_down(&self, request: &ClientRequest) -> bool {
-        self.upstreams.is_uplink_down(&request.url, &self.mirrors_in_use(), &request.requester).await
+        self.uplink_checks.is_uplink_down(&request.url, &self.mirrors_in_use(), &request.requester).await
     }
 
     /// Returns the upstream URLs of the known top-level metadata, beginning with the most recently requested.

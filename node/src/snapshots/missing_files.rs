@@ -52,7 +52,7 @@ impl RepositorySnapshots {
 
     async fn is_missing(&self, fetch: &FetchRequest, file: &Url) -> bool {
         let mirrors = self.0.repos.resolve(file).sources;
-        self.0.upstreams.has_any_mirror_file(&mirrors, &fetch.headers, &fetch.requester).await == Some(false)
+        self.0.uplink_checks.has_any_mirror_file(&mirrors, &fetch.headers, &fetch.requester).await == Some(false)
     }
 }
 

@@ -52,7 +52,7 @@ use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::packages::RequestDirectives;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
-use crate::upstream::UpstreamClient;
+use crate::upstream::{HostHealth, UplinkChecks, UpstreamClient};
 use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
 use signatures::read_metadata_into_memory;
 
@@ -78,7 +78,9 @@ pub struct RepositorySnapshots(Arc<RepositorySnapshotsInner>);
 struct RepositorySnapshotsInner {
     trusts_peers: bool,
     store: Store,
-    upstreams: UpstreamClient,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
+    uplink_checks: Arc<UplinkChecks>,
     site: Site,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
@@ -128,7 +130,9 @@ impl RepositorySnapshots {
         Self(Arc::new(RepositorySnapshotsInner {
             trusts_peers: node.options.trusts_peers,
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            host_health: node.upstream.host_health.clone(),
+            upstreams: node.upstream.client.clone(),
+            uplink_checks: node.upstream.uplink_checks.clone(),
             site: node.site.clone(),
             repos: node.repos.clone(),
             generations: node.generations.clone(),

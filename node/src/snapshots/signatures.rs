@@ -78,7 +78,7 @@ impl RepositorySnapshots {
         });
         verified.inspect_err(|fault| {
             tracing::warn!(%url, %source, %fault, "rejected top-level metadata because its signature cannot be verified");
-            self.0.upstreams.record_wrong_content_from_host(source, fault);
+            self.0.host_health.record_wrong_content_from_host(source, fault);
         })
     }
 

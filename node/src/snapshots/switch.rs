@@ -69,11 +69,10 @@ impl RepositorySnapshots {
 
     /// Waits for as long as the client of `fetch` may wait for `mirror`, which is another client's.
     async fn wait_until_given_up(&self, fetch: &FetchRequest, mirror: &Url) {
-        let upstreams = &self.0.upstreams;
-        if !upstreams.should_avoid_silent_mirror(mirror, &fetch.requester) {
+        if !self.0.uplink_checks.should_avoid_silent_mirror(mirror, &fetch.requester) {
             let began_at = self.0.clock.now();
             tokio::time::sleep(timeouts::DEADLINE).await;
-            upstreams.record_silence(mirror, began_at);
+            self.0.host_health.record_silence(mirror, began_at);
         }
     }
 
@@ -231,7 +230,7 @@ impl RepositorySnapshots {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 if let MetadataSource::Mirror(mirror) = from {
                     fetch.requester.record_older_version(mirror);
-                    self.0.upstreams.record_weakness(mirror, MirrorWeakness::Lagging);
+                    self.0.host_health.record_weakness(mirror, MirrorWeakness::Lagging);
                 }
                 return Ok(FetchOutcome::UpstreamOlder);
             }

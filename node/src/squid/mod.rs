@@ -15,11 +15,11 @@ use http::Method;
 use crate::content::Url;
 use crate::repository::KnownRepositories;
 use crate::rules::access::{AccessRequest, Admitted, Route};
-use crate::upstream::UpstreamClient;
+use crate::upstream::Routes;
 
 /// Returns an admission if the access rules would let Squid download `url` from this node.
-fn admit(upstreams: &UpstreamClient, repos: &KnownRepositories, url: &Url) -> Option<Admitted> {
+fn admit(routes: &Routes, repos: &KnownRepositories, url: &Url) -> Option<Admitted> {
     let route = if repos.configured_name_for_url(url).is_some() { Route::NamedRepository } else { Route::Proxy };
     let access = AccessRequest::new(None, route, &Method::GET, &repos.resolve(url).key, url);
-    upstreams.admit(access).ok()
+    routes.admit(access).ok()
 }

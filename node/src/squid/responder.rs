@@ -20,7 +20,7 @@ use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules::packages::RequestDirectives;
 use crate::snapshots::RepositorySnapshots;
 use crate::telemetry::Telemetry;
-use crate::upstream::UpstreamClient;
+use crate::upstream::Routes;
 
 /// Maximum number of concurrent cache lookups for ICP queries. Further queries immediately get
 /// `IcpResponse::MissNoFetch`.
@@ -37,7 +37,7 @@ const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 pub struct IcpResponder {
     pub proxy: Proxy,
     pub snapshots: RepositorySnapshots,
-    pub upstreams: UpstreamClient,
+    pub routes: Arc<Routes>,
     pub generations: Arc<MetadataGenerations>,
     pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
@@ -122,7 +122,7 @@ impl IcpResponder {
 
     async fn response_for(&self, url: &Url) -> IcpResponse {
         let key = self.repos.resolve(url).key;
-        if super::admit(&self.upstreams, &self.repos, url).is_none() {
+        if super::admit(&self.routes, &self.repos, url).is_none() {
             // Squid would pass this node's 403 on to its client.
             return IcpResponse::MissNoFetch;
         }

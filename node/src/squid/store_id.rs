@@ -13,7 +13,7 @@ use crate::family::{ContentClass, classify_url};
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, Proxy};
 use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::upstream::{Requester, UpstreamClient};
+use crate::upstream::{Requester, Routes};
 
 /// The prefix of digest-based store IDs. The host cannot exist (RFC 2606 section 2), so these IDs never collide with
 /// real URLs.
@@ -25,11 +25,11 @@ static BACKGROUND_FETCHES: Semaphore = Semaphore::const_new(64);
 
 /// Fetches, in the background, the metadata that a Squid client is requesting. The node needs the checksums in that
 /// metadata to give identical packages on different mirrors the same store ID.
-pub fn fetch_metadata_in_background(proxy: &Proxy, upstreams: &UpstreamClient, repos: &KnownRepositories, url: &Url) {
+pub fn fetch_metadata_in_background(proxy: &Proxy, routes: &Routes, repos: &KnownRepositories, url: &Url) {
     if !matches!(classify_url(url).class, ContentClass::MutableMetadata | ContentClass::ImmutableMetadata) {
         return;
     }
-    let Some(admitted) = super::admit(upstreams, repos, url) else { return };
+    let Some(admitted) = super::admit(routes, repos, url) else { return };
     let Ok(permit) = BACKGROUND_FETCHES.try_acquire() else { return };
     let ResolvedUrl { key, sources } = repos.resolve(url);
     let method = Method::GET;

@@ -4,9 +4,7 @@
 use http::{HeaderMap, StatusCode};
 
 use super::connections::parent::{self, EXCEPTION_ADVICE};
-use super::host_health::outages::host_and_port;
-use super::host_health::records::{HEALTH_RECORD_TTL, HealthRecordScope, ServerHealth};
-use super::{UpstreamClient, UpstreamResponse};
+use super::request::UpstreamResponse;
 use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -15,55 +13,17 @@ use crate::rules::packages::has_html_content_type;
 /// The header with which Squid marks its own error pages.
 const SQUID_ERROR_HEADER: &str = "x-squid-error";
 
-impl UpstreamClient {
-    /// Returns whether a proxy may have refused the request for `url` itself, so that the response does not show that the
-    /// server works.
-    pub fn may_be_proxy_denial(&self, url: &Url, status: StatusCode, headers: &HeaderMap) -> bool {
-        let is_forwarded = || !url.is_https() && self.0.connector.parent_proxy_for(url.host()).is_some();
-        is_squid_denial(status, headers) || (is_refusal_page(status, headers) && is_forwarded())
-    }
-
-    /// Returns whether requests for `url` pass a parent proxy through which its server has never responded.
-    pub fn may_proxy_refuse(&self, url: &Url) -> bool {
-        self.0.connector.parent_proxy_for(url.host()).is_some() && !self.has_responded(&host_and_port(url))
-    }
-
-    /// Returns whether a proxy appears to have blocked the last request to the server of `url`.
-    pub fn is_blocked_by_proxy(&self, url: &Url) -> bool {
-        self.0.records.unexpired_fault(&(HealthRecordScope::BlockPage, host_and_port(url))).is_some()
-    }
-
-    /// Adds the cause and the remedy to a denial by the parent proxy. The setup and the hooks show this header's details.
-    pub fn explain_proxy_denial(&self, response: &mut UpstreamResponse) {
-        let host = response.url.host();
-        if is_squid_denial(response.status, &response.headers)
-            && self.0.connector.parent_proxy_for(host).is_some()
-            && let Ok(value) =
-                format!("imirror; details=\"the parent proxy refuses {host}. {EXCEPTION_ADVICE}\"").parse()
-        {
-            response.headers.insert("proxy-status", value);
-        }
-    }
-
-    /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
-    /// page instead of a package.
-    pub fn record_proxy_block_page(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
-        let key = (HealthRecordScope::BlockPage, host_and_port(url));
-        match fault_for_proxy_block_page(
-            self.0.connector.parent_proxy_for(url.host()),
-            url,
-            response.status,
-            &response.headers,
-            is_page,
-        ) {
-            Some(fault) => {
-                tracing::debug!(%url, %fault, "a proxy appears to have blocked a package download");
-                self.0.records.insert(key, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
-            }
-            None if response.status.as_u16() < 400 => self.0.records.remove(&key),
-            None => {}
-        }
-    }
+/// Returns a fault if a proxy appears to have blocked the request for the package at `url`. `is_page` means that the
+/// response has status 200 but is a web page.
+pub(super) fn detect_block_page(
+    parent: Option<&ParentProxy>,
+    url: &Url,
+    response: &UpstreamResponse,
+    is_page: bool,
+) -> Option<Fault> {
+    let fault = fault_for_proxy_block_page(parent, url, response.status, &response.headers, is_page)?;
+    tracing::debug!(%url, %fault, "a proxy appears to have blocked a package download");
+    Some(fault)
 }
 
 /// Returns whether a response is one of Squid's own error pages.
@@ -82,7 +42,7 @@ pub(super) fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
     status == StatusCode::FORBIDDEN && is_squid_error(headers)
 }
 
-fn is_refusal_page(status: StatusCode, headers: &HeaderMap) -> bool {
+pub(super) fn is_refusal_page(status: StatusCode, headers: &HeaderMap) -> bool {
     matches!(status, StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS)
         && has_html_content_type(headers)
 }

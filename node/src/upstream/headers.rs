@@ -25,6 +25,16 @@ pub(super) fn prepare_request_headers(headers: &mut HeaderMap, has_body: bool) {
     }
 }
 
+/// Copies header values out of hyper's read buffer. Otherwise, keeping one value would keep the whole buffer allocated,
+/// which is up to `BYTES_PER_READ_MAX` bytes.
+pub(super) fn detach_headers_from_read_buffer(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
+        if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            *value = copy;
+        }
+    }
+}
+
 /// Removes all headers that could identify the client, before following a redirect to another host.
 pub(super) fn remove_client_identifying_headers(headers: &mut HeaderMap) {
     remove_headers_if(headers, |name| {

@@ -8,14 +8,14 @@ pub(super) use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, p
 use percent_encoding::percent_decode_str;
 use quick_cache::sync::Cache;
 
-use super::{UpstreamClient, UpstreamResponse};
+use super::request::UpstreamResponse;
 use crate::content::{KeyHash, Url};
 
 const RELEASE_REDIRECTS_MAX: usize = 1024;
 
 /// The most recent target of each Release file that is redirected to another server. apt needs that target, because it
 /// takes all indexes from the same server.
-pub(super) struct ReleaseRedirects {
+pub struct ReleaseRedirects {
     targets: Cache<KeyHash, Url>,
     /// The most recent target for each version of such a file. Mirrors preserve `Last-Modified`, which names the version.
     mirrors: Cache<(KeyHash, KeyHash), Url>,
@@ -47,18 +47,16 @@ impl ReleaseRedirects {
             self.mirrors.insert((url.key_hash(), KeyHash::of(version.as_bytes())), response.url.clone());
         }
     }
-}
 
-impl UpstreamClient {
     /// Returns the URL on another server to which the Release file at `url` was last redirected.
-    pub fn release_redirect(&self, url: &Url) -> Option<Url> {
-        self.0.release_redirects.targets.get(&url.key_hash())
+    pub fn target_of(&self, url: &Url) -> Option<Url> {
+        self.targets.get(&url.key_hash())
     }
 
     /// Returns the URL on another server at which the Release file at `url` had the version with these `headers`.
     pub fn mirror_of_release(&self, url: &Url, headers: &HeaderMap) -> Option<Url> {
         let version = KeyHash::of(headers.get(LAST_MODIFIED)?.as_bytes());
-        self.0.release_redirects.mirrors.get(&(url.key_hash(), version))
+        self.mirrors.get(&(url.key_hash(), version))
     }
 }
 

@@ -26,7 +26,7 @@ use crate::rules::access::AccessRules;
 use crate::server::front::CentralProxyClient;
 use crate::telemetry::status::{ProblemKind, SiteStatus};
 use crate::telemetry::text::replace_control_characters;
-use crate::upstream::{ListenAddress, UpstreamClient};
+use crate::upstream::{ListenAddress, UpstreamComponents};
 pub(super) use uplink::check_parent_proxy;
 
 /// The lowest open file limit that `imirror doctor` accepts without a note. This many descriptors cover the upstream
@@ -406,7 +406,7 @@ fn responds_to_dns_query(server: &str) -> bool {
 fn check_central_proxy(config: &Config) -> Option<Finding> {
     let address = config.central_proxy.address.as_ref()?;
     let result = block_on_probe(async {
-        match CentralProxyClient::new(&config.central_proxy, upstream_http_client(config)) {
+        match CentralProxyClient::new(&config.central_proxy, start_upstream(config).connector) {
             Some(central) => central.check_reachable_and_accepts_node().await,
             None => Ok(()),
         }
@@ -422,9 +422,9 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
     })
 }
 
-fn upstream_http_client(config: &Config) -> UpstreamClient {
+fn start_upstream(config: &Config) -> UpstreamComponents {
     let listen_address = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
-    UpstreamClient::new(&config.upstream, listen_address, Clock::system(), AccessRules::new(config))
+    UpstreamComponents::start(&config.upstream, listen_address, Clock::system(), AccessRules::new(config), None)
 }
 
 pub(super) fn block_on_probe<T>(probe: impl Future<Output = T>) -> Result<T, String> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Finding, block_on_probe, failure_finding, ok_finding, upstream_http_client, warning_finding};
+use super::{Finding, block_on_probe, failure_finding, ok_finding, start_upstream, warning_finding};
 use crate::cli::install::parent_proxy::ProxyCandidate;
 use crate::cli::{control, parse_node_response};
 use crate::config::Config;
@@ -34,7 +34,7 @@ pub(super) fn check_uplink(config: &Config, is_service: bool) -> Vec<Finding> {
 pub(in crate::cli) fn check_parent_proxy(config: &Config, mut urls: Vec<Url>) -> ParentProxyCheck {
     let named = config.repos.values().flat_map(|repo| repo.upstreams.iter().chain(&repo.metalink));
     urls.splice(..0, named.filter_map(|url| Url::parse(url).ok()));
-    block_on_probe(async { upstream_http_client(config).check_parent_proxy(&config.upstream, &urls).await })
+    block_on_probe(async { start_upstream(config).uplink_checks.check_parent_proxy(&config.upstream, &urls).await })
         .unwrap_or_else(ParentProxyCheck::Failed)
 }
 

@@ -30,7 +30,7 @@ use crate::rules::cross_server::UnverifiedDownload;
 use crate::rules::resume::{self, BodyPositionInFile};
 use crate::store::{CacheEntry, Store};
 use crate::telemetry::Telemetry;
-use crate::upstream::{Timeouts, UpstreamClient, UpstreamResponse};
+use crate::upstream::{HostHealth, HostLimits, Routes, Timeouts, UpstreamClient, UpstreamResponse};
 
 /// How long a download pauses after its first chunk, so that the chunk can be sent to the client first. The download
 /// continues on another thread, which may run on the same CPU. Without the pause, that thread's disk writes could more
@@ -60,7 +60,10 @@ pub(crate) struct EngineOptions {
 /// The parts of the node that downloads use.
 pub(crate) struct DownloadEngine {
     pub(super) store: Store,
-    pub(super) upstreams: UpstreamClient,
+    pub(super) upstreams: Arc<UpstreamClient>,
+    pub(super) routes: Arc<Routes>,
+    host_health: Arc<HostHealth>,
+    pub(super) host_limits: Arc<HostLimits>,
     pub(super) site: Site,
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) clock: Clock,
@@ -76,7 +79,10 @@ pub(crate) struct DownloadEngine {
 impl DownloadEngine {
     pub(crate) fn new(
         store: Store,
-        upstreams: UpstreamClient,
+        upstreams: Arc<UpstreamClient>,
+        routes: Arc<Routes>,
+        host_health: Arc<HostHealth>,
+        host_limits: Arc<HostLimits>,
         site: Site,
         telemetry: Arc<Telemetry>,
         clock: Clock,
@@ -89,6 +95,9 @@ impl DownloadEngine {
         Arc::new(Self {
             store,
             upstreams,
+            routes,
+            host_health,
+            host_limits,
             site,
             telemetry,
             clock,
@@ -109,7 +118,7 @@ impl DownloadEngine {
         total: Option<u64>,
         digest: Option<&Digest>,
     ) -> UnverifiedDownload<'a> {
-        let has_failed_before = self.upstreams.has_host_sent_wrong_content(provenance.other_server().unwrap_or(url))
+        let has_failed_before = self.host_health.has_host_sent_wrong_content(provenance.other_server().unwrap_or(url))
             || digest.is_some_and(|digest| (self.has_digest_failed)(digest));
         UnverifiedDownload { url, provenance, total, has_failed_before }
     }

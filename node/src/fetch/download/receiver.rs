@@ -591,7 +591,7 @@ fn properties(download: &Download, kind: DownloadKind) -> DownloadProperties {
         identity,
         listed_size: download.options.listed_size,
         trusts_peers: download.engine.trusts_peers,
-        is_behind_proxy: download.first_mirror().is_some_and(|url| download.engine.upstreams.uses_parent_proxy(url)),
+        is_behind_proxy: download.first_mirror().is_some_and(|url| download.engine.routes.uses_parent_proxy(url)),
     }
 }
 

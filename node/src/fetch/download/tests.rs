@@ -67,7 +67,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
         let dir = tempfile::tempdir().unwrap();
         let (node, starter) = node_caching_in(&dir);
         let content = vec![7; 300_000];
-        let response = upstream_response(&node.upstreams, &content).await;
+        let response = upstream_response(&node.upstream.client, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, released) = mpsc::channel::<()>();
         let blocker = tasks::run_blocking("hold", move || released.recv());
@@ -131,7 +131,7 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
     let request = Request { timeouts, ..Request::for_tests(Method::GET, url.clone(), HeaderMap::new()) };
-    let upstreams = node.upstreams.clone();
+    let upstreams = node.upstream.client.clone();
     let request_task = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
     assert_eq!(read_range_start(&mut main).await, None);
@@ -224,7 +224,7 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
         }
     });
     let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
-    let response = node.upstreams.fetch(request).await.unwrap();
+    let response = node.upstream.client.fetch(request).await.unwrap();
     let mut hasher = DigestHasher::new(Algorithm::Sha256);
     hasher.update(&vec![1; TOTAL_BYTES as usize]);
     let metadata = NewObjectMetadata {
@@ -293,7 +293,7 @@ async fn read_despite_digest_mismatch(earlier_bytes: usize) -> Result<Vec<u8>, F
         stream.write_all(&[1]).await.unwrap();
     });
     let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
-    let response = node.upstreams.fetch(request).await.unwrap();
+    let response = node.upstream.client.fetch(request).await.unwrap();
     let headers = response.headers.clone();
     let mut parameters = package_download_parameters(response);
     parameters.metadata.head.headers = headers;
@@ -327,7 +327,7 @@ async fn file_with_a_wrong_digest_is_not_completed_if_it_has_bytes_of_an_earlier
 async fn file_with_a_wrong_digest_is_requested_again_if_the_next_mirror_lacks_it() {
     let dir = tempfile::tempdir().unwrap();
     let (node, starter) = node_caching_in(&dir);
-    let mut parameters = package_download_parameters(upstream_response(&node.upstreams, b"file").await);
+    let mut parameters = package_download_parameters(upstream_response(&node.upstream.client, b"file").await);
     parameters.metadata.digest = Digest::new(Algorithm::Sha256, &[0; 32]);
     let own_mirror = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfile".into()).await;
     let next_mirror = serve(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".into(), usize::MAX).await;
@@ -373,7 +373,7 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
     node.store.set_observer(Arc::new(BusyDisk(Mutex::new(released))));
     let mut downloads = Vec::new();
     for file in 0..FILE_COUNT {
-        let response = upstream_response(&node.upstreams, format!("file {file}").as_bytes()).await;
+        let response = upstream_response(&node.upstream.client, format!("file {file}").as_bytes()).await;
         let url = response.url.clone();
         let total = response.body.length();
         let class = ContentClass::Package;
@@ -434,7 +434,7 @@ async fn unread_chunked_download_stops_after_its_listed_size() {
     let mut message = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n800000\r\n".to_vec();
     message.resize(message.len() + 0x80_0000, 7);
     message.extend_from_slice(b"\r\n0\r\n\r\n");
-    let response = raw_upstream_response(&node.upstreams, message).await;
+    let response = raw_upstream_response(&node.upstream.client, message).await;
     let mut parameters = package_download_parameters(response);
     parameters.options.listed_size = Some(LISTED_BYTES);
     let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
@@ -450,7 +450,7 @@ async fn complete_prefetch_is_committed_while_prefetching_is_paused() {
     let (node, starter) = node_caching_in(&dir);
     let throttle = Arc::new(PrefetchThrottle::new(None));
     throttle.set_downloads_allowed(false);
-    let mut parameters = package_download_parameters(upstream_response(&node.upstreams, b"x").await);
+    let mut parameters = package_download_parameters(upstream_response(&node.upstream.client, b"x").await);
     parameters.options.throttle = Some(throttle.clone());
     let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
     let stored = tokio::time::timeout(Duration::from_secs(60), download.wait_until_stored()).await;
@@ -464,7 +464,7 @@ async fn reader_that_arrives_after_a_replica_has_given_up_gets_the_file() {
     const HEAD: &str = "HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: 4\r\n\r\n";
     let dir = tempfile::tempdir().unwrap();
     let (node, starter) = node_caching_in(&dir);
-    let response = raw_upstream_response(&node.upstreams, HEAD.into()).await;
+    let response = raw_upstream_response(&node.upstream.client, HEAD.into()).await;
     let headers = response.headers.clone();
     let mut parameters = package_download_parameters(response);
     parameters.metadata.head.headers = headers;
@@ -488,7 +488,7 @@ async fn request_waits_for_a_download_that_must_be_verified_first_instead_of_joi
         stream
     };
     let request = Request::for_tests(Method::GET, url.clone(), HeaderMap::new());
-    let (response, mut stream) = tokio::join!(node.upstreams.fetch(request), send_first_byte);
+    let (response, mut stream) = tokio::join!(node.upstream.client.fetch(request), send_first_byte);
     let key = url.key_hash();
     let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let metadata = NewObjectMetadata::new(url.clone(), key, ContentClass::Package, head, Some(2));

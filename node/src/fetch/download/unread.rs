@@ -78,7 +78,9 @@ impl Download {
             }
             match abandoned_at {
                 None => abandoned_at = Some(Instant::now()),
-                Some(at) if at.elapsed() >= ABANDONED_TRANSFER_TIME_MAX || self.engine.upstreams.has_demand() => return,
+                Some(at) if at.elapsed() >= ABANDONED_TRANSFER_TIME_MAX || self.engine.host_limits.has_demand() => {
+                    return;
+                }
                 Some(_) => {}
             }
         }

@@ -77,16 +77,27 @@ impl TestNode {
             connect_hosts: Vec::new(),
             repositories_only: false,
         };
-        let upstreams = node.upstreams.clone();
-        let mirror_lists =
-            MirrorListRefresher::new(repos.clone(), upstreams.clone(), dir.path().join("lists"), clock.clone());
+        let upstream = &node.upstream;
+        let mirror_lists = MirrorListRefresher::new(
+            repos.clone(),
+            upstream.routes.clone(),
+            upstream.host_health.clone(),
+            upstream.client.clone(),
+            dir.path().join("lists"),
+            clock.clone(),
+        );
         let service = Arc::new(ClientService {
             registries: RegistryCache::new(&node, &fetch, proxy.clone()),
             python_pages: PythonIndexPages::new(&node, &fetch, proxy.clone()),
             proxy,
             snapshots,
             store: node.store.clone(),
-            upstreams: node.upstreams.clone(),
+            routes: node.upstream.routes.clone(),
+            host_health: node.upstream.host_health.clone(),
+            connector: node.upstream.connector.clone(),
+            transport: node.upstream.transport.clone(),
+            upstreams: node.upstream.client.clone(),
+            uplink_checks: node.upstream.uplink_checks.clone(),
             site: node.site.clone(),
             generations: node.generations.clone(),
             hops: node.hops.clone(),
@@ -98,7 +109,12 @@ impl TestNode {
             telemetry,
             queries: Arc::new(FakeNode::default()),
             mirror_lists,
-            countme: CountmeReporter::open(upstreams, dir.path().join("countme"), clock.clone()),
+            countme: CountmeReporter::open(
+                upstream.host_health.clone(),
+                upstream.client.clone(),
+                dir.path().join("countme"),
+                clock.clone(),
+            ),
             name: "lab1".into(),
             public_address: None,
             clock: clock.clone(),

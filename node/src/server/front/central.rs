@@ -2,6 +2,7 @@
 //! `X-Forwarded-For`.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use tokio::time::timeout;
 use super::head::RawMessageHeaders;
 use crate::config::{self, ClientAddressForwarding};
 use crate::fault::{Cause, Fault};
-use crate::upstream::UpstreamClient;
+use crate::upstream::Connector;
 
 /// Timeout for connecting to the central proxy, and for responses that the proxy can produce without contacting a
 /// server. The timeout is short, so that a browser can soon show an error page or try another proxy.
@@ -25,16 +26,16 @@ const FORWARDED_FOR_HEADER: &str = "X-Forwarded-For";
 pub struct CentralProxyClient {
     address: config::HostPort,
     client_address: ClientAddressForwarding,
-    upstreams: UpstreamClient,
+    connector: Arc<Connector>,
 }
 
 impl CentralProxyClient {
     /// Creates a client for the organisation's existing proxy, such as Squid. Returns `None` if `[central_proxy]
     /// address` is not set.
-    pub fn new(config: &config::CentralProxy, upstreams: UpstreamClient) -> Option<Self> {
+    pub fn new(config: &config::CentralProxy, connector: Arc<Connector>) -> Option<Self> {
         let address = config.address.clone()?;
         let client_address = config.client_address;
-        Some(Self { address, client_address, upstreams })
+        Some(Self { address, client_address, connector })
     }
 
     /// Sends a test request to the central proxy, as if for a client on this machine.
@@ -76,7 +77,7 @@ impl CentralProxyClient {
     /// # Errors
     /// Fails if the proxy is unreachable.
     pub(super) async fn connect(&self) -> Result<TcpStream, Fault> {
-        self.upstreams.connect_to_central_proxy(&self.address, &self.name_for_messages(), CONNECT_TIMEOUT).await
+        self.connector.connect_to_central_proxy(&self.address, &self.name_for_messages(), CONNECT_TIMEOUT).await
     }
 
     /// Returns the PROXY protocol version 1 line that starts a connection, or an empty string if that protocol is not
@@ -182,7 +183,7 @@ mod tests {
     use super::*;
     use crate::os::clock::Clock;
     use crate::rules::access::AccessRules;
-    use crate::upstream::ListenAddress;
+    use crate::upstream::{ListenAddress, UpstreamComponents};
 
     fn central_proxy_client(client_address: ClientAddressForwarding) -> CentralProxyClient {
         let listen_address = ListenAddress { port: 3142, addresses: Vec::new() };
@@ -201,12 +202,19 @@ mod tests {
         CentralProxyClient {
             address,
             client_address,
-            upstreams: UpstreamClient::new(&config, listen_address, Clock::system(), AccessRules::for_tests()),
+            connector: UpstreamComponents::start(
+                &config,
+                listen_address,
+                Clock::system(),
+                AccessRules::for_tests(),
+                None,
+            )
+            .connector,
         }
     }
 
-    #[test]
-    fn loopback_client_is_reported_to_a_remote_proxy_with_the_node_address() {
+    #[tokio::test]
+    async fn loopback_client_is_reported_to_a_remote_proxy_with_the_node_address() {
         for (client, local_address, outgoing, expected) in [
             ("127.0.0.1:40000", "127.0.0.1:3128", "192.0.2.1", "TCP4 192.0.2.1 192.0.2.1"),
             ("[::1]:40000", "[::1]:3128", "192.0.2.1", "TCP4 192.0.2.1 192.0.2.1"),
@@ -227,8 +235,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn client_address_is_sent_by_proxy_protocol_or_header() {
+    #[tokio::test]
+    async fn client_address_is_sent_by_proxy_protocol_or_header() {
         let request = Bytes::from_static(b"GET http://a/ HTTP/1.1\r\nX-Forwarded-For: 192.0.2.9\r\n\r\n");
         let client = "192.0.2.7:40000".parse().unwrap();
         let local_address = "192.0.2.1:3128".parse().unwrap();

@@ -78,7 +78,7 @@ impl CentralProxyFrontEnd {
         config: &config::CentralProxy,
         latest_fault: Arc<Mutex<Option<Fault>>>,
     ) -> Option<Arc<Self>> {
-        let central = CentralProxyClient::new(config, service.upstreams.clone())?;
+        let central = CentralProxyClient::new(config, service.connector.clone())?;
         let new_semaphore = || Arc::new(Semaphore::new(FRONT_END_CONNECTIONS_MAX));
         let access_decisions = config.login_for_packages.then(|| AccessDecisionCache::new(service.clock.clone()));
         Some(Arc::new(Self {

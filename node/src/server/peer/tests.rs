@@ -4,6 +4,7 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use futures_util::FutureExt;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -45,7 +46,7 @@ struct TestNode {
     store: Store,
     starter: Arc<DownloadStarter>,
     downloads: ActiveDownloads,
-    upstreams: UpstreamClient,
+    upstreams: Arc<UpstreamClient>,
     telemetry: Arc<Telemetry>,
     clock: Clock,
     service: PeerTransferService,
@@ -64,8 +65,8 @@ impl TestNode {
         let node = handles_caching_in(dir, &clock);
         let fetch = FetchComponents::new(&node);
         let service = PeerTransferService::new(&node, &fetch, limits);
-        let NodeHandles { store, downloads, upstreams, telemetry, .. } = node;
-        Self { store, starter: fetch.starter, downloads, upstreams, telemetry, clock, service }
+        let NodeHandles { store, downloads, upstream, telemetry, .. } = node;
+        Self { store, starter: fetch.starter, downloads, upstreams: upstream.client, telemetry, clock, service }
     }
 
     fn cache_object(&self, content: &[u8]) -> Arc<CacheEntry> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rustix::io::Errno;
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::watch;
 
 use super::stream::UpstreamStream;
 use crate::fault::{Cause, Fault};
@@ -23,6 +24,26 @@ const NEXT_ADDRESS_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// buffer would hide. With the default of several megabytes, the server would occupy the CPU until the buffer is full,
 /// delaying the client's first byte. A smaller buffer costs more in context switches than it gains.
 const LOOPBACK_RECEIVE_BUFFER_BYTES: u32 = 512 * 1024;
+
+/// If no connection is established within this time, the host is marked as down.
+pub(in crate::upstream) const SLOW_HOST_RESPONSE_TIME: Duration = Duration::from_secs(5);
+
+/// Connect timeout for a host that is recorded as unreachable. It allows for an unresponsive DNS server, which alone
+/// can take 5 seconds.
+pub(in crate::upstream) const DOWN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The state of this node's connection to the first hop. Whatever happens after that connection, such as a refusal by
+/// the parent proxy, is final.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::upstream) enum DialState {
+    #[default]
+    NotStarted,
+    Dialling,
+    Connected,
+    Failed,
+}
+
+pub(in crate::upstream) type DialProgress = watch::Sender<DialState>;
 
 /// Connects to one of the addresses. The caller must apply a timeout.
 ///
@@ -87,6 +108,10 @@ where
         }
     }
     Err(most_relevant_connect_fault(failures))
+}
+
+pub(in crate::upstream) fn is_no_connection(fault: &Fault) -> bool {
+    matches!(fault.cause, Cause::NameNotFound { .. } | Cause::Refused { .. } | Cause::NoConnection { .. })
 }
 
 /// Selects the fault to report after connecting to every address of a host has failed. Errors such as an unreachable

@@ -2,24 +2,18 @@
 //! absolute form, and everything else uses CONNECT (RFC 9110 section 9.3.6).
 
 use std::io::ErrorKind;
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use http::HeaderMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
-use super::connect::ConnectDeadline;
-pub(in crate::upstream) use crate::config::no_proxy::bypasses_parent;
-use crate::config::{HostPort, ParentProxy};
+use crate::config::ParentProxy;
 use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::telemetry::status::Health;
-use crate::upstream::UpstreamClient;
 
 /// Maximum size of the headers in a response to CONNECT, in bytes.
-const PROXY_RESPONSE_HEADER_BYTES_MAX: usize = 8 * 1024;
+pub(super) const PROXY_RESPONSE_HEADER_BYTES_MAX: usize = 8 * 1024;
 
 /// The remedy for a host that the parent proxy refuses or cannot reach.
 pub(in crate::upstream) const EXCEPTION_ADVICE: &str = "If the host is internal, add it to `[upstream] no_proxy` on the node, with \
@@ -58,74 +52,9 @@ pub(in crate::upstream) fn name_proxy_in_fault(name: &str, fault: Fault) -> Faul
     Fault { cause, ..fault }
 }
 
-impl UpstreamClient {
-    /// Returns whether the parent proxy's access rules allow this node to request a URL on `server`.
-    ///
-    /// # Errors
-    /// Fails if the proxy is unreachable or rejects the login.
-    pub(in crate::upstream) async fn probe_parent_proxy(
-        &self,
-        parent: &ParentProxy,
-        server: &str,
-        time_limit: Duration,
-    ) -> Result<bool, Fault> {
-        check_probe_response(parent, &self.send_probe(parent, &build_probe_request(parent, server), time_limit).await?)
-    }
-
-    /// Returns whether `parent` is an ordinary web server, which has the same page for `server` as for a host that
-    /// cannot exist, and does not support tunnels.
-    pub(in crate::upstream) async fn is_web_server(
-        &self,
-        parent: &ParentProxy,
-        server: &str,
-        time_limit: Duration,
-    ) -> bool {
-        const NO_SERVER: &str = "imirror.invalid:443";
-        let status =
-            async |request: String| parse_status_code(&self.send_probe(parent, &request, time_limit).await.ok()?);
-        let page = status(build_probe_request(parent, server)).await;
-        matches!(page, Some(..400 | 404))
-            && status(build_probe_request(parent, NO_SERVER)).await == page
-            && matches!(
-                status(format!("CONNECT {NO_SERVER} HTTP/1.1\r\nHost: {NO_SERVER}\r\n\r\n")).await,
-                Some(400 | 405 | 501)
-            )
-    }
-
-    /// Sends `request` on a new connection, and returns the beginning of the response.
-    async fn send_probe(&self, parent: &ParentProxy, request: &str, time_limit: Duration) -> Result<Vec<u8>, Fault> {
-        let mut stream = self.0.connector.dial_parent(parent, ConnectDeadline::after(time_limit)).await?;
-        let mut head = vec![0; PROXY_RESPONSE_HEADER_BYTES_MAX];
-        let exchange = async {
-            stream.write_all(request.as_bytes()).await?;
-            stream.read(&mut head).await
-        };
-        let silence =
-            |_| parent_proxy_fault(parent, format!("the proxy did not respond within {} s", time_limit.as_secs()));
-        let length = timeout(time_limit, exchange).await.map_err(silence)?.unwrap_or(0);
-        head.truncate(length);
-        Ok(head)
-    }
-
-    /// Connects to the organisation's proxy that the `[central_proxy]` configuration section names, to relay a client's
-    /// traffic. Error messages refer to the proxy as `name`.
-    ///
-    /// # Errors
-    /// Fails if no connection is established within `timeout`.
-    pub async fn connect_to_central_proxy(
-        &self,
-        proxy: &HostPort,
-        name: &str,
-        timeout: Duration,
-    ) -> Result<TcpStream, Fault> {
-        let dialled = self.0.connector.dial_proxy(&proxy.host, proxy.port, ConnectDeadline::after(timeout)).await;
-        dialled.map_err(|fault| name_proxy_in_fault(name, fault))
-    }
-}
-
 /// Builds the HEAD request that probes the parent proxy. With `only-if-cached`, the proxy responds without contacting
 /// any server.
-fn build_probe_request(parent: &ParentProxy, server: &str) -> String {
+pub(super) fn build_probe_request(parent: &ParentProxy, server: &str) -> String {
     let credentials = proxy_authorization_line(parent);
     format!(
         "HEAD http://{server}/ HTTP/1.1\r\nHost: {server}\r\n{credentials}\
@@ -133,8 +62,8 @@ fn build_probe_request(parent: &ParentProxy, server: &str) -> String {
     )
 }
 
-/// Interprets the parent proxy's response to the probe request, for [`UpstreamClient::probe_parent_proxy`].
-fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<bool, Fault> {
+/// Interprets the parent proxy's response to the probe request. Returns whether its access rules allow the request.
+pub(super) fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<bool, Fault> {
     let reason = match parse_status_code(head) {
         Some(407) => explain_407(parent, auth_challenges(head)),
         Some(status) => return Ok(status != 403),
@@ -255,7 +184,7 @@ async fn read_response_headers(stream: &mut (impl AsyncRead + Unpin)) -> std::io
     Ok(head)
 }
 
-fn parse_status_code(head: &[u8]) -> Option<u16> {
+pub(super) fn parse_status_code(head: &[u8]) -> Option<u16> {
     let line = head.split(|b| *b == b'\r').next()?;
     let mut words = std::str::from_utf8(line).ok()?.splitn(3, ' ');
     words.next().filter(|version| version.starts_with("HTTP/1."))?;

@@ -2,17 +2,21 @@
 //! connects on behalf of all its clients. The proxy then closes new connections without a response or, like Squid with
 //! `maxconn`, denies every request. This module recognises that state, and the proxy's limiter learns the limit.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::connect::Connector;
+use super::idle::IdleConnections;
 use super::parent::format_host_and_port;
 use crate::config::ParentProxy;
 use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::upstream::limits::limiter::{RETRY_PAUSE, Refusal, RequestProfile};
-use crate::upstream::limits::queue::Ticket;
-use crate::upstream::{Requester, UpstreamClient};
+use crate::upstream::limits::queue::{HostQueue, Ticket};
+use crate::upstream::limits::requester::Requester;
 
 /// Timeout for the probe that checks whether the parent proxy currently accepts any request from this node.
 const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,13 +25,35 @@ const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// connection limit. Its access rules deny the request itself, so retrying stops.
 const RETRIES_AFTER_ACCESS_DENIED_MAX: usize = 2;
 
-impl UpstreamClient {
+/// Keeps the node's connections within the limit of the parent proxy.
+pub(in crate::upstream) struct ParentLimit {
+    /// The queue for connections to the parent proxy. It has no limit until the proxy refuses connections.
+    queue: Arc<HostQueue>,
+    connector: Arc<Connector>,
+    idle_connections: Arc<IdleConnections>,
+    /// The host for which the parent proxy most recently accepted a request.
+    last_accepted_host: Mutex<Option<Arc<str>>>,
+}
+
+impl ParentLimit {
+    pub(in crate::upstream) fn new(
+        queue: Arc<HostQueue>,
+        connector: Arc<Connector>,
+        idle_connections: Arc<IdleConnections>,
+    ) -> Self {
+        Self { queue, connector, idle_connections, last_accepted_host: Mutex::default() }
+    }
+
+    pub(in crate::upstream) fn queue(&self) -> &HostQueue {
+        &self.queue
+    }
+
     /// Runs `attempt`, which reaches `host` through the parent proxy, under the proxy's connection limit. Retries
     /// while the proxy is at that limit, until the proxy has sent nothing for `timeout`.
     ///
     /// `is_forbidden` identifies a response as a denial by the proxy's access rules. The caller must keep the returned
     /// ticket for as long as it uses the connection.
-    pub(in crate::upstream) async fn within_parent_limit<'a, T>(
+    pub(in crate::upstream) async fn run<'a, T>(
         &self,
         parent: &ParentProxy,
         host: &str,
@@ -36,7 +62,7 @@ impl UpstreamClient {
         attempt: impl Fn() -> BoxFuture<'a, Result<T, Fault>>,
         is_forbidden: impl Fn(&T) -> bool,
     ) -> Result<(T, Ticket), Fault> {
-        let queue = &self.0.parent_queue;
+        let queue = &self.queue;
         // The proxy's limit applies to every connection alike, as a host's limit does to extra work.
         let ticket = queue.enqueue(RequestProfile::default(), &requester.to_extra_work());
         let mut progress = queue.progress();
@@ -46,7 +72,7 @@ impl UpstreamClient {
         let mut was_at_limit = false;
         loop {
             if queue.has_waiting_requests() {
-                self.close_idle_connections(Duration::ZERO);
+                self.idle_connections.close_idle_connections(Duration::ZERO);
             }
             ticket.wait_for_turn(requester, timeout).await?;
             let result = attempt().await;
@@ -55,14 +81,15 @@ impl UpstreamClient {
                 Err(Fault { cause: Cause::Parent { .. }, retry: RetryPolicy::SameSource, .. }) => false,
                 Ok(response) if is_forbidden(response) => false,
                 Ok(_) => {
-                    self.0.connector.record_host_accepted_by_parent(host);
+                    self.record_accepted_host(host);
                     ticket.accept(None);
                     return Ok((result?, ticket));
                 }
                 Err(_) => return Ok((result?, ticket)),
             };
             // Idle connections count towards the proxy's limit too, so first retry without them.
-            let has_made_room = self.close_idle_connections(Duration::ZERO) && !has_closed_idle_connections;
+            let has_made_room =
+                self.idle_connections.close_idle_connections(Duration::ZERO) && !has_closed_idle_connections;
             let is_alone = !has_made_room && ticket.is_alone();
             if std::mem::replace(&mut progress, queue.progress()) != progress {
                 deadline = Instant::now() + timeout;
@@ -90,9 +117,16 @@ impl UpstreamClient {
     }
 
     async fn does_parent_refuse_probe(&self, parent: &ParentProxy, host: &str) -> bool {
-        let accepted_host = self.0.connector.last_host_accepted_by_parent();
+        let accepted_host = self.last_accepted_host.lock().clone();
         let server = format_host_and_port(accepted_host.as_deref().unwrap_or(host), 80);
-        let probed = self.probe_parent_proxy(parent, &server, PARENT_PROBE_TIMEOUT).await;
+        let probed = self.connector.probe_parent_proxy(parent, &server, PARENT_PROBE_TIMEOUT).await;
         probed.map_or_else(|fault| fault.retry == RetryPolicy::SameSource, |is_allowed| !is_allowed)
+    }
+
+    fn record_accepted_host(&self, host: &str) {
+        let mut last = self.last_accepted_host.lock();
+        if last.as_deref() != Some(host) {
+            *last = Some(host.into());
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::connect::NextHop;
+use super::next_hop::NextHop;
 use super::stream::UpstreamStream;
 use crate::os::clock::{Clock, Timestamp};
 

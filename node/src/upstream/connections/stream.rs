@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use super::detour::DetourSlot;
+use super::detour_slots::DetourSlot;
 use super::tls::ALPN_HTTP2;
 use crate::cluster::links::PeerStream;
 use crate::os::net;

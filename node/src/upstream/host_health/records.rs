@@ -17,13 +17,13 @@ const HEALTH_RECORDS_MAX: usize = 2048;
 
 /// How long the node remembers that an upstream server responded or failed, unless the server specifies a time with
 /// `Retry-After`.
-pub(in crate::upstream) const HEALTH_RECORD_TTL: Duration = Duration::from_secs(600);
+pub(super) const HEALTH_RECORD_TTL: Duration = Duration::from_secs(600);
 
 /// The key of a health record: its scope, and the name of the host, address or URL as shown in messages.
-pub(in crate::upstream) type HealthRecordKey = (HealthRecordScope, String);
+pub(super) type HealthRecordKey = (HealthRecordScope, String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::upstream) enum HealthRecordScope {
+pub(super) enum HealthRecordScope {
     /// The reachability of a server (`host:port`) or the parent proxy.
     Host,
     /// An IP address of a host that did not respond. The host's other addresses are tried first.
@@ -44,7 +44,7 @@ pub(in crate::upstream) enum HealthRecordScope {
 }
 
 #[derive(Debug, Clone)]
-pub(in crate::upstream) enum ServerHealth {
+pub(super) enum ServerHealth {
     /// The server responded recently, so it does not need to be probed.
     Responding,
     /// The server accepts connections, but a request for this URL timed out. The server does not count as down yet,
@@ -56,14 +56,14 @@ pub(in crate::upstream) enum ServerHealth {
 }
 
 #[derive(Debug, Clone)]
-pub(in crate::upstream) struct HealthRecord {
-    pub(in crate::upstream) health: ServerHealth,
-    pub(in crate::upstream) since: Timestamp,
-    pub(in crate::upstream) expires_at: Timestamp,
+pub(super) struct HealthRecord {
+    pub(super) health: ServerHealth,
+    pub(super) since: Timestamp,
+    pub(super) expires_at: Timestamp,
 }
 
 /// The table of health records. Expired records are ignored, except by [`HealthRecords::was_last_seen_down`].
-pub(in crate::upstream) struct HealthRecords {
+pub(super) struct HealthRecords {
     table: Mutex<HashMap<HealthRecordKey, HealthRecord>>,
     /// The first [`HEALTH_RECORDS_MAX`] servers that have responded since the node started. They never expire.
     responded: Mutex<HashSet<String>>,
@@ -71,23 +71,23 @@ pub(in crate::upstream) struct HealthRecords {
 }
 
 impl HealthRecords {
-    pub(in crate::upstream) fn new(clock: Clock) -> Self {
+    pub(super) fn new(clock: Clock) -> Self {
         Self { table: Mutex::default(), responded: Mutex::default(), clock }
     }
 
-    pub(in crate::upstream) fn get(&self, key: &HealthRecordKey) -> Option<HealthRecord> {
+    pub(super) fn get(&self, key: &HealthRecordKey) -> Option<HealthRecord> {
         self.table.lock().get(key).filter(|record| self.clock.now() < record.expires_at).cloned()
     }
 
     /// Returns the fault in the health record for `key`, unless that record has expired.
-    pub(in crate::upstream) fn unexpired_fault(&self, key: &HealthRecordKey) -> Option<Fault> {
+    pub(super) fn unexpired_fault(&self, key: &HealthRecordKey) -> Option<Fault> {
         match self.get(key)?.health {
             ServerHealth::Fault(fault) => Some(fault),
             _ => None,
         }
     }
 
-    pub(in crate::upstream) fn insert(&self, key: HealthRecordKey, health: ServerHealth, ttl: Duration) {
+    pub(super) fn insert(&self, key: HealthRecordKey, health: ServerHealth, ttl: Duration) {
         if matches!(health, ServerHealth::Responding) {
             let mut responded = self.responded.lock();
             if responded.len() < HEALTH_RECORDS_MAX && !responded.contains(&key.1) {
@@ -97,22 +97,22 @@ impl HealthRecords {
         insert_with_eviction(&mut self.table.lock(), key, health, self.clock.now(), ttl);
     }
 
-    pub(in crate::upstream) fn has_responded(&self, server: &str) -> bool {
+    pub(super) fn has_responded(&self, server: &str) -> bool {
         self.responded.lock().contains(server)
     }
 
-    pub(in crate::upstream) fn has_any_server_responded(&self) -> bool {
+    pub(super) fn has_any_server_responded(&self) -> bool {
         !self.responded.lock().is_empty()
     }
 
-    pub(in crate::upstream) fn remove(&self, key: &HealthRecordKey) {
+    pub(super) fn remove(&self, key: &HealthRecordKey) {
         self.table.lock().remove(key);
     }
 
     /// Returns the recorded error if the host is down. Each call extends the lifetime of that record. A background task
     /// probes the host until the record expires, so probing continues for as long as requests for the host keep
     /// arriving.
-    pub(in crate::upstream) fn fault_if_host_down(&self, host: &HealthRecordKey) -> Option<Fault> {
+    pub(super) fn fault_if_host_down(&self, host: &HealthRecordKey) -> Option<Fault> {
         let now = self.clock.now();
         match self.table.lock().get_mut(host)? {
             HealthRecord { health: ServerHealth::Fault(fault), expires_at, .. } if now < *expires_at => {
@@ -124,24 +124,19 @@ impl HealthRecords {
     }
 
     /// Returns whether the host has been down continuously since `since`.
-    pub(in crate::upstream) fn is_down_since(&self, host: &HealthRecordKey, since: Timestamp) -> bool {
+    pub(super) fn is_down_since(&self, host: &HealthRecordKey, since: Timestamp) -> bool {
         self.get(host).is_some_and(|record| record.since == since && matches!(record.health, ServerHealth::Fault(_)))
     }
 
     /// Returns whether the host's last health record is a failure, even if that record has expired.
-    pub(in crate::upstream) fn was_last_seen_down(&self, host: &HealthRecordKey) -> bool {
+    pub(super) fn was_last_seen_down(&self, host: &HealthRecordKey) -> bool {
         matches!(self.table.lock().get(host), Some(HealthRecord { health: ServerHealth::Fault(_), .. }))
     }
 
     /// Records that a request for `url` failed. Returns the current time if this failure marks the host as down. A
     /// response timeout marks the host as down only after two different URLs have timed out with no response in
     /// between.
-    pub(in crate::upstream) fn record_failure(
-        &self,
-        host: &HealthRecordKey,
-        fault: &Fault,
-        url: &Url,
-    ) -> Option<Timestamp> {
+    pub(super) fn record_failure(&self, host: &HealthRecordKey, fault: &Fault, url: &Url) -> Option<Timestamp> {
         let now = self.clock.now();
         let is_timeout = matches!(fault.cause, Cause::NoResponse { .. });
         let mut table = self.table.lock();
@@ -160,10 +155,7 @@ impl HealthRecords {
     }
 
     /// Lists the faults in the unexpired health records whose scope satisfies `is_wanted`, sorted by host or URL.
-    pub(in crate::upstream) fn list_unexpired_faults(
-        &self,
-        is_wanted: impl Fn(HealthRecordScope) -> bool,
-    ) -> Vec<(String, Fault)> {
+    pub(super) fn list_unexpired_faults(&self, is_wanted: impl Fn(HealthRecordScope) -> bool) -> Vec<(String, Fault)> {
         let now = self.clock.now();
         let to_entry = |(key, record): (&HealthRecordKey, &HealthRecord)| match &record.health {
             ServerHealth::Fault(fault) if now < record.expires_at && is_wanted(key.0) => {

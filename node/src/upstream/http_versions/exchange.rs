@@ -20,12 +20,12 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
 use crate::fault::{Cause, Fault};
-use crate::upstream::attempt::OutgoingRequest;
 use crate::upstream::body::BodySource;
-use crate::upstream::connections::connect::NextHop;
+use crate::upstream::connections::next_hop::NextHop;
 use crate::upstream::connections::pool::{Connection, PoolRoute};
 use crate::upstream::connections::stream::UpstreamStream;
 use crate::upstream::limits::queue::Ticket;
+use crate::upstream::request::OutgoingRequest;
 
 /// Maximum size of the response headers in bytes, the same limit as in curl.
 pub(in crate::upstream) const RESPONSE_HEADER_BYTES_MAX: usize = 300 * 1024;
@@ -122,7 +122,7 @@ pub(in crate::upstream) async fn send_request_on_connection(
     body: Option<RequestBody>,
     read_max: usize,
 ) -> Result<Exchange, Fault> {
-    let host = request.host;
+    let host = &request.host;
     let received = stream.received_bytes_counter();
     let received_before = received.total();
     let mut connection = http_handshake(stream, host, read_max).await?;

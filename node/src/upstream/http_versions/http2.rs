@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::exchange::{Exchange, RESPONSE_HEADER_BYTES_MAX};
 use crate::os::tasks;
 use crate::upstream::body::BodySource;
-use crate::upstream::connections::connect::NextHop;
+use crate::upstream::connections::next_hop::NextHop;
 use crate::upstream::connections::pool::Connection;
 use crate::upstream::connections::stream::{ReceivedBytesCounter, UpstreamStream};
 use crate::upstream::limits::limiter::LANE_REQUESTS_MAX;

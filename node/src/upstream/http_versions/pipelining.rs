@@ -24,14 +24,14 @@ use super::exchange::Exchange;
 use crate::content::{Digest, Url};
 use crate::family::ExpectedChecksum;
 use crate::fault::Fault;
-use crate::upstream::attempt::OutgoingRequest;
 use crate::upstream::body::BodySource;
-use crate::upstream::connections::connect::NextHop;
+use crate::upstream::connections::next_hop::NextHop;
 use crate::upstream::connections::pool::{Connection, PoolRoute};
 use crate::upstream::connections::stream::{ReceivedBytesCounter, UpstreamStream};
 use crate::upstream::limits::limiter::{SMALL_FILE_BYTES_MAX, count};
 use crate::upstream::limits::queue::Ticket;
 use crate::upstream::redirect::is_redirect_to_same_name;
+use crate::upstream::request::OutgoingRequest;
 
 /// A request that the node has put behind others is sent again if the server is silent for this long, because some servers
 /// drop pipelined requests.

@@ -1,27 +1,36 @@
 //! Sends a request that the node makes itself in the way that the host's limiter chooses, and repeats the request if
 //! the host refuses it because of a limit or mishandles HTTP/2 or pipelining.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::header::{RANGE, RETRY_AFTER};
 use http::{Method, Response, StatusCode, Version};
 use imirror_protocol::download::timeouts::DEADLINE;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::file_refusal::PassedChecks;
+use super::file_refusal::{PassedChecks, check_for_room};
 use super::limiter::{Priority, RETRY_PAUSE, Refusal, RequestProfile};
-use super::queue::{Ticket, Turn};
+use super::queue::{HostQueue, HostQueues, Ticket, Turn};
+use crate::content::Url;
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
-use crate::rules::carries_credentials;
-use crate::upstream::attempt::{AttemptResult, OutgoingRequest};
+use crate::os::clock::Clock;
+use crate::rules::{carries_credentials, quirks};
+use crate::telemetry::status::UpstreamLimit;
+use crate::upstream::host_health::HostHealth;
 use crate::upstream::host_health::outages::{is_overload_status, parse_retry_after};
 use crate::upstream::http_versions::exchange::{Exchange, keeps_connection_open};
 use crate::upstream::http_versions::http2::{Http2Connection, is_routine_failure, unless_starved};
 use crate::upstream::http_versions::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
 use crate::upstream::redirect::is_redirect_to_same_name;
-use crate::upstream::{UpstreamClient, blocked};
+use crate::upstream::request::{OutgoingRequest, Request, Sender, origin_of};
+use crate::upstream::routes::Routes;
+use crate::upstream::transport::{AttemptResult, HttpTransport};
+use crate::upstream::{blocked, headers};
+use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached};
 
 /// A file of at least this many bytes uses HTTP/1.1, which takes less CPU time for each byte.
 const HTTP1_BYTES_MIN: u64 = 8 * 1024 * 1024;
@@ -39,6 +48,9 @@ const METADATA_RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 /// A refusal that takes this long comes from a failing host. It allows for the handshakes on a slow link.
 const SLOW_REFUSAL_TIME: Duration = Duration::from_secs(3);
 
+/// A limit is enforced at once. This time allows for the handshakes on a slow link.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The result of one turn.
 enum TurnResult {
     Finished(Result<Box<Exchange>, Fault>),
@@ -49,8 +61,6 @@ enum TurnResult {
     /// The request must be sent again on an HTTP/1.1 connection of its own.
     NeedsOwnConnection(Option<Refusal>),
 }
-
-use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached};
 
 /// A request in the queue of its host, and what its earlier turns have shown.
 struct QueuedRequest<'a> {
@@ -102,7 +112,7 @@ impl QueuedRequest<'_> {
             queue.avoid_http2(&old);
         }
 
-        let is_redirect = is_redirect_to_same_name(self.request.url, response);
+        let is_redirect = is_redirect_to_same_name(&self.request.url, response);
         if status == StatusCode::OK || is_redirect {
             self.ticket.accept(Some(keeps_connection_open(response)));
             queue.record_whether_redirecting(is_redirect);
@@ -113,7 +123,7 @@ impl QueuedRequest<'_> {
         // A host may limit only its packages, so they are preferred for a check.
         let is_preferred = self.profile.priority != Priority::Metadata || queue.last_served_file().is_none();
         if status.is_success() && is_preferred && is_public(self.request) {
-            queue.record_served_file(self.request.url);
+            queue.record_served_file(&self.request.url);
         }
     }
 
@@ -126,18 +136,61 @@ impl QueuedRequest<'_> {
     }
 }
 
-impl UpstreamClient {
+/// Sends the node's own requests within the limits of their hosts.
+pub struct HostLimits {
+    routes: Arc<Routes>,
+    health: Arc<HostHealth>,
+    transport: Arc<HttpTransport>,
+    queues: Arc<HostQueues>,
+    /// Only shows whether the parent proxy has a limit. The transport waits in this queue.
+    parent_queue: Arc<HostQueue>,
+    allows_http2: bool,
+    /// The number of bytes that have arrived over HTTP/2 and are waiting for their readers.
+    unread_bytes: Arc<AtomicUsize>,
+    clock: Clock,
+}
+
+impl HostLimits {
+    pub(in crate::upstream) fn new(
+        routes: Arc<Routes>,
+        health: Arc<HostHealth>,
+        transport: Arc<HttpTransport>,
+        queues: Arc<HostQueues>,
+        parent_queue: Arc<HostQueue>,
+        allows_http2: bool,
+        clock: Clock,
+    ) -> Self {
+        Self { routes, health, transport, queues, parent_queue, allows_http2, unread_bytes: Arc::default(), clock }
+    }
+
+    /// Returns whether anybody waits for repository content from any upstream server.
+    pub fn has_demand(&self) -> bool {
+        self.queues.all().iter().any(|queue| queue.has_demand())
+    }
+
+    /// Lists the hosts that have recently refused further concurrent downloads, each with the number of downloads that
+    /// it accepts. With `url`, lists only the URL's server and the parent proxy.
+    pub fn learned_limits(&self, url: Option<&Url>) -> Vec<UpstreamLimit> {
+        let mut queues = match url {
+            Some(url) => self.queues.get(&origin_of(url)).into_iter().collect(),
+            None => self.queues.all(),
+        };
+        queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        queues.push(self.parent_queue.clone());
+        let limit = |queue: &Arc<HostQueue>| {
+            Some(UpstreamLimit { host: queue.name.to_string(), downloads: queue.learned_limit()? })
+        };
+        queues.iter().filter_map(limit).collect()
+    }
+
     /// Sends a request without a body under the limits of its host.
-    pub(in crate::upstream) async fn send_within_limits(
-        &self,
-        request: &OutgoingRequest<'_>,
-    ) -> Result<Exchange, Fault> {
+    pub(in crate::upstream) async fn send(&self, request: &OutgoingRequest<'_>) -> Result<Exchange, Fault> {
         request.requester.work.place.wait_for_earlier_requests().await;
         let _unanswered = request.requester.count_unanswered();
         let mut queued = self.enqueue(request);
 
         loop {
-            let turn = queued.ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
+            let turn = queued.ticket.wait_for_turn(&request.requester, request.timeouts.connect).await?;
             let start = TurnStart { at: Instant::now(), other_lanes: queued.ticket.other_lane_count() };
             let result = self.send_in_turn(request, &queued.ticket, turn, queued.profile.can_multiplex).boxed().await;
 
@@ -154,7 +207,8 @@ impl UpstreamClient {
                 Http2Closed => queued.requeue_after_routine_http2_failure(),
                 NeedsOwnConnection(refusal) => queued.requeue_for_own_connection(refusal),
                 Finished(Ok(exchange)) if may_refuse_http2(&exchange.response) => {
-                    queued.http2_status = Some(exchange.response.status()).filter(|it| !is_overload_status(*it));
+                    let status = exchange.response.status();
+                    queued.http2_status = if is_overload_status(status) { None } else { Some(status) };
                     let refusal = self.refusal_in_response(&exchange.response, &queued.profile);
                     drop(exchange);
                     queued.requeue_for_own_connection(refusal);
@@ -176,13 +230,13 @@ impl UpstreamClient {
 
     fn enqueue<'a>(&self, request: &'a OutgoingRequest<'a>) -> QueuedRequest<'a> {
         let mut profile = profile_of(request);
-        profile.can_multiplex &= self.0.allows_http2;
-        profile.can_pipeline &= self.has_own_route(request.url.host(), request.url.port());
+        profile.can_multiplex &= self.allows_http2;
+        profile.can_pipeline &= self.routes.has_own_route(request.url.host(), request.url.port());
         if request.requester.is_second_attempt() {
             profile.can_multiplex = false;
             profile.can_pipeline = false;
         }
-        let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
+        let ticket = self.queues.enqueue(&request.origin, profile, &request.requester);
         request.requester.record_source();
         QueuedRequest { request, ticket, profile, routine_http2_failures: 0, http2_status: None, passed_checks: None }
     }
@@ -200,8 +254,9 @@ impl UpstreamClient {
         };
 
         let earlier_checks = queued.passed_checks.take();
+        let accepts = |url| self.accepts_request_for(url, queued.request);
         if refusal.deserves_check()
-            && let Some(checks) = self.check_for_room(queued.request, &queued.ticket, earlier_checks).await
+            && let Some(checks) = check_for_room(&queued.request.url, &queued.ticket, earlier_checks, accepts).await
         {
             // The check itself counts towards a limit on the rate of requests.
             let is_rate = exchange.response.status() == StatusCode::TOO_MANY_REQUESTS;
@@ -215,6 +270,22 @@ impl UpstreamClient {
         if queued.ticket.refuse(refusal) { None } else { Some(exchange) }
     }
 
+    /// Requests the headers of `url` on behalf of `refused`, or its first byte if the server rejects that method.
+    async fn accepts_request_for(&self, url: Url, refused: &OutgoingRequest<'_>) -> bool {
+        for (method, range) in (0..2).map(quirks::probe_method_and_range) {
+            let mut headers = refused.head.headers().clone();
+            headers::keep_only_health_probe_headers(&mut headers);
+            headers.extend(range.map(|range| (RANGE, range)));
+            let request = Request::new(method, url.clone(), headers, refused.requester.clone());
+            match timeout(CHECK_TIMEOUT, self.transport.send(request, Sender::Client)).await {
+                Ok(Ok(response)) if response.status.as_u16() < 400 => return true,
+                Ok(Ok(response)) if !is_overload_status(response.status) => {}
+                _ => break,
+            }
+        }
+        false
+    }
+
     /// Returns the refusal that the response of a turn may be, with the evidence on whether a limit has caused it.
     fn judge_refusal<B>(
         &self,
@@ -222,7 +293,7 @@ impl UpstreamClient {
         start: TurnStart,
         response: &Response<B>,
     ) -> Option<Refusal> {
-        if self.is_long_repository_pause(queued.request.url, response) {
+        if self.health.is_long_repository_pause(&queued.request.url, response) {
             return None;
         }
         let other_lanes = start.other_lanes.max(queued.ticket.other_lane_count());
@@ -253,19 +324,19 @@ impl UpstreamClient {
         can_multiplex: bool,
     ) -> TurnResult {
         // Only an HTTP/1.1 connection gives up its tunnel when other requests wait for the parent proxy.
-        let offers_http2 = can_multiplex && ticket.queue().allows_http2() && !self.0.parent_queue.is_restricted();
+        let offers_http2 = can_multiplex && ticket.queue().allows_http2() && !self.parent_queue.is_restricted();
         if offers_http2 && let Some(idle) = ticket.queue().take_idle_http2() {
             ticket.share_http2_connection(&idle);
             return send_on_stream(request, ticket, &idle).await;
         }
 
-        let new = match self.send_idempotent(request, Some(ticket), offers_http2).boxed().await {
+        let new = match self.transport.send_idempotent(request, Some(ticket), offers_http2).boxed().await {
             Ok(AttemptResult::Http2Selected(new)) => new,
             Ok(AttemptResult::Response(exchange)) => return Finished(Ok(exchange)),
             Err(fault) => return Finished(Err(fault)),
         };
 
-        let started = Http2Connection::start(new, self.0.unread_bytes.clone()).await;
+        let started = Http2Connection::start(new, self.unread_bytes.clone()).await;
         let Ok(connection) = started.inspect_err(|error| ticket.queue().avoid_http2(error)) else {
             return NeedsOwnConnection(None);
         };
@@ -279,13 +350,13 @@ impl UpstreamClient {
         ticket: &Ticket,
         pipeline: &Pipeline,
     ) -> TurnResult {
-        let Some(identity) = FileIdentity::of(request.url, request.checksum) else {
+        let Some(identity) = FileIdentity::of(&request.url, request.checksum.as_ref()) else {
             return Finished(Err(Fault::internal(
                 "a file that cannot be identified was pipelined; please report this bug",
             )));
         };
-        let connect = self.connect_or_open_detour(request, Some(ticket)).boxed();
-        match pipeline.exchange(request, ticket, identity, self.0.read_max, connect).await {
+        let connect = self.transport.connect_or_open_detour(request, Some(ticket)).boxed();
+        match pipeline.exchange(request, ticket, identity, self.transport.read_max(), connect).await {
             Ok(exchange) => Finished(Ok(Box::new(exchange))),
             Err(PipelineFailure::NoConnection(fault)) => Finished(Err(fault)),
             Err(PipelineFailure::ErrorStatus(response)) => {
@@ -307,14 +378,27 @@ impl UpstreamClient {
         if !is_refusal_status(response.status()) || blocked::is_squid_error(headers) {
             return None;
         }
-        let retry_after = parse_retry_after(headers, self.0.clock.now(), Duration::MAX).unwrap_or_default();
+        let retry_after = parse_retry_after(headers, self.clock.now(), Duration::MAX).unwrap_or_default();
+        if profile.priority == Priority::Metadata && retry_after > METADATA_RETRY_AFTER_MAX {
+            return None;
+        }
         // A package with a known size is in the repository's index, and so probably exists.
         let is_listed = profile.size.is_some() && profile.priority != Priority::Metadata;
-        (profile.priority != Priority::Metadata || retry_after <= METADATA_RETRY_AFTER_MAX).then(|| Refusal {
+        Some(Refusal {
             retry_after: retry_after.min(RETRY_AFTER_PAUSE_MAX),
             may_concern_file: !is_listed && !is_overload_status(response.status()),
             ..Refusal::default()
         })
+    }
+
+    #[cfg(test)]
+    pub(in crate::upstream) fn queues(&self) -> &HostQueues {
+        &self.queues
+    }
+
+    #[cfg(test)]
+    pub(in crate::upstream) fn unread_bytes(&self) -> &AtomicUsize {
+        &self.unread_bytes
     }
 }
 
@@ -377,9 +461,9 @@ fn refusal_in_fault(request: &OutgoingRequest<'_>, fault: &Fault) -> Option<Refu
 fn profile_of(request: &OutgoingRequest<'_>) -> RequestProfile {
     let is_get = request.head.method() == Method::GET;
     let headers = request.head.headers();
-    let size = if is_get { request.checksum.and_then(|checksum| checksum.size) } else { None };
+    let size = if is_get { request.checksum.as_ref().and_then(|checksum| checksum.size) } else { None };
     let expects_whole_file = is_get && !headers.keys().any(|name| name == RANGE || name.as_str().starts_with("if-"));
-    let class = classify_url(request.url).class;
+    let class = classify_url(&request.url).class;
     let is_metadata = matches!(class, ContentClass::ImmutableMetadata | ContentClass::MutableMetadata);
     let priority = if is_metadata || !is_get {
         Priority::Metadata
@@ -393,10 +477,10 @@ fn profile_of(request: &OutgoingRequest<'_>) -> RequestProfile {
         size,
         // A proxy handles pipelined requests one after the other, if it handles them at all.
         can_pipeline: expects_whole_file
-            && !request.is_forwarded_by_parent()
-            && FileIdentity::of(request.url, request.checksum).is_some(),
+            && request.forwarding_parent().is_none()
+            && FileIdentity::of(&request.url, request.checksum.as_ref()).is_some(),
         has_later_requests: request.requester.work.place.has_later_requests(),
-        is_signature: is_package_signature(request.url),
+        is_signature: is_package_signature(&request.url),
         // A range request usually replaces a stream that has stalled or failed.
         can_multiplex: request.url.is_https() && !headers.contains_key(RANGE) && size < Some(HTTP1_BYTES_MIN),
     }

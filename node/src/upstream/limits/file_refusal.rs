@@ -2,24 +2,14 @@
 //! only a limit is a reason to wait. The node therefore asks for a file that the host has just served, and then repeats
 //! the refused request. A host that is at its limit refuses both.
 
-use std::time::Duration;
-
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::header::RANGE;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::limiter::LIMIT_LIFETIME;
 use super::queue::Ticket;
 use crate::content::Url;
-use crate::rules::quirks;
-use crate::upstream::attempt::{OutgoingRequest, Sender};
-use crate::upstream::host_health::outages::is_overload_status;
-use crate::upstream::{Request, UpstreamClient, headers};
-
-/// A limit is enforced at once. This time allows for the handshakes on a slow link.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A file is the cause if it is refused after this many passed checks in a row. One check is not enough if other
 /// requests begin meanwhile, because they may take the free place.
@@ -63,50 +53,35 @@ impl PassedChecks {
     }
 }
 
-impl UpstreamClient {
-    /// Checks whether the host accepts a further request beside its running downloads, and adds that check to the
-    /// `earlier` ones. Returns `None` if the host has a limit, or if there is nothing to check.
-    pub(in crate::upstream) fn check_for_room<'a>(
-        &'a self,
-        refused: &'a OutgoingRequest<'_>,
-        ticket: &'a Ticket,
-        earlier: Option<PassedChecks>,
-    ) -> BoxFuture<'a, Option<PassedChecks>> {
-        async move {
-            let checks = &ticket.queue().limit_checks;
-            let refused_at = Instant::now();
-            let mut last_passed = checks.last_passed.lock().await;
-            if checks.has_sign_of_limit() || ticket.queue().learned_limit().is_some() {
+/// Checks whether the host accepts a further request beside its running downloads, and adds that check to the
+/// `earlier` ones. Returns `None` if the host has a limit, or if there is nothing to check.
+pub(super) fn check_for_room<'a, F: Future<Output = bool> + Send>(
+    refused: &'a Url,
+    ticket: &'a Ticket,
+    earlier: Option<PassedChecks>,
+    accepts_request_for: impl FnOnce(Url) -> F + Send + 'a,
+) -> BoxFuture<'a, Option<PassedChecks>> {
+    async move {
+        let checks = &ticket.queue().limit_checks;
+        let refused_at = Instant::now();
+        let mut last_passed = checks.last_passed.lock().await;
+        if checks.has_sign_of_limit() || ticket.queue().learned_limit().is_some() {
+            return None;
+        }
+        if last_passed.is_none_or(|(began_at, _)| began_at < refused_at) {
+            let url = ticket.queue().last_served_file().filter(|url| url != refused)?;
+            let downloads = ticket.other_served_lanes();
+            if downloads.is_empty() {
                 return None;
             }
-            if last_passed.is_none_or(|(began_at, _)| began_at < refused_at) {
-                let url = ticket.queue().last_served_file().filter(|url| url != refused.url)?;
-                let downloads = Some(ticket.other_served_lanes()).filter(|lanes| !lanes.is_empty())?;
-                let began_at = Instant::now();
-                if !self.accepts_request_for(url, refused).await {
-                    checks.record_sign_of_limit();
-                    return None;
-                }
-                *last_passed = Some((began_at, downloads.intersection(&ticket.other_served_lanes()).count()));
+            let began_at = Instant::now();
+            if !accepts_request_for(url).await {
+                checks.record_sign_of_limit();
+                return None;
             }
-            last_passed.map(|(_, downloads)| PassedChecks { count: earlier.map_or(1, |it| it.count + 1), downloads })
+            *last_passed = Some((began_at, downloads.intersection(&ticket.other_served_lanes()).count()));
         }
-        .boxed()
+        last_passed.map(|(_, downloads)| PassedChecks { count: earlier.map_or(1, |it| it.count + 1), downloads })
     }
-
-    /// Requests the headers of `url` on behalf of `refused`, or its first byte if the server rejects that method.
-    async fn accepts_request_for(&self, url: Url, refused: &OutgoingRequest<'_>) -> bool {
-        for (method, range) in (0..2).map(quirks::probe_method_and_range) {
-            let mut headers = refused.head.headers().clone();
-            headers::keep_only_health_probe_headers(&mut headers);
-            headers.extend(range.map(|range| (RANGE, range)));
-            let request = Request::new(method, url.clone(), headers, refused.requester.clone());
-            match timeout(CHECK_TIMEOUT, self.send_and_validate_response(request, Sender::Client)).await {
-                Ok(Ok(response)) if response.status.as_u16() < 400 => return true,
-                Ok(Ok(response)) if !is_overload_status(response.status) => {}
-                _ => break,
-            }
-        }
-        false
-    }
+    .boxed()
 }

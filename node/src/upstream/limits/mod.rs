@@ -3,12 +3,10 @@
 //! `limiter` decides when and how a request is sent, `queue` makes the request wait for that decision, and `dispatch`
 //! carries it out. `file_refusal` keeps the refusal of a single file from counting as a limit. `requester` tells the
 //! limiter which clients wait for a request, and `order` keeps the requests of each client connection in order.
-//! `repository_pauses` handles the rate limits of the repositories that build tools use.
 
-mod dispatch;
+pub(super) mod dispatch;
 mod file_refusal;
 pub(super) mod limiter;
 pub(super) mod order;
 pub(super) mod queue;
-pub(super) mod repository_pauses;
 pub(super) mod requester;

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns a client whose successive DNS lookups yield `responses`, and a counter of those lookups.
-fn client_with_resolver(clock: &Clock, responses: &[&[&str]]) -> (UpstreamClient, Arc<AtomicUsize>) {
+fn upstream_with_resolver(clock: &Clock, responses: &[&[&str]]) -> (UpstreamComponents, Arc<AtomicUsize>) {
     client_with_resolver_and_tls(clock, responses, TlsClient::default())
 }
 
@@ -11,7 +11,7 @@ fn client_with_resolver_and_tls(
     clock: &Clock,
     responses: &[&[&str]],
     tls: TlsClient,
-) -> (UpstreamClient, Arc<AtomicUsize>) {
+) -> (UpstreamComponents, Arc<AtomicUsize>) {
     let responses: Vec<Vec<IpAddr>> =
         responses.iter().map(|response| response.iter().map(|a| a.parse().unwrap()).collect()).collect();
     let count = Arc::new(AtomicUsize::new(0));
@@ -22,13 +22,14 @@ fn client_with_resolver_and_tls(
     let config = config::Upstream { allow: allow.into(), ..upstream_config(None) };
     let resolver = HostResolver::with_lookup_function(system, clock.clone());
     (
-        UpstreamClient::from_parts(
+        UpstreamComponents::start_with(
             &config,
             ListenAddress { port: 1, addresses: Vec::new() },
             resolver,
             tls,
             clock.clone(),
             AccessRules::for_tests(),
+            None,
         ),
         count,
     )
@@ -40,16 +41,16 @@ async fn unresponsive_address_fails_only_first_request() {
     let port = origin.address.port();
     // This address accepts connections but never responds.
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
-    let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
+    let (upstream, _) = upstream_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     let later_request = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        client.fetch(get_request(url.clone())).await
+        upstream.client.fetch(get_request(url.clone())).await
     };
-    let (first, later) = tokio::join!(client.fetch(get_request(url.clone())), later_request);
+    let (first, later) = tokio::join!(upstream.client.fetch(get_request(url.clone())), later_request);
     assert_eq!(first.err().unwrap().cause_label(), "no-answer");
     assert_eq!((later.unwrap().via, origin.received_requests().len()), (NextHop::Direct(origin.address), 1));
-    assert!(client.known_outage_error(&url).is_none());
+    assert!(upstream.host_health.known_outage_error(&url).is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -59,12 +60,14 @@ async fn request_after_a_stalled_tls_handshake_uses_another_address() {
     let port = origin.address.port();
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
     let responses: [&[&str]; 1] = [&["127.0.0.3", "127.0.0.1"]];
-    let (client, _) =
+    let (upstream, _) =
         client_with_resolver_and_tls(&Clock::manual(Timestamp(0)), &responses, TlsClient::trusting_only(roots));
     let url = Url::parse(&format!("https://mirror.example.org:{port}/")).unwrap();
-    assert!(tokio::time::timeout(Duration::from_secs(3), client.fetch(get_request(url.clone()))).await.is_err());
-    assert_eq!(client.fetch(get_request(url.clone())).await.unwrap().via, NextHop::Direct(origin.address));
-    assert!(client.known_outage_error(&url).is_none());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(3), upstream.client.fetch(get_request(url.clone()))).await.is_err()
+    );
+    assert_eq!(upstream.client.fetch(get_request(url.clone())).await.unwrap().via, NextHop::Direct(origin.address));
+    assert!(upstream.host_health.known_outage_error(&url).is_none());
 }
 
 #[tokio::test]
@@ -80,10 +83,10 @@ async fn closed_connection_falls_back_to_another_address() {
             read_request(&mut stream).await;
         }
     });
-    let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
+    let (upstream, _) = upstream_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     for _ in 0..2 {
-        assert_eq!(client.fetch(get_request(url.clone())).await.unwrap().via, NextHop::Direct(origin.address));
+        assert_eq!(upstream.client.fetch(get_request(url.clone())).await.unwrap().via, NextHop::Direct(origin.address));
     }
     broken_server.abort();
 }
@@ -94,32 +97,42 @@ async fn forbidden_destinations_are_never_dialled() {
     let port = origin.address.port();
     let client_allowing = |allow| {
         let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
-        UpstreamClient::new(
+        UpstreamComponents::start(
             &config::Upstream { allow, ..upstream_config(None) },
             listen_address,
             Clock::system(),
             AccessRules::for_tests(),
+            None,
         )
     };
     let other_port = AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: Some(port ^ 1) };
-    let client = client_allowing(vec![other_port]);
+    let upstream = client_allowing(vec![other_port]);
     for host in
         ["127.0.0.1", "127.1", "2130706433", "0x7f000001", "0177.0.0.1", "localhost", "[::ffff:127.0.0.1]", "0.0.0.0"]
     {
         let url = Url::parse(&format!("http://{host}:{port}/")).unwrap();
-        let fault = client.send(get_request(url.clone())).await.err().unwrap();
+        let fault = upstream.client.send(get_request(url.clone())).await.err().unwrap();
         assert_eq!((fault.error_source, fault.cause_label()), (ErrorSource::Client, "destination-forbidden"), "{host}");
         assert!(
-            client.open_tunnel(&tunnel_to(url.host(), port), &HeaderMap::new(), TEST_TIMEOUTS.connect).await.is_err()
+            upstream
+                .transport
+                .open_tunnel(&tunnel_to(url.host(), port), &HeaderMap::new(), TEST_TIMEOUTS.connect)
+                .await
+                .is_err()
         );
-        assert!(client.known_outage_error(&url).is_none());
+        assert!(upstream.host_health.known_outage_error(&url).is_none());
     }
     // The node's own listening port stays forbidden even if `[upstream] allow` permits its IP address.
     let listen_address = ListenAddress { port, addresses: Vec::new() };
-    let looping_client =
-        UpstreamClient::new(&upstream_config(None), listen_address, Clock::system(), AccessRules::for_tests());
+    let looping_upstream = UpstreamComponents::start(
+        &upstream_config(None),
+        listen_address,
+        Clock::system(),
+        AccessRules::for_tests(),
+        None,
+    );
     assert_eq!(
-        looping_client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(),
+        looping_upstream.client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(),
         "destination-forbidden"
     );
     assert_eq!(origin.accepted_connection_count(), 0);
@@ -152,12 +165,12 @@ async fn only_permitted_addresses_of_a_host_are_dialled() {
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     // In the second case, nothing listens on `::1`, so the next permitted address is tried immediately.
     for response in [&["127.0.0.2", "127.0.0.1"][..], &["::1", "127.0.0.2", "127.0.0.1"]] {
-        let (client, lookups) = client_with_resolver(&Clock::manual(Timestamp(0)), &[response]);
-        let response = client.send(get_request(url.clone())).await.unwrap();
+        let (upstream, lookups) = upstream_with_resolver(&Clock::manual(Timestamp(0)), &[response]);
+        let response = upstream.client.send(get_request(url.clone())).await.unwrap();
         assert_eq!((response.via, lookups.load(Ordering::SeqCst)), (NextHop::Direct(origin.address), 1));
     }
-    let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.2", "127.0.0.4"]]);
-    assert_eq!(client.send(get_request(url)).await.err().unwrap().cause_label(), "destination-forbidden");
+    let (upstream, _) = upstream_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.2", "127.0.0.4"]]);
+    assert_eq!(upstream.client.send(get_request(url)).await.err().unwrap().cause_label(), "destination-forbidden");
     forbidden_listener.assert_unused();
 }
 
@@ -169,10 +182,10 @@ async fn dns_rebinding_to_forbidden_address_is_blocked() {
     let forbidden_listener = ListenerExpectingNoConnection::listen(port);
     let url = Url::parse(&format!("http://rebind.example.org:{port}/")).unwrap();
     let clock = Clock::manual(Timestamp(0));
-    let (client, lookups) = client_with_resolver(&clock, &[&["127.0.0.1"], &["127.0.0.2"]]);
-    assert_eq!(read_body(client.send(get_request(url.clone())).await.unwrap()).await.unwrap(), "ok");
+    let (upstream, lookups) = upstream_with_resolver(&clock, &[&["127.0.0.1"], &["127.0.0.2"]]);
+    assert_eq!(read_body(upstream.client.send(get_request(url.clone())).await.unwrap()).await.unwrap(), "ok");
     clock.advance(Duration::from_secs(60));
-    assert_eq!(client.send(get_request(url)).await.err().unwrap().cause_label(), "destination-forbidden");
+    assert_eq!(upstream.client.send(get_request(url)).await.err().unwrap().cause_label(), "destination-forbidden");
     assert_eq!((lookups.load(Ordering::SeqCst), origin.accepted_connection_count()), (2, 1));
     forbidden_listener.assert_unused();
 }

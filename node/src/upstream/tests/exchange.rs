@@ -7,22 +7,22 @@ async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
     let response = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok";
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 9\r\n\r\n2\r\nok\r\n0\r\n\r\n";
     let origin = ScriptedServer::start(vec![vec![Respond(response), Respond(chunked), Respond(OK_RESPONSE)]]).await;
-    let client = client();
+    let upstream = upstream();
     let mut request = get_request(origin.url("/a?b"));
     request.headers.insert("connection", "close, x-mine".parse().unwrap());
     request.headers.insert("x-mine", "1".parse().unwrap());
     request.headers.insert("host", "elsewhere.example.org".parse().unwrap());
     request.headers.insert("expect", "100-continue".parse().unwrap());
     request.headers.insert(USER_AGENT, "test".parse().unwrap());
-    let response = client.send(request).await.unwrap();
+    let response = upstream.client.send(request).await.unwrap();
     assert_eq!(response.body.length(), Some(2));
     assert_eq!(response.via, NextHop::Direct(origin.address));
     assert!(response.headers.get("x-end").is_some() && response.headers.get("x-hop").is_none());
     assert_eq!(read_body(response).await.unwrap(), "ok");
-    let response = client.send(get_request(origin.url("/"))).await.unwrap();
+    let response = upstream.client.send(get_request(origin.url("/"))).await.unwrap();
     assert!(response.headers.is_empty() && response.body.length().is_none());
     assert_eq!(read_body(response).await.unwrap(), "ok");
-    assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(read_body(upstream.client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(origin.accepted_connection_count(), 1);
     let expected = format!("GET /a?b HTTP/1.1\r\nHost: {}\r\nUser-Agent: test\r\n\r\n", origin.address);
     assert_eq!(origin.received_requests()[0], expected);
@@ -32,9 +32,9 @@ async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
 async fn first_read_of_every_response_body_is_small() {
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n{}", "x".repeat(1_000_000)).leak();
     let origin = ScriptedServer::start(vec![vec![Respond(response); 3]]).await;
-    let client = client();
+    let upstream = upstream();
     for _ in 0..3 {
-        let mut body = client.send(get_request(origin.url("/"))).await.unwrap().body;
+        let mut body = upstream.client.send(get_request(origin.url("/"))).await.unwrap().body;
         let mut chunk_sizes = Vec::new();
         while let Some(chunk) = body.next_chunk().await.unwrap() {
             chunk_sizes.push(chunk.len());
@@ -55,15 +55,15 @@ async fn connection_is_pooled_after_last_byte_or_empty_body() {
         Respond(OK_RESPONSE),
     ]])
     .await;
-    let client = client();
-    let mut response = client.send(get_request(origin.url("/"))).await.unwrap();
+    let upstream = upstream();
+    let mut response = upstream.client.send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(response.body.next_chunk().await.unwrap().unwrap(), "ok");
-    let second = client.send(Request { method: Method::HEAD, ..get_request(origin.url("/")) }).await.unwrap();
+    let second = upstream.client.send(Request { method: Method::HEAD, ..get_request(origin.url("/")) }).await.unwrap();
     assert_eq!(second.headers[CONTENT_LENGTH], "1000");
     assert!(second.body.is_end_stream());
-    let third = client.send(get_request(origin.url("/"))).await.unwrap();
+    let third = upstream.client.send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(third.status, StatusCode::NO_CONTENT);
-    client.send(get_request(origin.url("/"))).await.unwrap();
+    upstream.client.send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(origin.accepted_connection_count(), 1);
 }
 
@@ -75,9 +75,9 @@ async fn dead_idle_connection_is_replaced_transparently() {
         vec![Respond(OK_RESPONSE)],
     ])
     .await;
-    let client = client();
+    let upstream = upstream();
     for _ in 0..2 {
-        assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+        assert_eq!(read_body(upstream.client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
         if origin.accepted_connection_count() == 1 {
             origin.closed.recv().await.unwrap();
         }
@@ -92,19 +92,19 @@ async fn only_idempotent_requests_are_resent_after_connection_closes() {
     // A POST is never sent on an idle connection, so it arrives only once.
     for (method, times_sent) in [(Method::GET, 2), (Method::DELETE, 2), (Method::POST, 1)] {
         let origin = ScriptedServer::start(vec![closing_script(), vec![Respond(OK_RESPONSE)]]).await;
-        let client = client();
-        read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
+        let upstream = upstream();
+        read_body(upstream.client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
         let request = Request { method, ..get_request(origin.url("/second")) };
-        assert!(client.send(request).await.is_ok());
+        assert!(upstream.client.send(request).await.is_ok());
         assert_eq!(origin.accepted_connection_count(), 2);
         assert_eq!(origin.received_requests().iter().filter(|r| r.contains("/second")).count(), times_sent);
     }
     // A request is not retried once part of the response has arrived.
     let half = vec![Respond(OK_RESPONSE), Respond("HTTP/1.1 200 OK\r\nCont")];
     let origin = ScriptedServer::start(vec![half, vec![Respond(OK_RESPONSE)]]).await;
-    let client = client();
-    read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
-    assert_eq!(client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(), "truncated");
+    let upstream = upstream();
+    read_body(upstream.client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
+    assert_eq!(upstream.client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(), "truncated");
     assert_eq!(origin.accepted_connection_count(), 1);
 }
 
@@ -168,23 +168,23 @@ async fn broken_body_keeps_failing_and_connection_is_not_reused() {
     let origin =
         ScriptedServer::start(vec![vec![Respond(short)], vec![Respond(surplus), Hang], vec![Respond(OK_RESPONSE)]])
             .await;
-    let client = client();
-    let mut response = client.send(get_request(origin.url("/"))).await.unwrap();
+    let upstream = upstream();
+    let mut response = upstream.client.send(get_request(origin.url("/"))).await.unwrap();
     while response.body.next_chunk().await.is_ok() {}
     assert!(response.body.next_chunk().await.is_err());
     // Bytes after the end of a response must not be used as the next response.
-    assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
-    assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(read_body(upstream.client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(read_body(upstream.client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(origin.accepted_connection_count(), 3);
 }
 
 #[tokio::test]
 async fn hundreds_of_package_requests_share_a_few_connections() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE); 400]; 100]).await;
-    let client = client();
+    let upstream = upstream();
     let origin = &origin;
     let fetched = (0..400).map(|i| {
-        let client = client.clone();
+        let client = upstream.client.clone();
         async move {
             let url = origin.url(&format!("/pool/p{i}_1_amd64.deb"));
             assert_eq!(read_body(client.fetch(get_request(url)).await.unwrap()).await.unwrap(), "ok");
@@ -208,10 +208,10 @@ async fn missing_headers_and_stalled_body_time_out() {
     let origin =
         ScriptedServer::start(vec![vec![Hang], vec![Respond("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Hang]])
             .await;
-    let client = client();
-    let fault = client.send(get_request(origin.url("/"))).await.err().unwrap();
+    let upstream = upstream();
+    let fault = upstream.client.send(get_request(origin.url("/"))).await.err().unwrap();
     assert_eq!(fault.cause, Cause::NoResponse { host: "127.0.0.1".into(), waited_ms: 20_000 });
-    let mut response = client.send(get_request(origin.url("/"))).await.unwrap();
+    let mut response = upstream.client.send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(response.body.next_chunk().await.unwrap().unwrap(), "abc");
     let fault = response.body.next_chunk().await.unwrap_err();
     assert_eq!(fault.cause, Cause::Stalled { host: "127.0.0.1".into(), waited_ms: 20_000 });
@@ -222,7 +222,10 @@ async fn missing_headers_and_stalled_body_time_out() {
 async fn trickling_body_does_not_time_out() {
     let head = Respond("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n");
     let origin = ScriptedServer::start(vec![vec![head, Trickle]]).await;
-    assert_eq!(read_body(client().fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap().len(), 100);
+    assert_eq!(
+        read_body(upstream().client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap().len(),
+        100
+    );
 }
 
 /// A body that a test sends piece by piece.
@@ -240,8 +243,8 @@ async fn progressing_upload_extends_response_timeout() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await;
     let (sender, body) = body_from_channel();
     let request = Request { method: Method::PUT, body: Some(body), ..get_request(origin.url("/")) };
-    let sending = client();
-    let sent = tasks::spawn("send", async move { sending.send(request).await });
+    let sending = upstream();
+    let sent = tasks::spawn("send", async move { sending.client.send(request).await });
     for chunk in ["one", "two", "three"] {
         sender.send(Ok(chunk)).await.unwrap();
         tokio::time::sleep(TEST_TIMEOUTS.head * 2 / 3).await;
@@ -256,20 +259,20 @@ async fn progressing_upload_extends_response_timeout() {
 #[tokio::test]
 async fn upload_keeps_content_length_and_interrupted_upload_is_a_client_error() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)], vec![Hang]]).await;
-    let client = client();
+    let upstream = upstream();
     let (sender, body) = body_from_channel();
     let mut request = Request { method: Method::POST, body: Some(body), ..get_request(origin.url("/")) };
     request.headers.insert(CONTENT_LENGTH, "3".parse().unwrap());
     sender.send(Ok("one")).await.unwrap();
     drop(sender);
-    assert!(client.send(request).await.is_ok());
+    assert!(upstream.client.send(request).await.is_ok());
     assert!(origin.received_requests()[0].ends_with("\r\n\r\none"));
     let (sender, body) = body_from_channel();
     sender.send(Err("the client left")).await.unwrap();
     let request = Request { method: Method::POST, body: Some(body), ..get_request(origin.url("/")) };
-    let fault = client.send(request).await.err().unwrap();
+    let fault = upstream.client.send(request).await.err().unwrap();
     assert_eq!((fault.error_source, fault.cause_label()), (ErrorSource::Client, "bad-request"));
-    assert!(client.known_outage_error(&origin.url("/")).is_none());
+    assert!(upstream.host_health.known_outage_error(&origin.url("/")).is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,9 +280,9 @@ async fn rate_limit_delays_reader_without_stall_timeout() {
     let body = "x".repeat(100_000);
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n{body}").leak();
     let origin = ScriptedServer::start(vec![vec![Respond(response)]]).await;
-    let client = client_with_config(&config::Upstream { rate_limit: Some(1000), ..upstream_config(None) });
+    let upstream = upstream_with_config(&config::Upstream { rate_limit: Some(1000), ..upstream_config(None) });
     let start = tokio::time::Instant::now();
-    assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), body);
+    assert_eq!(read_body(upstream.client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), body);
     let seconds = start.elapsed().as_secs();
     assert!((80..=101).contains(&seconds), "{seconds} virtual seconds");
 }
@@ -287,7 +290,7 @@ async fn rate_limit_delays_reader_without_stall_timeout() {
 #[tokio::test]
 async fn response_is_readable_through_body_trait() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await;
-    let response = client().send(get_request(origin.url("/"))).await.unwrap();
+    let response = upstream().client.send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(response.body.size_hint().exact(), Some(2));
     assert_eq!(response.body.collect().await.unwrap().to_bytes(), "ok");
 }
@@ -295,8 +298,11 @@ async fn response_is_readable_through_body_trait() {
 #[tokio::test]
 async fn response_for_a_peer_counts_towards_the_rate_limit() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await;
-    let client = client_with_config(&config::Upstream { rate_limit: Some(8), ..upstream_config(None) });
+    let upstream = upstream_with_config(&config::Upstream { rate_limit: Some(8), ..upstream_config(None) });
     let before = tokio::time::Instant::now();
-    assert_eq!(read_body(client.send_for_peer(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
-    assert!(client.0.rate_limiter.was_used_recently(before));
+    assert_eq!(
+        read_body(upstream.transport.send_for_peer(get_request(origin.url("/"))).await.unwrap()).await.unwrap(),
+        "ok"
+    );
+    assert!(upstream.transport.rate_limiter().was_used_recently(before));
 }

@@ -9,20 +9,26 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
     let origin = ScriptedServer::start([vec![vec![Hang]; 4], vec![vec![not_found]]].concat()).await;
     let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
-    let client = UpstreamClient::new(&upstream_config(None), listen_address, clock.clone(), AccessRules::for_tests());
+    let upstream = UpstreamComponents::start(
+        &upstream_config(None),
+        listen_address,
+        clock.clone(),
+        AccessRules::for_tests(),
+        None,
+    );
     // Timeouts on a single path do not mark the host as down.
     for (path, is_down) in [("/slow", false), ("/slow", false), ("/dir/file", true)] {
         let mut request = get_request(origin.url(path));
         request.headers.insert(USER_AGENT, "test".parse().unwrap());
         request.headers.insert(AUTHORIZATION, "Basic dTpw".parse().unwrap());
-        assert_eq!(client.fetch(request).await.err().unwrap().cause_label(), "no-answer");
+        assert_eq!(upstream.client.fetch(request).await.err().unwrap().cause_label(), "no-answer");
         assert_eq!(
-            client.known_outage_error(&origin.url("/other")).map(|fault| fault.cause_label()),
+            upstream.host_health.known_outage_error(&origin.url("/other")).map(|fault| fault.cause_label()),
             is_down.then_some("no-answer")
         );
     }
-    assert_eq!(client.outages(|_| true), [], "a private request never becomes an alarm");
-    while client.known_outage_error(&origin.url("/")).is_some() {
+    assert_eq!(upstream.host_health.outages(|_| true), [], "a private request never becomes an alarm");
+    while upstream.host_health.known_outage_error(&origin.url("/")).is_some() {
         // The sleep uses virtual time, so the test does not really wait for the probes.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -36,9 +42,9 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
 async fn probes_of_down_host_back_off_exponentially() {
     let origin = ScriptedServer::start(vec![vec![Reset]; 8]).await;
     let unreachable_fault = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
-    let client = client();
+    let upstream = upstream();
     let start = tokio::time::Instant::now();
-    client.record_host_failure(&origin.url("/"), &admitted(), HeaderMap::new(), &unreachable_fault);
+    upstream.host_health.record_host_failure(&origin.url("/"), &admitted(), HeaderMap::new(), &unreachable_fault);
     // The interval doubles up to 30 seconds, plus up to 25% jitter.
     for (probes, earliest) in [1, 3, 7, 15, 31, 61, 91].into_iter().enumerate() {
         while origin.accepted_connection_count() <= probes {
@@ -55,39 +61,46 @@ async fn retry_after_marks_url_busy_until_next_success() {
     let plain = "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n";
     let origin = ScriptedServer::start(vec![vec![Respond(plain), Respond(busy), Respond(OK_RESPONSE)]]).await;
     let clock = Clock::manual(Timestamp(0));
-    let client = UpstreamClient::new(
+    let upstream = UpstreamComponents::start(
         &upstream_config(None),
         ListenAddress { port: 1, addresses: Vec::new() },
         clock.clone(),
         AccessRules::for_tests(),
+        None,
     );
-    client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
-    assert!(client.known_outage_error(&origin.url("/a_1_all.deb")).is_none());
-    client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
-    assert_eq!(client.known_outage_error(&origin.url("/a_1_all.deb")).unwrap().cause_label(), "status");
-    assert!(client.known_outage_error(&origin.url("/other")).is_none(), "the status applies only to its own path");
-    client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
-    assert!(client.known_outage_error(&origin.url("/a_1_all.deb")).is_none());
+    upstream.client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
+    assert!(upstream.host_health.known_outage_error(&origin.url("/a_1_all.deb")).is_none());
+    upstream.client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
+    assert_eq!(upstream.host_health.known_outage_error(&origin.url("/a_1_all.deb")).unwrap().cause_label(), "status");
+    assert!(
+        upstream.host_health.known_outage_error(&origin.url("/other")).is_none(),
+        "the status applies only to its own path"
+    );
+    upstream.client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
+    assert!(upstream.host_health.known_outage_error(&origin.url("/a_1_all.deb")).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_or_busy_page_does_not_mark_host_down() {
     let busy = "HTTP/1.1 503 Busy\r\nRetry-After: 9999\r\nContent-Length: 0\r\n\r\n";
     let origin = ScriptedServer::start(vec![vec![Hang], vec![Respond(busy)]]).await;
-    let client = client();
-    assert_eq!(client.send(get_request(origin.url("/slow"))).await.err().unwrap().cause_label(), "no-answer");
-    assert!(client.known_outage_error(&origin.url("/")).is_none());
-    assert_eq!(client.send(get_request(origin.url("/busy"))).await.unwrap().status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(client.known_outage_error(&origin.url("/")).is_none());
+    let upstream = upstream();
+    assert_eq!(upstream.client.send(get_request(origin.url("/slow"))).await.err().unwrap().cause_label(), "no-answer");
+    assert!(upstream.host_health.known_outage_error(&origin.url("/")).is_none());
+    assert_eq!(
+        upstream.client.send(get_request(origin.url("/busy"))).await.unwrap().status,
+        StatusCode::SERVICE_UNAVAILABLE
+    );
+    assert!(upstream.host_health.known_outage_error(&origin.url("/")).is_none());
 }
 
 #[tokio::test]
 async fn refused_connection_marks_host_down() {
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let url = Url::parse(&format!("http://{unused}/")).unwrap();
-    let client = client();
-    assert_eq!(client.send(get_request(url.clone())).await.err().unwrap().cause_label(), "refused");
-    assert_eq!(client.known_outage_error(&url).unwrap().cause_label(), "refused");
+    let upstream = upstream();
+    assert_eq!(upstream.client.send(get_request(url.clone())).await.err().unwrap().cause_label(), "refused");
+    assert_eq!(upstream.host_health.known_outage_error(&url).unwrap().cause_label(), "refused");
 }
 
 #[tokio::test]
@@ -95,39 +108,43 @@ async fn reachability_is_rechecked_after_record_expires() {
     let not_found = Respond("HTTP/1.1 404 Not Found\r\n\r\n");
     let origin = ScriptedServer::start(vec![vec![not_found.clone()], vec![not_found]]).await;
     let clock = Clock::manual(Timestamp(0));
-    let client = UpstreamClient::new(
+    let upstream = UpstreamComponents::start(
         &upstream_config(None),
         ListenAddress { port: 1, addresses: Vec::new() },
         clock.clone(),
         AccessRules::for_tests(),
+        None,
     );
     let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
     for (elapsed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
         clock.advance(minutes(elapsed));
-        assert!(client.is_reachable(&origin.url("/"), &admitted()).await);
+        assert!(upstream.uplink_checks.is_reachable(&origin.url("/"), &admitted()).await);
         // `is_reachable` can return before the response arrives, so wait until the host's health record has been
         // updated.
-        let host = (HealthRecordScope::Host, origin.address.to_string());
-        while client.0.records.get(&host).is_none_or(|record| record.since != Timestamp(0) + minutes(last_tried)) {
+        while upstream.host_health.responded_at(&origin.url("/")) != Some(Timestamp(0) + minutes(last_tried)) {
             tokio::task::yield_now().await;
         }
     }
     assert_eq!(origin.received_requests().len(), 2);
     let slow = ScriptedServer::start(vec![vec![Hang]]).await;
-    assert!(client.is_reachable(&slow.url("/"), &admitted()).await, "a slow server counts as reachable");
+    assert!(
+        upstream.uplink_checks.is_reachable(&slow.url("/"), &admitted()).await,
+        "a slow server counts as reachable"
+    );
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    while client.is_reachable(&Url::parse(&format!("http://{unused}/")).unwrap(), &admitted()).await {}
+    while upstream.uplink_checks.is_reachable(&Url::parse(&format!("http://{unused}/")).unwrap(), &admitted()).await {}
 }
 
 #[tokio::test]
 async fn concurrent_reachability_checks_share_one_probe() {
     let origin = ScriptedServer::start(vec![vec![Hang]]).await;
-    let client = client();
+    let upstream = upstream();
     let url = origin.url("/");
     for _ in 0..2 {
         let admitted = admitted();
         assert_eq!(
-            futures_util::future::join_all([(); 20].map(|()| client.is_reachable(&url, &admitted))).await,
+            futures_util::future::join_all([(); 20].map(|()| upstream.uplink_checks.is_reachable(&url, &admitted)))
+                .await,
             [true; 20]
         );
     }
@@ -148,10 +165,10 @@ async fn futile_pause_is_not_repeated_until_its_file_works_again() {
     ];
     let scripts = steps.iter().flat_map(|(_, responses)| responses.clone()).map(|response| vec![Respond(response)]);
     let origin = ScriptedServer::start(scripts.collect()).await;
-    let client = client();
+    let upstream = upstream();
     for (path, responses) in steps {
         let before = origin.received_requests().len();
-        client.send(Request { is_repeated_after_error: true, ..get_request(origin.url(path)) }).await.unwrap();
+        upstream.client.send(Request { is_repeated_after_error: true, ..get_request(origin.url(path)) }).await.unwrap();
         assert_eq!(origin.received_requests().len() - before, responses.len(), "{path}");
     }
 }

@@ -22,7 +22,7 @@ enum Http2Behaviour {
 /// `/forbidden` gets a 403, `/cut` gets a body that is too short, and `/large` gets a large body.
 struct DualServer {
     address: SocketAddr,
-    client: UpstreamClient,
+    upstream: UpstreamComponents,
     /// For each connection, whether it uses HTTP/2.
     connections: Arc<Mutex<Vec<bool>>>,
 }
@@ -64,7 +64,7 @@ impl DualServer {
                 });
             }
         });
-        Self { address, client: client_trusting(client_config, roots), connections }
+        Self { address, upstream: upstream_trusting(client_config, roots), connections }
     }
 
     fn request(&self, path: &str) -> Request {
@@ -72,7 +72,7 @@ impl DualServer {
     }
 
     async fn get(&self, path: &str) -> Result<String, Fault> {
-        read_body(self.client.fetch(self.request(path)).await?).await
+        read_body(self.upstream.client.fetch(self.request(path)).await?).await
     }
 
     async fn assert_concurrent_requests_succeed(&self, count: usize) {
@@ -90,7 +90,7 @@ impl DualServer {
 
     /// Returns whether the client's next request would use HTTP/1.1 without offering HTTP/2.
     fn is_http2_avoided(&self) -> bool {
-        !self.client.0.queues.get(&origin_of(&self.request("/").url)).unwrap().allows_http2()
+        !self.upstream.host_limits.queues().get(&origin_of(&self.request("/").url)).unwrap().allows_http2()
     }
 }
 
@@ -135,7 +135,7 @@ async fn serve_http2(mut stream: impl AsyncRead + AsyncWrite + Unpin, behaviour:
 async fn concurrent_requests_share_one_http2_connection() {
     let server = DualServer::start(Http2Behaviour::Correct).await;
     server.assert_concurrent_requests_succeed(50).await;
-    let head = server.client.fetch(Request { method: Method::HEAD, ..server.request("/head") }).await.unwrap();
+    let head = server.upstream.client.fetch(Request { method: Method::HEAD, ..server.request("/head") }).await.unwrap();
     assert_eq!((head.headers[CONTENT_LENGTH].to_str().unwrap(), head.body.is_end_stream()), ("5", true));
     assert_eq!(server.connection_counts(), (1, 0));
 }
@@ -143,7 +143,7 @@ async fn concurrent_requests_share_one_http2_connection() {
 #[tokio::test]
 async fn unread_stream_does_not_block_other_streams() {
     let server = DualServer::start(Http2Behaviour::Correct).await;
-    let unread = server.client.fetch(server.request("/large")).await.unwrap();
+    let unread = server.upstream.client.fetch(server.request("/large")).await.unwrap();
     assert_eq!(server.get("/large").await.unwrap().len(), LARGE_BODY_BYTES);
     assert_eq!(read_body(unread).await.unwrap().len(), LARGE_BODY_BYTES);
     assert_eq!(server.connection_counts(), (1, 0));
@@ -152,8 +152,8 @@ async fn unread_stream_does_not_block_other_streams() {
 #[tokio::test]
 async fn unread_bytes_count_for_the_whole_node_until_their_response_is_dropped() {
     let server = DualServer::start(Http2Behaviour::Correct).await;
-    let unread_bytes = || server.client.0.unread_bytes.load(Ordering::Relaxed);
-    let (unread, _) = tokio::join!(server.client.fetch(server.request("/large")), server.get("/large"));
+    let unread_bytes = || server.upstream.host_limits.unread_bytes().load(Ordering::Relaxed);
+    let (unread, _) = tokio::join!(server.upstream.client.fetch(server.request("/large")), server.get("/large"));
     assert!((1..=LARGE_BODY_BYTES).contains(&unread_bytes()));
     drop(unread);
     assert_eq!(unread_bytes(), 0);
@@ -171,12 +171,13 @@ async fn parallel_demand_gets_separate_http2_connections_that_are_reused() {
 #[tokio::test]
 async fn forwarded_requests_ranges_and_very_large_files_use_http1() {
     let server = DualServer::start_with_client_config(Http2Behaviour::Correct, &upstream_config(None)).await;
-    read_body(server.client.send(server.request("/page")).await.unwrap()).await.unwrap();
+    read_body(server.upstream.client.send(server.request("/page")).await.unwrap()).await.unwrap();
     let mut range = server.request("/range");
     range.headers.insert(RANGE, "bytes=1-".parse().unwrap());
     let digest = imirror_common::digest::Digest::from_hex_by_length(&"0".repeat(64)).unwrap();
     let large = Request { checksum: Some(ExpectedChecksum { digest, size: Some(1 << 30) }), ..server.request("/iso") };
-    let _unread = (server.client.fetch(range).await.unwrap(), server.client.fetch(large).await.unwrap());
+    let _unread =
+        (server.upstream.client.fetch(range).await.unwrap(), server.upstream.client.fetch(large).await.unwrap());
     assert_eq!(server.connection_counts(), (0, 2));
 }
 
@@ -217,7 +218,7 @@ async fn stream_on_a_silent_connection_is_not_repeated() {
     let server = DualServer::start(Http2Behaviour::Correct).await;
     let mut request = server.request("/stall");
     request.timeouts.head = Duration::from_secs(4);
-    assert_eq!(server.client.fetch(request).await.err().unwrap().cause_label(), "no-answer");
+    assert_eq!(server.upstream.client.fetch(request).await.err().unwrap().cause_label(), "no-answer");
     assert_eq!(server.connection_counts(), (1, 0));
 }
 

@@ -11,11 +11,13 @@ mod redirects;
 mod tls;
 mod tokens;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_LENGTH, IF_NONE_MATCH, USER_AGENT};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, IF_NONE_MATCH, LOCATION, USER_AGENT};
+use http::{HeaderMap, Method, StatusCode};
 use http_body::Body;
 use http_body_util::{BodyExt, StreamBody};
 use parking_lot::Mutex;
@@ -24,11 +26,15 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
+use super::request::origin_of;
 use super::*;
 use crate::config::{AllowedDestination, ParentProxy, Secret};
+use crate::content::Url;
+use crate::family::ExpectedChecksum;
+use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::rules::access::{AccessRequest, Content, Route};
+use crate::rules::access::{AccessRequest, Admitted, Content, Route};
 
 /// One step of a server's script for a connection. The connection closes after the last step.
 #[derive(Clone)]
@@ -187,13 +193,19 @@ fn upstream_config(parent: Option<ParentProxy>) -> config::Upstream {
     }
 }
 
-fn client_with_config(config: &config::Upstream) -> UpstreamClient {
+fn upstream_with_config(config: &config::Upstream) -> UpstreamComponents {
     let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
-    UpstreamClient::new(config, listen_address, Clock::manual(Timestamp(1_000_000)), AccessRules::for_tests())
+    UpstreamComponents::start(
+        config,
+        listen_address,
+        Clock::manual(Timestamp(1_000_000)),
+        AccessRules::for_tests(),
+        None,
+    )
 }
 
-fn client() -> UpstreamClient {
-    client_with_config(&upstream_config(None))
+fn upstream() -> UpstreamComponents {
+    upstream_with_config(&upstream_config(None))
 }
 
 const TEST_TIMEOUTS: Timeouts =
@@ -236,7 +248,7 @@ async fn read_body(mut response: UpstreamResponse) -> Result<String, Fault> {
 /// Sends a GET to a scripted server. Returns the status and body, or the label of the fault.
 async fn get_from_scripted_server(steps: &[ServerScriptStep]) -> Result<(u16, String), &'static str> {
     let origin = ScriptedServer::start(vec![steps.to_vec()]).await;
-    let response = client().send(get_request(origin.url("/"))).await.map_err(|fault| fault.cause_label())?;
+    let response = upstream().client.send(get_request(origin.url("/"))).await.map_err(|fault| fault.cause_label())?;
     let status = response.status.as_u16();
     Ok((status, read_body(response).await.map_err(|fault| fault.cause_label())?))
 }
@@ -276,15 +288,16 @@ fn tls_step_with_certificate(certificate: &rcgen::Certificate, key: &rcgen::KeyP
     ServerScriptStep::Tls(Arc::new(server).into())
 }
 
-fn client_trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'static>>) -> UpstreamClient {
+fn upstream_trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'static>>) -> UpstreamComponents {
     let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
-    UpstreamClient::from_parts(
+    UpstreamComponents::start_with(
         config,
         listen_address,
         HostResolver::new(clock.clone()),
         TlsClient::trusting_only(certificates),
         clock,
         AccessRules::for_tests(),
+        None,
     )
 }

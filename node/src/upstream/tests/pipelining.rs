@@ -25,27 +25,27 @@ fn single_responses(bodies: &[&str]) -> Vec<ServerScriptStep> {
 }
 
 /// Returns a client that has seen `first_url` served on a persistent connection.
-async fn prepared_client(parent: Option<ParentProxy>, first_url: Url) -> UpstreamClient {
-    let client = client_with_config(&config::Upstream { connections_per_host: 1, ..upstream_config(parent) });
-    read_body(client.fetch(get_request(first_url)).await.unwrap()).await.unwrap();
-    client
+async fn prepared_client(parent: Option<ParentProxy>, first_url: Url) -> UpstreamComponents {
+    let upstream = upstream_with_config(&config::Upstream { connections_per_host: 1, ..upstream_config(parent) });
+    read_body(upstream.client.fetch(get_request(first_url)).await.unwrap()).await.unwrap();
+    upstream
 }
 
 /// Requests all files at once, and returns their bodies.
-async fn fetch_files(client: &UpstreamClient, base: &Url) -> Vec<String> {
+async fn fetch_files(upstream: &UpstreamComponents, base: &Url) -> Vec<String> {
     let fetch = async |body: &str| {
         let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
         let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
         let url = base.with_path_and_query(&format!("/{body}")).unwrap();
-        read_body(client.fetch(Request { checksum, ..get_request(url) }).await.unwrap()).await.unwrap()
+        read_body(upstream.client.fetch(Request { checksum, ..get_request(url) }).await.unwrap()).await.unwrap()
     };
     join_all(FILES.map(fetch)).await
 }
 
 /// Returns whether the client would put a request in a pipeline.
-async fn is_pipelining(client: &UpstreamClient, url: &Url) -> bool {
+async fn is_pipelining(upstream: &UpstreamComponents, url: &Url) -> bool {
     let profile = limits::limiter::RequestProfile { can_pipeline: true, ..Default::default() };
-    let ticket = client.0.queues.enqueue(&origin_of(url), profile, &Requester::for_tests());
+    let ticket = upstream.host_limits.queues().enqueue(&origin_of(url), profile, &Requester::for_tests());
     matches!(
         ticket.wait_for_turn(&Requester::for_tests(), TEST_TIMEOUTS.connect).await,
         Ok(limits::queue::Turn::Pipeline(_))
@@ -56,19 +56,19 @@ async fn is_pipelining(client: &UpstreamClient, url: &Url) -> bool {
 async fn fetch_files_from(connections: Vec<Vec<ServerScriptStep>>) -> (usize, bool) {
     let connection_count = connections.len();
     let origin = ScriptedServer::start(connections).await;
-    let client = prepared_client(None, origin.url("/")).await;
-    assert_eq!(fetch_files(&client, &origin.url("/")).await, FILES);
+    let upstream = prepared_client(None, origin.url("/")).await;
+    assert_eq!(fetch_files(&upstream, &origin.url("/")).await, FILES);
     assert_eq!(origin.accepted_connection_count(), connection_count);
-    (origin.received_requests().len() - 1, is_pipelining(&client, &origin.url("/")).await)
+    (origin.received_requests().len() - 1, is_pipelining(&upstream, &origin.url("/")).await)
 }
 
 #[tokio::test]
 async fn small_files_are_pipelined_and_the_connection_is_reused() {
     let script = [pipeline_script(responses(&FILES)), vec![Respond(OK_RESPONSE)]].concat();
     let origin = ScriptedServer::start(vec![script]).await;
-    let client = prepared_client(None, origin.url("/")).await;
-    assert_eq!(fetch_files(&client, &origin.url("/")).await, FILES);
-    assert_eq!(read_body(client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    let upstream = prepared_client(None, origin.url("/")).await;
+    assert_eq!(fetch_files(&upstream, &origin.url("/")).await, FILES);
+    assert_eq!(read_body(upstream.client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(origin.received_requests()[1], format!("GET /one HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address));
 }
 
@@ -124,13 +124,13 @@ async fn server_that_ignores_pipelined_requests_gets_them_again() {
 #[tokio::test(start_paused = true)]
 async fn clients_own_pipeline_waits_for_a_slow_server() {
     let origin = ScriptedServer::start(vec![pipeline_script(Hang)]).await;
-    let client = prepared_client(None, origin.url("/")).await;
+    let upstream = prepared_client(None, origin.url("/")).await;
     let requests = FILES.map(|body| {
         let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
         let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
         let requester = Requester::for_tests();
         requester.set_early(body != FILES[0]);
-        client.fetch(Request { checksum, requester, ..get_request(origin.url("/")) })
+        upstream.client.fetch(Request { checksum, requester, ..get_request(origin.url("/")) })
     });
     assert!(tokio::time::timeout(Duration::from_secs(15), join_all(requests)).await.is_err());
     assert_eq!(origin.accepted_connection_count(), 1);
@@ -143,8 +143,8 @@ async fn requests_that_a_parent_proxy_forwards_are_not_pipelined() {
     let script = [Respond(OK_RESPONSE)].into_iter().chain(FILES.map(|body| Respond(chunked(body).leak())));
     let parent = ScriptedServer::start(vec![script.collect()]).await;
     let url = Url::parse("http://example.org/").unwrap();
-    let client = prepared_client(parent.as_parent_proxy(None), url.clone()).await;
-    assert_eq!(fetch_files(&client, &url).await, FILES);
+    let upstream = prepared_client(parent.as_parent_proxy(None), url.clone()).await;
+    assert_eq!(fetch_files(&upstream, &url).await, FILES);
     assert_eq!((parent.accepted_connection_count(), parent.received_requests().len()), (1, 4));
 }
 
@@ -157,10 +157,12 @@ async fn package_is_never_taken_for_the_signature_in_its_pipeline() {
     let swapped = vec![Respond(OK_RESPONSE), Respond(""), responses(&[package, signature])];
     for connections in [vec![in_order], vec![swapped, single_responses(&[signature, package])]] {
         let origin = ScriptedServer::start(connections).await;
-        let client = prepared_client(None, origin.url("/")).await;
+        let upstream = prepared_client(None, origin.url("/")).await;
         let digest = digest_of(Algorithm::Sha256, package.as_bytes()).unwrap();
         let fetch = async |path, checksum| {
-            read_body(client.fetch(Request { checksum, ..get_request(origin.url(path)) }).await.unwrap()).await.unwrap()
+            read_body(upstream.client.fetch(Request { checksum, ..get_request(origin.url(path)) }).await.unwrap())
+                .await
+                .unwrap()
         };
         let requests = [
             fetch("/a-1-1-any.pkg.tar.zst.sig", None),
@@ -175,11 +177,13 @@ async fn swapped_responses_of_equal_length_are_not_streamed() {
     let [one, two] = ["1", "2"].map(|text| text.repeat(100_000));
     let swapped = vec![Respond(OK_RESPONSE), Respond(""), responses(&[&two, &one])];
     let origin = ScriptedServer::start(vec![swapped, single_responses(&[&one, &two])]).await;
-    let client = prepared_client(None, origin.url("/")).await;
+    let upstream = prepared_client(None, origin.url("/")).await;
     let fetch = async |body: &str| {
         let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
         let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
-        read_body(client.fetch(Request { checksum, ..get_request(origin.url("/")) }).await.unwrap()).await.unwrap()
+        read_body(upstream.client.fetch(Request { checksum, ..get_request(origin.url("/")) }).await.unwrap())
+            .await
+            .unwrap()
             == body
     };
     assert_eq!(join_all([fetch(&one), fetch(&two)]).await, [true, true]);
@@ -194,18 +198,20 @@ async fn large_file_streams_in_a_pipeline_only_if_its_length_matches() {
     let wrong = ["one", &large[1..]];
     for connections in [vec![reused], vec![script(&wrong), single_responses(&[&large, "ok"])]] {
         let origin = ScriptedServer::start(connections).await;
-        let client = prepared_client(None, origin.url("/")).await;
+        let upstream = prepared_client(None, origin.url("/")).await;
         let fetch = async |body: &str| {
             let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
             let requester = Requester::for_tests();
             requester.set_early(true);
             let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
-            read_body(client.fetch(Request { checksum, requester, ..get_request(origin.url("/")) }).await.unwrap())
-                .await
-                .unwrap()
+            read_body(
+                upstream.client.fetch(Request { checksum, requester, ..get_request(origin.url("/")) }).await.unwrap(),
+            )
+            .await
+            .unwrap()
         };
         assert!(join_all(files.map(fetch)).await == files);
-        assert_eq!(read_body(client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+        assert_eq!(read_body(upstream.client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     }
 }
 
@@ -213,11 +219,11 @@ async fn large_file_streams_in_a_pipeline_only_if_its_length_matches() {
 async fn response_that_is_being_buffered_is_held_back_but_not_queued() {
     let incomplete = Respond("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\non");
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE), incomplete, Respond("")]]).await;
-    let client = prepared_client(None, origin.url("/")).await;
+    let upstream = prepared_client(None, origin.url("/")).await;
     let checksum = Some(ExpectedChecksum { digest: digest_of(Algorithm::Sha256, b"one").unwrap(), size: Some(3) });
     let request = Request { checksum, ..get_request(origin.url("/one")) };
     let requester = request.requester.clone();
-    let mut response = std::pin::pin!(client.fetch(request));
+    let mut response = std::pin::pin!(upstream.client.fetch(request));
     while requester.is_queued() || !requester.is_held_back() {
         assert!(
             tokio::time::timeout(limits::limiter::TICK, &mut response).await.is_err(),
@@ -229,8 +235,8 @@ async fn response_that_is_being_buffered_is_held_back_but_not_queued() {
 #[tokio::test]
 async fn first_request_of_a_clients_pipeline_shares_its_connection_with_the_later_ones() {
     let origin = ScriptedServer::start(vec![pipeline_script(responses(&FILES))]).await;
-    let client = client();
-    read_body(client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
+    let upstream = upstream();
+    read_body(upstream.client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
     let order = RequestOrder::default();
     let requests = FILES.map(|body| {
         let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
@@ -240,6 +246,6 @@ async fn first_request_of_a_clients_pipeline_shares_its_connection_with_the_late
         requester.set_early(body != FILES[0]);
         Request { checksum, requester, ..get_request(origin.url("/")) }
     });
-    let fetch = async |request| read_body(client.fetch(request).await.unwrap()).await.unwrap();
+    let fetch = async |request| read_body(upstream.client.fetch(request).await.unwrap()).await.unwrap();
     assert_eq!(join_all(requests.map(fetch)).await, FILES);
 }

@@ -4,18 +4,20 @@ use futures_util::FutureExt;
 
 use super::*;
 
-fn client_with_one_connection() -> UpstreamClient {
-    client_with_config(&config::Upstream { connections_per_host: 1, ..upstream_config(None) })
+fn client_with_one_connection() -> UpstreamComponents {
+    upstream_with_config(&config::Upstream { connections_per_host: 1, ..upstream_config(None) })
 }
 
 #[tokio::test]
 async fn dropped_request_leaves_the_queue_without_being_sent() {
     let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE); 3]]).await;
-    let client = client_with_one_connection();
+    let upstream = client_with_one_connection();
     let requester = Requester::for_tests();
-    let unread = client.fetch(Request { requester: requester.clone(), ..get_request(origin.url("/")) }).await.unwrap();
+    let unread =
+        upstream.client.fetch(Request { requester: requester.clone(), ..get_request(origin.url("/")) }).await.unwrap();
     assert!(!requester.is_queued());
-    let mut queued = client.fetch(Request { requester: requester.clone(), ..get_request(origin.url("/")) }).boxed();
+    let mut queued =
+        upstream.client.fetch(Request { requester: requester.clone(), ..get_request(origin.url("/")) }).boxed();
     tokio::select! {
         _ = &mut queued => panic!("the request did not wait"),
         () = requester.wait_until_queued() => {}
@@ -24,7 +26,7 @@ async fn dropped_request_leaves_the_queue_without_being_sent() {
     read_body(unread).await.unwrap();
     drop(queued);
     assert!(!requester.is_queued());
-    client.fetch(get_request(origin.url("/last"))).await.unwrap();
+    upstream.client.fetch(get_request(origin.url("/last"))).await.unwrap();
     assert_eq!((origin.received_requests().len(), origin.accepted_connection_count()), (2, 1));
 }
 
@@ -58,12 +60,12 @@ async fn time_in_the_queue_does_not_count_towards_a_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn request_is_demand_until_all_its_clients_have_gone() {
-    let client = |host| {
+    let upstream = |host| {
         UnadmittedRequester::for_client(ClientId::Address([10, 0, 0, host].into()), Parallelism::Unchanged)
             .admitted_as(admitted())
     };
     let queue = HostQueue::new("example.org", 1);
-    let [owner, joiner] = [1, 2].map(client);
+    let [owner, joiner] = [1, 2].map(upstream);
     let _ticket = queue.enqueue(Default::default(), &owner);
     joiner.join(&owner);
     for leaving in [&owner, &joiner] {
@@ -122,12 +124,12 @@ async fn refusal_of_one_file_is_final_beside_a_download_and_teaches_no_limit() {
         vec![Respond(HEADERS), Respond(UNAVAILABLE)],
     ])
     .await;
-    let client = client();
-    let _download = client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
-    assert_eq!(client.fetch(get_request(origin.url("/b_1_all.deb"))).await.unwrap().status, 503);
+    let upstream = upstream();
+    let _download = upstream.client.fetch(get_request(origin.url("/a_1_all.deb"))).await.unwrap();
+    assert_eq!(upstream.client.fetch(get_request(origin.url("/b_1_all.deb"))).await.unwrap().status, 503);
     let requests = origin.received_requests();
     assert!(requests.len() == 4 && requests[2].starts_with("HEAD /a_1_all.deb "), "{requests:?}");
-    assert!(client.0.queues.all().iter().all(|queue| !queue.is_restricted()));
+    assert!(upstream.host_limits.queues().all().iter().all(|queue| !queue.is_restricted()));
 }
 
 #[tokio::test(start_paused = true)]

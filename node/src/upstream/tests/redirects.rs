@@ -10,17 +10,18 @@ async fn redirects_are_followed_only_to_permitted_destinations() {
     let origin =
         ScriptedServer::start(vec![vec![Respond(relative), Respond(OK_RESPONSE), Respond(to_blocked.leak())]]).await;
     let listen_address = ListenAddress { port: blocked.address.port(), addresses: Vec::new() };
-    let client = UpstreamClient::new(
+    let upstream = UpstreamComponents::start(
         &upstream_config(None),
         listen_address,
         Clock::manual(Timestamp(0)),
         AccessRules::for_tests(),
+        None,
     );
-    let response = client.fetch(get_request(origin.url("/x/y/a"))).await.unwrap();
+    let response = upstream.client.fetch(get_request(origin.url("/x/y/a"))).await.unwrap();
     assert_eq!(response.url, origin.url("/x/b?c"));
     assert_eq!(read_body(response).await.unwrap(), "ok");
     // A redirect to a blocked destination is passed to the client, which may be allowed to follow it.
-    let response = client.fetch(get_request(origin.url("/"))).await.unwrap();
+    let response = upstream.client.fetch(get_request(origin.url("/"))).await.unwrap();
     assert!(response.status == StatusCode::FOUND && response.headers[LOCATION] == blocked.url("/").to_string());
     assert_eq!(read_body(response).await.unwrap(), "away");
     assert_eq!((origin.accepted_connection_count(), blocked.accepted_connection_count()), (1, 0));
@@ -33,7 +34,7 @@ async fn redirect_loops_and_long_chains_fail() {
     };
     let fault = async |steps: Vec<ServerScriptStep>| {
         let origin = ScriptedServer::start(vec![steps]).await;
-        client().fetch(get_request(origin.url("/0"))).await.err().map(|fault| fault.cause_label())
+        upstream().client.fetch(get_request(origin.url("/0"))).await.err().map(|fault| fault.cause_label())
     };
     assert_eq!(fault(vec![to("/0")]).await, Some("redirect-loop"));
     assert_eq!(fault(vec![to("/1"), to("/0")]).await, Some("redirect-loop"));
@@ -52,8 +53,8 @@ async fn redirect_to_untrusted_server_is_passed_to_client() {
     let location = format!("https://{}/a", secure.address);
     let redirect = format!("HTTP/1.1 301 Moved\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n").leak();
     let origin = ScriptedServer::start(vec![vec![Respond(redirect)]]).await;
-    let client = client_trusting(&upstream_config(None), other_roots);
-    let response = client.fetch(get_request(origin.url("/a"))).await.unwrap();
+    let upstream = upstream_trusting(&upstream_config(None), other_roots);
+    let response = upstream.client.fetch(get_request(origin.url("/a"))).await.unwrap();
     assert!(response.status.as_u16() == 301 && response.headers[LOCATION] == location);
 }
 
@@ -66,7 +67,7 @@ async fn credentials_are_not_sent_to_another_server_after_redirect() {
     let mut request = get_request(first.url("/"));
     request.headers.insert(AUTHORIZATION, "Basic dTpw".parse().unwrap());
     request.headers.insert(IF_NONE_MATCH, "\"v\"".parse().unwrap());
-    client().fetch(request).await.unwrap();
+    upstream().client.fetch(request).await.unwrap();
     assert!(first.received_requests()[1].contains("Authorization"));
     assert!(
         !second.received_requests()[0].contains("Authorization")

@@ -6,10 +6,10 @@ use super::*;
 async fn verified_tls_connection_is_reused() {
     let (tls, roots) = tls_step_and_ca("127.0.0.1", (2000, 2100));
     let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE), Respond(OK_RESPONSE)]]).await;
-    let client = client_trusting(&upstream_config(None), roots);
+    let upstream = upstream_trusting(&upstream_config(None), roots);
     let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
     for _ in 0..2 {
-        assert_eq!(read_body(client.send(get_request(url.clone())).await.unwrap()).await.unwrap(), "ok");
+        assert_eq!(read_body(upstream.client.send(get_request(url.clone())).await.unwrap()).await.unwrap(), "ok");
     }
     assert_eq!(origin.accepted_connection_count(), 1);
 }
@@ -19,7 +19,7 @@ async fn second_connection_resumes_the_tls_session() {
     let (ServerScriptStep::Tls(acceptor), roots) = tls_step_and_ca("127.0.0.1", (2000, 2100)) else { unreachable!() };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("https://{}/", listener.local_addr().unwrap())).unwrap();
-    let client = client_trusting(&upstream_config(None), roots);
+    let upstream = upstream_trusting(&upstream_config(None), roots);
     for expected in [rustls::HandshakeKind::Full, rustls::HandshakeKind::Resumed] {
         let serve = async {
             let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
@@ -28,7 +28,7 @@ async fn second_connection_resumes_the_tls_session() {
             stream.shutdown().await.unwrap();
             stream.get_ref().1.handshake_kind()
         };
-        let (handshake, response) = tokio::join!(serve, client.send(get_request(url.clone())));
+        let (handshake, response) = tokio::join!(serve, upstream.client.send(get_request(url.clone())));
         assert_eq!((response.unwrap().status.as_u16(), handshake), (204, Some(expected)));
     }
 }
@@ -42,8 +42,8 @@ async fn plain_http_port_is_reported_as_not_using_tls() {
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         let _ = stream.read_to_end(&mut Vec::new()).await;
     });
-    let client = client_trusting(&upstream_config(None), tls_step_and_ca("127.0.0.1", (2000, 2100)).1);
-    let fault = client.send(get_request(url)).await.err().unwrap();
+    let upstream = upstream_trusting(&upstream_config(None), tls_step_and_ca("127.0.0.1", (2000, 2100)).1);
+    let fault = upstream.client.send(get_request(url)).await.err().unwrap();
     assert!(fault.cause_label() == "tls" && fault.to_string().contains("does not use TLS"), "{fault}");
 }
 
@@ -58,12 +58,12 @@ async fn any_tls_verification_error_fails_the_request() {
     ] {
         let (tls, own_roots) = tls_step_and_ca(name, years);
         let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
-        let client = client_trusting(&upstream_config(None), roots.unwrap_or(own_roots));
+        let upstream = upstream_trusting(&upstream_config(None), roots.unwrap_or(own_roots));
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
-        let fault = client.send(get_request(url.clone())).await.err().unwrap();
+        let fault = upstream.client.send(get_request(url.clone())).await.err().unwrap();
         assert_eq!(fault.cause_label(), "tls", "{name} {years:?}: {fault}");
         assert!(fault.to_string().contains(advice), "{fault}");
-        assert!(origin.received_requests().is_empty() && client.known_outage_error(&url).is_some());
+        assert!(origin.received_requests().is_empty() && upstream.host_health.known_outage_error(&url).is_some());
     }
 }
 
@@ -91,10 +91,11 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         (self_signed(HOST, VALID_YEARS, true), false, "certificate: CaUsedAsEndEntity; the host's administrator"),
     ] {
         let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
-        let client =
-            client_trusting(&upstream_config(None), if is_trusted { certificate } else { other_roots.clone() });
+        let upstream =
+            upstream_trusting(&upstream_config(None), if is_trusted { certificate } else { other_roots.clone() });
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
-        let fault = client.send(get_request(url)).await.err().map(|fault| fault.to_string()).unwrap_or_default();
+        let fault =
+            upstream.client.send(get_request(url)).await.err().map(|fault| fault.to_string()).unwrap_or_default();
         assert!(
             fault.contains(expected_error) && fault.is_empty() == expected_error.is_empty(),
             "{expected_error}: {fault}"

@@ -9,5 +9,5 @@ async fn very_slow_token_response_times_out() {
     let token = Respond("HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n");
     let origin = ScriptedServer::start(vec![vec![Respond(challenge)], vec![token, Trickle]]).await;
     let request = Request::for_tests(Method::GET, origin.url("/v2/a/manifests/1"), HeaderMap::new());
-    assert_eq!(client().fetch(request).await.err().unwrap().cause_label(), "too-slow");
+    assert_eq!(upstream().client.fetch(request).await.err().unwrap().cause_label(), "too-slow");
 }

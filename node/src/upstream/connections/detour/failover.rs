@@ -15,8 +15,8 @@ use super::{DetourFailure, Usability};
 use crate::cluster::site::DeclinedDetour;
 use crate::os::hedge::HedgedAttempts;
 use crate::rules::packages::has_html_content_type;
-use crate::upstream::SLOW_HOST_RESPONSE_TIME;
 use crate::upstream::blocked::is_squid_error;
+use crate::upstream::connections::dial::SLOW_HOST_RESPONSE_TIME;
 
 /// A server adds this header to an error that no parent proxy can have sent. Versions up to 0.12 never add it.
 pub(in crate::upstream) const ERROR_FROM_HOST: &str = "imirror-error-from-host";

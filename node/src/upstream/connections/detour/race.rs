@@ -5,31 +5,18 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use futures_util::future::Either;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::is_no_connection;
 use crate::cluster::site::DeclinedDetour;
 use crate::fault::Fault;
-use crate::upstream::{DOWN_HOST_CONNECT_TIMEOUT, SLOW_HOST_RESPONSE_TIME};
+use crate::upstream::connections::dial::{
+    DOWN_HOST_CONNECT_TIMEOUT, DialProgress, DialState, SLOW_HOST_RESPONSE_TIME, is_no_connection,
+};
 
 /// How long this node tries to connect before it also asks the other servers.
 const OWN_ROUTE_HEAD_START: Duration = Duration::from_secs(1);
 /// How long the less promising route can delay the error after the other route has failed.
 const LAST_RESORT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The state of this node's connection to the first hop. Whatever happens after that connection, such as a refusal by
-/// the parent proxy, is final.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::upstream) enum DialState {
-    #[default]
-    NotStarted,
-    Dialling,
-    Connected,
-    Failed,
-}
-
-pub(in crate::upstream) type DialProgress = watch::Sender<DialState>;
 
 /// What is known about this node's route to a first hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,14 +19,17 @@ use imirror_common::registry::{
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::host_health::outages::{host_and_port, parse_retry_after};
-use super::host_health::records::{HealthRecordKey, HealthRecordScope, ServerHealth};
-use super::{Request, Requester, Timeouts, UpstreamClient, UpstreamResponse, redirect};
+use super::UpstreamClient;
 use crate::content::{KeyHash, Url};
 use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
+use crate::os::clock::{Clock, Timestamp};
 use crate::rules::access::Admitted;
+use crate::upstream::host_health::outages::parse_retry_after;
+use crate::upstream::host_health::{HostHealth, REGISTRY_RETRY_AFTER_MAX};
+use crate::upstream::limits::requester::Requester;
+use crate::upstream::redirect;
+use crate::upstream::request::{Request, Sender, Timeouts, UpstreamResponse, host_and_port};
 
 const TRACKED_REGISTRIES_MAX: usize = 256;
 
@@ -44,12 +47,8 @@ const RATE_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The longest pause in manifest requests to a registry after repeated 429 responses without `Retry-After`.
 const MANIFEST_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The longest pause in manifest requests that a registry can demand with `Retry-After`. It equals the six hours over
-/// which Docker Hub counts pulls.
-pub(super) const REGISTRY_RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 3600);
-
 /// Cached token servers, anonymous tokens and backoff state for container registries.
-pub(super) struct RegistryTokensAndBackoffs {
+struct RegistryTokensAndBackoffs {
     /// The token server of each registry that has required a token.
     servers: Cache<String, Arc<TokenServer>>,
     tokens: Cache<TokenScope, Arc<RegistryToken>, TokenSizeWeighter>,
@@ -100,14 +99,30 @@ impl RegistryTokensAndBackoffs {
     }
 }
 
-impl UpstreamClient {
+/// Adds tokens to the requests for container registries, and obeys their rate limits.
+pub(super) struct RegistryClient {
+    state: RegistryTokensAndBackoffs,
+    /// Keeps the pauses in manifest requests.
+    health: Arc<HostHealth>,
+    clock: Clock,
+}
+
+impl RegistryClient {
+    pub(super) fn new(health: Arc<HostHealth>, clock: Clock) -> Self {
+        Self { state: RegistryTokensAndBackoffs::default(), health, clock }
+    }
+
     /// Sends a request that the node makes itself, and adds an anonymous bearer token if a container registry requires
     /// one. If the result is still a 401, the content requires an account.
-    pub(super) async fn send_with_registry_token(&self, mut request: Request) -> Result<UpstreamResponse, Fault> {
+    pub(super) async fn send_with_token(
+        &self,
+        client: &UpstreamClient,
+        mut request: Request,
+    ) -> Result<UpstreamResponse, Fault> {
         let has_credentials = request.headers.contains_key(AUTHORIZATION);
         let registry_path = if has_credentials { None } else { RegistryPath::parse(request.url.path()) };
         let Some(registry_path) = registry_path else {
-            return self.send_and_record_health(request, true).await;
+            return client.send_and_record_health(request, Sender::Node).await;
         };
         let scope =
             TokenScope { registry: host_and_port(&request.url), repository: registry_path.repository.to_owned() };
@@ -116,15 +131,16 @@ impl UpstreamClient {
         {
             request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_ACCEPT_HEADER));
         }
-        let tokens = &self.0.tokens;
+        let tokens = &self.state;
         let cached = tokens.servers.get(&scope.registry);
         let token = match &cached {
             Some(server) => {
-                self.anonymous_token_for(&scope, server, request.timeouts, request.requester.admission()?).await?
+                self.anonymous_token_for(client, &scope, server, request.timeouts, request.requester.admission()?)
+                    .await?
             }
             None => None,
         };
-        let mut response = self.send_to_registry(request.clone_without_body(), token.as_deref()).await?;
+        let mut response = self.send_to_registry(client, request.clone_without_body(), token.as_deref()).await?;
         if response.status != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
@@ -142,10 +158,13 @@ impl UpstreamClient {
             let _ = response.body.buffer_whole_body().await;
         }
         response.body.leave_queue();
-        match self.anonymous_token_for(&scope, &server, request.timeouts, request.requester.admission()?).await? {
+        match self
+            .anonymous_token_for(client, &scope, &server, request.timeouts, request.requester.admission()?)
+            .await?
+        {
             Some(token) => {
                 drop(response);
-                self.send_to_registry(request, Some(&token)).await
+                self.send_to_registry(client, request, Some(&token)).await
             }
             None => Ok(response),
         }
@@ -153,83 +172,71 @@ impl UpstreamClient {
 
     async fn send_to_registry(
         &self,
+        client: &UpstreamClient,
         mut request: Request,
         token: Option<&RegistryToken>,
     ) -> Result<UpstreamResponse, Fault> {
         let url = request.url.clone();
         let is_manifest =
             RegistryPath::parse(url.path()).is_some_and(|registry_path| registry_path.kind == ResourceKind::Manifest);
-        if let Some(fault) = self.0.records.unexpired_fault(&rate_limit_health_key(&url))
-            && is_manifest
-        {
+        if is_manifest && let Some(fault) = self.health.manifest_pause_error(&url) {
             return Err(fault);
         }
-        request.headers.extend(token.map(|token| (AUTHORIZATION, token.bearer.clone())));
+        if let Some(token) = token {
+            request.headers.insert(AUTHORIZATION, token.bearer.clone());
+        }
         let retry_after = |response: &UpstreamResponse| {
-            parse_retry_after(&response.headers, self.0.clock.now(), REGISTRY_RETRY_AFTER_MAX)
+            parse_retry_after(&response.headers, self.clock.now(), REGISTRY_RETRY_AFTER_MAX)
         };
         let is_limited = |response: &UpstreamResponse| response.status == StatusCode::TOO_MANY_REQUESTS;
-        let mut response = self.send_and_record_health(request.clone_without_body(), true).await?;
+        let mut response = client.send_and_record_health(request.clone_without_body(), Sender::Node).await?;
         if is_limited(&response) && retry_after(&response).is_none_or(|delay| delay <= RATE_LIMIT_RETRY_DELAY) {
             // Drop the 429 response, so that its connection is not held while waiting to retry.
             drop(response);
             tokio::time::sleep(RATE_LIMIT_RETRY_DELAY).await;
-            response = self.send_and_record_health(request, true).await?;
+            response = client.send_and_record_health(request, Sender::Node).await?;
         }
         if !is_manifest {
             return Ok(response);
         }
         if !is_limited(&response) {
-            self.0.tokens.backoffs.remove(&host_and_port(&url));
+            self.state.backoffs.remove(&host_and_port(&url));
             return Ok(response);
         }
         // Do not lengthen a pause that is already running, so that concurrent requests that all get a 429 count only
         // once.
-        let backoff =
-            || self.remaining_rate_limit_pause(&url).is_zero().then(|| self.0.tokens.next_backoff(host_and_port(&url)));
+        let backoff = || {
+            let is_paused = !self.health.remaining_rate_limit_pause(&url).is_zero();
+            if is_paused { None } else { Some(self.state.next_backoff(host_and_port(&url))) }
+        };
         if let Some(delay) = retry_after(&response).or_else(backoff) {
             let registry = url.host();
             let seconds = delay.as_secs();
             tracing::warn!(registry, seconds, "the registry is rate-limiting this site's image requests");
-            self.pause_manifest_requests(&url, delay);
+            self.health.pause_manifest_requests(&url, delay);
         }
         Ok(response)
-    }
-
-    /// Returns how much longer manifest requests to this URL's registry are paused.
-    pub fn remaining_rate_limit_pause(&self, url: &Url) -> Duration {
-        let record = self.0.records.get(&rate_limit_health_key(url));
-        record.map_or(Duration::ZERO, |record| record.expires_at.since(self.0.clock.now()))
-    }
-
-    /// Pauses manifest requests to this URL's registry for `duration`.
-    pub fn pause_manifest_requests(&self, url: &Url, duration: Duration) {
-        let fault = Fault::from_http_status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new());
-        self.0.records.insert(
-            rate_limit_health_key(url),
-            ServerHealth::Fault(fault),
-            duration.min(REGISTRY_RETRY_AFTER_MAX),
-        );
     }
 
     /// Returns an anonymous token for a repository in a container registry, or `None` if anonymous access is refused.
     /// Concurrent callers share one token request.
     async fn anonymous_token_for(
         &self,
+        client: &UpstreamClient,
         scope: &TokenScope,
         server: &TokenServer,
         timeouts: Timeouts,
         admitted: &Admitted,
     ) -> Result<Option<Arc<RegistryToken>>, Fault> {
-        let tokens = &self.0.tokens.tokens;
-        let now = self.0.clock.now();
+        let tokens = &self.state.tokens;
+        let now = self.clock.now();
         tokens.remove_if(scope, |token| token.expires <= now);
         let fetch_token = async {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
             let url = server.token_url_for_repository(&scope.repository);
             let request =
                 Request { timeouts, ..Request::new(Method::GET, url, headers, Requester::for_all_clients(admitted)) };
-            let response = self.fetch_boxed(request).await.map_err(Some)?;
+            let response = fetch_boxed(client, request).await.map_err(Some)?;
             match response.status.as_u16() {
                 200 => read_token_response(response, now).await.map(Arc::new).map_err(Some),
                 400..=404 => Err(None),
@@ -243,20 +250,16 @@ impl UpstreamClient {
             Err(Some(fault)) => Err(fault),
         }
     }
+}
 
-    /// Boxes the future to allow recursion, because [`Self::fetch`] can itself request tokens.
-    fn fetch_boxed(&self, request: Request) -> BoxFuture<'_, Result<UpstreamResponse, Fault>> {
-        Box::pin(self.fetch(request))
-    }
+/// Boxes the future to allow recursion, because [`UpstreamClient::fetch`] can itself request tokens.
+fn fetch_boxed(client: &UpstreamClient, request: Request) -> BoxFuture<'_, Result<UpstreamResponse, Fault>> {
+    Box::pin(client.fetch(request))
 }
 
 /// Returns the key that identifies the container registry of `url`. All nodes compute the same key.
 pub fn registry_key(url: &Url) -> KeyHash {
     KeyHash::of(host_and_port(url).as_bytes())
-}
-
-fn rate_limit_health_key(url: &Url) -> HealthRecordKey {
-    (HealthRecordScope::Registry, host_and_port(url))
 }
 
 async fn read_token_response(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use http::{HeaderMap, Response, StatusCode};
 
+use super::outages::{HONOURED_RETRY_AFTER_MAX, parse_retry_after};
 use crate::cluster::site::Site;
 use crate::config::Repo;
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
+use crate::os::clock::Clock;
 use crate::rules::build_files::is_build_file;
-use crate::upstream::host_health::outages::{HONOURED_RETRY_AFTER_MAX, parse_retry_after};
-use crate::upstream::host_health::records::{HealthRecordScope, ServerHealth};
-use crate::upstream::{UpstreamClient, UpstreamResponse};
+use crate::upstream::request::UpstreamResponse;
 
 /// The longest pause. A block can end long before its `Retry-After`, and only a request can show that.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -31,62 +31,55 @@ pub(in crate::upstream) struct RepositoryPauses {
     /// The `upstreams` of all named repositories, each with a trailing slash, and whether they have `keep_fresh`.
     base_urls: Vec<(String, bool)>,
     site: Site,
+    clock: Clock,
 }
 
-impl UpstreamClient {
-    /// Lets the named repositories pause their revalidations. Call this once, before the node serves anybody.
-    pub fn enable_repository_pauses(&self, repos: &BTreeMap<String, Repo>, site: Site) {
+impl RepositoryPauses {
+    pub(in crate::upstream) fn new(repos: &BTreeMap<String, Repo>, site: Site, clock: Clock) -> Self {
         let mut base_urls = Vec::new();
         for repo in repos.values() {
             for url in repo.upstreams.iter().filter_map(|url| Url::parse(url).ok()) {
                 base_urls.push((format!("{}/", url.as_str().trim_end_matches('/')), repo.keep_fresh.is_some()));
             }
         }
-        self.0.repository_pauses.get_or_init(|| RepositoryPauses { base_urls, site });
+        Self { base_urls, site, clock }
     }
 
-    /// Starts a pause if `response`, which is the final one to a request for `url`, demands it.
-    pub(in crate::upstream) fn pause_repository_if_limited(&self, url: &Url, response: &UpstreamResponse) {
-        let Some((site, base_url)) = self.find_pausable_repository(url) else { return };
-        // This record only makes the block appear among the site's problems.
-        let record = (HealthRecordScope::Url, base_url.to_owned());
-        if let Some(delay) = self.demanded_pause(response.status, &response.headers) {
-            site.back_off_from_upstream(&pause_key(base_url), delay.min(PAUSE_MAX));
-            let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
-            self.0.records.insert(record, ServerHealth::Fault(fault), delay);
-        } else if response.status.is_success() || response.status == StatusCode::NOT_MODIFIED {
-            self.0.records.remove(&record);
-        }
+    /// Returns the base URL of the repository whose pause applies to `url`.
+    pub(super) fn base_url_for(&self, url: &Url) -> Option<&str> {
+        pausable_base_url(&self.base_urls, url)
+    }
+
+    /// Pauses the repository at `base_url` on all nodes if `response` demands it, and returns the demanded time.
+    pub(super) fn start_if_demanded(&self, base_url: &str, response: &UpstreamResponse) -> Option<Duration> {
+        let delay = self.demanded_pause(response.status, &response.headers)?;
+        self.site.back_off_from_upstream(&pause_key(base_url), delay.min(PAUSE_MAX));
+        Some(delay)
     }
 
     /// Returns for how long `url` is avoided after a response that demands a pause of `retry_after`.
-    pub(in crate::upstream) fn limit_pause_of_file(&self, url: &Url, retry_after: Duration) -> Duration {
-        if self.find_pausable_repository(url).is_some() { retry_after.min(PAUSE_MAX) } else { retry_after }
+    pub(super) fn limit_pause_of_file(&self, url: &Url, retry_after: Duration) -> Duration {
+        if self.base_url_for(url).is_some() { retry_after.min(PAUSE_MAX) } else { retry_after }
     }
 
     /// Returns whether a response to a request for `url` starts a pause that is too long for the request to be retried.
-    pub(in crate::upstream) fn is_long_repository_pause<B>(&self, url: &Url, response: &Response<B>) -> bool {
+    pub(super) fn is_long_pause<B>(&self, url: &Url, response: &Response<B>) -> bool {
         self.demanded_pause(response.status(), response.headers()).is_some_and(|delay| delay > RETRIED_PAUSE_MAX)
-            && self.find_pausable_repository(url).is_some()
+            && self.base_url_for(url).is_some()
+    }
+
+    /// Returns an error if the revalidation of `url` is paused.
+    pub(super) fn error_if_paused(&self, url: &Url) -> Option<Fault> {
+        let base_url = self.base_url_for(url)?;
+        let is_paused = !self.site.remaining_upstream_backoff(&pause_key(base_url)).is_zero();
+        is_paused.then(|| Fault::from_http_status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new()))
     }
 
     fn demanded_pause(&self, status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
         if status != StatusCode::TOO_MANY_REQUESTS {
             return None;
         }
-        parse_retry_after(headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
-    }
-
-    /// Returns an error if the revalidation of `url` is paused.
-    pub(in crate::upstream) fn repository_pause_error(&self, url: &Url) -> Option<Fault> {
-        let (site, base_url) = self.find_pausable_repository(url)?;
-        let is_paused = !site.remaining_upstream_backoff(&pause_key(base_url)).is_zero();
-        is_paused.then(|| Fault::from_http_status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new()))
-    }
-
-    fn find_pausable_repository(&self, url: &Url) -> Option<(&Site, &str)> {
-        let pauses = self.0.repository_pauses.get()?;
-        Some((&pauses.site, pausable_base_url(&pauses.base_urls, url)?))
+        parse_retry_after(headers, self.clock.now(), HONOURED_RETRY_AFTER_MAX)
     }
 }
 

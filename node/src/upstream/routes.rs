@@ -1,0 +1,288 @@
+//! Decides whether a request may reach its host, and by which route: directly, through the parent proxy, or through
+//! another server. A request is admitted once, and its facts then accompany all upstream requests that it causes.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use http::HeaderMap;
+use imirror_protocol::NodeId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::connections::destination::{self, HostSyntax, ListenAddress};
+use super::connections::parent;
+use super::connections::resolve::HostResolver;
+use super::limits::requester::{Requester, UnadmittedRequester};
+use crate::cluster::site::Site;
+use crate::config::no_proxy::bypasses_parent;
+use crate::config::{self, ParentProxy, ThroughPeers};
+use crate::content::Url;
+use crate::fault::Fault;
+use crate::os::net;
+use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, Route, Step};
+use crate::telemetry::status::Health;
+
+/// The start of the name under which a parent proxy is recorded as up or down.
+pub(super) const PARENT_PROXY_KEY_PREFIX: &str = Health::PARENT_PROXY_PREFIX;
+
+/// A blocked first hop stays an alarm from one daily update to the next.
+const UNUSED_DETOUR_TTL: Duration = Duration::from_secs(25 * 3600);
+const BLOCKED_HOPS_MAX: usize = 256;
+
+/// The access rules, and the route to each host. Apart from DNS lookups, it sends nothing.
+pub struct Routes {
+    config: config::Upstream,
+    access_rules: AccessRules,
+    listen_address: ListenAddress,
+    resolver: HostResolver,
+    /// The site, if this node may connect through its other servers.
+    detour_site: Option<Site>,
+    /// The first hops that a peer has reached and this node has not, by name.
+    blocked: Mutex<BTreeMap<String, BlockedHop>>,
+}
+
+#[derive(Clone)]
+pub(super) struct BlockedHop {
+    server: NodeId,
+    /// The server that has last delivered a usable response.
+    pub(super) preferred: Option<NodeId>,
+    used_at: Instant,
+    /// Why the last probe has failed. Until there is a result, this node's connection may just have been slow.
+    pub(super) fault: Option<Fault>,
+}
+
+impl Routes {
+    pub(super) fn new(
+        config: config::Upstream,
+        access_rules: AccessRules,
+        listen_address: ListenAddress,
+        resolver: HostResolver,
+        detour_site: Option<Site>,
+    ) -> Self {
+        Self { config, access_rules, listen_address, resolver, detour_site, blocked: Mutex::default() }
+    }
+
+    /// # Errors
+    /// Fails with `DestinationForbidden` if the access rules do not permit `step`.
+    pub fn check_access(&self, step: Step<'_>) -> Result<(), Fault> {
+        self.access_rules.decide(step).map_err(Fault::forbidden)
+    }
+
+    /// Applies the rules to a tunnel that `client` would open to port 443 of `host`, without connecting.
+    ///
+    /// # Errors
+    /// Fails if the node would refuse that tunnel.
+    pub fn check_https_tunnel(&self, client: IpAddr, host: &str) -> Result<(), Fault> {
+        let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, 443, Content::Other);
+        self.check_access(Step::Serve(&access))?;
+        if self.has_uplink() { Ok(()) } else { self.check_access(Step::SendToPeer(&access)) }
+    }
+
+    /// Admits a request of this node or of its own client.
+    ///
+    /// # Errors
+    /// Fails with `DestinationForbidden` if the access rules refuse the request.
+    pub fn admit(&self, request: AccessRequest) -> Result<Admitted, Fault> {
+        self.access_rules.admit(request).map_err(Fault::forbidden)
+    }
+
+    /// Admits a request for which a peer needs this node's uplink.
+    ///
+    /// # Errors
+    /// The same as for [`Self::admit`].
+    pub fn admit_for_peer(&self, request: AccessRequest) -> Result<Admitted, Fault> {
+        self.access_rules.admit_for_peer(request).map_err(Fault::forbidden)
+    }
+
+    /// Returns the requester for the node's own work on the file with the cache key `key`. If the access rules refuse that
+    /// work, all its upstream requests fail. The file can still be copied from a peer, as a drain requires.
+    pub fn requester_for_node(&self, key: &Url, source: &Url) -> Requester {
+        let admission = self.access_rules.admit(AccessRequest::for_node(key, source));
+        UnadmittedRequester::for_node().with_admission(admission)
+    }
+
+    /// Returns whether the node may download the file with the cache key `key` although no client has requested it.
+    pub fn permits_own_work_on(&self, key: &Url) -> bool {
+        self.check_access(Step::Serve(&AccessRequest::for_lookup(None, Route::Node, key))).is_ok()
+    }
+
+    /// Returns whether another node may download the file with the cache key `key` from `source` for this one.
+    pub fn may_send_to_peer(&self, key: &Url, source: &Url) -> bool {
+        let access = AccessRequest::for_node(key, source).sent_as(source, &HeaderMap::new());
+        self.check_access(Step::Serve(&access)).is_ok() && self.check_access(Step::SendToPeer(&access)).is_ok()
+    }
+
+    /// Returns why the request with these facts must not take a detour.
+    pub(super) fn check_detour_allowed(&self, access: &AccessRequest) -> Result<(), String> {
+        self.access_rules.decide(Step::SendToPeer(access))
+    }
+
+    /// Returns whether a server that connects to `host` for this node must refuse a private address.
+    pub(super) fn needs_public_address(&self, host: &str) -> bool {
+        self.access_rules.needs_public_address(host)
+    }
+
+    pub(super) fn check_host_allowed(&self, host: &str, port: u16) -> Result<(), Fault> {
+        destination::check_host_allowed(host, port, &self.config.allow, &self.listen_address)
+            .map_err(|reason| Fault::forbidden(format!("{host}: {reason}")))?;
+        match destination::classify_host(host) {
+            HostSyntax::Address(address) => self.check_access(Step::Connect(host, address)),
+            HostSyntax::Name | HostSyntax::Invalid => Ok(()),
+        }
+    }
+
+    /// Returns the address to dial if `host` resolves to `ip`, or the reason why the node must not connect to it.
+    pub(super) fn permitted_address(&self, host: &str, ip: IpAddr, port: u16) -> Result<SocketAddr, String> {
+        let mut address = SocketAddr::new(ip.to_canonical(), port);
+        if destination::is_own_hostname_on_loopback(host, address) && self.check_address_allowed(address).is_err() {
+            address.set_ip(net::own_address_preferring_family(address.is_ipv4()).unwrap_or(address.ip()));
+        }
+        self.check_address_allowed(address).map_err(|reason| blocked_address_message(host, address, reason))?;
+        self.access_rules.decide(Step::Connect(host, address.ip()))?;
+        Ok(address)
+    }
+
+    fn check_address_allowed(&self, address: SocketAddr) -> Result<(), &'static str> {
+        destination::check_address_allowed(address.ip(), address.port(), &self.config.allow, &self.listen_address)?;
+        if !address.ip().is_loopback() && self.is_own_listen_address(address) {
+            return Err(destination::OWN_ADDRESS_BLOCKED_REASON);
+        }
+        Ok(())
+    }
+
+    /// Returns whether `address` is this node's own listening address.
+    pub(super) fn is_own_listen_address(&self, address: SocketAddr) -> bool {
+        let ip = address.ip().to_canonical();
+        let is_local_ip = || self.listen_address.addresses.contains(&ip) || net::is_own_address(ip);
+        address.port() == self.listen_address.port && is_local_ip()
+    }
+
+    pub(super) fn resolver(&self) -> &HostResolver {
+        &self.resolver
+    }
+
+    /// Resolves a host name. Returns an empty list if resolution fails.
+    pub async fn resolved_addresses(&self, host: &str) -> Vec<IpAddr> {
+        self.resolver.resolve(host).await.unwrap_or_default()
+    }
+
+    pub(super) fn has_uplink(&self) -> bool {
+        self.config.uplink
+    }
+
+    /// Returns the parent proxy that requests for this host use, if any.
+    pub(super) fn parent_proxy_for(&self, host: &str) -> Option<&ParentProxy> {
+        let proxy = self.config.proxy.as_ref()?;
+        if !self.has_uplink() || bypasses_parent(&self.config.no_proxy, host) {
+            return None;
+        }
+        Some(proxy)
+    }
+
+    /// Returns whether requests for `url` go through the parent proxy.
+    pub fn uses_parent_proxy(&self, url: &Url) -> bool {
+        self.parent_proxy_for(url.host()).is_some()
+    }
+
+    /// Returns the name under which the health of the first hop for `host` is recorded and shown.
+    pub(super) fn first_hop_name(&self, host: &str, port: u16) -> String {
+        if !self.has_uplink() {
+            return "upstream".into();
+        }
+        match self.parent_proxy_for(host) {
+            Some(it) => format!("{PARENT_PROXY_KEY_PREFIX}{}", parent::format_host_and_port(&it.host, it.port)),
+            None => parent::format_host_and_port(host, port),
+        }
+    }
+
+    /// Returns whether `[upstream] through_peers` permits any detour.
+    pub(super) fn uses_peers(&self) -> bool {
+        self.config.through_peers != ThroughPeers::Nothing
+    }
+
+    pub(super) fn detour_site(&self) -> Option<&Site> {
+        self.detour_site.as_ref()
+    }
+
+    /// Returns whether the site has another server that could provide a detour.
+    pub(super) fn has_other_servers(&self) -> bool {
+        self.detour_site().is_some_and(Site::has_other_servers)
+    }
+
+    /// Returns whether this node is expected to reach `host` itself.
+    pub fn has_own_route(&self, host: &str, port: u16) -> bool {
+        self.has_uplink() && self.detour_server(host, port).is_none()
+    }
+
+    /// Returns the server through which this node currently reaches `host`, if it needs one.
+    pub fn detour_server(&self, host: &str, port: u16) -> Option<NodeId> {
+        self.blocked_hop(host, port).map(|hop| hop.server)
+    }
+
+    pub(super) fn blocked_hop(&self, host: &str, port: u16) -> Option<BlockedHop> {
+        let blocked = self.blocked.lock();
+        if blocked.is_empty() {
+            return None;
+        }
+        blocked.get(&self.first_hop_name(host, port)).cloned()
+    }
+
+    /// Lists the first hops that this node reaches only through another server, with the reason and that server. The
+    /// list is empty if the node is declared to have no uplink.
+    pub fn blocked_hops(&self) -> Vec<(String, Fault, NodeId)> {
+        let blocked = self.blocked.lock().clone();
+        blocked.into_iter().filter_map(|(name, hop)| Some((name, hop.fault?, hop.server))).collect()
+    }
+
+    /// Remembers that `server` has reached the first hop for `host`, and returns whether that hop is newly blocked. The
+    /// host of a private request is never remembered, because it would be probed and shown.
+    pub(super) fn record_detour(&self, host: &str, port: u16, access: &AccessRequest, server: NodeId) -> bool {
+        let mut blocked = self.blocked.lock();
+        let name = self.first_hop_name(host, port);
+        let used_at = Instant::now();
+        if let Some(hop) = blocked.get_mut(&name) {
+            hop.server = server;
+            hop.used_at = used_at;
+            return false;
+        }
+
+        let names_private_host = access.is_private() && self.has_uplink() && self.parent_proxy_for(host).is_none();
+        if blocked.len() >= BLOCKED_HOPS_MAX || names_private_host {
+            return false;
+        }
+        blocked.insert(name, BlockedHop { server, preferred: None, used_at, fault: None });
+        true
+    }
+
+    pub(super) fn prefer_server(&self, host: &str, port: u16, server: NodeId) {
+        if let Some(hop) = self.blocked.lock().get_mut(&self.first_hop_name(host, port)) {
+            hop.preferred = Some(server);
+        }
+    }
+
+    /// Records why the first hop for `host` is still blocked. Returns false if the node no longer needs that hop.
+    pub(super) fn confirm_blocked_hop(&self, host: &str, port: u16, fault: Fault) -> bool {
+        match self.blocked.lock().get_mut(&self.first_hop_name(host, port)) {
+            Some(hop) if hop.used_at.elapsed() < UNUSED_DETOUR_TTL => {
+                hop.fault = Some(fault);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) fn remove_blocked_hop(&self, host: &str, port: u16) {
+        self.blocked.lock().remove(&self.first_hop_name(host, port));
+    }
+}
+
+/// Explains why an address is blocked and, if possible, how to allow it.
+fn blocked_address_message(host: &str, address: SocketAddr, reason: &str) -> String {
+    let ip = address.ip().to_string();
+    let message = if ip == host { ip } else { format!("{host} is {ip}") };
+    match reason {
+        destination::OWN_ADDRESS_BLOCKED_REASON => format!("{message}: {reason}"),
+        _ => format!("{message}: {reason} (the administrator can add \"{address}\" to `[upstream] allow`)"),
+    }
+}
