@@ -47,7 +47,7 @@ fn check_generated_page(name: &str, generated: &str) {
     let difference = page.lines().zip(expected.lines()).find(|(old, new)| old != new);
     assert!(
         page == expected,
-        "{name} is out of date; run `{UPDATE_PAGES_ENV_VAR}=1 tests/run reference::`\n{difference:?}"
+        "{name} is out of date; run `{UPDATE_PAGES_ENV_VAR}=1 tests/run --end-to-end reference::`\n{difference:?}"
     );
 }
 

@@ -16,6 +16,7 @@ use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+pub use crate::binary::imirror_binary;
 use crate::cleanup::keep_until_test_ends;
 use crate::http::{Connection, Response, request_on_connection};
 use crate::namespace::Namespace;
@@ -356,14 +357,6 @@ pub fn cpu_time(pid: u32) -> Duration {
 /// Returns a wrapper command that makes a program subject to file permissions, even if the tests run as root.
 pub fn without_capabilities() -> &'static [&'static str] {
     if rustix::process::getuid().is_root() { &["setpriv", "--bounding-set=-all", "--inh-caps=-all"] } else { &["env"] }
-}
-
-/// Returns the binary that `IMIRROR_BIN` names, or else the one that was built with the tests.
-pub fn imirror_binary() -> PathBuf {
-    std::env::var_os("IMIRROR_BIN").map(PathBuf::from).unwrap_or_else(|| {
-        let test_binary = std::env::current_exe().unwrap();
-        test_binary.ancestors().nth(2).unwrap().join("imirror")
-    })
 }
 
 /// Returns the version that nodes and clients must report, with the commit that `imirror --version` prints.
