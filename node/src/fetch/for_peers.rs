@@ -246,7 +246,7 @@ impl PeerSupplier {
         let resolved = ResolvedUrl { key: url, sources: resolved.sources };
         let fetch =
             FetchRequest { headers: head.headers, ..self.planner.new_fetch(resolved, expected, FetchPurpose::Node) };
-        (fetch.key == *key && fetch.plan.trusts_peers && fetch.plan.may_delegate && !fetch.has_credentials())
+        (fetch.key == *key && fetch.plan.trusts_peers() && fetch.plan.may_delegate() && !fetch.has_credentials())
             .then_some(fetch)
     }
 }

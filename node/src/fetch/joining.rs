@@ -251,7 +251,7 @@ impl Fetcher {
         let CachingPolicy::Repository { checked_at, damaged } = fetch.caching else { return false };
         let is_cache_unchanged = checked_at == Some(self.store.entry_insertion_count());
         // A cached copy that needs a signature check may be the one that the caller has just rejected.
-        if fetch.cached.is_some() || is_cache_unchanged || fetch.plan.needs_signature_check {
+        if fetch.cached.is_some() || is_cache_unchanged || fetch.plan.needs_signature_check() {
             return false;
         }
         let found = self.copies.find_usable_copy(&fetch.url, &fetch.needed).await;

@@ -94,7 +94,7 @@ impl KnownVersionFetcher {
     /// Returns the version that upstream has last confirmed to a server in this zone, unless this node has cached it.
     /// Workstations are left out, because every refresh would wait for one that has just been suspended.
     async fn find_later_version_on_servers(&self, fetch: &FetchRequest) -> Option<KnownVersion> {
-        if !fetch.plan.trusts_peers || !fetch.plan.may_use_peers {
+        if !fetch.plan.trusts_peers() || !fetch.plan.may_use_peers() {
             return None;
         }
         let cached = fetch.cached.as_ref().filter(|cached| cached.size >= SHARED_METADATA_BYTES_MIN)?;

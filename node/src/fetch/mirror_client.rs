@@ -168,13 +168,13 @@ impl MirrorClient {
         fetch: &FetchRequest,
         method: &Method,
     ) -> Result<UpstreamResponse, Fault> {
-        if !fetch.plan.may_pass_through && *method == Method::GET {
+        if !fetch.plan.may_pass_through() && *method == Method::GET {
             return Err(Fault::internal(
                 "The signature of this metadata cannot be verified, because the file is not in the cache. Try again.",
             ));
         }
         let (response, source) = self.first_mirror_response(fetch, method).await?;
-        if !fetch.plan.may_pass_through
+        if !fetch.plan.may_pass_through()
             && response.status.is_redirection()
             && response.status != StatusCode::NOT_MODIFIED
         {
@@ -239,7 +239,7 @@ impl MirrorClient {
 pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest) -> ResumablePartial {
     let key = fetch.key;
     let digest = fetch.needed.expected.digest();
-    if !fetch.plan.may_resume || fetch.cached.is_some() || !store.has_resumable_download(&key) {
+    if !fetch.plan.may_resume() || fetch.cached.is_some() || !store.has_resumable_download(&key) {
         return None;
     }
     let store = store.clone();

@@ -104,7 +104,7 @@ impl MirrorOrder {
     fn drawbacks_of(&self, mirror: &Url, fetch: &FetchRequest) -> [bool; 7] {
         let digest = fetch.needed.expected.digest();
         // If nothing verifies the metadata, passing over the client's mirror could hide an update.
-        let decides_version = fetch.conditions.is_top_level && digest.is_none() && !fetch.plan.needs_signature_check;
+        let decides_version = fetch.conditions.is_top_level && digest.is_none() && !fetch.plan.needs_signature_check();
         [
             self.host_health.known_outage_error(mirror).is_some(),
             !decides_version && self.has_sent_wrong_content(mirror, digest),

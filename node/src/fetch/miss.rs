@@ -72,7 +72,7 @@ impl SourceFetcher {
             // While this node downloads the file from another mirror, its peers could only relay that download.
             let has_other_download = fetch.can_mirrors_differ() && self.downloads.is_downloading(&fetch.key);
             let mut leases = UpstreamAccessLeases::default();
-            if fetch.plan.may_use_peers && !has_other_download {
+            if fetch.plan.may_use_peers() && !has_other_download {
                 match run_peer_stage(&self.peer_stage, &self.mirrors, &self.telemetry, fetch, &sources).await {
                     PeerStageResult::Obtained(outcome) => return outcome,
                     PeerStageResult::UseUpstream(granted) => leases = granted,

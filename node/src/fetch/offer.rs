@@ -89,8 +89,8 @@ pub(super) fn check_offer(
 ) -> Result<AcceptedOffer, OfferRefusal> {
     let theirs = &offer.metadata;
     let expected = &fetch.needed.expected;
-    let trusts_peer = fetch.plan.trusts_peers;
-    if !trusts_peer && !fetch.plan.may_use_peers {
+    let trusts_peer = fetch.plan.trusts_peers();
+    if !trusts_peer && !fetch.plan.may_use_peers() {
         return Err(OfferRefusal::Unverifiable);
     }
     let mut copy = facts_of_offer(offer, now);

@@ -92,7 +92,7 @@ impl PeerStageRunner {
         fetch: &mut FetchRequest,
         sources: &Sources,
     ) -> PeerStageResult {
-        if !fetch.plan.trusts_peers {
+        if !fetch.plan.trusts_peers() {
             return match fetch.cached_entry_to_revalidate() {
                 Some(_) => PeerStageResult::obtained_or_upstream(None),
                 None => self.fetch_from_peers(fetch, sources).await,
@@ -124,8 +124,8 @@ impl PeerStageRunner {
         let site = &self.site;
         let announce = || self.downloads.announce_upcoming_download(fetch.key);
         // Other nodes can be told to read from this one as soon as it has joined.
-        let mut announcement = fetch.plan.joins_chain.then(announce);
-        if fetch.plan.joins_chain && sources.chain().is_none() {
+        let mut announcement = fetch.plan.joins_chain().then(announce);
+        if fetch.plan.joins_chain() && sources.chain().is_none() {
             sources.join_chain(site, &fetch.key, fetch.needed.expected.size());
         }
 

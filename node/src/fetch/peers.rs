@@ -96,7 +96,7 @@ impl PeerFetcher {
         fetch: &'a FetchRequest,
     ) -> BoxFuture<'a, Option<(NodeId, AcceptedOffer)>> {
         Box::pin(async move {
-            if !fetch.plan.trusts_peers {
+            if !fetch.plan.trusts_peers() {
                 return None;
             }
             let site = &self.site;
@@ -143,7 +143,7 @@ impl PeerFetcher {
             key,
             ..self.planner.new_fetch(ResolvedUrl { key: url, sources }, expected, FetchPurpose::Node)
         };
-        if !fetch.plan.may_accept_replica {
+        if !fetch.plan.may_accept_replica() {
             return false;
         }
         let Some(offer) = self.accept_offer(&fetch, &key, &offer) else { return false };
@@ -294,7 +294,7 @@ impl PeerFetcher {
         object: ObjectId,
         mut confirmed_at: Timestamp,
     ) -> Option<(PeerCandidate, AcceptedOffer)> {
-        if !fetch.is_for_build_tool || !fetch.plan.trusts_peers || !fetch.needed.expected.may_change() {
+        if !fetch.is_for_build_tool || !fetch.plan.trusts_peers() || !fetch.needed.expected.may_change() {
             return None;
         }
 

@@ -180,7 +180,7 @@ impl<T: Send + Sync> Registration<T> {
     /// Waits until all clients have left while the upstream request is still queued, and then leaves the table. Such
     /// clients usually download the file themselves, so the node's download would put a second copy on the uplink.
     async fn wait_until_abandoned(&self) {
-        let ends_with_its_clients = self.request.plan.ends_with_its_clients || self.request.is_for_build_tool;
+        let ends_with_its_clients = self.request.plan.ends_with_its_clients() || self.request.is_for_build_tool;
         if !ends_with_its_clients || self.request.cached.is_some() {
             // As extra work, a slow revalidation might never finish on a busy node, so the node takes it over.
             self.sender.closed().await;

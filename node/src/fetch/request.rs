@@ -261,8 +261,8 @@ impl FetchRequest {
         LeaseRequestDetails {
             alias: self.alternative_cache_key_by_url().map(|alias| Key(alias.0)),
             // Without a size, the coordinator does not weigh another zone's link against this zone's uplink.
-            size: if self.plan.may_fall_back_to_other_zone { self.needed.expected.size() } else { None },
-            can_delegate: self.plan.may_delegate,
+            size: if self.plan.may_fall_back_to_other_zone() { self.needed.expected.size() } else { None },
+            can_delegate: self.plan.may_delegate(),
         }
     }
 

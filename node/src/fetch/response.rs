@@ -150,7 +150,7 @@ impl ResponseEvaluator {
         results: &mut MirrorResults,
     ) -> Option<SourceOutcome> {
         // A proxy may have modified the content of a 203 response, but the signature check detects that.
-        if fetch.plan.needs_signature_check && received.response.status == StatusCode::NON_AUTHORITATIVE_INFORMATION {
+        if fetch.plan.needs_signature_check() && received.response.status == StatusCode::NON_AUTHORITATIVE_INFORMATION {
             received.response.status = StatusCode::OK;
         }
         let got_web_page = is_web_page(fetch, &mut received.response).await;
@@ -177,7 +177,7 @@ impl ResponseEvaluator {
                 Some(FetchOutcome::Revalidated.into())
             }
             StatusCode::OK if got_web_page => {
-                if !fetch.plan.may_pass_through || self.should_keep_cached_version(fetch, source, response) {
+                if !fetch.plan.may_pass_through() || self.should_keep_cached_version(fetch, source, response) {
                     results.record_failure(Fault::malformed_response(
                         source.authority(),
                         "a web page instead of the file",
@@ -244,7 +244,7 @@ impl ResponseEvaluator {
                 None
             }
             // A client would follow a redirect to metadata that the node has not verified.
-            status if !fetch.plan.may_pass_through && (status.is_success() || status.is_redirection()) => {
+            status if !fetch.plan.may_pass_through() && (status.is_success() || status.is_redirection()) => {
                 results.record_failure(unverifiable_status_error(source, status));
                 None
             }
@@ -314,10 +314,10 @@ impl ResponseEvaluator {
     ) -> SourceOutcome {
         let MirrorResponse { mut response, partial, .. } = received;
         let storable = packages::check_storable(&fetch.url, response.status, &response.headers);
-        let has_body_end = response.body.has_body_framing() || fetch.plan.detects_truncation;
+        let has_body_end = response.body.has_body_framing() || fetch.plan.detects_truncation();
 
         if let Err(reason) = storable.and(if has_body_end { Ok(()) } else { Err(NotCachedReason::WithoutEnd) })
-            && fetch.plan.may_pass_through
+            && fetch.plan.may_pass_through()
         {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             // If this file is top-level metadata (`InRelease`, `repomd.xml`), the client now gets a version that the
@@ -449,7 +449,7 @@ impl ResponseEvaluator {
     /// Returns whether the file of `fetch` is optional, and this node can serve the metadata that clients use without it.
     async fn has_alternative_to_optional_file(&self, fetch: &FetchRequest) -> bool {
         let Some(alternative) = root::fallback_metadata_url(&fetch.url) else { return false };
-        let is_on_peer = fetch.plan.may_use_peers && self.site.is_available_from_peers(&alternative.key_hash());
+        let is_on_peer = fetch.plan.may_use_peers() && self.site.is_available_from_peers(&alternative.key_hash());
         is_on_peer || self.copies.is_url_cached(Some(alternative)).await
     }
 

@@ -185,8 +185,8 @@ impl DownloadStarter {
             requester: fetch.requester.clone(),
             listed_size: fetch.needed.expected.size(),
             needed: Some(fetch.needed.clone()),
-            detects_truncation: fetch.plan.detects_truncation,
-            withhold_tail: fetch.plan.withholds_tail,
+            detects_truncation: fetch.plan.detects_truncation(),
+            withhold_tail: fetch.plan.withholds_tail(),
             must_verify_first: false,
             displaces_another: false,
             on_complete: Some(self.copies.download_completion_callback(fetch)),
@@ -200,7 +200,7 @@ impl DownloadStarter {
     fn wrong_content_callback(self: &Arc<Self>, fetch: &FetchRequest) -> Option<WrongContentCallback> {
         let digest = fetch.needed.expected.digest()?.clone();
         let starter = self.clone();
-        let accountable = if fetch.plan.blames_mirror { fetch.sources.clone() } else { Vec::new() };
+        let accountable = if fetch.plan.blames_mirror() { fetch.sources.clone() } else { Vec::new() };
         Some(Box::new(move |mirror, fault| {
             starter.checksum_mismatches.record_mirror(mirror, &digest);
             let listed = starter.generations.current_checksum(mirror);
@@ -227,7 +227,7 @@ impl DownloadStarter {
         if self.prefers_own_uplink(fetch) {
             lease_details.can_delegate = false;
         }
-        Sources::new(mirrors, fetch.plan.may_use_peers)
+        Sources::new(mirrors, fetch.plan.may_use_peers())
             .comparing_first_mirrors(comparable)
             .with_lease_details(lease_details)
     }
@@ -236,7 +236,7 @@ impl DownloadStarter {
     /// if that fails or is late. A workstation downloads its metadata itself. Its server may therefore not know a
     /// zchunk file's predecessor, and would download the whole file.
     pub(super) fn prefers_own_uplink(&self, fetch: &FetchRequest) -> bool {
-        !fetch.plan.trusts_peers && !self.zchunk_predecessors(fetch).is_empty()
+        !fetch.plan.trusts_peers() && !self.zchunk_predecessors(fetch).is_empty()
     }
 
     /// Returns the other versions of a zchunk file that this node's metadata lists, if `fetch` may reuse their chunks.

@@ -136,7 +136,7 @@ impl StoredCopies {
         let url = fetch.url.clone();
         let previous = fetch.cached.clone();
         let expected = fetch.needed.expected.clone();
-        let links_url_and_digest = fetch.plan.registers_url;
+        let links_url_and_digest = fetch.plan.registers_url();
         Box::new(move |completed| {
             let entry = match completed {
                 Ok(entry) => entry,
@@ -251,7 +251,7 @@ impl StoredCopies {
     /// of being streamed to clients at once. This applies to top-level metadata (`InRelease`, `repomd.xml`) that is
     /// already in use or whose signature must be verified.
     pub(super) async fn needs_staged_metadata_update(&self, fetch: &FetchRequest) -> bool {
-        if fetch.plan.needs_signature_check {
+        if fetch.plan.needs_signature_check() {
             return true;
         }
         if fetch.cached.is_none() || !self.generations.has_top_level_metadata(&fetch.url) {

@@ -65,7 +65,7 @@ impl ZoneFetcher {
     /// if this node is known to have no route to upstream.
     pub(super) fn place_of_fallback_node(&self, fetch: &FetchRequest, mirrors: &[Url]) -> Option<usize> {
         let site = &self.site;
-        if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() {
+        if !fetch.plan.may_fall_back_to_other_zone() || fetch.cached.is_some() {
             return None;
         }
         if !site.has_multiple_zones() && self.postponed_server(fetch).is_none() {
@@ -73,14 +73,14 @@ impl ZoneFetcher {
         }
         // A detour would send the file over the link without leaving a copy in the other zone.
         let detour = fetch.sources.first().and_then(|it| self.routes.detour_server(it.host(), it.port()));
-        let has_far_detour = fetch.plan.may_delegate && detour.is_some_and(|server| site.is_in_other_zone(server));
+        let has_far_detour = fetch.plan.may_delegate() && detour.is_some_and(|server| site.is_in_other_zone(server));
         let is_down = mirrors.iter().all(|mirror| self.host_health.known_outage_error(mirror).is_some());
         Some(if has_far_detour || is_down { 0 } else { mirrors.len().min(MIRRORS_BEFORE_FALLBACK_NODE_MAX) })
     }
 
     /// Returns the server that downloads for this workstation, if `fetch` tries the workstation's own uplink first.
     fn postponed_server(&self, fetch: &FetchRequest) -> Option<NodeId> {
-        let is_postponed = fetch.plan.may_delegate && self.starter.prefers_own_uplink(fetch);
+        let is_postponed = fetch.plan.may_delegate() && self.starter.prefers_own_uplink(fetch);
         if is_postponed { self.site.delegated_server(&fetch.key) } else { None }
     }
 
@@ -88,7 +88,7 @@ impl ZoneFetcher {
     /// this workstation's server.
     pub(super) async fn fetch_from_fallback_node(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let site = &self.site;
-        let other_zone = if fetch.plan.may_delegate { site.fallback_node_in_other_zone(&fetch.key) } else { None };
+        let other_zone = if fetch.plan.may_delegate() { site.fallback_node_in_other_zone(&fetch.key) } else { None };
         let delegate = self.postponed_server(fetch).or(other_zone).map(|peer| PeerCandidate {
             delegation: fetch.to_delegation_message(true),
             ..PeerCandidate::new(peer, fetch.key)

@@ -80,7 +80,7 @@ impl Proxy {
         let downloads = &self.0.downloads;
         let site = &self.0.site;
         let fetch = self.0.planner.new_fetch_for(self.0.repos.resolve(key), needed, FetchPurpose::Client);
-        let is_on_peer = |key| fetch.plan.may_use_peers && site.is_available_from_peers(key);
+        let is_on_peer = |key| fetch.plan.may_use_peers() && site.is_available_from_peers(key);
         let is_elsewhere = |key| downloads.is_downloading(key) || is_on_peer(key);
         !revalidate && [fetch.key, key.key_hash()].iter().any(is_elsewhere)
     }

@@ -37,35 +37,20 @@ pub struct FetchConditions {
 /// What one fetch is allowed and required to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchPlan {
-    /// Whether other nodes may supply the content.
-    pub may_use_peers: bool,
-    /// Whether the download takes a place in the relay chain of its file, in which its source can change at any byte.
-    pub joins_chain: bool,
-    /// Whether other nodes may also supply the headers, confirm that a cached version is current, and have this node
-    /// fetch the content for them.
-    pub trusts_peers: bool,
-    /// Whether the node copies the content when another node offers it as a replica.
-    pub may_accept_replica: bool,
-    /// Whether a node in another zone may download the content on this node's behalf.
-    pub may_delegate: bool,
-    /// Whether another zone, or a workstation's server, is tried if upstream is unreachable.
-    pub may_fall_back_to_other_zone: bool,
-    /// Whether an interrupted download from an earlier fetch may be continued.
-    pub may_resume: bool,
-    /// Whether a response that is not cached may be forwarded to the client.
-    pub may_pass_through: bool,
-    /// Whether the content must be cached and its signature verified before any client receives it.
-    pub needs_signature_check: bool,
-    /// Whether a digest or a signature reveals a truncated body, so that the end of the connection may end the body.
-    pub detects_truncation: bool,
-    /// Whether clients get the last bytes only after the content has been committed to the cache.
-    pub withholds_tail: bool,
-    /// Whether a wrong digest makes the node try the mirror's host last for all files.
-    pub blames_mirror: bool,
-    /// Whether content that is fetched by its digest is also cached under its URL.
-    pub registers_url: bool,
-    /// Whether the fetch is dropped if all its clients leave before the upstream request has been sent.
-    pub ends_with_its_clients: bool,
+    may_use_peers: bool,
+    joins_chain: bool,
+    trusts_peers: bool,
+    may_accept_replica: bool,
+    may_delegate: bool,
+    may_fall_back_to_other_zone: bool,
+    may_resume: bool,
+    may_pass_through: bool,
+    needs_signature_check: bool,
+    detects_truncation: bool,
+    withholds_tail: bool,
+    blames_mirror: bool,
+    registers_url: bool,
+    ends_with_its_clients: bool,
 }
 
 impl FetchPlan {
@@ -119,6 +104,82 @@ impl FetchPlan {
             // A fetch of metadata continues, so that the next client gets the new version.
             ends_with_its_clients: purpose == FetchPurpose::Client && is_package,
         }
+    }
+
+    /// Returns this plan for a fetch whose search among the peers is skipped.
+    pub const fn without_peers(self) -> Self {
+        Self { may_use_peers: false, ..self }
+    }
+
+    /// Whether other nodes may supply the content.
+    pub const fn may_use_peers(self) -> bool {
+        self.may_use_peers
+    }
+
+    /// Whether the download takes a place in the relay chain of its file, in which its source can change at any byte.
+    pub const fn joins_chain(self) -> bool {
+        self.joins_chain
+    }
+
+    /// Whether other nodes may also supply the headers, confirm that a cached version is current, and have this node
+    /// fetch the content for them.
+    pub const fn trusts_peers(self) -> bool {
+        self.trusts_peers
+    }
+
+    /// Whether the node copies the content when another node offers it as a replica.
+    pub const fn may_accept_replica(self) -> bool {
+        self.may_accept_replica
+    }
+
+    /// Whether a node in another zone may download the content on this node's behalf.
+    pub const fn may_delegate(self) -> bool {
+        self.may_delegate
+    }
+
+    /// Whether another zone, or a workstation's server, is tried if upstream is unreachable.
+    pub const fn may_fall_back_to_other_zone(self) -> bool {
+        self.may_fall_back_to_other_zone
+    }
+
+    /// Whether an interrupted download from an earlier fetch may be continued.
+    pub const fn may_resume(self) -> bool {
+        self.may_resume
+    }
+
+    /// Whether a response that is not cached may be forwarded to the client.
+    pub const fn may_pass_through(self) -> bool {
+        self.may_pass_through
+    }
+
+    /// Whether the content must be cached and its signature verified before any client receives it.
+    pub const fn needs_signature_check(self) -> bool {
+        self.needs_signature_check
+    }
+
+    /// Whether a digest or a signature reveals a truncated body, so that the end of the connection may end the body.
+    pub const fn detects_truncation(self) -> bool {
+        self.detects_truncation
+    }
+
+    /// Whether clients get the last bytes only after the content has been committed to the cache.
+    pub const fn withholds_tail(self) -> bool {
+        self.withholds_tail
+    }
+
+    /// Whether a wrong digest makes the node try the mirror's host last for all files.
+    pub const fn blames_mirror(self) -> bool {
+        self.blames_mirror
+    }
+
+    /// Whether content that is fetched by its digest is also cached under its URL.
+    pub const fn registers_url(self) -> bool {
+        self.registers_url
+    }
+
+    /// Whether the fetch is dropped if all its clients leave before the upstream request has been sent.
+    pub const fn ends_with_its_clients(self) -> bool {
+        self.ends_with_its_clients
     }
 }
 

@@ -34,7 +34,7 @@ impl RepositorySnapshots {
             return FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"));
         };
         let cached = self.find_newest_cached(&fetch, &valid).await;
-        let is_on_peer = newest.plan.may_use_peers && self.0.site.is_available_from_peers(&newest.key);
+        let is_on_peer = newest.plan.may_use_peers() && self.0.site.is_available_from_peers(&newest.key);
         let (client_is_served, _serving) = oneshot::channel();
         if let Some((0, entry)) = &cached {
             return self.use_cached_repomd(&fetch, entry).await;

@@ -114,7 +114,7 @@ impl RepositorySnapshots {
         };
         let request = Request { checksum: None, ..fetch.upstream_request(Method::GET, &url, &self.0.hops) };
         let response = self.0.upstreams.fetch(request).await?;
-        let has_body_end = response.body.has_body_framing() || fetch.plan.needs_signature_check;
+        let has_body_end = response.body.has_body_framing() || fetch.plan.needs_signature_check();
         let response = read_small_response(response).await?;
         if response.status != StatusCode::OK || !has_body_end || is_html(&response.body) {
             return Ok(None);

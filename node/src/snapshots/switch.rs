@@ -54,7 +54,7 @@ impl RepositorySnapshots {
         // The retry accepts an earlier date, because the switch itself verifies a withdrawal.
         let supplier = others[0].clone();
         let mut retry = FetchRequest { sources: others, named_mirror: None, is_retry: true, ..fetch.clone() };
-        retry.plan.may_use_peers = false;
+        retry.plan = retry.plan.without_peers();
         let result = tokio::select! {
             biased;
             () = self.wait_until_given_up(&fetch, &supplier), if has_own_mirror_responded => return outcome,
@@ -142,7 +142,7 @@ impl RepositorySnapshots {
     fn streamable_next_version(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let download = self.0.downloads.find_joinable(&next_version_key(fetch))?;
         let recently = self.0.clock.now().earlier_by(UpdateDelayReason::Unfinished.longest_delay());
-        (fetch.plan.may_pass_through
+        (fetch.plan.may_pass_through()
             && fetch.needed.expected.digest().is_none()
             && !self.has_held_update(&fetch.url, recently))
         .then_some(download)
@@ -166,7 +166,7 @@ impl RepositorySnapshots {
             },
             Err((fault, response)) => (fault, response.map(FetchOutcome::for_single_client)),
         };
-        let pass_through = if fetch.plan.may_pass_through { pass_through } else { None };
+        let pass_through = if fetch.plan.may_pass_through() { pass_through } else { None };
         match pass_through {
             Some(outcome) => {
                 // Discard the parsed old metadata, because clients now request the files that the new metadata lists.
