@@ -211,10 +211,10 @@ impl PeerSupplier {
         let find_entry = async || Some(self.copies.find_usable_copy(&fetch.url, &fetch.needed).await?.entry);
         let mut entry = find_entry().await;
         if entry.is_none() {
-            let (outcome, _) = match find_download_to_join(&self.downloads, &fetch) {
-                Some(download) => (FetchOutcome::Downloading(download), true),
-                None if delegation.is_direct => self.fetcher.fetch_upstream_without_lease(&fetch).await,
-                None => self.fetcher.fetch(fetch.clone()).await,
+            let outcome = match find_download_to_join(&self.downloads, &fetch) {
+                Some(download) => FetchOutcome::Downloading(download),
+                None if delegation.is_direct => self.fetcher.fetch_upstream_without_lease(&fetch).await.outcome,
+                None => self.fetcher.fetch(fetch.clone()).await.outcome,
             };
             if let FetchOutcome::Downloading(download) = outcome {
                 download.add_client(requester);

@@ -22,7 +22,9 @@ use super::pending::{PendingFetches, SharedFetch};
 use super::revalidation::Revalidator;
 use super::silence::SilenceWatch;
 use super::stored::StoredCopies;
-use super::{ActiveDownloads, CachingPolicy, Download, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey};
+use super::{
+    ActiveDownloads, CachingPolicy, Download, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey, SharedOutcome,
+};
 use crate::os::tasks;
 use crate::store::Store;
 use crate::upstream::HostHealth;
@@ -72,9 +74,9 @@ impl Fetcher {
         })
     }
 
-    /// Fetches repository content, or joins a pending fetch of the same content. Also returns whether a pending fetch
-    /// was joined. Top-level metadata must go through `RepositorySnapshots::fetch` instead.
-    pub(crate) async fn fetch(self: &Arc<Self>, fetch: FetchRequest) -> (FetchOutcome, bool) {
+    /// Fetches repository content, or joins a pending fetch of the same content.
+    /// Top-level metadata must go through `RepositorySnapshots::fetch` instead.
+    pub(crate) async fn fetch(self: &Arc<Self>, fetch: FetchRequest) -> SharedOutcome {
         let fetcher = self.clone();
         let attempt = move |mut request| {
             let fetcher = fetcher.clone();
@@ -84,13 +86,13 @@ impl Fetcher {
     }
 
     /// Joins the pending fetch or the running download of the same content, or else calls `work`, which performs
-    /// one attempt. Also returns whether the outcome came from another request. If an older version is cached and upstream
+    /// one attempt. If an older version is cached and upstream
     /// stays silent, the outcome is [`FetchOutcome::Stale`].
     pub(crate) async fn share_fetch(
         self: &Arc<Self>,
         fetch: &FetchRequest,
         work: impl Fn(FetchRequest) -> BoxFuture<'static, FetchOutcome> + Send + Sync + 'static,
-    ) -> (FetchOutcome, bool) {
+    ) -> SharedOutcome {
         let fetcher = self.clone();
         let work: FetchWork = Arc::new(work);
         let attempt = move |fetch| fetcher.clone().join_download_or_run(fetch, work.clone()).boxed();
@@ -108,24 +110,24 @@ impl Fetcher {
                 (FetchOutcome::Downloading(download), Some(running)) => Arc::ptr_eq(download, running),
                 _ => joined.is_some(),
             };
-            (outcome, has_joined)
+            SharedOutcome { outcome, has_joined }
         };
 
-        let (outcome, has_joined) = if fetch.cached.is_some() {
+        let result = if fetch.cached.is_some() {
             let join_again = |retry: &FetchRequest| self.attempts.share_attempts(key, retry, attempt).1;
             let outcome = self.await_revalidation(fetch, joined.is_some(), outcome, join_again).await;
             if matches!(outcome, FetchOutcome::Stale(_))
                 && let Some(download) = self.peers.fetch_later_version_from_peers(fetch).await
             {
-                (FetchOutcome::Downloading(download), false)
+                SharedOutcome::own(FetchOutcome::Downloading(download))
             } else {
                 with_origin(outcome)
             }
         } else {
             self.await_miss(fetch, joined.as_deref(), outcome.map(with_origin)).await
         };
-        tracing::debug!(url = %fetch.url, has_joined, "a fetch has ended: {}", outcome.describe());
-        (outcome, has_joined)
+        tracing::debug!(url = %fetch.url, has_joined = result.has_joined, "a fetch has ended: {}", result.outcome.describe());
+        result
     }
 
     fn sharing_key(&self, fetch: &FetchRequest) -> SharedFetchKey {
@@ -224,15 +226,15 @@ impl Fetcher {
         self: &Arc<Self>,
         fetch: &FetchRequest,
         joined: Option<&FetchRequest>,
-        result: impl Future<Output = (FetchOutcome, bool)> + Send,
-    ) -> (FetchOutcome, bool) {
+        result: impl Future<Output = SharedOutcome> + Send,
+    ) -> SharedOutcome {
         let result = match joined.filter(|joined| fetch.has_other_mirror_than(joined)) {
             Some(joined) => {
-                self.await_other_mirror(fetch, joined, result.map(|(outcome, _)| outcome).boxed()).boxed().await
+                self.await_other_mirror(fetch, joined, result.map(|result| result.outcome).boxed()).boxed().await
             }
             None => result.await,
         };
-        match &result.0 {
+        match &result.outcome {
             FetchOutcome::Downloading(download) if !download.admits(fetch.as_reader()) => {
                 self.await_verified_or_fetch_separately(fetch, download).await
             }
@@ -264,32 +266,32 @@ impl Fetcher {
         self: &Arc<Self>,
         fetch: &FetchRequest,
         download: &Arc<Download>,
-    ) -> (FetchOutcome, bool) {
+    ) -> SharedOutcome {
         if download.is_complete_by(fetch.requester.deadline()).await {
             if download.destination().is_cache() {
-                return (FetchOutcome::AlreadyStored, true);
+                return SharedOutcome::joined(FetchOutcome::AlreadyStored);
             } else if download.admits(fetch.as_reader()) {
-                return (FetchOutcome::Downloading(download.clone()), true);
+                return SharedOutcome::joined(FetchOutcome::Downloading(download.clone()));
             }
         }
         // The other download occupies the digest's key. The file gets that key too once it is verified.
         let fetch = FetchRequest { key: fetch.url.key_hash(), ..fetch.clone() };
         match self.downloads.find_joinable(&fetch.key) {
             Some(own) if own.object_metadata().digest.as_ref() == fetch.needed.expected.digest() => {
-                (FetchOutcome::Downloading(own), true)
+                SharedOutcome::joined(FetchOutcome::Downloading(own))
             }
             _ => self.fetch_upstream_without_lease(&fetch).await,
         }
     }
 
     /// Awaits the `outcome` of `joined`, a fetch from another client's mirror. If that fetch fails or misses the deadline,
-    /// asks the mirror of `fetch`. Also returns whether the outcome came from another request.
+    /// asks the mirror of `fetch`.
     async fn await_other_mirror(
         self: &Arc<Self>,
         fetch: &FetchRequest,
         joined: &FetchRequest,
         outcome: BoxFuture<'_, FetchOutcome>,
-    ) -> (FetchOutcome, bool) {
+    ) -> SharedOutcome {
         let sources = joined.attempts.as_ref().and_then(|attempts| attempts.sources());
         if let Some((sources, mirror)) = sources.zip(fetch.own_mirror()) {
             sources.report_other_mirror(mirror);
@@ -303,7 +305,7 @@ impl Fetcher {
         };
         tokio::select! {
             outcome = &mut usable => if let Some(outcome) = outcome {
-                return (outcome, true);
+                return SharedOutcome::joined(outcome);
             },
             () = overdue => {}
         }
@@ -313,13 +315,13 @@ impl Fetcher {
         tokio::select! {
             biased;
             result = self.fetch_upstream_without_lease(&own) => result,
-            Some(outcome) = usable => (outcome, true),
+            Some(outcome) = usable => SharedOutcome::joined(outcome),
         }
     }
 
     /// Fetches from upstream without coordinating with other nodes, even if one of them is downloading the same
     /// content. Requests on this node for the same URL still share this fetch.
-    pub(super) async fn fetch_upstream_without_lease(self: &Arc<Self>, fetch: &FetchRequest) -> (FetchOutcome, bool) {
+    pub(super) async fn fetch_upstream_without_lease(self: &Arc<Self>, fetch: &FetchRequest) -> SharedOutcome {
         let url = fetch.named_mirror.as_ref().unwrap_or(&fetch.url).key_hash();
         let fetcher = self.clone();
         let attempt = move |fetch: FetchRequest| {
@@ -333,7 +335,7 @@ impl Fetcher {
         };
         let key = SharedFetchKey::OwnSources { content: fetch.key, url };
         let (joined, outcome) = self.attempts.share_attempts(key, fetch, Arc::new(attempt));
-        (outcome.await, joined.is_some())
+        SharedOutcome { outcome: outcome.await, has_joined: joined.is_some() }
     }
 }
 

@@ -65,7 +65,9 @@ pub(crate) use mirror_order::MirrorOrder;
 pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};
 pub(crate) use miss::SourceFetcher;
 pub(crate) use offer::AcceptedOffer;
-pub(crate) use outcome::{BufferedResponse, FetchOutcome, MetadataSource, NewTopLevelMetadata, SourceOutcome};
+pub(crate) use outcome::{
+    BufferedResponse, FetchOutcome, MetadataSource, NewTopLevelMetadata, SharedOutcome, SourceOutcome,
+};
 pub(crate) use peers::PeerFetcher;
 pub(crate) use pending::SharedFetchKey;
 pub(crate) use planner::FetchPlanner;

@@ -118,6 +118,23 @@ impl FetchOutcome {
     }
 }
 
+/// What one request gets from a fetch that concurrent requests can share.
+pub(crate) struct SharedOutcome<T = FetchOutcome> {
+    pub(crate) outcome: T,
+    /// Whether another request has started the fetch or its download.
+    pub(crate) has_joined: bool,
+}
+
+impl<T> SharedOutcome<T> {
+    pub(super) const fn own(outcome: T) -> Self {
+        Self { outcome, has_joined: false }
+    }
+
+    pub(super) const fn joined(outcome: T) -> Self {
+        Self { outcome, has_joined: true }
+    }
+}
+
 /// A shared value that only the first caller can take out.
 pub(crate) type TakeOnce<T> = Arc<Mutex<Option<Box<T>>>>;
 

@@ -44,7 +44,7 @@ impl FilePrefetcher {
     ) -> Result<Option<u64>, Fault> {
         let (_, expected) = self.planner.cache_url_and_expected_content(url, checksum);
         let fetch = self.planner.new_prefetch(self.repos.resolve(url), expected, Duration::ZERO, throttle);
-        match self.fetcher.fetch(fetch).await.0 {
+        match self.fetcher.fetch(fetch).await.outcome {
             FetchOutcome::Downloading(download) => {
                 let entry = download
                     .wait_until_stored()

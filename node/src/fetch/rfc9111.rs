@@ -16,7 +16,7 @@ use super::prefetch::copy_into_cache;
 use super::start::DownloadStarter;
 use super::{
     ActiveDownloads, CachingPolicy, Download, DownloadParameters, DownloadSource, FetchRequest, NodeHandles,
-    SharedFetchKey,
+    SharedFetchKey, SharedOutcome,
 };
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
@@ -102,16 +102,20 @@ impl Rfc9111Fetcher {
         })
     }
 
-    /// Fetches non-repository content according to RFC 9111, or joins a pending fetch of the same URL and variant. Also
-    /// returns whether another request was pending.
-    pub(crate) async fn fetch_non_repository_content(self: &Arc<Self>, fetch: &FetchRequest) -> (Rfc9111Outcome, bool) {
-        let CachingPolicy::Rfc9111(state) = fetch.caching.clone() else { return (Rfc9111Outcome::Bypass, false) };
+    /// Fetches non-repository content according to RFC 9111, or joins a pending fetch of the same URL and variant.
+    pub(crate) async fn fetch_non_repository_content(
+        self: &Arc<Self>,
+        fetch: &FetchRequest,
+    ) -> SharedOutcome<Rfc9111Outcome> {
+        let CachingPolicy::Rfc9111(state) = fetch.caching.clone() else {
+            return SharedOutcome::own(Rfc9111Outcome::Bypass);
+        };
         let shared = self.pending.join(SharedFetchKey::Content(fetch.key), fetch);
         let joined = shared.joined().cloned();
         if joined.as_ref().is_some_and(|joined| {
             fetch.cannot_share_response_with(joined) || self.unshareable_keys.get(&fetch.key).is_some()
         }) {
-            return (Rfc9111Outcome::Bypass, true);
+            return SharedOutcome::joined(Rfc9111Outcome::Bypass);
         }
         let fetcher = self.clone();
         let request = fetch.clone();
@@ -124,12 +128,15 @@ impl Rfc9111Fetcher {
         };
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(Rfc9111Outcome::Failed));
         if joined.is_none() || fetch.cached.is_some() {
-            return (outcome.await, joined.is_some());
+            return SharedOutcome { outcome: outcome.await, has_joined: joined.is_some() };
         }
         // If the other request's response does not arrive in time, record the URL as unshareable. Later requests for
         // the URL then go upstream without waiting for each other, until a response turns out to be cacheable.
         let outcome = tokio::time::timeout_at(fetch.requester.deadline(), outcome).await;
-        (outcome.inspect_err(|_| self.unshareable_keys.insert(fetch.key, ())).unwrap_or(Rfc9111Outcome::Bypass), true)
+        if outcome.is_err() {
+            self.unshareable_keys.insert(fetch.key, ());
+        }
+        SharedOutcome::joined(outcome.unwrap_or(Rfc9111Outcome::Bypass))
     }
 
     /// Returns whether another fetch has obtained a response since the caller's cache lookup.

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
 use crate::family::{ContentClass, DigestOrigin, classify_url, package_manager_for_user_agent, signed_package};
 use crate::fault::Fault;
-use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, UsableCopy, facts_of_entry};
+use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, SharedOutcome, UsableCopy, facts_of_entry};
 use crate::repository::root;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
@@ -226,7 +226,7 @@ impl Proxy {
             // A parent cache probably has the same content as the copy that was refused.
             fetch = fetch.forcing_revalidation();
         }
-        let (outcome, has_joined) = self.0.snapshots.fetch(fetch).await;
+        let SharedOutcome { outcome, has_joined } = self.0.snapshots.fetch(fetch).await;
         if matches!(outcome, FetchOutcome::UpstreamOlder)
             && let Some(address) = address
         {
@@ -255,7 +255,7 @@ impl Proxy {
                 let stored = StoredContent { blob: self.0.store.open_blob(&entry).await.ok()?, entry };
                 self.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)
             }
-            SignatureOutcome::Fetched(outcome, has_joined) => {
+            SignatureOutcome::Fetched(SharedOutcome { outcome, has_joined }) => {
                 Some(self.respond_with_fetch_outcome(request, needed, None, outcome, has_joined).await)
             }
         }

@@ -56,7 +56,7 @@ impl Proxy {
         // this client must not read.
         let response = if fetch.needed.expected.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
-            match self.0.snapshots.fetch(fetch.clone()).await.0 {
+            match self.0.snapshots.fetch(fetch.clone()).await.outcome {
                 FetchOutcome::Downloading(download) => match open_replacement(&download, &fetch) {
                     Some(reader) => return Ok(reader),
                     None => None,
@@ -69,7 +69,7 @@ impl Proxy {
         } else if entry.key == entry.url.key_hash() {
             (fetch.caching, fetch.headers) =
                 (CachingPolicy::Rfc9111(Rfc9111FetchState::default()), default_request_headers());
-            match self.0.rfc9111.fetch_non_repository_content(&fetch).await.0 {
+            match self.0.rfc9111.fetch_non_repository_content(&fetch).await.outcome {
                 Rfc9111Outcome::Downloading(download) => {
                     return open_replacement(&download, &fetch).ok_or_else(unavailable);
                 }

@@ -14,7 +14,7 @@ use super::{ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_downl
 use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
 use crate::fault::Fault;
-use crate::fetch::{CachingPolicy, Download, FetchRequest, Rfc9111FetchState, Rfc9111Outcome};
+use crate::fetch::{CachingPolicy, Download, FetchRequest, Rfc9111FetchState, Rfc9111Outcome, SharedOutcome};
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::build_files::all_cache_urls;
@@ -165,7 +165,7 @@ impl Proxy {
             CachingPolicy::Rfc9111(state) => state.client_headers.clone(),
             CachingPolicy::Repository { .. } => Arc::default(),
         };
-        let (outcome, has_joined) = Box::pin(self.0.rfc9111.fetch_non_repository_content(fetch)).await;
+        let SharedOutcome { outcome, has_joined } = Box::pin(self.0.rfc9111.fetch_non_repository_content(fetch)).await;
         let failure = match &outcome {
             Rfc9111Outcome::Unshared(_, status) => Some(RevalidationFailure::Status(*status)),
             Rfc9111Outcome::Failed(fault) if fault.is_upstream_unreachable() => Some(RevalidationFailure::Unreachable),
@@ -336,7 +336,7 @@ mod tests {
         proxy.0.store.mark_revalidated(&cached.as_ref().unwrap().0, None);
         assert!(matches!(
             proxy.0.rfc9111.fetch_non_repository_content(&fetch).await,
-            (Rfc9111Outcome::StartAgain, false)
+            SharedOutcome { outcome: Rfc9111Outcome::StartAgain, has_joined: false }
         ));
     }
 }

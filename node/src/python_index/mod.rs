@@ -23,7 +23,7 @@ use crate::family::{ContentClass, ExpectedContent, VersionSelector};
 use crate::fault::{Cause, Fault, is_temporary_failure};
 use crate::fetch::{
     BufferedResponse, Download, FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, Fetcher, NodeHandles,
-    PeerFetcher, copy_into_cache, read_small_response,
+    PeerFetcher, SharedOutcome, copy_into_cache, read_small_response,
 };
 use crate::os::clock::Clock;
 use crate::os::tasks;
@@ -143,7 +143,7 @@ impl PythonIndexPages {
             let page_url = page_url.clone();
             async move { pages.revalidate_and_cache_page(&fetch, &page_url, accept).await }.boxed()
         };
-        let (fetch_outcome, has_joined) = self.fetcher.share_fetch(&fetch, work).await;
+        let SharedOutcome { outcome: fetch_outcome, has_joined } = self.fetcher.share_fetch(&fetch, work).await;
         let upstream = fetch_outcome.upstream_result();
         let (entry, outcome) = match fetch_outcome {
             FetchOutcome::SmallResponse(response) => {

@@ -104,7 +104,7 @@ impl RepositorySnapshots {
         if is_cached().await {
             return Ok(());
         }
-        let reason = match self.0.fetcher.fetch(fetch.clone()).await.0 {
+        let reason = match self.0.fetcher.fetch(fetch.clone()).await.outcome {
             FetchOutcome::Downloading(download) => {
                 download.wait_for_completion().await;
                 if download.could_not_be_cached() {

@@ -236,7 +236,7 @@ impl RepositorySnapshots {
     pub(super) async fn find_or_download(&self, fetch: &FetchRequest) -> Option<Arc<CacheEntry>> {
         let find = || self.0.copies.find_cached_entry(&fetch.url, &fetch.needed.expected);
         if find().await.is_none()
-            && let FetchOutcome::Downloading(download) = self.0.fetcher.fetch(fetch.clone()).await.0
+            && let FetchOutcome::Downloading(download) = self.0.fetcher.fetch(fetch.clone()).await.outcome
         {
             download.wait_for_completion().await;
         }

@@ -40,7 +40,7 @@ use crate::fault::Fault;
 use crate::fetch::{
     ActiveDownloads, ChecksumMismatches, DelayedUpdates, DownloadStarter, FetchComponents, FetchOutcome, FetchPlanner,
     FetchRequest, Fetcher, FilePrefetcher, IntegrityChecker, MirrorClient, MirrorOrder, NodeHandles, PeerFetcher,
-    PrefetchThrottle, ResponseEvaluator, SourceFetcher, StoredCopies, UsableCopy, VersionFinder,
+    PrefetchThrottle, ResponseEvaluator, SharedOutcome, SourceFetcher, StoredCopies, UsableCopy, VersionFinder,
 };
 use crate::mirror_lists::MirrorListRefresher;
 use crate::os::clock::{Clock, Timestamp};
@@ -171,8 +171,7 @@ impl RepositorySnapshots {
     }
 
     /// Fetches a file, and switches its repository to the next generation if the file is new top-level metadata.
-    /// Also returns whether the request joined another request's fetch.
-    pub(crate) fn fetch(&self, fetch: FetchRequest) -> BoxFuture<'_, (FetchOutcome, bool)> {
+    pub(crate) fn fetch(&self, fetch: FetchRequest) -> BoxFuture<'_, SharedOutcome> {
         let snapshots = self.clone();
         let work = move |request| {
             let snapshots = snapshots.clone();
@@ -180,9 +179,9 @@ impl RepositorySnapshots {
         };
         // Boxing keeps the state of a miss out of the future of every request, which would have to be copied for hits.
         async move {
-            let (outcome, has_joined) = self.0.fetcher.share_fetch(&fetch, work).await;
-            self.record_confirmation(&fetch, &outcome);
-            (outcome, has_joined)
+            let result = self.0.fetcher.share_fetch(&fetch, work).await;
+            self.record_confirmation(&fetch, &result.outcome);
+            result
         }
         .boxed()
     }
@@ -231,7 +230,7 @@ impl RepositorySnapshots {
         // Do not revalidate by date alone, because some repositories send the same `Last-Modified` date for every
         // version.
         let fetch = FetchRequest { cached, trusts_dates: false, ..new_fetch(needed) };
-        let outcome = self.fetch(fetch).await.0;
+        let outcome = self.fetch(fetch).await.outcome;
         if let FetchOutcome::Downloading(download) = &outcome {
             // The caller may stop waiting, and must not take the old checksums for current then.
             let _replacement = self.0.generations.begin_replacement(top_level);

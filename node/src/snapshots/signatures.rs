@@ -13,7 +13,9 @@ use super::{ClientConnection, RepositorySnapshots};
 use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::{ContentClass, is_html};
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, copy_into_cache, facts_of_entry, read_small_response};
+use crate::fetch::{
+    FetchOutcome, FetchRequest, MetadataSource, SharedOutcome, copy_into_cache, facts_of_entry, read_small_response,
+};
 use crate::os::tasks;
 use crate::repository::signature::{MetadataSignature, verify_metadata_signature};
 use crate::repository::{ClientGeneration, ContentId, root};
@@ -29,7 +31,7 @@ pub(crate) enum SignatureOutcome {
     /// The cached signature of the client's version of the metadata.
     Paired(Arc<CacheEntry>, UpstreamResult, Outcome),
     /// The outcome of a fetch, and whether the request joined another request's fetch.
-    Fetched(FetchOutcome, bool),
+    Fetched(SharedOutcome),
 }
 
 impl RepositorySnapshots {
@@ -225,7 +227,7 @@ impl RepositorySnapshots {
         if let Some(supplier) = metadata.as_ref().and_then(|metadata| find_supplier(&metadata.head.headers, &mirrors)) {
             fetch.sources.sort_by_key(|source| !source.as_str().starts_with(supplier.as_str()));
         }
-        let (outcome, has_joined) = self.fetch(fetch.clone()).await;
+        let SharedOutcome { outcome, has_joined } = self.fetch(fetch.clone()).await;
         let candidate = match &outcome {
             FetchOutcome::Downloading(download) => download.wait_until_stored().await,
             FetchOutcome::Revalidated | FetchOutcome::AlreadyStored if paired.is_none() => cached_at(&url).await,
@@ -240,13 +242,13 @@ impl RepositorySnapshots {
             match belongs {
                 Some(true) => {
                     store.add_key_for_object(&candidate, signature_cache_key(&object), url).await;
-                    return Some(Fetched(outcome, has_joined));
+                    return Some(Fetched(SharedOutcome { outcome, has_joined }));
                 }
                 Some(false) if paired.is_none() => {
                     let _ = store.remove(url.key_hash()).await;
                     let fault =
                         Fault::malformed_response(url.authority(), "the signature of another version of the metadata");
-                    return Some(Fetched(FetchOutcome::Failed(fault), has_joined));
+                    return Some(Fetched(SharedOutcome { outcome: FetchOutcome::Failed(fault), has_joined }));
                 }
                 _ => {}
             }
@@ -260,11 +262,13 @@ impl RepositorySnapshots {
                 == Some(true)
         {
             let _ = store.remove(signature_cache_key(&object)).await;
-            return Some(Fetched(outcome, has_joined));
+            return Some(Fetched(SharedOutcome { outcome, has_joined }));
         }
         let upstream = outcome.upstream_result();
         Some(match (paired, outcome) {
-            (None, outcome) | (_, outcome @ FetchOutcome::Unshared(..)) => Fetched(outcome, has_joined),
+            (None, outcome) | (_, outcome @ FetchOutcome::Unshared(..)) => {
+                Fetched(SharedOutcome { outcome, has_joined })
+            }
             (Some(paired), FetchOutcome::Stale(_) | FetchOutcome::Failed(_) | FetchOutcome::SmallResponse(_)) => {
                 Paired(paired, upstream, Outcome::Stale)
             }
