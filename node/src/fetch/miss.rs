@@ -14,7 +14,6 @@ use super::silence::SilenceWatch;
 use super::start::DownloadStarter;
 use super::zones::ZoneFetcher;
 use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, SourceOutcome, Sources};
-use crate::os::tasks;
 use crate::telemetry::Telemetry;
 
 /// Performs one attempt of a fetch. It knows nothing about concurrent requests.
@@ -104,8 +103,7 @@ impl SourceFetcher {
         .boxed()
     }
 
-    /// Applies the limit on silence, which `joining.rs` applies only to a fetch that begins with a copy. The
-    /// request continues in the background, because only its timeout can mark the mirror as down.
+    /// Applies the limit on silence, which `joining.rs` applies only to a fetch that begins with a copy.
     async fn revalidate_copy_from_peer(
         &self,
         fetch: &FetchRequest,
@@ -114,11 +112,8 @@ impl SourceFetcher {
     ) -> SourceOutcome {
         let mirrors = self.mirrors.clone();
         let own_fetch = fetch.clone();
-        let mut request = async move { mirrors.fetch_from_mirrors(&own_fetch, &sources, fallback_place).await }.boxed();
-        let result = self.silence.unless_upstream_is_silent(fetch, false, &mut request).await;
-        if result.is_err() && !fetch.requester.is_queued() {
-            tasks::spawn("wait for a silent mirror", request.map(drop));
-        }
+        let request = async move { mirrors.fetch_from_mirrors(&own_fetch, &sources, fallback_place).await }.boxed();
+        let result = self.silence.await_or_detach(fetch, request).await;
         result.unwrap_or_else(|fault| FetchOutcome::Stale(fault).into())
     }
 

@@ -15,7 +15,6 @@ use super::silence::SilenceWatch;
 use super::{ActiveDownloads, Download, FetchRequest, NodeHandles};
 use crate::content::Url;
 use crate::os::clock::Clock;
-use crate::os::tasks;
 use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
 use crate::rules::version::{VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response};
 use crate::rules::{FileVersion, RequestResponseTimes, cross_server, packages};
@@ -152,17 +151,12 @@ impl Revalidator {
         .boxed()
     }
 
-    /// Requests `fetch` from its mirrors. Returns `None` if they fail or stay silent. A request to a silent mirror
-    /// continues in the background, because only its timeout can mark the mirror as down.
+    /// Requests `fetch` from its mirrors. Returns `None` if they fail or stay silent.
     async fn mirror_response_unless_silent(&self, fetch: FetchRequest) -> Option<(UpstreamResponse, Url)> {
         let client = self.mirror_client.clone();
         let own_fetch = fetch.clone();
-        let mut request = async move { client.first_mirror_response(&own_fetch, &Method::GET).await }.boxed();
-        let result = self.silence.unless_upstream_is_silent(&fetch, false, &mut request).await.ok();
-        if result.is_none() && !fetch.requester.is_queued() {
-            tasks::spawn("wait for a silent mirror", request.map(drop));
-        }
-        result?.ok()
+        let request = async move { client.first_mirror_response(&own_fetch, &Method::GET).await }.boxed();
+        self.silence.await_or_detach(&fetch, request).await.ok()?.ok()
     }
 }
 

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use imirror_protocol::download::timeouts::{NEW_CONNECTION, SILENT_MIRROR};
 use quick_cache::sync::Cache;
 
@@ -12,6 +14,7 @@ use super::{FetchRequest, NodeHandles};
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
+use crate::os::tasks;
 use crate::upstream::HostHealth;
 
 const REMEMBERED_FILES_MAX: usize = 4096;
@@ -93,6 +96,20 @@ impl SilenceWatch {
     /// Records how long upstream has taken to send the response headers for a file.
     pub(super) fn record_response_time(&self, key: KeyHash, time: Duration) {
         self.limits.record_response_time(key, time);
+    }
+
+    /// Like [`Self::unless_upstream_is_silent`] for a request of its own. A request to a silent mirror continues in the
+    /// background, because only its timeout can mark the mirror as down.
+    pub(super) async fn await_or_detach<T: Send + 'static>(
+        &self,
+        fetch: &FetchRequest,
+        mut request: BoxFuture<'static, T>,
+    ) -> Result<T, Fault> {
+        let result = self.unless_upstream_is_silent(fetch, false, &mut request).await;
+        if result.is_err() && !fetch.requester.is_queued() {
+            tasks::spawn("wait for a silent mirror", request.map(drop));
+        }
+        result
     }
 }
 
