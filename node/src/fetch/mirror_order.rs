@@ -120,11 +120,14 @@ impl MirrorOrder {
     /// Returns why a request that has a copy to fall back on should not wait for `mirror`. Metadata waits for a mirror that
     /// has only been silent, because a stale copy would hide updates.
     pub(super) fn reason_not_to_wait_for(&self, mirror: &Url, fetch: &FetchRequest) -> Option<Fault> {
-        self.host_health.known_outage_error(mirror).or_else(|| {
-            (fetch.needed.expected.class == ContentClass::Package
-                && self.uplink_checks.should_avoid_silent_mirror(mirror, &fetch.requester))
-            .then(|| no_response_fault(mirror, timeouts::SILENT_MIRROR))
-        })
+        if let Some(fault) = self.host_health.known_outage_error(mirror) {
+            return Some(fault);
+        }
+        let is_package = fetch.needed.expected.class == ContentClass::Package;
+        if is_package && self.uplink_checks.should_avoid_silent_mirror(mirror, &fetch.requester) {
+            return Some(no_response_fault(mirror, timeouts::SILENT_MIRROR));
+        }
+        None
     }
 
     /// Returns whether `mirror` has sent wrong content for `digest`, or its host has recently contradicted its

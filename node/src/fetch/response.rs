@@ -397,12 +397,11 @@ impl ResponseEvaluator {
         let is_deleted_upstream =
             results.not_found_count == mirrors_tried && results.not_found_count > 0 && !is_still_listed;
         if fetch.cached.is_some() && !is_deleted_upstream {
-            let not_found_error = || {
-                (results.not_found_count > 0)
-                    .then(|| Fault::internal("a mirror responded with 404 or 410 for the cached file"))
-            };
-            if let Some(fault) = results.reason_to_serve_stale().or_else(not_found_error) {
+            if let Some(fault) = results.reason_to_serve_stale() {
                 return FetchOutcome::Stale(fault);
+            }
+            if results.not_found_count > 0 {
+                return FetchOutcome::Stale(Fault::internal("a mirror responded with 404 or 410 for the cached file"));
             }
         }
         // The checksums from top-level metadata can outlast its cached copy.

@@ -124,8 +124,8 @@ impl VersionFinder {
         mirror: Url,
         valid: Vec<ExpectedChecksum>,
     ) -> Result<FoundVersion, Fault> {
-        if let Some(fault) =
-            fetch.cached.as_ref().and_then(|_| self.mirror_order.reason_not_to_wait_for(&mirror, &fetch))
+        if fetch.cached.is_some()
+            && let Some(fault) = self.mirror_order.reason_not_to_wait_for(&mirror, &fetch)
         {
             return Err(fault);
         }
@@ -230,7 +230,9 @@ impl VersionSearch {
                 self.found.push(found);
             }
             Err(fault) => {
-                self.ranks.extend((fault.http_status() == StatusCode::NOT_FOUND).then_some((mirror, UNLISTED)));
+                if fault.http_status() == StatusCode::NOT_FOUND {
+                    self.ranks.push((mirror, UNLISTED));
+                }
                 self.first_fault.get_or_insert(fault);
             }
         }
