@@ -91,11 +91,80 @@ impl MirrorResults {
         self.unreachable_error.as_ref().or(invalid_response).cloned()
     }
 
-    fn record_error_response(&mut self, response: BufferedResponse, is_requested_mirror: bool) {
+    /// Reads an error response of `source`, and keeps it if it is the best one to forward.
+    async fn read_error_response(&mut self, fetch: &FetchRequest, source: &Url, response: UpstreamResponse) {
+        let response = match read_small_response(response).await {
+            Ok(response) => response,
+            Err(fault) => return self.record_failure(fault),
+        };
+
+        let is_requested_mirror = fetch.own_mirror().or(fetch.sources.first()) == Some(source);
         self.not_found_count += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
         if is_requested_mirror || self.error_response.is_none() {
             self.error_response = Some(response);
             self.is_error_from_requested_mirror = is_requested_mirror;
+        }
+    }
+}
+
+/// What a mirror's response means for a fetch.
+enum ResponseKind {
+    /// The file, or the rest of it.
+    Content,
+    NotModified,
+    /// Another success status, such as 203 for content that a proxy has modified.
+    Unshareable,
+    /// pacman requests this signature in every refresh, and tries no other mirror for it. Most repositories have none, so a
+    /// search would make every refresh wait for the slowest mirror.
+    MissingDatabaseSignature,
+    /// Anything but the content from a mirror that the node has learned of from another client.
+    Ignored {
+        is_missing: bool,
+    },
+    WebPage,
+    /// Content of the wrong length cannot match the checksum, so there is no need to download it.
+    WrongSize(Fault),
+    /// A response that must not reach a client.
+    Failure(Fault),
+    Redirect,
+    /// An error that is forwarded if no mirror has the file.
+    Error,
+}
+
+impl ResponseKind {
+    fn of(fetch: &FetchRequest, source: &Url, response: &UpstreamResponse, is_web_page: bool) -> Self {
+        let status = response.status;
+        if !fetch.sources.contains(source) && !is_cacheable_content(fetch, response, is_web_page) {
+            return Self::Ignored { is_missing: matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE) };
+        }
+
+        let malformed = |detail: String| Fault::malformed_response(source.authority(), detail);
+        let is_first_source = fetch.sources.first() == Some(source);
+        match status {
+            StatusCode::NOT_MODIFIED => Self::NotModified,
+            StatusCode::OK if is_web_page => Self::WebPage,
+            StatusCode::OK if is_oversized_manifest(fetch, response) => {
+                Self::Failure(malformed(format!("a manifest of more than {} bytes", RegistryPath::MANIFEST_BYTES_MAX)))
+            }
+            StatusCode::OK => match (response.body.length(), fetch.needed.expected.size()) {
+                (Some(length), Some(listed)) if length != listed => {
+                    let detail =
+                        format!("a file of {length} bytes, but the repository metadata lists a different size");
+                    Self::WrongSize(malformed(detail))
+                }
+                _ => Self::Content,
+            },
+            StatusCode::PARTIAL_CONTENT => Self::Content,
+            StatusCode::NOT_FOUND if is_first_source && fetch.cached.is_none() && is_database_signature(&fetch.url) => {
+                Self::MissingDatabaseSignature
+            }
+            _ if is_temporary_failure(status) => {
+                Self::Failure(Fault::from_http_status(source.authority(), status, &response.headers))
+            }
+            _ if status.is_redirection() => Self::Redirect,
+            _ if status.is_success() && fetch.plan.may_pass_through() => Self::Unshareable,
+            _ if status.is_success() => Self::Failure(unverifiable_status_error(source, status)),
+            _ => Self::Error,
         }
     }
 }
@@ -157,26 +226,22 @@ impl ResponseEvaluator {
         self.host_health.explain_proxy_denial(&mut received.response);
         let response = &received.response;
         self.host_health.record_proxy_block_page(source, response, got_web_page);
-        if !fetch.sources.contains(source) && !is_cacheable_content(fetch, response, got_web_page) {
-            // The node has learned of this mirror from another client, so nothing but the content is taken from it.
-            results.not_found_count += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
-            return None;
-        }
-        match response.status {
-            StatusCode::NOT_MODIFIED => {
-                let entry = fetch.cached.clone()?;
-                if let Some(outcome) =
-                    self.concurrent_versions.find_concurrent_version(fetch, source, entry.version_identifiers()).await
-                {
-                    return Some(outcome.into());
-                }
-                self.store.mark_revalidated(
-                    &entry,
-                    Some(packages::merge_not_modified_headers(&entry.head, &received.response.headers)),
-                );
-                Some(FetchOutcome::Revalidated.into())
+
+        match ResponseKind::of(fetch, source, response, got_web_page) {
+            ResponseKind::Content => return self.evaluate_content(fetch, sources, source, received, results).await,
+            ResponseKind::NotModified => {
+                return self.confirm_cached_version(fetch, source, &response.headers).await.map(SourceOutcome::from);
             }
-            StatusCode::OK if got_web_page => {
+            ResponseKind::Unshareable => return Some(FetchOutcome::for_single_client(received.response).into()),
+            ResponseKind::MissingDatabaseSignature => {
+                let outcome = match read_small_response(received.response).await {
+                    Ok(response) => FetchOutcome::SmallResponse(Arc::new(response)),
+                    Err(fault) => FetchOutcome::Failed(fault),
+                };
+                return Some(outcome.into());
+            }
+            ResponseKind::Ignored { is_missing } => results.not_found_count += usize::from(is_missing),
+            ResponseKind::WebPage => {
                 if !fetch.plan.may_pass_through() || self.should_keep_cached_version(fetch, source, response) {
                     results.record_failure(Fault::malformed_response(
                         source.authority(),
@@ -185,93 +250,90 @@ impl ResponseEvaluator {
                 } else {
                     results.web_page.get_or_insert(Box::new(received.response));
                 }
-                None
             }
-            StatusCode::OK if is_oversized_manifest(fetch, response) => {
-                let detail = format!("a manifest of more than {} bytes", RegistryPath::MANIFEST_BYTES_MAX);
-                results.record_failure(Fault::malformed_response(source.authority(), detail));
-                None
-            }
-            // Content of the wrong length cannot match the checksum, so there is no need to download it.
-            StatusCode::OK if response.body.length().zip(fetch.needed.expected.size()).is_some_and(|(a, b)| a != b) => {
-                let length = response.body.length().unwrap_or(0);
-                let detail = format!("a file of {length} bytes, but the repository metadata lists a different size");
-                results.record_failure(Fault::malformed_response(source.authority(), detail));
+            ResponseKind::WrongSize(fault) => {
+                results.record_failure(fault);
                 results.has_size_mismatch = true;
-                None
             }
-            StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
-                let version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
-                if let Some(outcome) = self.concurrent_versions.find_concurrent_version(fetch, source, version).await {
-                    return Some(outcome.into());
-                }
-                match self.compare_with_cached_version(fetch, source, &received.response) {
-                    Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated.into()),
-                    // The response is older than the cached file, so this mirror may be lagging. Try the other mirrors,
-                    // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
-                    // or a captive portal's page.
-                    Some(VersionOrder::Older)
-                        if !fetch.conditions.is_top_level || self.generations.has_top_level_metadata(&fetch.url) =>
-                    {
-                        if fetch.supplier_of_cached_version() == Some(source) {
-                            results.is_supplier_older = true;
-                            results.older_response = None;
-                        }
-                        if fetch.conditions.is_top_level {
-                            fetch.requester.record_older_version(source);
-                            self.host_health.record_weakness(source, MirrorWeakness::Lagging);
-                        }
-                        results.older_count += 1;
-                        results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
-                        None
-                    }
-                    _ => Some(self.download_or_pass_through(fetch, sources, source, received).await),
-                }
-            }
-            status if is_temporary_failure(status) => {
-                results.record_failure(Fault::from_http_status(source.authority(), status, &response.headers));
-                None
-            }
-            status
-                if status.is_redirection()
-                    && !came_over_https(source, response)
-                    && self.should_keep_cached_version(fetch, source, response) =>
-            {
-                results.record_failure(Fault::malformed_response(
-                    source.authority(),
-                    "a redirect without a usable Location",
-                ));
-                None
-            }
-            // A client would follow a redirect to metadata that the node has not verified.
-            status if !fetch.plan.may_pass_through() && (status.is_success() || status.is_redirection()) => {
-                results.record_failure(unverifiable_status_error(source, status));
-                None
-            }
-            // pacman requests this signature in every refresh, and tries no other mirror for it. Most repositories have
-            // none, so a search would make every refresh wait for the slowest mirror.
-            StatusCode::NOT_FOUND
-                if fetch.sources.first() == Some(source)
-                    && fetch.cached.is_none()
-                    && is_database_signature(&fetch.url) =>
-            {
-                let outcome = match read_small_response(received.response).await {
-                    Ok(response) => FetchOutcome::SmallResponse(Arc::new(response)),
-                    Err(fault) => FetchOutcome::Failed(fault),
-                };
-                Some(outcome.into())
-            }
-            // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
-            status if status.is_success() => Some(FetchOutcome::for_single_client(received.response).into()),
-            _ => {
-                let is_requested_mirror = fetch.own_mirror().or(fetch.sources.first()) == Some(source);
-                match read_small_response(received.response).await {
-                    Ok(response) => results.record_error_response(response, is_requested_mirror),
-                    Err(fault) => results.record_failure(fault),
-                }
-                None
-            }
+            ResponseKind::Failure(fault) => results.record_failure(fault),
+            ResponseKind::Redirect => match self.reason_to_refuse_redirect(fetch, source, response) {
+                Some(fault) => results.record_failure(fault),
+                None => results.read_error_response(fetch, source, received.response).await,
+            },
+            ResponseKind::Error => results.read_error_response(fetch, source, received.response).await,
         }
+        None
+    }
+
+    /// Applies the `headers` of a 304 to the cached version, unless a concurrent fetch has made that unnecessary.
+    async fn confirm_cached_version(
+        &self,
+        fetch: &FetchRequest,
+        source: &Url,
+        headers: &HeaderMap,
+    ) -> Option<FetchOutcome> {
+        let entry = fetch.cached.as_ref()?;
+        let version = entry.version_identifiers();
+        if let Some(outcome) = self.concurrent_versions.find_concurrent_version(fetch, source, version).await {
+            return Some(outcome);
+        }
+        self.store.mark_revalidated(entry, Some(packages::merge_not_modified_headers(&entry.head, headers)));
+        Some(FetchOutcome::Revalidated)
+    }
+
+    /// Downloads the file in `received`, unless the node has the same version or a newer one.
+    async fn evaluate_content(
+        &self,
+        fetch: &FetchRequest,
+        sources: &Sources,
+        source: &Url,
+        received: MirrorResponse,
+        results: &mut MirrorResults,
+    ) -> Option<SourceOutcome> {
+        let response = &received.response;
+        let version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
+        if let Some(outcome) = self.concurrent_versions.find_concurrent_version(fetch, source, version).await {
+            return Some(outcome.into());
+        }
+        match self.compare_with_cached_version(fetch, source, &received.response) {
+            Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated.into()),
+            // The response is older than the cached file, so this mirror may be lagging. Try the other mirrors,
+            // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
+            // or a captive portal's page.
+            Some(VersionOrder::Older)
+                if !fetch.conditions.is_top_level || self.generations.has_top_level_metadata(&fetch.url) =>
+            {
+                if fetch.supplier_of_cached_version() == Some(source) {
+                    results.is_supplier_older = true;
+                    results.older_response = None;
+                }
+                if fetch.conditions.is_top_level {
+                    fetch.requester.record_older_version(source);
+                    self.host_health.record_weakness(source, MirrorWeakness::Lagging);
+                }
+                results.older_count += 1;
+                results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
+                None
+            }
+            _ => Some(self.download_or_pass_through(fetch, sources, source, received).await),
+        }
+    }
+
+    /// Returns why a redirect that the node has not followed must not reach the client either.
+    fn reason_to_refuse_redirect(
+        &self,
+        fetch: &FetchRequest,
+        source: &Url,
+        response: &UpstreamResponse,
+    ) -> Option<Fault> {
+        if !came_over_https(source, response) && self.should_keep_cached_version(fetch, source, response) {
+            return Some(Fault::malformed_response(source.authority(), "a redirect without a usable Location"));
+        }
+        // A client would follow a redirect to metadata that the node has not verified.
+        if !fetch.plan.may_pass_through() {
+            return Some(unverifiable_status_error(source, response.status));
+        }
+        None
     }
 
     /// Compares upstream's version with the cached version, unless the cached version contradicts the expected digest.
