@@ -41,6 +41,16 @@ use crate::web::resolves::{ConnectionEnds, compare_addresses};
 use crate::web::response::{method_not_allowed, text_response};
 use crate::web::setup;
 
+/// What a request asks for.
+enum Destination {
+    Target {
+        target: ParsedTarget,
+        /// False if the client uses the node as its proxy, or if the request was meant for another server.
+        is_addressed_to_node: bool,
+    },
+    AptCacherReport,
+}
+
 impl ClientService {
     pub(super) async fn route(
         &self,
@@ -51,16 +61,34 @@ impl ClientService {
         if let Some(path) = self.path_of_own_mirror_url(request.uri(), request.headers(), client).await {
             *request.uri_mut() = path;
         }
-        let method = request.method();
+
+        match self.find_destination(&request, client).await? {
+            Destination::Target { target, is_addressed_to_node } => {
+                self.serve_target(request, target, is_addressed_to_node, client, recorder).await
+            }
+            Destination::AptCacherReport => {
+                recorder.set_own_page(request.uri().path().into());
+                let mut response = ProxyResponse::text(StatusCode::FOUND, "See /-/ for the web UI.\n", Outcome::Own);
+                response.headers.insert(LOCATION, HeaderValue::from_static("/-/"));
+                Ok(response)
+            }
+        }
+    }
+
+    /// Validates the head of a request, and finds out what the request asks for.
+    async fn find_destination(
+        &self,
+        request: &Request<Option<Incoming>>,
+        client: &ClientConnectionState,
+    ) -> Result<Destination, Fault> {
         let headers = request.headers();
-        let is_repo = |name: &str| self.repos.has_configured_repository(name);
         check_transfer_encoding(headers)?;
         if request.version() == Version::HTTP_11 && !headers.contains_key(HOST) {
             // RFC 9112, section 3.2, requires a server to reject an HTTP/1.1 request without a `Host` header.
             return Err(Fault::bad_request("an HTTP/1.1 request requires a Host header"));
         }
-        let is_own = |host: &str| self.is_own_host_name(host);
-        let parse = |uri: &Uri| parse_target(method, uri, headers, is_repo, is_own, client.local);
+
+        let parse = |uri: &Uri| self.parse_uri(request.method(), uri, headers, client);
         let by_path = parse(request.uri());
         let server = match self.determine_intended_server(request.uri(), headers, client).await {
             IntendedServer::Server(url) => Some(url),
@@ -72,11 +100,9 @@ impl ClientService {
         let is_addressed_to_node = request.uri().authority().is_none() && server.is_none();
         // Bookmarks and scripts that test for apt-cacher-ng request its report page.
         if is_addressed_to_node && request.uri().path() == "/acng-report.html" {
-            recorder.set_own_page(request.uri().path().into());
-            let mut response = ProxyResponse::text(StatusCode::FOUND, "See /-/ for the web UI.\n", Outcome::Own);
-            response.headers.insert(LOCATION, HeaderValue::from_static("/-/"));
-            return Ok(response);
+            return Ok(Destination::AptCacherReport);
         }
+
         let target = match server.map(|url| url.as_str().parse()) {
             Some(uri) => parse(&uri.map_err(|_| Fault::bad_request("the request target is malformed"))?),
             None => by_path,
@@ -89,7 +115,32 @@ impl ClientService {
             }
             _ => None,
         };
-        match npm_target.map_or(target, Ok)? {
+        Ok(Destination::Target { target: npm_target.map_or(target, Ok)?, is_addressed_to_node })
+    }
+
+    fn parse_uri(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
+        client: &ClientConnectionState,
+    ) -> Result<ParsedTarget, Fault> {
+        let is_repo = |name: &str| self.repos.has_configured_repository(name);
+        let is_own = |host: &str| self.is_own_host_name(host);
+        parse_target(method, uri, headers, is_repo, is_own, client.local)
+    }
+
+    async fn serve_target(
+        &self,
+        request: Request<Option<Incoming>>,
+        target: ParsedTarget,
+        is_addressed_to_node: bool,
+        client: &ClientConnectionState,
+        recorder: &mut ResponseRecorder,
+    ) -> Result<ProxyResponse, Fault> {
+        let method = request.method();
+        let headers = request.headers();
+        match target {
             ParsedTarget::Resource(url) => {
                 let resolved = self.repos.resolve(&url);
                 let route = if is_addressed_to_node { Route::MirrorUrl } else { Route::Proxy };
@@ -153,33 +204,43 @@ impl ClientService {
             }
             ParsedTarget::Own { path, is_own_host } => {
                 recorder.set_own_page(path.clone());
-                let target = EndpointTarget::parse(&path);
-                if !is_own_host && !target.is_some_and(|target| target.endpoint.is_served_under_any_host_name()) {
-                    let local = client.local.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()).to_string());
-                    return redirect_to_own_address(
-                        &path,
-                        self.public_address.as_ref().map(ToString::to_string).or(local),
-                    );
-                }
-                match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
-                    Ok(target) if target.is_for_monitoring() && !self.clients.permits_monitoring_by(client.address) => {
-                        let text = format!(
-                            "Forbidden\n\nimirror {} does not show this page to {}.\nThe administrator can add this address to \
-                             `[clients] web_ui`.\n",
-                            self.name, client.address
-                        );
-                        Ok(ProxyResponse::text(StatusCode::FORBIDDEN, text, Outcome::Own))
-                    }
-                    Ok(target) if target.endpoint == Endpoint::Freshness => {
-                        let metadata = path.strip_prefix("/-/freshness").and_then(|rest| rest.parse().ok());
-                        self.report_freshness(metadata.map(|uri| parse(&uri)).transpose()?, headers, client.address)
-                            .await
-                    }
-                    Ok(target) => self.serve_node_endpoint(target, method, headers, client).await,
-                    Err(refusal) => Ok(into_proxy_response(refusal.into_response())),
-                }
+                self.serve_own_path(&path, is_own_host, method, headers, client).await
             }
             ParsedTarget::Server => Ok(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
+        }
+    }
+
+    /// Serves one of the node's own pages or endpoints, if the client may use it.
+    async fn serve_own_path(
+        &self,
+        path: &str,
+        is_own_host: bool,
+        method: &Method,
+        headers: &HeaderMap,
+        client: &ClientConnectionState,
+    ) -> Result<ProxyResponse, Fault> {
+        let target = EndpointTarget::parse(path);
+        if !is_own_host && !target.is_some_and(|target| target.endpoint.is_served_under_any_host_name()) {
+            let local = client.local.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()).to_string());
+            return redirect_to_own_address(path, self.public_address.as_ref().map(ToString::to_string).or(local));
+        }
+
+        match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
+            Ok(target) if target.is_for_monitoring() && !self.clients.permits_monitoring_by(client.address) => {
+                let text = format!(
+                    "Forbidden\n\nimirror {} does not show this page to {}.\nThe administrator can add this address to \
+                             `[clients] web_ui`.\n",
+                    self.name, client.address
+                );
+                Ok(ProxyResponse::text(StatusCode::FORBIDDEN, text, Outcome::Own))
+            }
+            Ok(target) if target.endpoint == Endpoint::Freshness => {
+                let metadata = path.strip_prefix("/-/freshness").and_then(|rest| rest.parse().ok());
+                let metadata = metadata.map(|uri| self.parse_uri(method, &uri, headers, client)).transpose()?;
+                self.report_freshness(metadata, headers, client.address).await
+            }
+            Ok(target) => self.serve_node_endpoint(target, method, headers, client).await,
+            Err(refusal) => Ok(into_proxy_response(refusal.into_response())),
         }
     }
 
