@@ -4,57 +4,27 @@
 //! passes the usual checks. Once a download has started, its scheduler applies the same rules to the body.
 
 use std::future::{pending, poll_fn, ready};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Either, select};
+use futures_util::future::{Either, select};
 use imirror_protocol::download::{
     AttemptDecision, AttemptId, AttemptVerdict, Attempts, Progress, Standing, WaitingClient,
 };
-use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::mirror_order::MirrorOrder;
 use super::pending::{PendingFetches, SharedFetch};
-use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey, Sources};
+use super::waiters::{FetchWork, Job, OutcomeFuture, SharedAttempts, Waiter};
+use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey};
 use crate::telemetry::Telemetry;
 use crate::upstream::{Requester, UnadmittedRequester};
 
 /// How often the decision is repeated while requests have joined a fetch.
 const DECISION_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Performs one attempt for a request.
-pub(crate) type FetchWork = Arc<dyn Fn(FetchRequest) -> BoxFuture<'static, FetchOutcome> + Send + Sync>;
-
-type OutcomeFuture = BoxFuture<'static, FetchOutcome>;
-
-/// The part of a shared fetch that its attempts and the joining requests can reach.
-#[derive(Default)]
-pub(crate) struct SharedAttempts {
-    arrivals: Mutex<Vec<Waiter>>,
-    has_arrivals: Notify,
-    /// The sources of the oldest attempt. The winner takes over their lease and their place in the chain.
-    sources: Mutex<Weak<Sources>>,
-}
-
-/// A request that waits for a shared fetch from its own mirror.
-struct Waiter {
-    requester: UnadmittedRequester,
-    standing: Standing,
-    /// `None` for a peer, whose attempts repeat the first request.
-    job: Option<Job>,
-    /// Takes the request's outcome if that is not the one that all others get.
-    own_outcome: oneshot::Sender<OutcomeFuture>,
-}
-
-#[derive(Clone)]
-struct Job {
-    request: Arc<FetchRequest>,
-    work: FetchWork,
-}
 
 struct RunningAttempt {
     id: AttemptId,
@@ -155,29 +125,6 @@ async fn await_outcome(
         Either::Right((outcome, mut own)) => own.try_recv().unwrap_or_else(|_| ready(outcome).boxed()),
     };
     outcome.await
-}
-
-impl SharedAttempts {
-    fn add_waiter(
-        &self,
-        requester: UnadmittedRequester,
-        standing: Standing,
-        job: Option<Job>,
-    ) -> oneshot::Receiver<OutcomeFuture> {
-        let (own_outcome, receiver) = oneshot::channel();
-        self.arrivals.lock().push(Waiter { requester, standing, job, own_outcome });
-        self.has_arrivals.notify_one();
-        receiver
-    }
-
-    /// Returns the sources of an earlier attempt that is still open.
-    pub(super) fn sources(&self) -> Option<Arc<Sources>> {
-        self.sources.lock().upgrade()
-    }
-
-    pub(super) fn set_sources(&self, sources: &Arc<Sources>) {
-        *self.sources.lock() = Arc::downgrade(sources);
-    }
 }
 
 impl AttemptRunner {
@@ -336,16 +283,6 @@ impl AttemptRunner {
             }
         }
         outcome
-    }
-}
-
-impl Waiter {
-    /// The first request is listed even if it is the node's own, because it has an attempt.
-    fn describe(&self) -> Option<WaitingClient> {
-        if self.standing == Standing::Joined {
-            return self.requester.as_waiting_client(Standing::Joined);
-        }
-        Some(WaitingClient { id: self.requester.id(), standing: self.standing, is_overdue: false })
     }
 }
 

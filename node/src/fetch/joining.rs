@@ -13,7 +13,7 @@ use futures_util::future::{BoxFuture, Either, FusedFuture, select};
 use imirror_protocol::download::{Standing, timeouts};
 use tokio::time::timeout;
 
-use super::attempts::{AttemptStarter, FetchWork};
+use super::attempts::AttemptStarter;
 use super::concurrent_versions::{ConcurrentVersions, key_on_mirror};
 use super::mirror_order::MirrorOrder;
 use super::miss::SourceFetcher;
@@ -22,6 +22,7 @@ use super::pending::{PendingFetches, SharedFetch};
 use super::revalidation::Revalidator;
 use super::silence::SilenceWatch;
 use super::stored::StoredCopies;
+use super::waiters::FetchWork;
 use super::{
     ActiveDownloads, CachingPolicy, Download, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey, SharedOutcome,
 };
@@ -86,8 +87,7 @@ impl Fetcher {
     }
 
     /// Joins the pending fetch or the running download of the same content, or else calls `work`, which performs
-    /// one attempt. If an older version is cached and upstream
-    /// stays silent, the outcome is [`FetchOutcome::Stale`].
+    /// one attempt. If an older version is cached and upstream stays silent, the outcome is [`FetchOutcome::Stale`].
     pub(crate) async fn share_fetch(
         self: &Arc<Self>,
         fetch: &FetchRequest,

@@ -1,4 +1,4 @@
-//! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. `mirror_race.rs`
+//! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. `mirror_client/race.rs`
 //! decides when the next one is tried in parallel, and the first usable response wins. Another node's uplink can be one
 //! further candidate.
 
@@ -10,10 +10,10 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use imirror_protocol::download::timeouts;
 
-use super::first_byte::fetch_until_first_byte;
+use super::mirror_client::first_byte::fetch_until_first_byte;
+use super::mirror_client::race::MirrorRace;
 use super::mirror_client::{MirrorClient, MirrorResponse, find_resumable_download};
 use super::mirror_order::MirrorOrder;
-use super::mirror_race::MirrorRace;
 use super::response::{MirrorResults, ResponseEvaluator};
 use super::zones::ZoneFetcher;
 use super::{Download, FetchOutcome, FetchRequest, NodeHandles, SourceOutcome, Sources};

@@ -1,28 +1,24 @@
-//! Fetches content from a peer, or else from upstream. `miss.rs` has the stages of a fetch, and `download/` transfers
+//! Fetches content from a peer, or else from upstream. `miss/` has the stages of a fetch, and `download/` transfers
 //! the bytes. Concurrent requests for the same content share one fetch and one [`Download`]. The node owns both, so one
 //! client cannot slow or cancel them for another client.
 //!
-//! Each component has its own file, and its fields say what it may touch. `assembly.rs` connects the components.
+//! Each component has its own file, and its fields say what it may touch.
 //!
 //! This module does not track which metadata version each client has. It returns a new version of top-level metadata
 //! (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`, and the caller decides when to serve it.
 
-mod assembly;
 mod attempts;
 mod concurrent_versions;
 mod delayed_updates;
 mod download;
-mod first_byte;
 mod for_peers;
 mod handles;
 mod integrity;
 mod joining;
 mod known_version;
-mod late_peers;
 mod leases;
 mod mirror_client;
 mod mirror_order;
-mod mirror_race;
 mod mirrors;
 mod mismatches;
 mod miss;
@@ -44,10 +40,12 @@ mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
 mod version_search;
+mod waiters;
 mod zchunk;
 mod zones;
 
-pub use assembly::FetchComponents;
+use std::sync::Arc;
+
 pub(crate) use concurrent_versions::ConcurrentVersions;
 pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
 pub(crate) use download::is_caching_failure;
@@ -73,10 +71,107 @@ pub(crate) use pending::SharedFetchKey;
 pub(crate) use planner::FetchPlanner;
 pub(crate) use prefetch::{FilePrefetcher, copy_into_cache, write_and_commit};
 pub(crate) use purge::Purger;
-pub(crate) use request::{CachingPolicy, FetchRequest, default_request_headers};
+pub(crate) use request::{CachingPolicy, FetchRequest, Rfc9111FetchState, default_request_headers, matches_digest};
 pub(crate) use response::ResponseEvaluator;
-pub(crate) use rfc9111::{Rfc9111FetchState, Rfc9111Fetcher, Rfc9111Outcome};
+pub(crate) use rfc9111::{Rfc9111Fetcher, Rfc9111Outcome};
 pub(crate) use silence::SilenceWatch;
 pub(crate) use start::DownloadStarter;
-pub(crate) use stored::{StoredCopies, UsableCopy, facts_of_entry, head_with_merged_etags, matches_digest};
+pub(crate) use stored::{StoredCopies, UsableCopy, facts_of_entry, head_with_merged_etags};
 pub(crate) use version_search::{FoundVersion, VersionFinder, VersionRank};
+
+use attempts::AttemptStarter;
+use known_version::KnownVersionFetcher;
+use mirrors::MirrorFetcher;
+use peer_stage::PeerStageRunner;
+use revalidation::Revalidator;
+use zchunk::ZchunkFetcher;
+use zones::ZoneFetcher;
+
+/// The components that other modules use. A constructor clones the ones that it needs, and nothing keeps the whole set.
+pub struct FetchComponents {
+    pub(crate) planner: Arc<FetchPlanner>,
+    pub(crate) copies: Arc<StoredCopies>,
+    pub(crate) integrity: Arc<IntegrityChecker>,
+    pub(crate) purger: Arc<Purger>,
+    pub(crate) mirror_order: Arc<MirrorOrder>,
+    pub(crate) silence: Arc<SilenceWatch>,
+    pub(crate) starter: Arc<DownloadStarter>,
+    pub(crate) concurrent_versions: Arc<ConcurrentVersions>,
+    pub(crate) peers: Arc<PeerFetcher>,
+    pub(crate) mirror_client: Arc<MirrorClient>,
+    pub(crate) evaluator: Arc<ResponseEvaluator>,
+    pub(crate) version_finder: Arc<VersionFinder>,
+    pub(crate) source_fetcher: Arc<SourceFetcher>,
+    pub(crate) fetcher: Arc<Fetcher>,
+    pub(crate) supplier: Arc<PeerSupplier>,
+    pub(crate) file_prefetcher: Arc<FilePrefetcher>,
+    pub(crate) rfc9111: Arc<Rfc9111Fetcher>,
+    #[cfg(test)]
+    revalidator: Arc<Revalidator>,
+}
+
+impl FetchComponents {
+    /// Creates the components in the order that ARCHITECTURE.md lists.
+    pub fn new(node: &NodeHandles) -> Self {
+        let planner = FetchPlanner::new(node);
+        let copies = StoredCopies::new(node);
+        let integrity = IntegrityChecker::new(node, &copies);
+        let purger = Purger::new(node);
+
+        let mirror_order = MirrorOrder::new(node);
+        let silence = SilenceWatch::new(node, &mirror_order);
+        let starter = DownloadStarter::new(node, &copies, &mirror_order);
+        let concurrent_versions = ConcurrentVersions::new(node, &mirror_order, &starter);
+
+        let peers = PeerFetcher::new(node, &planner, &copies, &purger, &starter);
+        let zones = ZoneFetcher::new(node, &starter, &peers);
+
+        let known_versions = KnownVersionFetcher::new(node, &peers);
+        let zchunk = ZchunkFetcher::new(node, &mirror_order, &starter, &peers);
+        let mirror_client = MirrorClient::new(node, &mirror_order, &silence, &known_versions, &zchunk);
+        let evaluator = ResponseEvaluator::new(node, &copies, &purger, &starter, &concurrent_versions);
+        let mirrors = MirrorFetcher::new(node, &mirror_order, &zones, &mirror_client, &evaluator);
+        let version_finder = VersionFinder::new(node, &mirror_order, &starter, &evaluator);
+        let revalidator = Revalidator::new(node, &mirror_order, &silence, &mirror_client);
+
+        let peer_stage = PeerStageRunner::new(node, &copies, &starter, &peers, &zones, &evaluator, &revalidator);
+        let source_fetcher = SourceFetcher::new(node, &mirror_order, &silence, &starter, &zones, &mirrors, &peer_stage);
+        let attempts = AttemptStarter::new(node, &mirror_order);
+        let fetcher = Fetcher::new(
+            node,
+            &copies,
+            &mirror_order,
+            &silence,
+            &concurrent_versions,
+            &peers,
+            &revalidator,
+            &source_fetcher,
+            &attempts,
+        );
+        let supplier = PeerSupplier::new(node, &planner, &copies, &integrity, &fetcher);
+        let file_prefetcher = FilePrefetcher::new(node, &planner, &fetcher);
+        let rfc9111 = Rfc9111Fetcher::new(node, &starter, &mirror_client);
+
+        Self {
+            planner,
+            copies,
+            integrity,
+            purger,
+            mirror_order,
+            silence,
+            starter,
+            concurrent_versions,
+            peers,
+            mirror_client,
+            evaluator,
+            version_finder,
+            source_fetcher,
+            fetcher,
+            supplier,
+            file_prefetcher,
+            rfc9111,
+            #[cfg(test)]
+            revalidator,
+        }
+    }
+}

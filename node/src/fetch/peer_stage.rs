@@ -138,7 +138,8 @@ impl PeerStageRunner {
                 candidate.delegation = fetch.to_delegation_message(false);
             }
             if fetch.cached.is_none() {
-                // `late_peers.rs` asks upstream meanwhile, but a slow mirror responds to the peer's earlier request first.
+                // `miss/late_peers.rs` asks upstream meanwhile, but a slow mirror responds to the peer's earlier
+                // request first.
                 candidate.wait_max = Timeouts::LONGEST.head;
             }
             tracing::debug!(url = %fetch.url, peer = %site.node_display_name(candidate.peer), "asking a peer");

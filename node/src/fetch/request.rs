@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, COOKIE, USER_AGENT};
@@ -10,12 +11,14 @@ use imirror_protocol::download::timeouts::{DEADLINE, SILENT_MIRROR};
 use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
 use imirror_protocol::wire::{BoundedBytes, OptionalTrailingField};
 use imirror_protocol::{Key, LeaseRequestDetails};
+use parking_lot::Mutex;
 
-use super::attempts::SharedAttempts;
-use super::{PrefetchThrottle, Rfc9111FetchState, matches_digest};
+use super::PrefetchThrottle;
+use super::waiters::SharedAttempts;
 use crate::cluster::description::encode_object_metadata;
 use crate::content::{KeyHash, Url, is_same_origin};
-use crate::family::{ContentClass, classify_url};
+use crate::family::{ContentClass, ExpectedContent, classify_url};
+use crate::os::clock::Timestamp;
 use crate::repository::{ExpectedChecksum, root};
 use crate::rules::build_files::Form;
 use crate::rules::copies::Requirement;
@@ -82,6 +85,18 @@ pub(crate) enum CachingPolicy {
     /// Content that is not part of a package repository. It is cached according to RFC 9111 and is not shared with
     /// other nodes.
     Rfc9111(Rfc9111FetchState),
+}
+
+/// The state of a fetch of non-repository content, which is cached according to RFC 9111.
+#[derive(Clone, Default)]
+pub(crate) struct Rfc9111FetchState {
+    /// When the cached response had last been revalidated, as of the cache lookup. The time is copied here because the
+    /// time in the cache entry can change during the fetch.
+    pub(crate) confirmed_at: Option<Timestamp>,
+    /// Response headers that are meant only for the client that started the fetch, such as `Set-Cookie`.
+    pub(crate) client_headers: Arc<Mutex<HeaderMap>>,
+    /// Set when a request with an unsafe method invalidates the URL during the fetch. The response is then not stored.
+    pub(crate) is_invalidated: Arc<AtomicBool>,
 }
 
 /// The options for a prefetch.
@@ -331,4 +346,9 @@ pub(crate) fn default_request_headers() -> HeaderMap {
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     headers
+}
+
+/// Returns whether the entry has the expected digest, or no digest is expected.
+pub(crate) fn matches_digest(entry: &CacheEntry, expected: &ExpectedContent) -> bool {
+    expected.digest().is_none() || entry.digest.as_ref() == expected.digest()
 }

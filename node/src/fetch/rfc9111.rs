@@ -2,11 +2,10 @@
 //! cached itself, or goes only to the client that requested it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
 use http::{HeaderMap, StatusCode};
-use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
 use super::mirror_client::{MirrorClient, MirrorResponse, discard_partial_download, find_resumable_download};
@@ -16,12 +15,11 @@ use super::prefetch::copy_into_cache;
 use super::start::DownloadStarter;
 use super::{
     ActiveDownloads, CachingPolicy, Download, DownloadParameters, DownloadSource, FetchRequest, NodeHandles,
-    SharedFetchKey, SharedOutcome,
+    Rfc9111FetchState, SharedFetchKey, SharedOutcome,
 };
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fault::Fault;
-use crate::os::clock::Timestamp;
 use crate::os::entropy;
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::{self, AddedVariant, CachedResponseHead, RequestResponseTimes, Variants};
@@ -31,18 +29,6 @@ use crate::upstream::UpstreamResponse;
 
 /// Maximum number of URLs that are remembered as having unshareable responses.
 const UNSHAREABLE_URLS_MAX: usize = 8192;
-
-/// The state of a fetch of non-repository content, which is cached according to RFC 9111.
-#[derive(Clone, Default)]
-pub(crate) struct Rfc9111FetchState {
-    /// When the cached response had last been revalidated, as of the cache lookup. The time is copied here because the
-    /// time in the cache entry can change during the fetch.
-    pub(crate) confirmed_at: Option<Timestamp>,
-    /// Response headers that are meant only for the client that started the fetch, such as `Set-Cookie`.
-    pub(crate) client_headers: Arc<Mutex<HeaderMap>>,
-    /// Set when a request with an unsafe method invalidates the URL during the fetch. The response is then not stored.
-    pub(crate) is_invalidated: Arc<AtomicBool>,
-}
 
 /// The result of a fetch of non-repository content.
 #[derive(Clone)]

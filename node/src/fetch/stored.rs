@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::download::CompletionCallback;
-use super::{ActiveDownloads, ChecksumMismatches, FetchRequest, FileMismatch, NodeHandles};
+use super::{ActiveDownloads, ChecksumMismatches, FetchRequest, FileMismatch, NodeHandles, matches_digest};
 use crate::content::{Digest, Url};
 use crate::family::{DigestOrigin, ExpectedContent, classify_url};
 use crate::fault::{Cause, Fault};
@@ -279,11 +279,6 @@ pub(crate) fn head_with_merged_etags(entry: &CacheEntry, other: &CachedResponseH
     let mut head = entry.head.clone();
     add_etags(&mut head.headers, &other.headers);
     head
-}
-
-/// Returns whether the entry has the expected digest, or no digest is expected.
-pub(crate) fn matches_digest(entry: &CacheEntry, expected: &ExpectedContent) -> bool {
-    expected.digest().is_none() || entry.digest.as_ref() == expected.digest()
 }
 
 pub(crate) fn facts_of_entry(entry: &CacheEntry) -> CopyFacts<'_> {

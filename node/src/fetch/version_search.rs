@@ -16,8 +16,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::mirror_client::MirrorResponse;
+use super::mirror_client::race::PendingMirrors;
 use super::mirror_order::MirrorOrder;
-use super::mirror_race::PendingMirrors;
 use super::request::REVALIDATE_WITH_ORIGIN;
 use super::response::{MirrorResults, ResponseEvaluator};
 use super::start::DownloadStarter;

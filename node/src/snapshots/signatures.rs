@@ -30,7 +30,6 @@ use crate::upstream::Request;
 pub(crate) enum SignatureOutcome {
     /// The cached signature of the client's version of the metadata.
     Paired(Arc<CacheEntry>, UpstreamResult, Outcome),
-    /// The outcome of a fetch, and whether the request joined another request's fetch.
     Fetched(SharedOutcome),
 }
 

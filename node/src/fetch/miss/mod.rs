@@ -1,11 +1,12 @@
 //! The stages of a fetch of repository content: first the other nodes of the site, then upstream.
 
+mod late_peers;
+
 use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::late_peers::{follow_new_leader, run_peer_stage};
 use super::leases::UpstreamAccessLeases;
 use super::mirror_order::MirrorOrder;
 use super::mirrors::MirrorFetcher;
@@ -15,6 +16,7 @@ use super::start::DownloadStarter;
 use super::zones::ZoneFetcher;
 use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, SourceOutcome, Sources};
 use crate::telemetry::Telemetry;
+use late_peers::{follow_new_leader, run_peer_stage};
 
 /// Performs one attempt of a fetch. It knows nothing about concurrent requests.
 pub(crate) struct SourceFetcher {

@@ -1,5 +1,8 @@
 //! Builds and sends the requests of a fetch to its mirrors. It returns their responses, and starts no download.
 
+pub(super) mod first_byte;
+pub(super) mod race;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +13,6 @@ use imirror_protocol::download::timeouts;
 
 use super::known_version::KnownVersionFetcher;
 use super::mirror_order::MirrorOrder;
-use super::mirror_race::MirrorRace;
 use super::silence::SilenceWatch;
 use super::zchunk::ZchunkFetcher;
 use super::{BufferedResponse, CachingPolicy, FetchRequest, NodeHandles};
@@ -26,6 +28,7 @@ use crate::rules::version::{
 use crate::rules::{RequestResponseTimes, packages, resume};
 use crate::store::{CacheEntry, PartialObject, Store};
 use crate::upstream::{HostHealth, UpstreamClient, UpstreamResponse};
+use race::MirrorRace;
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 64 * 1024;

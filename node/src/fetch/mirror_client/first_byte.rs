@@ -5,15 +5,15 @@ use futures_util::FutureExt;
 use http::StatusCode;
 use imirror_protocol::download::timeouts;
 
-use super::FetchRequest;
-use super::mirror_client::{MirrorClient, MirrorResponse, ResumablePartial};
-use super::mirror_order::no_response_fault;
+use super::{MirrorClient, MirrorResponse, ResumablePartial};
 use crate::content::Url;
 use crate::fault::Fault;
+use crate::fetch::FetchRequest;
+use crate::fetch::mirror_order::no_response_fault;
 use crate::upstream::{Timeouts, unless_starved};
 
 /// Requests a file from `mirror`, and waits for its first byte if the response has the whole file.
-pub(super) async fn fetch_until_first_byte(
+pub(in crate::fetch) async fn fetch_until_first_byte(
     client: &MirrorClient,
     fetch: &FetchRequest,
     mirror: &Url,

@@ -10,10 +10,10 @@ use http::StatusCode;
 use imirror_protocol::download::timeouts::{DEADLINE, NEW_CONNECTION};
 use tokio::time::{Instant, sleep_until};
 
-use super::FetchRequest;
-use super::mirror_order::{MirrorOrder, no_response_fault};
 use crate::content::Url;
 use crate::fault::{Fault, is_temporary_failure};
+use crate::fetch::FetchRequest;
+use crate::fetch::mirror_order::{MirrorOrder, no_response_fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::telemetry::status::MirrorWeakness;
 use crate::upstream::{HostHealth, Timeouts};
@@ -21,7 +21,7 @@ use crate::upstream::{HostHealth, Timeouts};
 const USUAL_TIMEOUT: Duration = Timeouts::PACKAGE_MANAGER_DEFAULTS.head;
 
 /// What the requests for one file have shown about their mirrors so far.
-pub(super) struct MirrorRace<'a> {
+pub(in crate::fetch) struct MirrorRace<'a> {
     mirror_order: &'a MirrorOrder,
     host_health: &'a Arc<HostHealth>,
     clock: &'a Clock,
@@ -36,7 +36,7 @@ pub(super) struct MirrorRace<'a> {
 }
 
 impl<'a> MirrorRace<'a> {
-    pub(super) fn new(
+    pub(in crate::fetch) fn new(
         mirror_order: &'a MirrorOrder,
         host_health: &'a Arc<HostHealth>,
         clock: &'a Clock,
@@ -57,7 +57,7 @@ impl<'a> MirrorRace<'a> {
     }
 
     /// Records the status from `mirror`, or `None` for a failure.
-    pub(super) fn record_result(&mut self, mirror: &'a Url, status: Option<StatusCode>) {
+    pub(in crate::fetch) fn record_result(&mut self, mirror: &'a Url, status: Option<StatusCode>) {
         self.pending.record_result(mirror, status);
         if status.is_some_and(|status| !is_temporary_failure(status)) {
             self.responded.push(mirror);
@@ -65,7 +65,7 @@ impl<'a> MirrorRace<'a> {
     }
 
     /// Waits until a further mirror should be asked, although the earlier ones have not all responded.
-    pub(super) async fn wait_until_next_is_due(&self) {
+    pub(in crate::fetch) async fn wait_until_next_is_due(&self) {
         let requester = &self.fetch.requester;
         if self.deadline.is_some() {
             // One silent mirror must not use up the time of the next.
@@ -87,7 +87,7 @@ impl<'a> MirrorRace<'a> {
     }
 
     /// Starts the deadline if the client needs none of the pending mirrors. Call this after each unusable result.
-    pub(super) async fn review_pending_mirrors(&mut self) {
+    pub(in crate::fetch) async fn review_pending_mirrors(&mut self) {
         if self.deadline.is_some() || self.pending.mirrors.is_empty() || self.awaits_own_mirror() {
             return;
         }
@@ -115,7 +115,7 @@ impl<'a> MirrorRace<'a> {
     }
 
     /// Waits until the pending mirrors are given up, and returns their number and a timeout error.
-    pub(super) async fn wait_until_given_up(&self) -> (usize, Fault) {
+    pub(in crate::fetch) async fn wait_until_given_up(&self) -> (usize, Fault) {
         // Requests wait as long as their clients do, so a silent mirror would otherwise hold back another's response.
         let has_response = !self.responded.is_empty() && !self.awaits_own_mirror();
         let Some(mirror) = self.pending.mirrors.first() else { return std::future::pending().await };
@@ -136,20 +136,20 @@ impl<'a> MirrorRace<'a> {
 }
 
 /// The mirrors without a result, in the order in which they are asked.
-pub(super) struct PendingMirrors {
+pub(in crate::fetch) struct PendingMirrors {
     host_health: Arc<HostHealth>,
     began_at: Timestamp,
     mirrors: Vec<Url>,
 }
 
 impl PendingMirrors {
-    pub(super) fn new(host_health: &Arc<HostHealth>, began_at: Timestamp, mirrors: &[Url]) -> Self {
+    pub(in crate::fetch) fn new(host_health: &Arc<HostHealth>, began_at: Timestamp, mirrors: &[Url]) -> Self {
         Self { host_health: host_health.clone(), began_at, mirrors: mirrors.to_vec() }
     }
 
     /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
     /// is silent. That must be recorded now, because its request is usually dropped before it times out.
-    pub(super) fn record_result(&mut self, mirror: &Url, status: Option<StatusCode>) {
+    pub(in crate::fetch) fn record_result(&mut self, mirror: &Url, status: Option<StatusCode>) {
         let Some(index) = self.mirrors.iter().position(|it| it == mirror) else { return };
         self.mirrors.remove(index);
         if status.is_some() {

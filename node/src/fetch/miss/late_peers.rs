@@ -12,10 +12,10 @@ use imirror_protocol::comparison::DECISION_INTERVAL;
 use imirror_protocol::download::timeouts;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::download::PeerStage;
-use super::mirrors::MirrorFetcher;
-use super::peer_stage::{PeerStageResult, PeerStageRunner};
-use super::{FetchOutcome, FetchRequest, SourceOutcome, Sources};
+use crate::fetch::download::PeerStage;
+use crate::fetch::mirrors::MirrorFetcher;
+use crate::fetch::peer_stage::{PeerStageResult, PeerStageRunner};
+use crate::fetch::{FetchOutcome, FetchRequest, SourceOutcome, Sources};
 use crate::rules::FetchPurpose;
 use crate::telemetry::Telemetry;
 
