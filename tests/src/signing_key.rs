@@ -77,6 +77,12 @@ impl SigningKey {
     }
 }
 
+impl Default for SigningKey {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Drop for SigningKey {
     fn drop(&mut self) {
         // Stop the GnuPG agent that was started for this key.
