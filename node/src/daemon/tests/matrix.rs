@@ -13,7 +13,7 @@ use super::uplink::LinkSpeed;
 
 pub(super) const SINGLE_CLIENTS: &[&str] = &[
     "connection/no_headers,no_body,half_body,trickle/release,update,index,package,unlisted/url/server",
-    "own_connection/no_headers,later/update/proxy/server",
+    "own_connection/no_headers,later,late_error/update/proxy/server",
     "connection/no_headers/missing,head/url/server",
     "connection/late,closed,trickle/large/proxy/server",
     "bare_connection/no_headers,no_body/package,unlisted/url/server",
@@ -148,11 +148,15 @@ fn faulty_connection(cell: &mut Scenario, client: Client, fault: &str) {
 }
 
 /// The only client's request meets the fault. A stale copy would keep that client from trying again. If the
-/// request is only late, the next one reaches a lagging server.
+/// request is only late, the next one reaches a lagging server. A late error arrives while the next request is open.
 fn lost_revalidation(cell: &mut Scenario, client: Client, fault: &str) {
     cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Next(client.file));
-    if fault == "later" {
-        cell.break_mirror(Own, MirrorFault::Lagging, Scope::Next(client.file));
+    match fault {
+        "later" => cell.break_mirror(Own, MirrorFault::Lagging, Scope::Next(client.file)),
+        "late_error" => {
+            cell.break_mirror(Own, MirrorFault::Late(Duration::from_millis(1500)), Scope::Next(client.file))
+        }
+        _ => {}
     }
     cell.clients = vec![client];
     cell.requests_max = Some(2);
@@ -411,6 +415,7 @@ fn parse_mirror_fault(word: &str) -> MirrorFault {
         "trickle" => TRICKLE,
         "late" => MirrorFault::Late(Duration::from_secs(4)),
         "later" => MirrorFault::Late(Duration::from_secs(6)),
+        "late_error" => MirrorFault::GatewayTimeout(Duration::from_secs(6)),
         "scan" => MirrorFault::Late(Duration::from_secs(40)),
         "wrong_bytes" => MirrorFault::WrongBytes,
         _ => panic!("unknown fault of a mirror: {word}"),
