@@ -211,9 +211,10 @@ impl Relays {
     }
 
     /// Redistributes the positions of the nodes in `rooms`, so that the ring runs from their first node through one room
-    /// after the other. A room with a single node stands for a node whose room is unknown.
-    pub(super) fn adopt_rooms(&mut self, mut rooms: Vec<Vec<NodeId>>) {
-        let Some(leader) = rooms.iter().flatten().next().map(|node| self.get(*node).place) else { return };
+    /// after the other. A room with a single node stands for a node whose room is unknown. Returns whether any node
+    /// has a new position.
+    pub(super) fn adopt_rooms(&mut self, mut rooms: Vec<Vec<NodeId>>) -> bool {
+        let Some(leader) = rooms.iter().flatten().next().map(|node| self.get(*node).place) else { return false };
         let mut positions: Vec<u128> = rooms.iter().flatten().map(|node| self.get(*node).place.position).collect();
         positions.sort_unstable_by_key(|position| position.wrapping_sub(leader.position));
         let crowd = positions.len();
@@ -222,6 +223,7 @@ impl Relays {
         rooms.iter_mut().for_each(|nodes| nodes.sort_by_key(distance));
         rooms.sort_by_key(|nodes| nodes.first().map(distance));
 
+        let mut has_moved_nodes = false;
         let mut positions = positions.into_iter();
         for nodes in &rooms {
             self.rooms_found += 1;
@@ -239,9 +241,11 @@ impl Relays {
                 } else {
                     Room::Unconfirmed
                 };
+                has_moved_nodes |= position != self.get(*node).place.position;
                 self.update(*node, |relay| relay.place = Place { position, room });
             }
         }
+        has_moved_nodes
     }
 
     /// Gives the nodes the demotions that they had `before` a repair.

@@ -126,6 +126,41 @@ fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
     }
 }
 
+#[test]
+fn room_behind_a_second_cable_is_sought_before_a_slow_reader_is_demoted() {
+    // Each room takes two rounds of a survey, and the last round finds no further one.
+    let room_in_round: [&[u8]; 5] = [&[2, 5, 8], &[2, 5, 8], &[3, 6, 7], &[3, 6, 7], &[]];
+    let mut tracker = Tracker::default();
+    let mut rounds = 0;
+    for step in 0..40 {
+        let now = START + REPORT_INTERVAL * step;
+        tracker.run_due_timers(now);
+        for number in 0..9 {
+            let rate = if number == 0 { 2_000_000 } else { 500_000 };
+            let progress =
+                DownloadProgress { key: KEY, size: 1 << 30, received: rate * u64::from(step) / 4, source: None };
+            let event = if step == 0 { ChainEvent::Joined(None) } else { ChainEvent::Running };
+            let room = room_in_round[rounds.max(1) - 1];
+            let micros = |peer| if room.contains(&number) == room.contains(&peer) { 0 } else { 50_000 };
+            let report = ChainReport {
+                events: BoundedVec::truncated([(progress, event)]),
+                rate: Some(rate),
+                round_trips: BoundedVec::truncated((0..9).map(|peer| (node(peer), micros(peer)))),
+                mirror: crate::wire::OptionalTrailingField(None),
+            };
+            tracker.handle_report(now, node(number), place(number), &report, |_| None);
+        }
+
+        let plans: BTreeMap<_, _> = core::iter::from_fn(|| tracker.poll_plan(now)).collect();
+        let follows_another = |(_, source): &(Key, Assignment)| *source != Assignment::Follow(node(0));
+        if plans[&node(1)].assignments.iter().any(follows_another) {
+            return assert_eq!(rounds, room_in_round.len());
+        }
+        rounds += usize::from(plans[&node(0)].starts_survey);
+    }
+    panic!("the slow reader was never moved");
+}
+
 /// Returns the order of a chain that `leader` leads, after `surveys` have found their rooms among `count` nodes.
 fn order_after_surveys(count: u8, surveys: &[&[&[u8]]], leader: u8) -> Vec<u8> {
     let mut relays = relays::Relays::default();

@@ -4,7 +4,8 @@
 //! behind it are just as slow, but have no backlog. The tracker makes one change at a time, and then waits for new
 //! rates:
 //!
-//! 1. It surveys the round-trip times to find the rooms, so that every chain can enter each room once.
+//! 1. It surveys the round-trip times to find the rooms, so that every chain can enter each room once. A survey
+//!    finds only the room behind the busiest cable, so another one follows each new order.
 //! 2. If the chains already do, it moves the reader of the slow hop back in all chains, and perhaps its source too. A
 //!    node returns once a measurement clears it.
 //! 3. A slow leader looks like a thin uplink, so the first two nodes of a long download change places once, and again
@@ -264,7 +265,10 @@ impl Tracker {
                 SurveyResult::Unchanged => {}
                 SurveyResult::Unconfirmed(next) => self.start_survey(now, next),
                 SurveyResult::Rooms(rooms) => {
-                    self.relays.adopt_rooms(rooms);
+                    let has_moved_nodes = self.relays.adopt_rooms(rooms);
+                    if has_moved_nodes {
+                        self.next_survey_at = now;
+                    }
                     return self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
                 }
             }
