@@ -1,7 +1,7 @@
 //! Tracks which upstream servers are down, busy or slow. It sends nothing, and only announces the hosts to probe.
 //!
-//! `records` stores why a server is avoided, and `outages` judges responses. `weaknesses` remembers why a mirror is tried
-//! later, and `repository_pauses` handles the rate limits of the repositories that build tools use.
+//! `records` stores why a server is avoided, and `outages` judges responses. `weaknesses` remembers why a mirror is
+//! tried later, and `repository_pauses` handles the rate limits of the repositories that build tools use.
 
 pub(super) mod outages;
 mod records;

@@ -1,4 +1,4 @@
-//! The rules for telling an outage from a response, and for deciding how long it lasts and who may hear of it.
+//! Recognises the responses that show an outage, parses `Retry-After`, and tracks which servers may appear in alarms.
 
 use std::time::Duration;
 

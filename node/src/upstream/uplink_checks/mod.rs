@@ -1,5 +1,5 @@
-//! Sends test requests to find out whether a host, the parent proxy or the uplink works, and whether mirrors have a file.
-//! `recovery` probes the hosts that are down.
+//! Sends test requests to find out whether a host, the parent proxy or the uplink works, and whether mirrors have a
+//! file. `recovery` probes the hosts that are down.
 
 pub(super) mod recovery;
 

@@ -13,11 +13,10 @@ use crate::upstream::request::{Request, UpstreamResponse};
 use crate::upstream::routes::Routes;
 
 /// Returns `result`, whose first response has come through `server`, or else the result of a further server.
-/// `fetch` sends a request, follows its redirects, and also returns the server through which the first response has come.
+/// `fetch` sends a request, follows its redirects, and also returns the server of the first response.
 pub(in crate::upstream) async fn repeat_if_intercepted<F>(
     routes: &Routes,
     mut request: Request,
-
     mut server: NodeId,
     mut result: Result<UpstreamResponse, Fault>,
     fetch: impl Fn(Request) -> F,
