@@ -77,6 +77,7 @@ pub(crate) struct DownloadEngine {
 }
 
 impl DownloadEngine {
+    #[allow(clippy::too_many_arguments)] // Each argument has a type of its own.
     pub(crate) fn new(
         store: Store,
         upstreams: Arc<UpstreamClient>,
