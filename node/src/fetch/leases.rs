@@ -9,7 +9,7 @@ use super::{FetchOutcome, FetchRequest};
 use crate::cluster::site::{DownloadLease, RevalidationLease};
 
 /// The leases that last for a whole fetch, and make other nodes wait for its result. The lease for an ordinary download
-/// is in the fetch's [`Sources`] instead, and passes to the download.
+/// is in the fetch's [`Sources`](super::Sources) instead, and passes to the download.
 #[derive(Default)]
 pub(crate) struct UpstreamAccessLeases {
     /// The lease to download new top-level metadata. Other downloads hold their lease themselves.

@@ -1,5 +1,5 @@
 //! Tracks which metadata each client has and which checksums that metadata lists, and decides when to serve the next
-//! version. [`Fetcher`] does the downloading.
+//! version. `fetch/` does the downloading.
 //!
 //! A client that has fetched top-level metadata (`InRelease`, `repomd.xml`) goes on to request the files that this
 //! exact version lists. The top-level metadata and those files form one snapshot of the repository. This module
@@ -295,7 +295,7 @@ impl RepositorySnapshots {
     /// Downloads and parses a package index that the top-level metadata lists.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`FilePrefetcher::prefetch`].
+    /// Fails if no source has the index, if it does not match its checksum, or if it cannot be cached.
     pub async fn prefetch_package_index(
         &self,
         package_index: &ListedFile,
