@@ -410,22 +410,6 @@ pub fn memory_mib(pid: u32, name: &str) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::net::TcpListener;
-
-    #[test]
-    fn reserved_port_refuses_connections_but_can_be_bound() {
-        let address = reserve_loopback_port();
-        assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
-        for _ in 0..2 {
-            drop(TcpListener::bind(address).unwrap());
-        }
-        assert_ne!(reserve_loopback_port(), address);
-    }
-}
-
 /// Sends a request for `url` without reading the response.
 pub fn send_get_without_reading(node: &Node, url: &str) -> Connection {
     let mut connection = Connection::open(&node.address());
@@ -461,5 +445,21 @@ pub fn corrupt_pages(path: &Path, seed: u64, pages: usize) {
             [&random[..2], &random[2..]].map(|pair| usize::from(u16::from_le_bytes(pair.try_into().unwrap())));
         let junk = pseudo_random_bytes(seed + 1, len % PAGE_BYTES + 1);
         file.write_all_at(&junk, (used[page % used.len()] * PAGE_BYTES) as u64).unwrap();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    #[test]
+    fn reserved_port_refuses_connections_but_can_be_bound() {
+        let address = reserve_loopback_port();
+        assert_eq!(TcpStream::connect(address).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
+        for _ in 0..2 {
+            drop(TcpListener::bind(address).unwrap());
+        }
+        assert_ne!(reserve_loopback_port(), address);
     }
 }

@@ -47,7 +47,10 @@ pub fn build_resume_request(version: FileVersion<'_>, start: u64, end: Option<u6
             headers.insert(RANGE, range);
         }
         let has_exact_digest = version.digest.is_some_and(|digest| digest.identifies_exact_bytes());
-        if let Some(validator) = validator.filter(|_| same_source && !has_exact_digest) {
+        if same_source
+            && !has_exact_digest
+            && let Some(validator) = validator
+        {
             headers.insert(IF_RANGE, validator);
         }
     }

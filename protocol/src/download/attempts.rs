@@ -262,7 +262,8 @@ impl Attempts {
     /// Judges the rate once in each [`DEADLINE`].
     fn measure(&mut self, now: Instant, progress: Progress) {
         let has_response = self.open.iter().any(|attempt| attempt.position.is_some());
-        let Some(front) = progress.front.filter(|_| has_response && !progress.is_self_limited) else {
+        let is_measurable = has_response && !progress.is_self_limited;
+        let (Some(front), true) = (progress.front, is_measurable) else {
             self.sample = None;
             self.is_slow = false;
             return;

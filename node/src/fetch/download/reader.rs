@@ -77,7 +77,9 @@ impl DownloadReader {
         let response =
             response.filter(|it| !(protections.may_skip_end && download.may_have_other_version(&it.supplier)));
         let mut direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
-        if let Some(stream) = direct_stream.as_mut().filter(|_| protections.may_skip_end) {
+        if protections.may_skip_end
+            && let Some(stream) = &mut direct_stream
+        {
             stream.disregard_digest_for_resumption();
         }
 

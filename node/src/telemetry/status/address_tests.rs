@@ -53,7 +53,10 @@ impl Status {
         // One success is enough for a name, because the servers may use different name servers.
         let mut tests = self.tests_of(&node.id, AddressKind::Public);
         let first = tests.next()?;
-        let failure = first.failure.filter(|_| tests.all(|test| test.failure.is_some()))?;
+        let failure = first.failure?;
+        if tests.any(|test| test.failure.is_none()) {
+            return None;
+        }
         Some(public_address_problem(&node.name, &first.address, failure))
     }
 
