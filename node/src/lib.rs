@@ -38,6 +38,8 @@ pub mod registries;
 
 pub mod python_index;
 
+pub mod logins;
+
 pub mod prefetch;
 
 pub mod squid;

@@ -30,6 +30,7 @@ pub mod source_tree;
 pub mod squid;
 pub mod terminal;
 pub mod tls;
+pub mod vendor;
 pub mod versioned_packages;
 pub mod wait;
 

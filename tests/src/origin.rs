@@ -75,6 +75,8 @@ pub struct RecordedRequest {
     pub body: Vec<u8>,
     /// The number of body bytes sent in response.
     pub sent: usize,
+    /// The certificate that the client has presented on this connection, in DER format.
+    pub client_certificate: Option<Vec<u8>>,
 }
 
 /// A handle to the upstream server, which runs until the test process exits.
@@ -182,9 +184,11 @@ impl Origin {
                 std::thread::spawn(move || match tls_config {
                     Some(tls_config) => {
                         let session = rustls::ServerConnection::new(tls_config).unwrap();
-                        origin.serve(rustls::StreamOwned::new(session, stream));
+                        origin.serve(rustls::StreamOwned::new(session, stream), |stream| {
+                            Some(stream.conn.peer_certificates()?.first()?.to_vec())
+                        });
                     }
-                    None => origin.serve(stream),
+                    None => origin.serve(stream, |_| None),
                 });
             }
         });
@@ -260,6 +264,10 @@ impl Origin {
         self.0.is_recording.store(false, Ordering::SeqCst);
     }
 
+    pub fn all_requests(&self) -> Vec<RecordedRequest> {
+        self.0.requests.lock().unwrap().clone()
+    }
+
     /// Returns the requests received for `path` so far.
     pub fn requests(&self, path: &str) -> Vec<RecordedRequest> {
         self.0.requests.lock().unwrap().iter().filter(|request| request.path == path).cloned().collect()
@@ -298,12 +306,12 @@ impl Origin {
         self.0.refused.load(Ordering::SeqCst)
     }
 
-    fn serve(&self, stream: impl Read + Write) {
+    fn serve<S: Read + Write>(&self, stream: S, client_certificate: fn(&S) -> Option<Vec<u8>>) {
         let mut reader = BufReader::new(stream);
         let OriginState { connections, connections_max, refused, .. } = &*self.0;
         let increment_below_limit = |open| (open < connections_max.load(Ordering::SeqCst)).then_some(open + 1);
         if connections.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment_below_limit).is_ok() {
-            self.serve_requests(reader);
+            self.serve_requests(reader, client_certificate);
             connections.fetch_sub(1, Ordering::SeqCst);
         } else if read_request(&mut reader).is_some() {
             refused.fetch_add(1, Ordering::SeqCst);
@@ -311,13 +319,14 @@ impl Origin {
         }
     }
 
-    fn serve_requests(&self, mut reader: BufReader<impl Read + Write>) {
+    fn serve_requests<S: Read + Write>(&self, mut reader: BufReader<S>, client_certificate: fn(&S) -> Option<Vec<u8>>) {
         while let Some(mut request) = read_request(&mut reader) {
             if self.0.down.load(Ordering::SeqCst) {
                 return;
             }
             request.path =
                 request.path.strip_prefix(&format!("http://{}", self.0.address)).unwrap_or(&request.path).to_owned();
+            request.client_certificate = client_certificate(reader.get_ref());
             let (index, page) = {
                 let mut requests = self.0.requests.lock().unwrap();
                 let index = requests.len();
@@ -531,5 +540,5 @@ pub(crate) fn read_request(reader: &mut impl BufRead) -> Option<RecordedRequest>
             body.extend_from_slice(&chunk[..length]);
         }
     }
-    Some(RecordedRequest { method, path, headers, body, sent: 0 })
+    Some(RecordedRequest { method, path, headers, body, sent: 0, client_certificate: None })
 }

@@ -4,7 +4,8 @@
 use std::fmt::Write;
 
 use super::{
-    CentralProxy, Clients, Config, Freshness, Icp, Key, KeyScope, Log, Prefetcher, Replication, Repo, Site, Upstream,
+    CentralProxy, Clients, Config, Freshness, Icp, Key, KeyScope, Log, Login, Prefetcher, Replication, Repo, Site,
+    Upstream,
 };
 
 /// The keys of each configuration section, in the order in which `imirror config` shows them.
@@ -20,6 +21,35 @@ const KEYS_BY_SECTION: [&[Key]; 10] = [
     CentralProxy::KEYS,
     Log::KEYS,
 ];
+
+/// The sections `GROUP.NAME`, whose names the administrator chooses.
+pub(super) struct SectionGroup {
+    name: &'static str,
+    /// What one section describes.
+    pub(super) noun: &'static str,
+    keys: &'static [Key],
+}
+
+static SECTION_GROUPS: [SectionGroup; 2] = [
+    SectionGroup { name: "repos", noun: "repository", keys: Repo::KEYS },
+    SectionGroup { name: "logins", noun: "login", keys: Login::KEYS },
+];
+
+pub(super) fn find_group(name: &str) -> Option<&'static SectionGroup> {
+    SECTION_GROUPS.iter().find(|group| group.name == name)
+}
+
+/// Splits `GROUP.REST`.
+pub(super) fn split_group(name: &str) -> Option<(&'static SectionGroup, &str)> {
+    let (group, rest) = name.split_once('.')?;
+    Some((find_group(group)?, rest))
+}
+
+/// Splits `GROUP.NAME.KEY` into the group, the section `GROUP.NAME` and the key.
+fn split_key_in_group(name: &str) -> Option<(&'static SectionGroup, &str, &str)> {
+    let (section, key) = name.rsplit_once('.')?;
+    Some((split_group(section)?.0, section, key))
+}
 
 /// The sections that have been renamed, each with its former and its current name. The former names remain valid.
 const RENAMED_SECTIONS: [(&str, &str); 1] = [("helper", "prefetch")];
@@ -38,7 +68,7 @@ fn rename_section(name: &str, from: &str, to: &str) -> Option<String> {
     name.strip_prefix(from).filter(|rest| rest.is_empty() || rest.starts_with('.')).map(|rest| format!("{to}{rest}"))
 }
 
-/// Returns all keys except those under `repos.NAME`, whose full names depend on the repository.
+/// Returns all keys except those under `repos.NAME` and `logins.NAME`.
 pub fn all_keys() -> impl Iterator<Item = &'static Key> {
     KEYS_BY_SECTION.into_iter().flatten()
 }
@@ -63,6 +93,11 @@ pub fn example_config_file() -> String {
         "\n# A named repository. This example is served at http://NODE:3142/fedora/. Add one section for each repository.\n#[repos.fedora]\n{}",
         format_commented_out_keys(Repo::KEYS)
     );
+    let _ = write!(
+        file,
+        "\n# A login for repositories that need one (experimental). \"imirror login add\" writes this section.\n#[logins.vendor]\n{}",
+        format_commented_out_keys(Login::KEYS)
+    );
     file
 }
 
@@ -84,8 +119,8 @@ fn format_commented_out_keys(keys: &[Key]) -> String {
 
 /// Looks up a key by its full name. Keys of the form `repos.NAME.KEY` are accepted for any `NAME`.
 pub fn find_key(name: &str) -> Option<Key> {
-    match name.strip_prefix("repos.").and_then(|rest| rest.rsplit_once('.')) {
-        Some((_, key)) => Repo::KEYS.iter().find(|k| k.name == key).copied(),
+    match split_key_in_group(name) {
+        Some((group, _, key)) => group.keys.iter().find(|k| k.name == key).copied(),
         None => all_keys().find(|k| k.name == name).copied(),
     }
 }
@@ -98,12 +133,12 @@ pub fn is_section(name: &str) -> bool {
 /// Returns the full names of the keys in a section, which can also be `repos.NAME`. The list is empty if `name` is not
 /// a section.
 pub fn keys_in_section(name: &str) -> Vec<String> {
-    let repo = match name.strip_prefix("repos.") {
-        Some(repo) => (!repo.contains('.')).then_some(name),
-        None => (name == "repos").then_some("repos.NAME"),
+    let section = match split_group(name) {
+        Some((group, rest)) => (!rest.contains('.')).then(|| (group, name.to_owned())),
+        None => find_group(name).map(|group| (group, format!("{name}.NAME"))),
     };
-    match repo {
-        Some(repo) => Repo::KEYS.iter().map(|key| format!("{repo}.{}", key.name)).collect(),
+    match section {
+        Some((group, section)) => group.keys.iter().map(|key| format!("{section}.{}", key.name)).collect(),
         None => {
             let is_in = |key: &&Key| key.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('.'));
             all_keys().filter(is_in).map(|key| key.name.to_owned()).collect()
@@ -129,12 +164,13 @@ pub fn environment_variable_name(name: &str) -> String {
 /// Suggests a replacement for an unknown key: a key of the same name in another section, or else the key or section
 /// with the most similar spelling.
 pub fn suggest_key(name: &str) -> Option<String> {
-    if let Some((repo, key)) = name.strip_prefix("repos.").and_then(|rest| rest.rsplit_once('.')) {
-        return closest_spelling(key, Repo::KEYS.iter().map(|k| k.name)).map(|key| format!("repos.{repo}.{key}"));
+    if let Some((group, section, key)) = split_key_in_group(name) {
+        return closest_spelling(key, group.keys.iter().map(|k| k.name)).map(|key| format!("{section}.{key}"));
     }
     let last = |name: &str| name.rsplit('.').next().unwrap_or_default().to_owned();
     let in_other_section = all_keys().map(|k| k.name).find(|key| last(key) == last(name));
-    let sections = all_keys().filter_map(|k| Some(k.name.split_once('.')?.0)).chain(["repos"]);
+    let sections =
+        all_keys().filter_map(|k| Some(k.name.split_once('.')?.0)).chain(SECTION_GROUPS.iter().map(|it| it.name));
     in_other_section.map(str::to_owned).or_else(|| closest_spelling(name, all_keys().map(|k| k.name).chain(sections)))
 }
 

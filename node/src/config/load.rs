@@ -264,10 +264,10 @@ pub fn public_socket_path(control_socket: &Path) -> PathBuf {
 }
 
 /// Returns the settings that `imirror config` prints: all built-in keys in the order of their definition, followed by
-/// the `repos.NAME` keys.
+/// the keys of the repositories and logins.
 fn displayed_settings(raw: &RawSettings, config: &Config) -> Vec<DisplayedSetting> {
     let valid_keys = keys::all_keys().map(|key| key.name.to_owned());
-    let repos = raw.settings.keys().filter(|key| key.starts_with("repos.")).cloned();
+    let named = raw.settings.keys().filter(|key| keys::split_group(key).is_some()).cloned();
     let show = |key: String| {
         let setting = raw.settings.get(&key);
         let value = setting.map(|setting| match (key.as_str(), &config.upstream.proxy) {
@@ -283,7 +283,7 @@ fn displayed_settings(raw: &RawSettings, config: &Config) -> Vec<DisplayedSettin
         let origin = setting.map_or_else(|| "default: unset".into(), |setting| setting.origin.to_string());
         DisplayedSetting { key, value, origin }
     };
-    valid_keys.chain(repos).map(show).collect()
+    valid_keys.chain(named).map(show).collect()
 }
 
 impl fmt::Display for ConfigError {

@@ -8,6 +8,7 @@ mod copy_record;
 mod environment;
 pub mod keys;
 mod load;
+mod logins;
 mod mistakes;
 pub mod no_proxy;
 pub mod raw;
@@ -19,7 +20,7 @@ mod sources;
 mod surroundings;
 pub mod units;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,6 +37,7 @@ pub use environment::PROXY_VARIABLES;
 pub use load::{
     CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, is_valid_toml, load, public_socket_path,
 };
+pub use logins::Login;
 pub use saved::SavedSettings;
 pub use secrets::contains_secret;
 pub use section::{Key, KeyScope, ValueKind};
@@ -93,6 +95,7 @@ section! {
         central_proxy: CentralProxy = CentralProxy::read_and_validate;
         log: Log = |raw| Log::read(raw, "");
         repos: BTreeMap<String, Repo> = Repo::read_all_repositories;
+        logins: BTreeMap<String, Login> = Login::read_all_logins;
     }
 }
 
@@ -338,10 +341,7 @@ section! {
 
 impl Repo {
     fn read_all_repositories(raw: &mut RawSettings) -> Result<BTreeMap<String, Self>, InvalidValue> {
-        let names_from_keys =
-            raw.settings.keys().filter_map(|key| Some(key.strip_prefix("repos.")?.rsplit_once('.')?.0));
-        let names_from_sections = raw.repos.keys().filter_map(|section| section.strip_prefix("repos."));
-        let names: BTreeSet<String> = names_from_keys.chain(names_from_sections).map(str::to_owned).collect();
+        let names = raw.names_in("repos.");
         names.into_iter().map(|name| Ok((name.clone(), Self::read_repository(raw, &name)?))).collect()
     }
 
@@ -443,7 +443,7 @@ impl ClientNetwork {
         matches!(self, Self::Net(net) if net.network().is_loopback() && net.broadcast().is_loopback())
     }
 
-    fn contains(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         // Do not treat an interface's network as a LAN if its prefix is very short. A VPN or WAN interface can have a
         // prefix that covers most of the internet.
         let is_lan = |net: &IpNet| net.prefix_len() >= if net.addr().is_ipv4() { 8 } else { 32 };

@@ -2,7 +2,7 @@
 //! sources override earlier ones key by key. This module checks key names and value types, but does not interpret the
 //! values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -79,8 +79,8 @@ pub struct ConfigProblem {
 #[derive(Debug, Clone, Default)]
 pub struct RawSettings {
     pub settings: BTreeMap<String, Setting>,
-    /// The location of each `repos.NAME` section in the files, including empty sections.
-    pub repos: BTreeMap<String, SettingOrigin>,
+    /// The location of each `repos.NAME` or `logins.NAME` section in the files, including empty sections.
+    pub named_sections: BTreeMap<String, SettingOrigin>,
     pub problems: Vec<ConfigProblem>,
     /// Possible mistakes that do not prevent the node from starting.
     pub warnings: Vec<String>,
@@ -104,6 +104,13 @@ impl RawSettings {
 
     pub(super) fn is_workstation(&self) -> bool {
         self.settings.get("role").is_some_and(|it| it.value == RawValue::Text("workstation".into()))
+    }
+
+    /// Returns each NAME of the keys and sections that start with `prefix`, such as `repos.`.
+    pub(super) fn names_in(&self, prefix: &str) -> BTreeSet<String> {
+        let from_keys = self.settings.keys().filter_map(|key| Some(key.strip_prefix(prefix)?.rsplit_once('.')?.0));
+        let from_sections = self.named_sections.keys().filter_map(|section| section.strip_prefix(prefix));
+        from_keys.chain(from_sections).map(str::to_owned).collect()
     }
 
     pub fn set(&mut self, key: &str, value: RawValue, origin: SettingOrigin) {
@@ -211,14 +218,20 @@ impl TomlReader<'_> {
                 "" => keys::current_name(name.get_ref()),
                 section => format!("{section}.{}", name.get_ref()),
             };
+            let group = keys::find_group(section);
+            if let Some(group) = group
+                && name.get_ref().contains('.')
+            {
+                self.report_problem(at, format!("`{full_name}`: a {} name cannot contain a dot", group.noun));
+                continue;
+            }
+
+            let is_section = group.is_some() || keys::find_group(&full_name).is_some() || keys::is_section(&full_name);
             match value.get_ref() {
-                _ if section == "repos" && name.get_ref().contains('.') => {
-                    self.report_problem(at, format!("`{full_name}`: a repository name cannot contain a dot"));
-                }
-                DeValue::Table(inner) if full_name == "repos" || section == "repos" || keys::is_section(&full_name) => {
-                    if section == "repos" {
+                DeValue::Table(inner) if is_section => {
+                    if group.is_some() {
                         let origin = self.file_and_line_at_offset(at);
-                        self.settings.repos.insert(full_name.clone(), origin);
+                        self.settings.named_sections.insert(full_name.clone(), origin);
                     }
                     self.read_table(&full_name, inner);
                 }

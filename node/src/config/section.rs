@@ -30,7 +30,7 @@ pub enum KeyScope {
 /// The definition of a configuration key.
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
-    /// The name including the section, such as `clients.allow`. Repository keys omit their `repos.NAME` prefix.
+    /// The name including the section, such as `clients.allow`. It omits a prefix such as `repos.NAME`.
     pub name: &'static str,
     pub scope: KeyScope,
     /// The lines of the help text.
@@ -273,9 +273,9 @@ const EXPECTED_ADDRESS_FORMAT: &str = "an address and port such as \"[::]:3142\"
 
 impl RawSettings {
     /// Records a configuration error at the file and line, variable or flag that set `key`. If `key` belongs to a
-    /// repository and is not set, the error points at the header of that repository's section.
+    /// repository or a login and is not set, the error points at the header of its section.
     pub(super) fn report_problem(&mut self, key: &str, message: String) -> InvalidValue {
-        let section = || self.repos.get(key.rsplit_once('.')?.0);
+        let section = || self.named_sections.get(key.rsplit_once('.')?.0);
         let origin = self.settings.get(key).map(|setting| &setting.origin).or_else(section).cloned();
         self.problems.push(ConfigProblem { origin: origin.unwrap_or(SettingOrigin::Default), message });
         InvalidValue

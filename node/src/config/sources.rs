@@ -35,7 +35,7 @@ impl ConfigSources {
         if raw.is_workstation() {
             // The machine may have been a server, whose copied settings would open it to the site's clients.
             files.retain(|path| !path.ends_with(COPIED_SETTINGS_FILE));
-            raw.repos.retain(|_, origin| !origin.is_copy());
+            raw.named_sections.retain(|_, origin| !origin.is_copy());
             raw.settings.retain(|_, setting| !setting.origin.is_copy());
             raw.settings = self.defaults.settings.clone().into_iter().chain(raw.settings).collect();
             set_workstation_defaults(&mut raw);

@@ -9,6 +9,7 @@ mod body;
 mod byteranges;
 mod client;
 mod connections;
+mod credentials;
 mod expectation;
 mod headers;
 mod host_health;
@@ -34,6 +35,8 @@ pub use connections::destination::{ListenAddress, is_ordinary_destination};
 pub use connections::idle::IdleConnections;
 pub use connections::next_hop::NextHop;
 pub use connections::stream::UpstreamStream;
+pub use connections::tls::PrivateTls;
+pub use credentials::Credentials;
 pub use headers::{
     identify_client, original_parallelism, package_manager_user_agent, run_of_request, run_of_user_agent,
 };

@@ -12,6 +12,7 @@ use super::body::UpstreamBody;
 use super::connections::next_hop::NextHop;
 use super::connections::parent;
 use super::connections::pool::PoolRoute;
+use super::connections::tls::PrivateTls;
 use super::expectation::ResponseValidator;
 use super::http_versions::exchange::{self, RequestBody};
 use super::limits::requester::Requester;
@@ -134,6 +135,8 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) origin: String,
     pub(super) parent: Option<&'a ParentProxy>,
     pub(super) route: PoolRoute,
+    /// The TLS settings of a login, which replace the node's own.
+    pub(super) tls: Option<PrivateTls>,
     /// The request line and headers for HTTP/1.1.
     pub(super) head: http::Request<()>,
     /// Whether the request is idempotent and has no body. Only such a request reuses an idle connection, because the

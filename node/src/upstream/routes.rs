@@ -16,7 +16,7 @@ use super::connections::resolve::HostResolver;
 use super::limits::requester::{Requester, UnadmittedRequester};
 use crate::cluster::site::Site;
 use crate::config::no_proxy::bypasses_parent;
-use crate::config::{self, ParentProxy, ThroughPeers};
+use crate::config::{self, ClientNetwork, ParentProxy, ThroughPeers};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::net;
@@ -85,6 +85,19 @@ impl Routes {
     /// Fails with `DestinationForbidden` if the access rules refuse the request.
     pub fn admit(&self, request: AccessRequest) -> Result<Admitted, Fault> {
         self.access_rules.admit(request).map_err(Fault::forbidden)
+    }
+
+    /// Admits a request with these `headers` to a login that is for the networks `clients`.
+    ///
+    /// # Errors
+    /// The same as for [`Self::admit`].
+    pub fn admit_to_login(
+        &self,
+        request: AccessRequest,
+        headers: &HeaderMap,
+        clients: &[ClientNetwork],
+    ) -> Result<Admitted, Fault> {
+        self.access_rules.admit_to_login(request, headers, clients).map_err(Fault::forbidden)
     }
 
     /// Admits a request for which a peer needs this node's uplink.

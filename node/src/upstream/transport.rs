@@ -20,6 +20,7 @@ use super::connections::parent;
 use super::connections::parent_limit::ParentLimit;
 use super::connections::pool::{Connection, ConnectionPool, PoolRoute};
 use super::connections::stream::UpstreamStream;
+use super::credentials::Credentials;
 use super::expectation::ResponseValidator;
 use super::headers::{self, detach_headers_from_read_buffer};
 use super::host_health::HostHealth;
@@ -35,7 +36,7 @@ use crate::content::Url;
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::os::rate::RateLimiter;
-use crate::rules::access::Admitted;
+use crate::rules::access::{Admitted, PRIVATE_PATH, Route};
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;
@@ -106,6 +107,29 @@ impl HttpTransport {
         self.validate(request, exchange)
     }
 
+    /// Sends one request with `credentials`, and follows no redirect. The request leaves no record of its host, and its
+    /// `url` never contains a secret.
+    ///
+    /// # Errors
+    /// Fails if no response headers are received, or with `Malformed` if the response does not match the request.
+    pub async fn send_with_credentials(
+        &self,
+        request: Request,
+        credentials: &Credentials,
+    ) -> Result<UpstreamResponse, Fault> {
+        let (mut request, _) = self.prepare(request, Sender::Client)?;
+        if request.access.facts().route != Route::Private || !request.url.is_https() {
+            return Err(Fault::internal("a login is only for HTTPS requests on the private route"));
+        }
+        credentials.add_to(&mut request.head)?;
+        if let Some(tls) = &credentials.tls {
+            request.route = self.pool.route(&format!("{} with login {}", request.origin, tls.id), false);
+            request.tls = Some(tls.clone());
+        }
+        let exchange = self.exchange(&request, None).await?;
+        self.validate(request, exchange)
+    }
+
     /// Checks that `request` may be sent, and builds its head. Returns its body separately.
     pub(super) fn prepare(
         &self,
@@ -116,6 +140,12 @@ impl HttpTransport {
         let Request { method, url, mut headers, body, .. } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
+        }
+        if url.path().starts_with(PRIVATE_PATH) {
+            // Another node would take this node's address for the client's, for example after a redirect.
+            return Err(Fault::forbidden(
+                "a request for a private file through a proxy (connect to the node directly)",
+            ));
         }
         let parent = self.routes.parent_proxy_for(url.host());
         let forwarding_parent = if url.is_https() { None } else { parent };
@@ -131,6 +161,7 @@ impl HttpTransport {
             origin: origin_of(&url),
             parent,
             route: self.pool_route(&url),
+            tls: None,
             head: build_outgoing_request(&method, &url, headers, forwarding_parent, body.is_some())?,
             url,
             is_repeatable: body.is_none() && method.is_idempotent(),
@@ -346,7 +377,7 @@ impl HttpTransport {
         let port = url.port();
         // A host that serves this node's other connections is enforcing a limit, which a detour would evade.
         let is_limited = ticket.is_some_and(Ticket::may_be_over_limit) && self.routes.has_own_route(host, port);
-        if *sender == Sender::Peer || is_limited {
+        if *sender == Sender::Peer || is_limited || access.facts().route == Route::Private {
             return None;
         }
         let purpose = if url.is_https() { DetourPurpose::Https } else { DetourPurpose::Http };
@@ -393,7 +424,8 @@ impl HttpTransport {
             }
             record_step();
             if url.is_https() {
-                stream = connector.start_tls(url.host(), stream, url.host(), offers_http2, deadline()).await?;
+                let tls = request.tls.as_ref();
+                stream = connector.start_tls(url.host(), stream, url.host(), offers_http2, tls, deadline()).await?;
                 record_step();
             }
             Ok(Connection { stream, hop })
@@ -408,7 +440,7 @@ impl HttpTransport {
             // The delay comes from the parent proxy's connection limit, and says nothing about the host.
             return connecting.await;
         }
-        if !self.routes.has_own_route(url.host(), url.port()) {
+        if !self.routes.has_own_route(url.host(), url.port()) || request.access.facts().route == Route::Private {
             return connecting.await;
         }
         let detail = format!("no response after {} ms", SLOW_HOST_RESPONSE_TIME.as_millis()).into();
@@ -503,7 +535,7 @@ impl HttpTransport {
             Some(idle) => idle,
             None if url.is_https() => {
                 let (stream, hop) = self.open_tunnel_for_peer(admitted, host, url.port(), loop_headers).await?;
-                Connection { stream: connector.start_tls(host, stream, host, false, deadline).await?, hop }
+                Connection { stream: connector.start_tls(host, stream, host, false, None, deadline).await?, hop }
             }
             None => connector.open_stream(host, url.port(), None, &DialProgress::default(), deadline).await?,
         };

@@ -83,6 +83,8 @@ fn wishes_on(route: Route) -> &'static [Wish] {
         Route::Probe => &[Package],
         // No client can name a host on this route. The module `own_work` tests it.
         Route::Node => &[],
+        // This route needs a login. The module `logins` tests it.
+        Route::Private => &[],
     }
 }
 
@@ -154,7 +156,7 @@ impl Servers {
             (Route::Registry, _) => (&self.secure, path.replace("/v2/", &format!("/v2/{secure}/"))),
             (Route::MirrorList, _) => (&self.plain, format!("/-/list/http/{plain}/list{number}/-{path}")),
             (Route::Tunnel, _) => (&self.plain, plain.into()),
-            (Route::Proxy | Route::Probe | Route::Node, _) => (&self.plain, self.plain.url(&path)),
+            (Route::Proxy | Route::Probe | Route::Node | Route::Private, _) => (&self.plain, self.plain.url(&path)),
         };
         self.plain.put(&format!("/list{number}"), Page::new(self.plain.url("/\n").into_bytes()));
         let mut last_server = origin;

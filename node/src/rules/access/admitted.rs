@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 
-use super::{AccessRequest, AccessRules, Content, Step};
+use super::{AccessRequest, AccessRules, Content, Route, Secret, Step};
+use crate::config::ClientNetwork;
 use crate::content::Url;
 
 /// The facts about a request that the access rules have permitted.
@@ -21,6 +22,21 @@ impl AccessRules {
     /// The same as for [`Self::decide`].
     pub fn admit(&self, request: AccessRequest) -> Result<Admitted, String> {
         self.decide(Step::Serve(&request))?;
+        Ok(Admitted { facts: Arc::new(request), is_sent: false })
+    }
+
+    /// Admits a request with these `headers` to a login that is for the networks `clients`.
+    ///
+    /// # Errors
+    /// The same as for [`Self::decide`].
+    pub fn admit_to_login(
+        &self,
+        request: AccessRequest,
+        headers: &HeaderMap,
+        clients: &[ClientNetwork],
+    ) -> Result<Admitted, String> {
+        let request = AccessRequest { route: Route::Private, secret: Secret::Credentials, ..request };
+        self.decide(Step::UseLogin { request: &request, headers, clients })?;
         Ok(Admitted { facts: Arc::new(request), is_sent: false })
     }
 

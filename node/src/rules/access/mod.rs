@@ -15,6 +15,9 @@ use crate::content::Url;
 pub use admitted::Admitted;
 pub use content::{Content, Secret};
 
+/// The start of the paths of [`Route::Private`].
+pub const PRIVATE_PATH: &str = "/-/private/";
+
 macro_rules! routes {
     ($($(#[$about:meta])* $name:ident,)+) => {
         /// The way in which a request names its upstream server.
@@ -45,6 +48,8 @@ routes! {
     Tunnel,
     /// A check whether a server responds. The client gets nothing of the response.
     Probe,
+    /// `GET /-/private/HOST/PATH`, which only [`Step::UseLogin`] permits.
+    Private,
     /// The node's own work, such as prefetching. Its host is that of the file's cache key.
     Node,
     /// `GET http://HOST/PATH`. A route of a later version is treated like this one.
@@ -118,6 +123,8 @@ impl AccessRequest {
 pub enum Step<'a> {
     /// Serve its own client, from the cache or from upstream, or do its own work.
     Serve(&'a AccessRequest),
+    /// Serve its own client with a login that is for the networks `clients`. `headers` are those of the client's request.
+    UseLogin { request: &'a AccessRequest, headers: &'a HeaderMap, clients: &'a [ClientNetwork] },
     /// Send a request through another node's uplink.
     SendToPeer(&'a AccessRequest),
     /// Use its own uplink for another node.
@@ -167,7 +174,15 @@ impl AccessRules {
         match step {
             // The `[clients]` section does not restrict the node, which also reads directory listings.
             Step::Serve(request) if request.route == Route::Node => self.check_host(request),
+            Step::Serve(request) | Step::SendToPeer(request) | Step::ForwardForPeer(request)
+                if request.route == Route::Private =>
+            {
+                Err("a private file is available only from a server with a login for it".into())
+            }
             Step::Serve(request) => self.check_client(request),
+            Step::UseLogin { request, headers, clients } => {
+                check_user_of_login(request.client, headers, clients).and(self.check_client(request))
+            }
             Step::SendToPeer(request) => self.check_passage_through_peer(request),
             Step::ForwardForPeer(request) => self.check_passage_through_peer(request).and(self.check_client(request)),
             Step::Connect(host, address) if self.needs_public_address(host) && is_private_address(address) => {
@@ -190,6 +205,8 @@ impl AccessRules {
         let is_allowed = match route {
             Route::Proxy | Route::MirrorUrl | Route::Digest | Route::Registry | Route::Tunnel => self.is_listed(host),
             Route::NamedRepository | Route::MirrorList | Route::Probe | Route::Node => !self.needs_public_address(host),
+            // The administrator has named the host in the login.
+            Route::Private => true,
         };
         if is_allowed { Ok(()) } else { refuse(format!("a request for {host}"), "[upstream] hosts") }
     }
@@ -237,6 +254,19 @@ impl AccessRules {
             }
             _ => return Ok(()),
         })
+    }
+}
+
+/// A client's address is its only proof, so a proxy must not lend its own address to others.
+fn check_user_of_login(client: Option<IpAddr>, headers: &HeaderMap, clients: &[ClientNetwork]) -> Result<(), String> {
+    if ["via", "forwarded", "x-forwarded-for"].into_iter().any(|name| headers.contains_key(name)) {
+        return Err("a request for a private file through a proxy (connect to the node directly)".into());
+    }
+    match client {
+        Some(client) if !clients.iter().any(|network| network.contains(client)) => {
+            refuse(format!("a request for a private file from {client}"), "[logins.NAME] clients")
+        }
+        _ => Ok(()),
     }
 }
 

@@ -16,7 +16,7 @@ use super::next_hop::NextHop;
 use super::parent;
 use super::pool::Connection;
 use super::stream::UpstreamStream;
-use super::tls::TlsClient;
+use super::tls::{PrivateTls, TlsClient};
 use crate::config::{HostPort, ParentProxy};
 use crate::fault::{Cause, Fault};
 use crate::os::net;
@@ -98,10 +98,11 @@ impl Connector {
         stream: UpstreamStream,
         name: &str,
         offers_http2: bool,
+        private: Option<&PrivateTls>,
         deadline: ConnectDeadline,
     ) -> Result<UpstreamStream, Fault> {
         let late = |late| no_connection_fault(name, format!("the TLS handshake did not complete {late}"));
-        deadline.run_or_time_out(self.tls.handshake(host, stream, offers_http2), late).await
+        deadline.run_or_time_out(self.tls.handshake(host, stream, offers_http2, private), late).await
     }
 
     async fn dial(
@@ -133,7 +134,7 @@ impl Connector {
         if !parent.is_tls {
             return Ok(stream);
         }
-        self.start_tls(&parent.host, stream, &parent::describe_parent_proxy(parent), false, deadline).await
+        self.start_tls(&parent.host, stream, &parent::describe_parent_proxy(parent), false, None, deadline).await
     }
 
     /// Connects to a proxy from the configuration. Any address is allowed, including loopback, except for this node's

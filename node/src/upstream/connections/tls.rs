@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use imirror_common::certificates::tls_client_config;
 use rustls::pki_types::ServerName;
@@ -21,6 +22,21 @@ pub(in crate::upstream) const ALPN_HTTP2: &[u8] = b"h2";
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct TlsClient(Mutex<Option<Arc<ClientConfig>>>);
 
+/// The TLS settings of a login. Its connections serve no request with other settings.
+#[derive(Clone)]
+pub struct PrivateTls {
+    config: Arc<ClientConfig>,
+    /// A number that no other settings have had in this process.
+    pub(in crate::upstream) id: u64,
+}
+
+impl PrivateTls {
+    pub fn new(config: ClientConfig) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        Self { config: Arc::new(config), id: NEXT_ID.fetch_add(1, Ordering::Relaxed) }
+    }
+}
+
 impl TlsClient {
     /// Trusts only these certificates instead of the platform's trust store.
     #[cfg(test)]
@@ -38,10 +54,14 @@ impl TlsClient {
         host: &str,
         stream: UpstreamStream,
         offers_http2: bool,
+        private: Option<&PrivateTls>,
     ) -> Result<UpstreamStream, Fault> {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| tls_fault(host, "the host name is not valid for a TLS certificate"))?;
-        let config = self.config().await.map_err(|detail| tls_fault(host, &detail))?;
+        let config = match private {
+            Some(private) => private.config.clone(),
+            None => self.config().await.map_err(|detail| tls_fault(host, &detail))?,
+        };
         let mut protocols = config.alpn_protocols.clone();
         if offers_http2 {
             protocols.insert(0, ALPN_HTTP2.into());

@@ -1,0 +1,66 @@
+//! Turns a login's client certificate and CA file into TLS settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use imirror_common::certificates::tls_client_config;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::ring::default_provider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
+
+use crate::os::clock::Timestamp;
+
+/// Returns the certificates in a PEM file. Other sections, such as Red Hat's entitlement data, are skipped.
+pub(super) fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().unwrap_or_default();
+    if certificates.is_empty() { Err("expected a certificate in PEM format".into()) } else { Ok(certificates) }
+}
+
+/// Combines a certificate `chain` with its `key` in PEM format.
+pub(super) fn parse_key(chain: Vec<CertificateDer<'static>>, key: &[u8]) -> Result<Arc<CertifiedKey>, String> {
+    // The parser's own error can quote the file.
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "expected an unencrypted private key in PEM format")?;
+    match CertifiedKey::from_der(chain, key, &default_provider()) {
+        Ok(certified) => Ok(Arc::new(certified)),
+        Err(Error::InconsistentKeys(_)) => Err("the key belongs to another certificate; copy both files again".into()),
+        Err(error) => Err(format!("the key or its certificate is not supported: {error}")),
+    }
+}
+
+/// Builds settings that trust only `authorities`, and present the `client` certificate.
+pub(super) fn tls_settings(
+    authorities: Vec<CertificateDer<'static>>,
+    client: Option<Arc<CertifiedKey>>,
+) -> Option<ClientConfig> {
+    let mut config = Arc::unwrap_or_clone(tls_client_config(authorities).ok()??);
+    if let Some(client) = client {
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(client));
+    }
+    Some(config)
+}
+
+/// Fails if `certificate` has expired or is not valid yet.
+pub(super) fn check_validity_period(certificate: &CertificateDer<'static>, now: Timestamp) -> Result<(), String> {
+    // rustls reveals the dates only in the errors of a verification, which checks them first.
+    let verify = || {
+        let mut roots = RootCertStore::empty();
+        roots.add(certificate.clone()).ok()?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into()).build();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now.unix_seconds()));
+        verifier.ok()?.verify_server_cert(certificate, &[], &ServerName::try_from("invalid").ok()?, &[], now).err()
+    };
+    let date = |time: UnixTime| Timestamp(time.as_secs().saturating_mul(1000)).format_local_to_minute();
+    match verify() {
+        Some(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
+            Err(format!("the certificate expired on {}; renew it", date(not_after)))
+        }
+        Some(Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. })) => {
+            Err(format!("the certificate is not valid before {}; check this machine's clock", date(not_before)))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,162 @@
+//! Reads and validates the files of one login.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use rustls::pki_types::CertificateDer;
+
+use super::base_url::{BaseUrl, parse_url_file};
+use super::certificates::{check_validity_period, parse_certificates, parse_key, tls_settings};
+use crate::config;
+use crate::content::Url;
+use crate::os::clock::Timestamp;
+use crate::upstream::PrivateTls;
+
+/// An entitlement certificate lists all repositories of its account, which can take a megabyte.
+const FILE_BYTES_MAX: u64 = 8 << 20;
+
+const KEY_SUFFIX: &str = "-key.pem";
+
+/// Why a login's files cannot be used. It never quotes their contents.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {reason}", path.display())]
+pub struct LoginError {
+    pub path: PathBuf,
+    pub reason: String,
+}
+
+/// The contents of a login's files at one moment.
+#[derive(PartialEq, Eq)]
+pub struct LoginFiles {
+    urls: FileContents,
+    /// The client certificate and its key.
+    certificate: Option<(FileContents, FileContents)>,
+    authorities: Option<FileContents>,
+}
+
+#[derive(PartialEq, Eq)]
+struct FileContents {
+    path: PathBuf,
+    bytes: Vec<u8>,
+}
+
+/// A login that is ready for use.
+pub struct LoadedLogin {
+    bases: Vec<BaseUrl>,
+    certificate: Option<(PathBuf, CertificateDer<'static>)>,
+}
+
+impl LoginFiles {
+    /// Reads the files that `settings` names. Blocks on the disk.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable, or if the directory does not have exactly one certificate.
+    pub fn read(settings: &config::Login) -> Result<Self, LoginError> {
+        Self::read_with_urls(settings, FileContents::read(&settings.url_file)?.bytes)
+    }
+
+    /// Like [`Self::read`], for a URL file that has not been written yet.
+    ///
+    /// # Errors
+    /// The same as for [`Self::read`].
+    pub fn read_with_urls(settings: &config::Login, urls: Vec<u8>) -> Result<Self, LoginError> {
+        Ok(Self {
+            urls: FileContents { path: settings.url_file.clone(), bytes: urls },
+            certificate: settings.certificate_dir.as_deref().map(read_certificate_and_key).transpose()?,
+            authorities: settings.ca_file.as_deref().map(FileContents::read).transpose()?,
+        })
+    }
+
+    /// Validates the files. Blocks on the disk if it needs the machine's trust store.
+    ///
+    /// # Errors
+    /// Fails if a file is malformed, or if the certificate is not valid at `now`.
+    pub fn parse(&self, now: Timestamp) -> Result<LoadedLogin, LoginError> {
+        let mut login = LoadedLogin {
+            bases: self.urls.parse(|bytes| parse_url_file(&String::from_utf8_lossy(bytes)))?,
+            certificate: None,
+        };
+
+        let mut client = None;
+        if let Some((certificate, key)) = &self.certificate {
+            let chain = certificate.parse(parse_certificates)?;
+            login.certificate = chain.first().map(|own| (certificate.path.clone(), own.clone()));
+            client = Some(key.parse(|key| parse_key(chain, key))?);
+        }
+        login.check_certificate(now)?;
+
+        let settings = match (&self.authorities, &self.certificate) {
+            (None, None) => return Ok(login),
+            (Some(file), _) => file.parse(|pem| {
+                tls_settings(parse_certificates(pem)?, client).ok_or("there is no usable CA certificate".into())
+            })?,
+            (None, Some((file, _))) => file.parse(|_| {
+                tls_settings(rustls_native_certs::load_native_certs().certs, client)
+                    .ok_or("this machine has no trusted CA certificates; set `ca_file`".into())
+            })?,
+        };
+        let tls = PrivateTls::new(settings);
+        for base in &mut login.bases {
+            base.credentials.tls = Some(tls.clone());
+        }
+        Ok(login)
+    }
+}
+
+impl LoadedLogin {
+    pub fn base_urls(&self) -> &[BaseUrl] {
+        &self.bases
+    }
+
+    /// Returns the longest base URL that covers `url`. Of two equal ones, the later line counts.
+    pub fn base_of(&self, url: &Url) -> Option<&BaseUrl> {
+        self.bases.iter().filter(|base| base.covers(url)).max_by_key(|base| base.url.as_str().len())
+    }
+
+    /// Fails if the client certificate is not valid at `now`.
+    pub(super) fn check_certificate(&self, now: Timestamp) -> Result<(), LoginError> {
+        let Some((path, certificate)) = &self.certificate else { return Ok(()) };
+        check_validity_period(certificate, now).map_err(|reason| LoginError { path: path.clone(), reason })
+    }
+}
+
+impl FileContents {
+    fn read(path: &Path) -> Result<Self, LoginError> {
+        let read = || {
+            let metadata = fs::metadata(path)?;
+            if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
+                return Err(io::Error::other(format!("not a regular file of at most {FILE_BYTES_MAX} bytes")));
+            }
+            let mut bytes = Vec::new();
+            fs::File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+            Ok(Self { path: path.into(), bytes })
+        };
+        read().map_err(|error| unreadable(path, &error))
+    }
+
+    fn parse<T>(&self, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Result<T, LoginError> {
+        parse(&self.bytes).map_err(|reason| LoginError { path: self.path.clone(), reason })
+    }
+}
+
+/// Reads `NAME.pem` and `NAME-key.pem`. subscription-manager changes NAME at each renewal.
+fn read_certificate_and_key(dir: &Path) -> Result<(FileContents, FileContents), LoginError> {
+    let files = fs::read_dir(dir).map_err(|error| unreadable(dir, &error))?;
+    let names =
+        files.flatten().filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(KEY_SUFFIX)?.to_owned()));
+    let certificate = |name: &str| dir.join(format!("{name}.pem"));
+    let names: Vec<String> = names.filter(|name| certificate(name).exists()).take(2).collect();
+
+    let [name] = &names[..] else {
+        let found = if names.is_empty() { "none" } else { "several" };
+        let reason =
+            format!("expected exactly one certificate NAME.pem with its key NAME{KEY_SUFFIX}, but found {found}");
+        return Err(LoginError { path: dir.into(), reason });
+    };
+    Ok((FileContents::read(&certificate(name))?, FileContents::read(&dir.join(format!("{name}{KEY_SUFFIX}")))?))
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> LoginError {
+    LoginError { path: path.into(), reason: format!("cannot be read: {error}") }
+}

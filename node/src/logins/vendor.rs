@@ -1,0 +1,65 @@
+//! Sends requests with a login, and follows their redirects. This is the only code that chooses a request's secrets.
+
+use http::header::{LOCATION, USER_AGENT};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, safe_redirect_target};
+
+use super::login::LoadedLogin;
+use crate::config::Config;
+use crate::content::Url;
+use crate::fault::{Cause, Fault};
+use crate::os::clock::Clock;
+use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, Route};
+use crate::upstream::{
+    Credentials, HttpTransport, ListenAddress, Request, Requester, UpstreamComponents, UpstreamResponse,
+};
+
+const REDIRECT_BODY_BYTES_MAX: usize = 16 * 1024;
+
+/// Sends a GET or HEAD request, with no headers but `conditions`. Each request gets the secrets of the base URL that
+/// covers it, and a redirect to any other URL gets none.
+pub(super) async fn fetch_with_login(
+    transport: &HttpTransport,
+    login: &LoadedLogin,
+    admitted: &Admitted,
+    method: Method,
+    mut url: Url,
+    conditions: HeaderMap,
+) -> Result<UpstreamResponse, Fault> {
+    let mut headers = conditions;
+    headers.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
+    let anonymous = Credentials::default();
+
+    for _ in 0..=REDIRECTS_MAX {
+        let credentials = login.base_of(&url).map_or(&anonymous, |base| &base.credentials);
+        let request = Request::new(method.clone(), url.clone(), headers.clone(), Requester::for_all_clients(admitted));
+        let mut response = transport.send_with_credentials(request, credentials).await?;
+        if !is_followed_redirect(response.status) {
+            return Ok(response);
+        }
+        // Only a connection whose body has been read can be reused.
+        let _ = response.body.read_up_to(REDIRECT_BODY_BYTES_MAX).await;
+        let target = response.headers.get(LOCATION).and_then(|it| safe_redirect_target(&url, it.as_bytes()));
+        url = target.ok_or_else(|| Fault::malformed_response(url.host(), "a redirect that does not lead to HTTPS"))?;
+    }
+    Err(Fault::new(Cause::RedirectLoop { host: url.host().into() }))
+}
+
+/// Requests `url` with `login`, as a node with `config` would, and returns the status after all redirects. It needs a
+/// Tokio runtime, but no running node.
+///
+/// # Errors
+/// Fails if no base URL covers `url`, or if no response arrives.
+pub async fn test_login(config: &Config, login: &LoadedLogin, url: &Url) -> Result<StatusCode, Fault> {
+    if login.base_of(url).is_none() {
+        return Err(Fault::bad_request("the URL is not below a base URL of the login"));
+    }
+    let own_address = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
+    let rules = AccessRules::new(config);
+    let upstream = UpstreamComponents::start(&config.upstream, own_address, Clock::system(), rules, None);
+
+    let access = AccessRequest::for_server(None, Route::Private, url.host(), url.port(), Content::Repository);
+    let admitted = upstream.routes.admit_to_login(access, &HeaderMap::new(), &[])?;
+    let response = fetch_with_login(&upstream.transport, login, &admitted, Method::GET, url.clone(), HeaderMap::new());
+    Ok(response.await?.status)
+}
