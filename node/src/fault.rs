@@ -70,6 +70,8 @@ pub enum Cause {
     Parent { proxy: Arc<str>, detail: Arc<str> },
     /// A repository's mirror list could not be fetched. `list` is its URL or the configuration section that defines it.
     NoMirrors { list: Arc<str>, detail: Arc<str> },
+    /// One of this node's logins is unusable, or upstream has refused a request with it.
+    Login { name: Arc<str>, detail: Arc<str> },
     /// There were too many redirects, or a URL redirected to itself.
     RedirectLoop { host: Arc<str> },
     /// The request has already passed through this node or another node of the same cluster.
@@ -115,6 +117,7 @@ impl Fault {
             | NoResponse { .. }
             | TooSlow { .. }
             | NoMirrors { .. }
+            | Login { .. }
             | Parent { .. } => (ErrorSource::Upstream, RetryPolicy::OtherSource),
             Stalled { .. } | Truncated { .. } => (ErrorSource::Upstream, RetryPolicy::SameSource),
             Malformed { .. } | Status { .. } | Changed { .. } | WrongDigest { .. } | RedirectLoop { .. } => {
@@ -219,6 +222,7 @@ impl Fault {
             | Tls { .. }
             | Parent { .. }
             | NoMirrors { .. }
+            | Login { .. }
             | Truncated { .. }
             | Malformed { .. }
             | Changed { .. }
@@ -269,6 +273,7 @@ impl Fault {
             DestinationForbidden { .. } => "destination-forbidden",
             Parent { .. } => "parent-proxy",
             NoMirrors { .. } => "no-mirrors",
+            Login { .. } => "login",
             RedirectLoop { .. } => "redirect-loop",
             ForwardingLoop { .. } => "forwarding-loop",
             Limit { .. } => "limit",
@@ -290,6 +295,7 @@ impl fmt::Display for Cause {
             NameNotFound { host, detail } => {
                 write!(f, "cannot resolve {host}: {detail}")
             }
+            Login { name, detail } => write!(f, "the login {name}: {detail}"),
             Refused { address } => write!(f, "{address} refused the connection"),
             NoConnection { address, detail } => write!(f, "no connection to {address}: {detail}"),
             Tls { host, detail } => write!(f, "TLS with {host} failed: {detail}"),

@@ -206,7 +206,10 @@ fn api_page_lists_exactly_the_paths_in_the_source() {
         format!("{directory}{name}")
     };
     let mut in_source = BTreeSet::new();
-    for (path, text) in ["node/src/web", "node/src/server", "node/src/proxy"].into_iter().flat_map(rust_sources) {
+    for (path, text) in ["node/src/web", "node/src/server", "node/src/proxy", "node/src/rules/access"]
+        .into_iter()
+        .flat_map(rust_sources)
+    {
         in_source.extend(code_lines(&path, &text).flat_map(|(_, line)| line.split("/-/").skip(1)).map(endpoint));
     }
     let page = read_reference_page("http-api.md");

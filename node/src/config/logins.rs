@@ -50,3 +50,41 @@ impl Login {
         Err(raw.report_problem(&key, format!("[logins.{name}]: {mistake}")))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    const VALID: &str = "[logins.a]\nclients = ['192.0.2.0/24']\nurl_file = '/a'";
+
+    fn problems_in(text: &str) -> String {
+        let mut raw = RawSettings::defaults();
+        raw.read_toml(Path::new("imirror.toml"), text);
+        let _ = Login::read_all_logins(&mut raw);
+        raw.problems.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn incomplete_or_misplaced_login_is_rejected() {
+        assert_eq!(problems_in(VALID), "");
+        for (text, expected) in [
+            ("[logins.a]".into(), "imirror.toml:1: [logins.a]: `clients` must list"),
+            (VALID.replace("'192.0.2.0/24'", ""), "`clients` must list"),
+            (VALID.replace("url_file", "ca_file"), "`url_file` must name"),
+            (VALID.replace("'/a'", "'a'"), "an absolute file path"),
+            (format!("{VALID}\ncafile = '/b'"), "did you mean `logins.a.ca_file`?"),
+            (VALID.replace(".a]", ".'a.b']"), "a login name cannot contain a dot"),
+            (format!("role = 'workstation'\n{VALID}"), "a workstation cannot"),
+            (format!("upstream.uplink = false\n{VALID}"), "without an uplink"),
+        ] {
+            assert!(problems_in(&text).contains(expected), "{text}: {}", problems_in(&text));
+        }
+    }
+
+    #[test]
+    fn no_key_is_shared_with_the_site() {
+        assert!(Login::KEYS.iter().all(|key| key.scope == KeyScope::Machine));
+    }
+}

@@ -25,6 +25,7 @@ use crate::fault::Fault;
 use crate::fetch::{
     ActiveDownloads, FetchComponents, FetchOptions, NodeHandles, PeerFetcher, Purger, SilenceWatch, StoredCopies,
 };
+use crate::logins::Logins;
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{net, tasks};
@@ -75,6 +76,7 @@ pub(super) struct Components {
     pub(super) proxy: Proxy,
     registries: Arc<RegistryCache>,
     python_pages: Arc<PythonIndexPages>,
+    pub(super) logins: Arc<Logins>,
     pub(super) peer_transfers: PeerTransferService,
     pub(super) site_keys: SiteSigningKeys,
     pub(super) site: Site,
@@ -182,6 +184,10 @@ impl Components {
         let proxy = Proxy::new(&node, &fetch, snapshots.clone());
         let registries = RegistryCache::new(&node, &fetch, proxy.clone());
         let python_pages = PythonIndexPages::new(&node, &fetch, proxy.clone());
+        let routes = node.upstream.routes.clone();
+        let transport = node.upstream.transport.clone();
+        let logins =
+            Logins::open(&config.logins, node.store.clone(), routes, transport, telemetry.clone(), &clock).await;
         let peer_transfers = PeerTransferService::new(&node, &fetch, role.transfers);
         let prefetcher = Prefetcher::new(config.prefetch.clone(), &config.state_dir, snapshots.clone(), &node, &fetch);
         let import = ImportHandle::new(&node);
@@ -220,6 +226,7 @@ impl Components {
             proxy,
             registries,
             python_pages,
+            logins: Arc::new(logins),
             peer_transfers,
             site_keys,
             site,
@@ -300,6 +307,7 @@ impl Components {
             proxy: self.proxy.clone(),
             registries: self.registries.clone(),
             python_pages: self.python_pages.clone(),
+            logins: self.logins.clone(),
             snapshots: self.snapshots.clone(),
             store: self.store.clone(),
             routes: self.upstream.routes.clone(),

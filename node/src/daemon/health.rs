@@ -100,6 +100,7 @@ impl Components {
             unreachable,
             skipped_mirrors: describe(skipped, cause_and_details),
             checksum_mismatches: describe(self.upstream.host_health.hosts_that_sent_wrong_content(), Fault::to_string),
+            logins: self.logins.problems(),
         }
     }
 

@@ -142,6 +142,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     } else {
         let idle_connections = components.upstream.idle_connections.clone();
         tasks::spawn("close idle upstream connections", idle_connections.run_idle_connection_cleanup());
+        tasks::spawn("watch the files of the logins", components.logins.clone().watch_files());
         tasks::spawn("test the other servers", components.clone().test_addresses_periodically());
         tasks::spawn("test the central proxy", components.clone().test_central_proxy_while_it_fails());
     }

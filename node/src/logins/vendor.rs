@@ -1,12 +1,16 @@
 //! Sends requests with a login, and follows their redirects. This is the only code that chooses a request's secrets.
 
+use std::sync::Arc;
+
 use http::header::{LOCATION, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, safe_redirect_target};
 
 use super::login::LoadedLogin;
+use super::watched::{RefusalScope, WatchedLogin};
 use crate::config::Config;
 use crate::content::Url;
+use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Clock;
 use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, Route};
@@ -16,9 +20,78 @@ use crate::upstream::{
 
 const REDIRECT_BODY_BYTES_MAX: usize = 16 * 1024;
 
+/// An admitted request for a private file, with the login that covers it.
+#[derive(Clone)]
+pub(super) struct VendorRequest {
+    transport: Arc<HttpTransport>,
+    watched: Arc<WatchedLogin>,
+    login: Arc<LoadedLogin>,
+    admitted: Admitted,
+    url: Url,
+}
+
+impl VendorRequest {
+    pub(super) fn new(
+        transport: Arc<HttpTransport>,
+        watched: Arc<WatchedLogin>,
+        login: Arc<LoadedLogin>,
+        admitted: Admitted,
+        url: Url,
+    ) -> Self {
+        Self { transport, watched, login, admitted, url }
+    }
+
+    pub(super) fn login_name(&self) -> &str {
+        self.watched.name()
+    }
+
+    pub(super) fn url(&self) -> &Url {
+        &self.url
+    }
+
+    /// Returns the vendor's 200 or 304, and records whether the login works.
+    ///
+    /// # Errors
+    /// Fails with `Status` only for a missing file. A client would take any other status for the vendor's verdict on
+    /// its own login.
+    pub(super) async fn send(&self, method: Method, conditions: HeaderMap) -> Result<UpstreamResponse, Fault> {
+        let Self { transport, watched, login, admitted, url } = self;
+        let is_package = classify_url(url).class == ContentClass::Package;
+        let scope_of = |url: &Url| login.base_of(url).map(|base| RefusalScope { line: base.line, is_package });
+
+        let result = fetch_with_login(transport, login, admitted, method, url.clone(), conditions).await;
+        let response = result.inspect_err(|fault| {
+            // With TLS 1.3, the refusal of a client certificate arrives in place of the response.
+            if let Cause::Tls { host, .. } | Cause::Malformed { host, .. } = &fault.cause
+                && **host == *url.host()
+                && let Some(scope) = scope_of(url)
+            {
+                watched.record_refusal(login, RefusalScope { is_package: false, ..scope }, &fault.to_string());
+            }
+        })?;
+
+        let host = response.url.host();
+        let status = response.status;
+        tracing::debug!(login = watched.name(), host, %status, "the vendor has responded");
+        match (status.as_u16(), scope_of(&response.url)) {
+            (200 | 304, last_scope) => {
+                scope_of(url).into_iter().chain(last_scope).for_each(|scope| watched.record_acceptance(scope));
+                Ok(response)
+            }
+            (404 | 410, _) => Err(Fault::from_http_status(host, status, &HeaderMap::new())),
+            (401 | 403, Some(scope)) => {
+                let reason = format!("{host} refuses it with {status} for line {} of its `url_file`", scope.line);
+                watched.record_refusal(login, scope, &reason);
+                Err(watched.fault(&reason))
+            }
+            _ => Err(watched.fault(&format!("{host} responded with {status}"))),
+        }
+    }
+}
+
 /// Sends a GET or HEAD request, with no headers but `conditions`. Each request gets the secrets of the base URL that
 /// covers it, and a redirect to any other URL gets none.
-pub(super) async fn fetch_with_login(
+async fn fetch_with_login(
     transport: &HttpTransport,
     login: &LoadedLogin,
     admitted: &Admitted,

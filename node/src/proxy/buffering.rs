@@ -43,6 +43,7 @@ impl Proxy {
                 ResponseContent::Streamed(stream, _) => stream.reader_mut().next_chunk_in_memory(at..max + 1).await?,
                 ResponseContent::Partial(reader, ..) => reader.next_chunk_in_memory(at..max + 1).await?,
                 ResponseContent::PassedThrough(body) => body.next_chunk().await?,
+                ResponseContent::Private(..) => return Err(Fault::internal("cannot buffer a private file")),
                 ResponseContent::Live(_) => return Err(Fault::internal("cannot buffer an endless streaming response")),
             };
             let Some(chunk) = chunk else { return Ok(chunks) };

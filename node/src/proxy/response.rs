@@ -55,6 +55,8 @@ pub enum ResponseContent {
     /// Upstream's response to this request alone, which is verified on its way but not cached.
     Streamed(UncachedStream, RemainingBodySegments),
     PassedThrough(Box<UpstreamBody>),
+    /// A private file that the vendor has just confirmed, with the length of the body if that is known.
+    Private(BoxStream<'static, Result<Bytes, Fault>>, Option<u64>),
     /// A stream of text that the node itself generates.
     Live(BoxStream<'static, Bytes>),
 }

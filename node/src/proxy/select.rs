@@ -41,6 +41,19 @@ impl SelectedResponseParts {
     }
 }
 
+impl ProxyResponse {
+    /// Responds to a GET request with the headers `request` from a file that is not the proxy's own.
+    pub(crate) fn with_requested_parts(
+        request: &HeaderMap,
+        head: &CachedResponseHead,
+        total: Option<u64>,
+        outcome: Outcome,
+        content: impl FnOnce(RemainingBodySegments) -> ResponseContent,
+    ) -> Self {
+        select_parts(&Method::GET, request, "", head, total, head.headers.clone()).into_response(outcome, None, content)
+    }
+}
+
 impl ClientRequest {
     /// Returns the host of the mirror list from which the node chooses a server. The traffic counts for that host,
     /// because `url` is only the list's first entry, which may be dead.
@@ -188,9 +201,21 @@ fn apply_conditions_and_ranges(
     request: &ClientRequest,
     head: &CachedResponseHead,
     total: Option<u64>,
+    headers: HeaderMap,
+) -> SelectedResponseParts {
+    select_parts(&request.method, &request.headers, request.key.as_str(), head, total, headers)
+}
+
+/// `boundary_seed` determines the delimiter between several ranges.
+fn select_parts(
+    method: &Method,
+    request: &HeaderMap,
+    boundary_seed: &str,
+    head: &CachedResponseHead,
+    total: Option<u64>,
     mut headers: HeaderMap,
 ) -> SelectedResponseParts {
-    match conditional::evaluate_preconditions(&request.method, &request.headers, head.status, &head.headers) {
+    match conditional::evaluate_preconditions(method, request, head.status, &head.headers) {
         PreconditionResult::Full => {}
         PreconditionResult::NotModified => {
             headers.remove(CONTENT_TYPE);
@@ -202,10 +227,10 @@ fn apply_conditions_and_ranges(
         }
     }
     // Ranges apply only to a GET whose response would otherwise be 200 (RFC 9110, section 14.2).
-    let allows_ranges = request.method == Method::GET && head.status == StatusCode::OK;
-    let range = if allows_ranges { request.headers.get(RANGE).and_then(|v| v.to_str().ok()) } else { None };
+    let allows_ranges = method == Method::GET && head.status == StatusCode::OK;
+    let range = if allows_ranges { request.get(RANGE).and_then(|v| v.to_str().ok()) } else { None };
     let requested = match (range, total) {
-        (Some(range), Some(total)) if conditional::if_range_allows_range(&request.headers, &head.headers) => {
+        (Some(range), Some(total)) if conditional::if_range_allows_range(request, &head.headers) => {
             range::parse_range_header(range, total)
         }
         _ => range::RequestedRanges::Whole,
@@ -231,8 +256,7 @@ fn apply_conditions_and_ranges(
         }
         range::RequestedRanges::Several(ranges) => {
             let content_type = headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
-            match range::multipart_body(&ranges, known_total, content_type.as_deref(), request.key.as_str().as_bytes())
-            {
+            match range::multipart_body(&ranges, known_total, content_type.as_deref(), boundary_seed.as_bytes()) {
                 Some((content_type, parts)) => {
                     // The object's own content type moves into the headers of each part.
                     if let Ok(value) = HeaderValue::try_from(content_type) {

@@ -36,6 +36,7 @@ enum BodySource {
     Stored(StoredContent),
     Partial(Box<DownloadReader>),
     PassedThrough(Box<UpstreamBody>),
+    Private(BoxStream<'static, Result<Bytes, Fault>>),
     Live(BoxStream<'static, Bytes>),
     Waiting(BoxFuture<'static, (BodySource, Result<Option<Bytes>, Fault>)>),
     Failed(Fault),
@@ -51,6 +52,10 @@ impl ResponseBody {
             ResponseContent::Partial(reader, segments, _) => (BodySource::Partial(reader), segments),
             ResponseContent::Streamed(stream, segments) => (BodySource::Partial(stream.into_reader()), segments),
             ResponseContent::PassedThrough(body) => (BodySource::PassedThrough(body), RemainingBodySegments::default()),
+            ResponseContent::Private(_, Some(0)) => (BodySource::Done, RemainingBodySegments::default()),
+            ResponseContent::Private(chunks, length) => {
+                (BodySource::Private(chunks), RemainingBodySegments::whole(length))
+            }
             ResponseContent::Live(events) => (BodySource::Live(events), RemainingBodySegments::default()),
         };
         let mut body = Self { source, segments, recorder };
@@ -161,6 +166,14 @@ impl ResponseBody {
                             self.recorder.mark_complete();
                         }
                         return Poll::Ready(Some(Ok(frame)));
+                    }
+                    Some(Err(fault)) => return self.abort_after_flush(fault, cx),
+                    None => return self.finish(),
+                },
+                BodySource::Private(chunks) => match ready!(chunks.poll_next_unpin(cx)) {
+                    Some(Ok(bytes)) => {
+                        self.segments.advance(bytes.len() as u64);
+                        return self.send_frame(bytes);
                     }
                     Some(Err(fault)) => return self.abort_after_flush(fault, cx),
                     None => return self.finish(),

@@ -38,6 +38,7 @@ use crate::config;
 use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
 use crate::fetch::{SilenceWatch, StoredCopies};
+use crate::logins::Logins;
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
 use crate::os::sendfile::{SendfileQueue, SendfileStream};
@@ -48,6 +49,7 @@ use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, Respo
 use crate::python_index::PythonIndexPages;
 use crate::registries::RegistryCache;
 use crate::repository::{KnownRepositories, MetadataGenerations};
+use crate::rules::access::PRIVATE_PATH;
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::snapshots::RepositorySnapshots;
 use crate::store::Store;
@@ -109,6 +111,7 @@ pub struct ClientService {
     pub proxy: Proxy,
     pub registries: Arc<RegistryCache>,
     pub python_pages: Arc<PythonIndexPages>,
+    pub logins: Arc<Logins>,
     pub snapshots: RepositorySnapshots,
     pub(crate) store: Store,
     pub(crate) routes: Arc<Routes>,
@@ -343,7 +346,9 @@ impl ClientConnectionState {
         let mut recorder = ResponseRecorder::start(self, self.service.clock.now(), request.method(), header);
         // Record the request target before parsing it, so that an invalid target is logged too. Administrators search
         // the access log for mistyped URLs.
-        let target = redact_login(&request.uri().to_string()).into_owned();
+        let is_private_file = request.uri().path().starts_with(PRIVATE_PATH);
+        let target =
+            if is_private_file { PRIVATE_PATH.into() } else { redact_login(&request.uri().to_string()).into_owned() };
         recorder.set_request_target(RequestTarget::Text(target), RequestedContentKind::Other);
         recorder.set_has_credentials(has_credentials(request.headers()));
         recorder

@@ -24,6 +24,7 @@ mod own_url;
 mod peeking_stream;
 pub mod peer;
 mod pipeline;
+mod private_route;
 pub mod redirected;
 mod routes;
 mod run_reports;

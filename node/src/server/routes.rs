@@ -28,7 +28,7 @@ use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent
 use crate::python_index;
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
-use crate::rules::access::{AccessRequest, Content, Route, Step};
+use crate::rules::access::{AccessRequest, Content, PRIVATE_PATH, Route, Step, check_not_forwarding_private_file};
 use crate::statistics::is_displayable_host_name;
 use crate::telemetry::status::RepositoryReport;
 use crate::telemetry::{Outcome, RequestedContentKind};
@@ -142,6 +142,8 @@ impl ClientService {
         let headers = request.headers();
         match target {
             ParsedTarget::Resource(url) => {
+                // Refuse this before the URL is recorded as that of a public package.
+                check_not_forwarding_private_file(&url).map_err(Fault::forbidden)?;
                 let resolved = self.repos.resolve(&url);
                 let route = if is_addressed_to_node { Route::MirrorUrl } else { Route::Proxy };
                 let file = NamedFile { route, named: url, resolved };
@@ -203,6 +205,16 @@ impl ClientService {
                 Ok(ProxyResponse::text(StatusCode::NOT_ACCEPTABLE, "This is an apt proxy.\n", Outcome::Own))
             }
             ParsedTarget::Own { path, is_own_host } => {
+                if let Some(file) = path.strip_prefix(PRIVATE_PATH) {
+                    if method != Method::GET && method != Method::HEAD {
+                        let text = "Private files support only GET and HEAD.\n";
+                        return Ok(into_proxy_response(method_not_allowed("GET, HEAD", text)));
+                    }
+                    if !is_own_host {
+                        return self.redirect_to_own_address(&path, client);
+                    }
+                    return Ok(self.serve_private_file(file, method, headers, client, recorder).await);
+                }
                 recorder.set_own_page(path.clone());
                 self.serve_own_path(&path, is_own_host, method, headers, client).await
             }
@@ -221,8 +233,7 @@ impl ClientService {
     ) -> Result<ProxyResponse, Fault> {
         let target = EndpointTarget::parse(path);
         if !is_own_host && !target.is_some_and(|target| target.endpoint.is_served_under_any_host_name()) {
-            let local = client.local.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()).to_string());
-            return redirect_to_own_address(path, self.public_address.as_ref().map(ToString::to_string).or(local));
+            return self.redirect_to_own_address(path, client);
         }
 
         match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
@@ -242,6 +253,11 @@ impl ClientService {
             Ok(target) => self.serve_node_endpoint(target, method, headers, client).await,
             Err(refusal) => Ok(into_proxy_response(refusal.into_response())),
         }
+    }
+
+    fn redirect_to_own_address(&self, path: &str, client: &ClientConnectionState) -> Result<ProxyResponse, Fault> {
+        let local = client.local.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()).to_string());
+        redirect_to_own_address(path, self.public_address.as_ref().map(ToString::to_string).or(local))
     }
 
     async fn serve_node_endpoint(
@@ -312,7 +328,7 @@ impl ClientService {
             }
             Endpoint::LiveUrlCheck => {
                 self.telemetry.record_hook(self.clock.now(), client.address, false);
-                text_response(StatusCode::OK, "text/plain", "")
+                return Ok(self.announce_logins(headers, client));
             }
             Endpoint::RunReport => {
                 let run = parse_run(target.subpath());

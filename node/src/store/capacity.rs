@@ -148,10 +148,11 @@ impl Store {
     }
 
     /// Returns the bytes that cannot be evicted: downloads in progress, temporary files beyond their allowance, and the
-    /// files of other modules.
+    /// files of other modules and of the private store.
     pub(super) fn unevictable_bytes(&self) -> u64 {
         let temporary = self.reserved_bytes(WritePurpose::Temporary).saturating_sub(self.temporary_file_allowance());
-        self.bytes_reserved_for_downloads() + temporary + self.0.external_bytes_stored.load(Ordering::Relaxed)
+        let private = self.0.private_store.get().map_or(0, |it| it.evictable_bytes() + it.unevictable_bytes());
+        self.bytes_reserved_for_downloads() + temporary + private + self.0.external_bytes_stored.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes of temporary files that do not count towards the cache size.
@@ -325,6 +326,9 @@ impl Store {
     /// objects are in use or not yet in the index. The index writer thread therefore calls this again after each batch,
     /// and once a minute.
     pub(super) fn start_eviction_if_over_limit(&self) {
+        if let Some(main) = self.0.main_store.get().and_then(Weak::upgrade) {
+            Store(main).start_eviction_if_over_limit();
+        }
         if self.evictable_bytes() + self.unevictable_bytes() > self.size_limit_bytes() {
             self.evict_in_background();
         }

@@ -7,6 +7,7 @@
 //! partial/<key>                    download that is in progress or was interrupted
 //! partial/<key>.journal            ranges of the download that have been received
 //! partial/<number>.new             temporary file that will replace another file
+//! private-store/                   another store with this layout, for the files of logins
 //! index.redb  lock  clean  format  scrub
 //! ```
 

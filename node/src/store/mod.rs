@@ -49,6 +49,7 @@ mod lookup;
 mod names;
 mod object;
 mod partial;
+mod private;
 mod ranges;
 mod refill;
 mod removal;
@@ -64,7 +65,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -145,6 +146,9 @@ struct StoreInner {
     temporary_bytes: AtomicU64,
     /// Bytes that other parts of imirror store under the cache directory, such as parsed package indexes.
     external_bytes_stored: AtomicU64,
+    /// Links a main store and its private store, in one direction each.
+    private_store: OnceLock<Store>,
+    main_store: OnceLock<Weak<StoreInner>>,
     partials: Mutex<PartialDownloadFiles>,
     /// Downloads of unknown length that did not fit, with the number of bytes that they tried to reserve.
     oversized: quick_cache::sync::Cache<KeyHash, u64>,
@@ -270,6 +274,8 @@ impl Store {
             reserved_bytes: AtomicU64::new(0),
             temporary_bytes: AtomicU64::new(0),
             external_bytes_stored: AtomicU64::new(0),
+            private_store: OnceLock::new(),
+            main_store: OnceLock::new(),
             partials: Mutex::new(partials),
             oversized: quick_cache::sync::Cache::new(REMEMBERED_OVERSIZED_DOWNLOADS_MAX),
             passed_on: quick_cache::sync::Cache::new(REMEMBERED_PASSED_ON_FILES_MAX),
@@ -344,6 +350,9 @@ impl Store {
     /// Stops the background threads, writes the remaining changes to the index, and records a clean shutdown. Blocks
     /// the calling thread.
     pub fn close(&self) {
+        if let Some(private) = self.0.private_store.get() {
+            private.close();
+        }
         // Release the `scrubber` and `evictor` locks before joining the threads. The eviction thread takes the
         // `evictor` lock to check whether to continue, and would otherwise deadlock.
         let scrubber = self.0.scrubber.lock().take();

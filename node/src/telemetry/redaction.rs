@@ -69,7 +69,7 @@ hide! {
     TopLevelMetadataStatus { url }
     PrefetcherStatus { doing, current, missing }
     RecentFailure { what, why }
-    Health { degraded, unreachable, skipped_mirrors, checksum_mismatches }
+    Health { degraded, unreachable, skipped_mirrors, checksum_mismatches, logins }
     UrlLookupResult { url, key, download, flight, would, sources, said }
     ChecksumInRepositoryMetadata { root }
     PrefetchPackageStatus { url, error }
@@ -120,6 +120,7 @@ mod tests {
             unreachable: vec!["x".into()],
             skipped_mirrors: vec!["x".into()],
             checksum_mismatches: vec!["x".into()],
+            logins: vec!["x".into()],
         };
         let outcome = crate::telemetry::Outcome::Hit;
         status.recent_requests.push(RecentRequest { at: status.node.started, url: "x".into(), outcome, bytes: 1 });

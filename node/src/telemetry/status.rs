@@ -636,6 +636,9 @@ pub struct Health {
     /// The upstream hosts that recently sent content with a wrong checksum or signature, each with the details.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checksum_mismatches: Vec<String>,
+    /// The logins that are unusable or that their vendor refuses, each as `NAME: REASON`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub logins: Vec<String>,
 }
 
 /// Serialises timestamps in RFC 3339 format: `2026-11-01T09:43:05.123Z`.

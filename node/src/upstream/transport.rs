@@ -36,7 +36,7 @@ use crate::content::Url;
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::os::rate::RateLimiter;
-use crate::rules::access::{Admitted, PRIVATE_PATH, Route};
+use crate::rules::access::{Admitted, Route, check_not_forwarding_private_file};
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;
@@ -141,12 +141,7 @@ impl HttpTransport {
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
-        if url.path().starts_with(PRIVATE_PATH) {
-            // Another node would take this node's address for the client's, for example after a redirect.
-            return Err(Fault::forbidden(
-                "a request for a private file through a proxy (connect to the node directly)",
-            ));
-        }
+        check_not_forwarding_private_file(&url).map_err(Fault::forbidden)?;
         let parent = self.routes.parent_proxy_for(url.host());
         let forwarding_parent = if url.is_https() { None } else { parent };
         if forwarding_parent.is_some() {

@@ -2,6 +2,7 @@
 
 mod access;
 mod client_list;
+mod logins;
 mod monitoring;
 mod operations;
 mod own_work;

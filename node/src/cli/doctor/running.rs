@@ -100,8 +100,8 @@ mod tests {
         let health = Health {
             degraded: vec!["read-only".into()],
             unreachable: vec!["example.org:80: refused".into()],
-            skipped_mirrors: Vec::new(),
             checksum_mismatches: vec!["example.net:80: wrong digest".into()],
+            ..Health::default()
         };
         insta::assert_snapshot!(format_findings(&health_findings(&status, &health)));
     }

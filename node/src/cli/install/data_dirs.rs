@@ -34,9 +34,10 @@ const STATE_NAMES: &[&str] = &[
     "traffic-of-peers",
     "traffic-of-site",
 ];
-const CACHE_NAMES: &[&str] = &["catalogue", "clean", "format", "index.redb", "lock", "objects", "partial", "scrub"];
+const CACHE_NAMES: &[&str] =
+    &["catalogue", "clean", "format", "index.redb", "lock", "objects", "partial", "private-store", "scrub"];
 /// The subdirectories that a node creates in `state_dir` and `cache_dir`. `uninstall` keeps all others.
-const DIRECTORY_NAMES: &[&str] = &["catalogue", "metalinks", "objects", "partial"];
+const DIRECTORY_NAMES: &[&str] = &["catalogue", "metalinks", "objects", "partial", "private-store"];
 
 /// A directory in which a node has files.
 pub(super) struct DataDir {

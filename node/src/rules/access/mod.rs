@@ -18,6 +18,8 @@ pub use content::{Content, Secret};
 /// The start of the paths of [`Route::Private`].
 pub const PRIVATE_PATH: &str = "/-/private/";
 
+const PRIVATE_FILE_THROUGH_PROXY: &str = "a request for a private file through a proxy (connect to the node directly)";
+
 macro_rules! routes {
     ($($(#[$about:meta])* $name:ident,)+) => {
         /// The way in which a request names its upstream server.
@@ -257,10 +259,18 @@ impl AccessRules {
     }
 }
 
+/// Refuses a URL on another node's private route, which would take this node's address for the client's.
+///
+/// # Errors
+/// Returns the reason for a refusal.
+pub fn check_not_forwarding_private_file(url: &Url) -> Result<(), &'static str> {
+    if url.path().starts_with(PRIVATE_PATH) { Err(PRIVATE_FILE_THROUGH_PROXY) } else { Ok(()) }
+}
+
 /// A client's address is its only proof, so a proxy must not lend its own address to others.
 fn check_user_of_login(client: Option<IpAddr>, headers: &HeaderMap, clients: &[ClientNetwork]) -> Result<(), String> {
     if ["via", "forwarded", "x-forwarded-for"].into_iter().any(|name| headers.contains_key(name)) {
-        return Err("a request for a private file through a proxy (connect to the node directly)".into());
+        return Err(PRIVATE_FILE_THROUGH_PROXY.into());
     }
     match client {
         Some(client) if !clients.iter().any(|network| network.contains(client)) => {

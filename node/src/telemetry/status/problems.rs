@@ -22,6 +22,8 @@ pub enum ProblemKind {
     /// Clients cannot connect to a node's port or to its `public_address`.
     Address,
     Unreachable,
+    /// A login is unusable, or its vendor refuses it.
+    Login,
     /// A server may serve what the site's rules forbid.
     Rules,
     /// A node's service will not start at boot.
@@ -55,6 +57,7 @@ impl ProblemKind {
             Self::Down => "down",
             Self::Unreachable => "unreachable",
             Self::Address => "address",
+            Self::Login => "login",
             Self::Rules => "rules",
             Self::Disabled => "disabled",
             Self::Restart => "restart",
@@ -306,6 +309,16 @@ fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> V
                 .because(reason)
                 .with_effect("It serves files without caching them")
                 .with_hint("Check its disk"),
+        );
+    }
+    for entry in &health.logins {
+        let (name, reason) = entry.split_once(": ").unwrap_or((entry, ""));
+        let advice = "Check the subscription, and run `sudo imirror login add` again on that server";
+        problems.push(
+            Problem::new(ProblemKind::Login, node, format!("the login {name} of {node} does not work"), advice)
+                .because(reason)
+                .with_effect("Clients download its files from the vendor")
+                .with_hint("Renew the login"),
         );
     }
     for entry in &health.checksum_mismatches {

@@ -246,6 +246,7 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
         degraded: entries.clone(),
         unreachable: entries.clone(),
         skipped_mirrors: entries.clone(),
+        logins: entries.clone(),
         checksum_mismatches: entries,
     };
 

@@ -1,0 +1,260 @@
+//! Caches private files. The vendor confirms or sends a file once for all clients that request it meanwhile.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use http::header::LAST_MODIFIED;
+use http::{HeaderMap, Method, StatusCode};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::response::headers_for_clients;
+use super::vendor::VendorRequest;
+use crate::content::{KeyHash, Url};
+use crate::family::ContentClass;
+use crate::fault::{Cause, Fault};
+use crate::os::clock::Clock;
+use crate::os::tasks;
+use crate::proxy::StoredContent;
+use crate::rules::quirks::is_placeholder_date;
+use crate::rules::version::{conditional_headers, date_header, has_validators, not_modified_confirms_cached_response};
+use crate::store::{CachedResponseHead, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
+use crate::telemetry::Telemetry;
+use crate::upstream::{UpstreamBody, UpstreamResponse};
+
+pub(super) struct SharedFetches {
+    /// The private store.
+    store: Store,
+    telemetry: Arc<Telemetry>,
+    clock: Clock,
+    latest: Mutex<HashMap<KeyHash, Weak<Fetch>>>,
+}
+
+/// The clients' handle to one fetch, which stops when the last of them has left.
+pub(super) struct Fetch {
+    stage: watch::Receiver<Stage>,
+    store: Store,
+}
+
+#[derive(Clone)]
+pub(super) enum Stage {
+    Requesting,
+    /// The vendor has confirmed the cached file.
+    Confirmed(Arc<StoredContent>),
+    /// The vendor is sending the file, whose first `length` bytes can be read.
+    Download {
+        file: Arc<PartialObject>,
+        length: u64,
+        is_complete: bool,
+    },
+    /// The store cannot take the file. One client gets this response, and the others need their own.
+    Unshared(Arc<Mutex<Option<UpstreamResponse>>>),
+    Failed(Fault),
+}
+
+/// Deletes a download's file unless it has been committed.
+struct DiscardOnDrop(Arc<PartialObject>);
+
+impl SharedFetches {
+    /// Opens the private store, and deletes the files of all but these `logins`. Returns `None` if there is no login.
+    pub(super) async fn open(
+        main_store: Store,
+        logins: Vec<String>,
+        telemetry: Arc<Telemetry>,
+        clock: Clock,
+    ) -> Result<Option<Arc<Self>>, Fault> {
+        if logins.is_empty() {
+            return run_blocking("delete the private files", move || main_store.delete_private_store().map(|()| None))
+                .await;
+        }
+        let (store, unowned) = run_blocking("open the private store", move || {
+            let store = main_store.open_private_store()?;
+            let mut unowned = Vec::new();
+            store.for_each_entry(|entry| {
+                if logins.iter().all(|login| cache_key(login, &entry.url) != entry.key) {
+                    unowned.push(entry.key);
+                }
+            })?;
+            Ok((store, unowned))
+        })
+        .await?;
+        if !unowned.is_empty() {
+            store.remove_where(unowned, |_| true).await?;
+        }
+        Ok(Some(Arc::new(Self { store, telemetry, clock, latest: Mutex::default() })))
+    }
+
+    /// Returns the running fetch for `request`, and whether this call has started it.
+    pub(super) fn join_or_start(self: &Arc<Self>, request: &VendorRequest) -> (Arc<Fetch>, bool) {
+        let key = cache_key(request.login_name(), request.url());
+        let mut latest = self.latest.lock();
+        if let Some(fetch) = latest.get(&key).and_then(Weak::upgrade)
+            && matches!(*fetch.stage.borrow(), Stage::Requesting | Stage::Download { is_complete: false, .. })
+        {
+            return (fetch, false);
+        }
+
+        let (progress, stage) = watch::channel(Stage::Requesting);
+        let fetch = Arc::new(Fetch { stage, store: self.store.clone() });
+        latest.retain(|_, fetch| fetch.strong_count() > 0);
+        latest.insert(key, Arc::downgrade(&fetch));
+
+        let this = self.clone();
+        let request = request.clone();
+        tasks::spawn("fetch a private file", async move {
+            tokio::select! {
+                result = this.fetch(key, &request, &progress) => drop(progress.send(result.unwrap_or_else(Stage::Failed))),
+                () = progress.closed() => {}
+            }
+        });
+        (fetch, true)
+    }
+
+    /// Returns the last stage.
+    async fn fetch(
+        &self,
+        key: KeyHash,
+        request: &VendorRequest,
+        progress: &watch::Sender<Stage>,
+    ) -> Result<Stage, Fault> {
+        let Some(copy) = self.open_copy(key).await else {
+            return self.download(key, request, request.send(Method::GET, HeaderMap::new()).await?, progress).await;
+        };
+
+        self.telemetry.count_revalidation();
+        let cached = &copy.entry.head.headers;
+        let result = request.send(Method::GET, conditional_headers(cached)).await;
+        if let Err(Fault { cause: Cause::Status { status: 404 | 410, .. }, .. }) = result {
+            let _ = self.store.remove(key).await;
+        }
+        let mut response = result?;
+        if response.status == StatusCode::NOT_MODIFIED {
+            if not_modified_confirms_cached_response(cached, &response.headers) {
+                self.store.record_hit(&copy.entry, self.clock.now());
+                return Ok(Stage::Confirmed(Arc::new(copy)));
+            }
+            response = request.send(Method::GET, HeaderMap::new()).await?;
+        }
+        self.download(key, request, response, progress).await
+    }
+
+    /// Returns `None` if the file is missing or damaged.
+    async fn open_copy(&self, key: KeyHash) -> Option<StoredContent> {
+        let entry = self.store.lookup(key).await.ok()??;
+        let blob = self.store.open_blob(&entry).await.ok()?;
+        Some(StoredContent { entry, blob })
+    }
+
+    async fn download(
+        &self,
+        key: KeyHash,
+        request: &VendorRequest,
+        response: UpstreamResponse,
+        progress: &watch::Sender<Stage>,
+    ) -> Result<Stage, Fault> {
+        let head = CachedResponseHead { status: StatusCode::OK, headers: headers_for_clients(&response.headers) };
+        let metadata =
+            NewObjectMetadata::new(request.url().clone(), key, ContentClass::Other, head, response.body.length());
+        // Without framing, a truncated body would look complete.
+        let file = if response.body.has_body_framing() { self.create_file(metadata).await } else { None };
+        let Some(file) = file else { return Ok(Stage::Unshared(Arc::new(Mutex::new(Some(response))))) };
+
+        let _guard = DiscardOnDrop(file.clone());
+        let length = self.receive(response.body, &file, progress).await?;
+
+        let complete = file.clone();
+        run_blocking("commit a private file", move || {
+            complete.finish_and_verify_hashes(length)?;
+            // The store reports a failed commit, and the clients can still read the file.
+            let _ = complete.commit_to_cache();
+            Ok(())
+        })
+        .await?;
+        Ok(Stage::Download { file, length, is_complete: true })
+    }
+
+    /// Returns `None` if the file does not fit.
+    async fn create_file(&self, metadata: NewObjectMetadata) -> Option<Arc<PartialObject>> {
+        let is_reusable = can_be_confirmed(&metadata.head.headers);
+        let purpose = if is_reusable { WritePurpose::Needed } else { WritePurpose::Temporary };
+        let store = self.store.clone();
+        run_blocking("begin a private file", move || store.begin_download(metadata, purpose)).await.ok()
+    }
+
+    /// Writes `body` to `file`, and returns its length.
+    async fn receive(
+        &self,
+        mut body: UpstreamBody,
+        file: &Arc<PartialObject>,
+        progress: &watch::Sender<Stage>,
+    ) -> Result<u64, Fault> {
+        let mut length = 0;
+        loop {
+            // The last bytes wait for the commit, because a client that has them leaves, which would stop the fetch.
+            if Some(length) != file.total_length() {
+                progress.send_replace(Stage::Download { file: file.clone(), length, is_complete: false });
+            }
+            let Some(chunk) = body.next_chunk().await? else { return Ok(length) };
+            self.telemetry.count_bytes_from_upstream(chunk.len() as u64);
+
+            let file = file.clone();
+            length = run_blocking("write a private file", move || {
+                file.write_at(length, &chunk)?;
+                file.hash_received_blocks()?;
+                Ok(length + chunk.len() as u64)
+            })
+            .await?;
+        }
+    }
+}
+
+impl Fetch {
+    /// Waits for a stage that `is_reached` accepts.
+    ///
+    /// # Errors
+    /// Fails if the fetch fails first.
+    pub(super) async fn wait_for(&self, is_reached: impl Fn(&Stage) -> bool) -> Result<Stage, Fault> {
+        let mut stage = self.stage.clone();
+        let reached = stage.wait_for(|stage| matches!(stage, Stage::Failed(_)) || is_reached(stage)).await;
+        match reached.as_deref() {
+            Ok(Stage::Failed(fault)) => Err(fault.clone()),
+            Ok(stage) => Ok(stage.clone()),
+            Err(_) => Err(Fault::internal("the download of a private file has stopped")),
+        }
+    }
+
+    /// Reads the first bytes of `range`, and waits for them if necessary. Returns `None` at the end of the file.
+    pub(super) async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+        let start = range.start;
+        let must_wait =
+            |stage: &Stage| matches!(stage, Stage::Download { length, is_complete: false, .. } if *length <= start);
+        match self.wait_for(|stage| !must_wait(stage)).await? {
+            Stage::Confirmed(copy) => copy.blob.read_bytes(range).await.map(Some).inspect_err(|fault| {
+                self.store.remove_if_damaged(&copy.entry, fault);
+            }),
+            Stage::Download { file, length, .. } if start < length => {
+                run_blocking("read a private file", move || file.read_bytes(start..range.end.min(length)).map(Some))
+                    .await
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+impl Drop for DiscardOnDrop {
+    fn drop(&mut self) {
+        self.0.discard();
+    }
+}
+
+/// Each login has its own copies, so that they can be deleted with it.
+fn cache_key(login: &str, url: &Url) -> KeyHash {
+    KeyHash::of(format!("{login} {url}").as_bytes())
+}
+
+/// Returns whether a later 304 would prove that a file with these headers is unchanged.
+fn can_be_confirmed(headers: &HeaderMap) -> bool {
+    has_validators(headers) && !date_header(headers, LAST_MODIFIED).is_some_and(is_placeholder_date)
+}

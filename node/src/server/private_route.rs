@@ -1,0 +1,59 @@
+//! Passes requests for `/-/private/HOST/PATH` to the logins, and keeps their paths out of every record.
+
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+
+use super::client::{ClientConnectionState, ClientService};
+use super::meter::{RequestTarget, ResponseRecorder};
+use crate::content::Url;
+use crate::fault::{Cause, Fault};
+use crate::proxy::ProxyResponse;
+use crate::rules::access::PRIVATE_PATH;
+use crate::telemetry::{Outcome, RequestedContentKind};
+
+const SUBJECT: &str = "a private file";
+
+impl ClientService {
+    /// Serves a GET or HEAD request for `path`, which follows [`PRIVATE_PATH`].
+    pub(super) async fn serve_private_file(
+        &self,
+        path: &str,
+        method: &Method,
+        headers: &HeaderMap,
+        client: &ClientConnectionState,
+        recorder: &mut ResponseRecorder,
+    ) -> ProxyResponse {
+        let serve = async {
+            let url = Url::from_https_request_path(path)?;
+            let target = RequestTarget::Text(format!("{PRIVATE_PATH}{}/", url.authority()));
+            recorder.set_request_target(target, RequestedContentKind::Other);
+            self.logins.serve(client.address, method, url, headers).await
+        };
+
+        let mut response = match serve.await {
+            Ok(response) => response,
+            Err(fault @ Fault { cause: Cause::Status { .. }, .. }) => {
+                // Package managers probe for optional files, so a missing file is not a failure.
+                return ProxyResponse {
+                    outcome: Outcome::Pass,
+                    ..ProxyResponse::from_fault(&fault, SUBJECT, &self.name)
+                };
+            }
+            Err(fault) => {
+                self.telemetry.count_and_record_failure(self.clock.now(), SUBJECT, &fault);
+                return ProxyResponse::from_fault(&fault, SUBJECT, &self.name);
+            }
+        };
+        response.headers.insert("cache-status", self.hops.cache_status(response.outcome));
+        response
+    }
+
+    /// Responds to `/-/live/`. Hooks request that anyway, so they learn of logins without a further request.
+    pub(super) fn announce_logins(&self, headers: &HeaderMap, client: &ClientConnectionState) -> ProxyResponse {
+        if !self.logins.has_login_for(client.address, headers) {
+            return ProxyResponse::text(StatusCode::OK, "", Outcome::Own);
+        }
+        let mut response = ProxyResponse::text(StatusCode::OK, "logins\n", Outcome::Own);
+        response.headers.insert("imirror-logins", HeaderValue::from_static("1"));
+        response
+    }
+}

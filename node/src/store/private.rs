@@ -1,0 +1,65 @@
+//! The second store, for the files that a login has downloaded. It shares only disk space with the main store.
+//!
+//! Peers, digests, pages and earlier versions of imirror know only the main store, so none of them needs a rule for
+//! private files.
+
+use std::sync::Arc;
+
+use super::{Store, StoreOptions};
+use crate::config::CacheSize;
+use crate::fault::Fault;
+
+const DIRECTORY_NAME: &str = "private-store";
+
+/// Private files displace public ones up to the cache size divided by this number. Neither store can compare the use of
+/// its files with the other's.
+const CACHE_TO_PRIVATE_SIZE_RATIO: u64 = 2;
+
+/// Each use of a private file waits for upstream, so keeping many of them open would gain nothing.
+const MEMORY_BYTES: u64 = 8 << 20;
+const OPEN_FILES_MAX: u64 = 32;
+
+impl Store {
+    /// Opens the private store, whose files then count towards this store's size. Blocks the calling thread.
+    pub fn open_private_store(&self) -> Result<Self, Fault> {
+        let private = Self::open(StoreOptions {
+            dir: self.files().path(DIRECTORY_NAME),
+            size: CacheSize::Bytes(self.size_limit_bytes() / CACHE_TO_PRIVATE_SIZE_RATIO),
+            memory_size: MEMORY_BYTES,
+            open_files: OPEN_FILES_MAX,
+            clock: self.clock().clone(),
+        })?;
+        private.reconcile_index_with_files();
+        let _ = private.0.main_store.set(Arc::downgrade(&self.0));
+        let _ = self.0.private_store.set(private.clone());
+        Ok(private)
+    }
+
+    /// Deletes the private store, which must not be open. Blocks the calling thread.
+    pub fn delete_private_store(&self) -> Result<(), Fault> {
+        let dir = self.files().path(DIRECTORY_NAME);
+        // On a read-only file system, even the removal of a missing directory could fail.
+        if !dir.exists() {
+            return Ok(());
+        }
+        std::fs::remove_dir_all(&dir).map_err(|error| Fault::from_disk_error(dir.display(), &error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::store::tests::{cache_content, open_store_in, wait_until_indexed};
+
+    #[tokio::test]
+    async fn private_file_takes_space_in_the_main_store_but_is_not_found_there() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        let private = store.open_private_store().unwrap();
+        let entry = cache_content(&private, "https://example.org/a.rpm", &[1; 100_000]).await;
+        wait_until_indexed(&private);
+
+        assert!(store.lookup(entry.key).await.unwrap().is_none());
+        assert!(store.usage().objects == 0 && store.usage().bytes >= 100_000);
+        assert_eq!(private.usage().limit_bytes, store.usage().limit_bytes / 2);
+    }
+}
