@@ -16,6 +16,7 @@ use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
 use crate::fetch::FetchComponents;
 use crate::fetch::tests::handles_caching_in;
+use crate::logins::Logins;
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
 use crate::os::tasks;
@@ -86,7 +87,12 @@ impl TestNode {
             dir.path().join("lists"),
             clock.clone(),
         );
+        let routes = upstream.routes.clone();
+        let transport = upstream.transport.clone();
+        let logins =
+            Logins::open(&Default::default(), store.clone(), routes, transport, telemetry.clone(), &clock).await;
         let service = Arc::new(ClientService {
+            logins: Arc::new(logins),
             registries: RegistryCache::new(&node, &fetch, proxy.clone()),
             python_pages: PythonIndexPages::new(&node, &fetch, proxy.clone()),
             proxy,
