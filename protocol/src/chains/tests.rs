@@ -126,13 +126,12 @@ fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
     }
 }
 
-#[test]
-fn room_behind_a_second_cable_is_sought_before_a_slow_reader_is_demoted() {
-    // Each room takes two rounds of a survey, and the last round finds no further one.
-    let room_in_round: [&[u8]; 5] = [&[2, 5, 8], &[2, 5, 8], &[3, 6, 7], &[3, 6, 7], &[]];
+/// Plays a crowd of nine nodes, in which node 1 reads slowly. `room_in_round` returns the nodes that a round of a survey
+/// finds behind a queue. Returns the number of rounds that began before node 1 got another source.
+fn survey_rounds_before_demotion(room_in_round: impl Fn(usize) -> &'static [u8]) -> usize {
     let mut tracker = Tracker::default();
     let mut rounds = 0;
-    for step in 0..40 {
+    for step in 0..80 {
         let now = START + REPORT_INTERVAL * step;
         tracker.run_due_timers(now);
         for number in 0..9 {
@@ -140,7 +139,7 @@ fn room_behind_a_second_cable_is_sought_before_a_slow_reader_is_demoted() {
             let progress =
                 DownloadProgress { key: KEY, size: 1 << 30, received: rate * u64::from(step) / 4, source: None };
             let event = if step == 0 { ChainEvent::Joined(None) } else { ChainEvent::Running };
-            let room = room_in_round[rounds.max(1) - 1];
+            let room = room_in_round(rounds.max(1) - 1);
             let micros = |peer| if room.contains(&number) == room.contains(&peer) { 0 } else { 50_000 };
             let report = ChainReport {
                 events: BoundedVec::truncated([(progress, event)]),
@@ -154,11 +153,24 @@ fn room_behind_a_second_cable_is_sought_before_a_slow_reader_is_demoted() {
         let plans: BTreeMap<_, _> = core::iter::from_fn(|| tracker.poll_plan(now)).collect();
         let follows_another = |(_, source): &(Key, Assignment)| *source != Assignment::Follow(node(0));
         if plans[&node(1)].assignments.iter().any(follows_another) {
-            return assert_eq!(rounds, room_in_round.len());
+            return rounds;
         }
         rounds += usize::from(plans[&node(0)].starts_survey);
     }
     panic!("the slow reader was never moved");
+}
+
+#[test]
+fn room_behind_a_second_cable_is_sought_before_a_slow_reader_is_demoted() {
+    // Each room takes two rounds, and the last round finds no further one.
+    let rooms: [&[u8]; 5] = [&[2, 5, 8], &[2, 5, 8], &[3, 6, 7], &[3, 6, 7], &[]];
+    assert_eq!(survey_rounds_before_demotion(|round| rooms[round]), rooms.len());
+}
+
+#[test]
+fn surveys_that_never_agree_do_not_keep_a_slow_reader_in_its_place() {
+    let rooms: [&[u8]; 2] = [&[2, 5, 8], &[3, 5, 7]];
+    assert_eq!(survey_rounds_before_demotion(|round| rooms[round / 2 % 2]), 2 * 6);
 }
 
 /// Returns the order of a chain that `leader` leads, after `surveys` have found their rooms among `count` nodes.

@@ -266,7 +266,8 @@ impl Tracker {
                 SurveyResult::Unconfirmed(next) => self.start_survey(now, next),
                 SurveyResult::Rooms(rooms) => {
                     let has_moved_nodes = self.relays.adopt_rooms(rooms);
-                    if has_moved_nodes {
+                    // Each survey doubles the interval, so surveys that never agree cannot keep the other repairs away.
+                    if has_moved_nodes && self.survey_interval < SURVEY_INTERVALS.1 {
                         self.next_survey_at = now;
                     }
                     return self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
