@@ -32,8 +32,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long `imirror doctor` waits for the tests of all servers.
 const SITE_TEST_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Each server tests only this many others, which follow it in the order of the node IDs.
-const TESTED_SERVERS_MAX: usize = 8;
+/// Each server tests only this many others, which follow it in the order of the node IDs. More tests would only add to the
+/// traffic of an idle site.
+const TESTED_SERVERS_MAX: usize = 4;
 
 const ADDRESSES_PER_NAME_MAX: usize = 8;
 
