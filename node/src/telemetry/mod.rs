@@ -85,7 +85,7 @@ const OUTCOME_COUNT: usize = Outcome::ALL.len();
 const CONTENT_KIND_COUNT: usize = RequestedContentKind::ALL.len();
 
 /// All values of `Fault::cause_label`. They are listed here so that each one is exported as zero from startup.
-const FAULT_LABELS: [&str; 25] = [
+const FAULT_LABELS: [&str; 26] = [
     "bad-request",
     "changed",
     "corrupt",
@@ -95,6 +95,7 @@ const FAULT_LABELS: [&str; 25] = [
     "forwarding-loop",
     "internal",
     "limit",
+    "login",
     "long-url",
     "malformed",
     "name-not-found",
