@@ -241,6 +241,43 @@ fn secret_is_sent_only_below_its_base_url() {
 }
 
 #[test]
+fn login_works_through_a_parent_proxy_and_with_restricted_hosts() {
+    let vendor = Vendor::start(Proof::Certificate);
+    vendor.put(PACKAGE, Page::new(package(1)));
+    let port = vendor.origin.address().rsplit(':').next().unwrap();
+    let parent = Node::start(&["127.0.0.0/8"], &format!("[clients]\nconnect_ports = [{port}]"));
+    let upstream = format!("proxy = '{}'\nhosts = ['127.0.0.1']\n", parent.address());
+    let node = Node::start(&["127.0.0.0/8"], &(upstream + &vendor.issue("room").settings(ROOM)));
+
+    let get = || request(&node, MEMBER, "GET", &vendor.private_path(PACKAGE), &[]);
+    assert!(get().body == package(1));
+    drop(parent);
+    assert_eq!(get().status, 502);
+}
+
+#[test]
+fn private_files_displace_public_ones_within_the_cache_size() {
+    let room = Room::open_with(Proof::Token, |settings, _| {
+        Node::new(reserve_loopback_port(), &["127.0.0.0/8"], settings).with_env_var("IMIRROR_CACHE_SIZE", "4MiB")
+    });
+    let public = Origin::start();
+    for version in 0..12 {
+        let path = format!("/pool/free_{version}_amd64.deb");
+        public.put(&path, Page::new(package(version)));
+        assert!(room.node.get(&public.url(&path)).complete);
+    }
+    for version in 20..32 {
+        let path = format!("/content/paid_{version}_amd64.deb");
+        room.vendor.put(&path, Page::new(package(version)));
+        assert!(room.get(&path).body == package(version));
+    }
+
+    room.node.wait_for(|| room.node.status()["cache"]["bytes"].as_u64().unwrap() <= 4 << 20);
+    assert!((1..12).contains(&room.node.status()["cache"]["objects"].as_u64().unwrap()));
+    assert_eq!(copies_on_disk(&room.node, &package(31)).len(), 1);
+}
+
+#[test]
 fn ca_file_is_trusted_only_for_the_login() {
     let room = Room::open(Proof::Certificate);
     room.vendor.put("/outside", Page::new(package(1)));
