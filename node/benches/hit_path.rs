@@ -106,6 +106,7 @@ impl BenchNode {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         let client_request = ClientRequest {
+            stated_digest: None,
             requester: self.routes.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
@@ -201,6 +202,7 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
         headers.insert(RANGE, HeaderValue::from_static("bytes=1000-1999"));
         let url = url(size);
         let client_request = ClientRequest {
+            stated_digest: None,
             requester: node.routes.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),

@@ -332,6 +332,7 @@ impl Components {
             public_address: self.config.public_address.clone(),
             clock: self.clock.clone(),
             run_reports: Default::default(),
+            early_requests: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
             client_quota: Default::default(),

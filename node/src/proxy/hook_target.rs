@@ -1,22 +1,42 @@
 //! Parses the URLs with which a hook extends its package manager's list of mirrors:
 //!
-//! * `/-/live/MIRROR/PATH`, with an optional `run-RUN/` or `spare/` before MIRROR
+//! * `/-/live/MIRROR/PATH`, with an optional `run-RUN/`, `command-RUN/` or `spare/` before MIRROR
+//! * `/-/early/run-RUN/MIRROR/PATH`, or the same with `command-RUN`
+//! * `/-/expect/sha256:HEX/MIRROR/PATH`
 //! * `/-/kept/RUN/MIRROR/-or-/MIRROR/-file-/PATH`
 //!
 //! MIRROR is `HOST/PATH` or `HTTPS///HOST/PATH`. Nothing is encoded, so that a shell script can build these URLs, and the
 //! package manager can still expand its variables in them.
 
-use crate::content::Url;
+use crate::content::{Algorithm, Digest, Url};
 use crate::fault::Fault;
 
 const KEPT_MIRRORS_MAX: usize = 8;
 
-/// A request for a live or kept URL. `run` is the number under which the hook can query what the client has received.
+/// The random number that a hook has given to one command, or to a part of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct HookRun {
+    pub id: u64,
+    /// Whether the hook queries the run's report, and can therefore warn of a held-back update.
+    pub accepts_held_update: bool,
+}
+
+/// A request for one of these URLs. Under its `run`, the hook can query what the client has received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HookTarget {
     Live {
         url: Url,
-        run: Option<u64>,
+        run: Option<HookRun>,
+    },
+    /// The hook's request for a live URL that the package manager is about to request.
+    Early {
+        url: Url,
+        run: HookRun,
+    },
+    /// An ordinary request for a file, with the digest that the client expects.
+    Expecting {
+        url: Url,
+        digest: Digest,
     },
     /// A repetition of a live URL, which only gives dnf more connections. It has no top-level metadata, so that dnf waits
     /// for a silent mirror only once.
@@ -29,11 +49,13 @@ pub enum HookTarget {
 }
 
 impl HookTarget {
-    /// Parses a path and query. Returns `None` if it has neither form.
+    /// Parses a path and query. Returns `None` if it has none of these forms.
     pub fn parse(target: &str) -> Option<Result<Self, Fault>> {
         match target.strip_prefix("/-/")?.split_once('/')? {
             (_, "") => None,
             ("live", rest) => Some(parse_live(rest)),
+            ("early", rest) => Some(parse_early(rest)),
+            ("expect", rest) => Some(parse_expecting(rest)),
             ("kept", rest) => Some(parse_kept(rest)),
             _ => None,
         }
@@ -50,11 +72,33 @@ fn parse_live(text: &str) -> Result<HookTarget, Fault> {
     if let Some(rest) = text.strip_prefix("spare/") {
         return parse_url(rest).map(HookTarget::Spare);
     }
-    let with_run = text.strip_prefix("run-").and_then(|rest| rest.split_once('/'));
-    match with_run.and_then(|(run, rest)| Some((parse_run(run)?, rest))) {
+    match split_run(text) {
         Some((run, rest)) => Ok(HookTarget::Live { url: parse_url(rest)?, run: Some(run) }),
         None => Ok(HookTarget::Live { url: parse_url(text)?, run: None }),
     }
+}
+
+fn parse_early(text: &str) -> Result<HookTarget, Fault> {
+    let (run, rest) = split_run(text).ok_or_else(|| Fault::bad_request("expected /-/early/command-RUN/MIRROR/PATH"))?;
+    Ok(HookTarget::Early { url: parse_url(rest)?, run })
+}
+
+/// Splits `run-RUN/REST` or `command-RUN/REST`.
+fn split_run(text: &str) -> Option<(HookRun, &str)> {
+    let (first, rest) = text.split_once('/')?;
+    let (accepts_held_update, number) = match first.split_once('-')? {
+        ("run", number) => (true, number),
+        ("command", number) => (false, number),
+        _ => return None,
+    };
+    Some((HookRun { id: parse_run(number)?, accepts_held_update }, rest))
+}
+
+fn parse_expecting(text: &str) -> Result<HookTarget, Fault> {
+    let malformed = || Fault::bad_request("expected /-/expect/sha256:HEX/MIRROR/PATH");
+    let (digest, rest) = text.split_once('/').ok_or_else(malformed)?;
+    let digest = Digest::parse(digest).filter(|it| it.algorithm() == Algorithm::Sha256).ok_or_else(malformed)?;
+    Ok(HookTarget::Expecting { url: parse_url(rest)?, digest })
 }
 
 fn parse_kept(text: &str) -> Result<HookTarget, Fault> {
@@ -102,7 +146,9 @@ mod tests {
 
     fn describe(target: &str) -> String {
         match HookTarget::parse(target) {
-            Some(Ok(HookTarget::Live { url, run })) => format!("live {run:?} {url}"),
+            Some(Ok(HookTarget::Live { url, run })) => format!("live {:?} {url}", run.map(|run| run.id)),
+            Some(Ok(HookTarget::Early { url, run })) => format!("early {} {} {url}", run.id, run.accepts_held_update),
+            Some(Ok(HookTarget::Expecting { url, digest })) => format!("expect {} {url}", &digest.hex()[..2]),
             Some(Ok(HookTarget::Kept { urls, run })) => {
                 format!("kept {run} {}", urls.iter().map(Url::as_str).collect::<Vec<_>>().join(" "))
             }
@@ -125,6 +171,13 @@ mod tests {
                 "/-/kept/0a/example.org/d//-or-/HTTPS///b.example.org/-file-//x/-file-/y",
                 "kept 10 http://example.org/d/x/-file-/y https://b.example.org/x/-file-/y",
             ),
+            ("/-/live/command-1f/example.org/a", "live Some(31) http://example.org/a"),
+            ("/-/early/run-1/example.org/a", "early 1 true http://example.org/a"),
+            ("/-/early/command-1/HTTPS///example.org/a", "early 1 false https://example.org/a"),
+            ("/-/early/example.org/a", "malformed"),
+            (&format!("/-/expect/sha256:{}/example.org/a", "ab".repeat(32)), "expect ab http://example.org/a"),
+            ("/-/expect/sha256:ab/example.org/a", "malformed"),
+            (&format!("/-/expect/sha1:{}/example.org/a", "ab".repeat(20)), "malformed"),
             ("/-/live/", "other"),
             ("/-/lively/example.org/a", "other"),
             ("/-/live/fedora/a", "malformed"),

@@ -10,6 +10,7 @@
 //! Each stage adds one thing and calls the next. The first two are in this file, and the others are in `copies.rs`.
 //!
 //! 1. `serve_with_mismatch_retry` determines the request's [`Requirement`], and retries after a checksum mismatch.
+//!    If the client has stated a digest, `stated_digest.rs` first looks for a copy that has it.
 //! 2. `serve_and_count` counts the request, so that the site knows which files are popular.
 //! 3. `serve_with_fallbacks` replaces an upstream error with a likely copy from within the site.
 //! 4. `look_up_and_serve` looks for a stored copy or a running download. A hit ends here.
@@ -38,9 +39,11 @@ mod response;
 mod rfc9111;
 mod select;
 pub mod spelling;
+mod stated_digest;
 pub mod target;
 
 use std::borrow::Cow;
+use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -53,10 +56,11 @@ pub use fast_path::{FastPathEntry, FastPathHit, RequestLine, RequestLineRef};
 pub(crate) use generated::GeneratedCacheEntryKind;
 pub use range::{BodySegment, RemainingBodySegments};
 pub use response::{ProxyResponse, ResponseContent, StoredContent};
+pub(crate) use stated_digest::StatedRepomd;
 
 use crate::cluster::site::{ObjectRequestCounter, Site};
 use crate::config;
-use crate::content::Url;
+use crate::content::{Digest, KeyHash, Url};
 use crate::family::{
     ContentClass, Family, UrlClassification, VersionSelector, classify_url, is_libostree, package_name_with_arch,
 };
@@ -79,6 +83,7 @@ use crate::telemetry::{Outcome, Telemetry};
 use crate::upstream::{HostHealth, RequestBody, Requester, UplinkChecks, UpstreamClient, package_manager_user_agent};
 use fail_fast::fail_fast_for_ostree;
 use fast_path::FAST_PATH_ENTRIES_MAX;
+use stated_digest::ComputedDigests;
 
 /// A client request whose target has been resolved to a cache key and upstream URLs.
 #[derive(Clone)]
@@ -99,6 +104,8 @@ pub struct ClientRequest {
     pub line: Option<RequestLine>,
     /// Identifies the client and its connection.
     pub client: Option<ClientConnection>,
+    /// The digest that the client expects of a package, if it has stated one.
+    pub stated_digest: Option<Digest>,
     /// Attributes the resulting upstream requests to this client.
     pub requester: Requester,
 }
@@ -149,6 +156,7 @@ struct ProxyInner {
     snapshots: RepositorySnapshots,
     /// The prepared responses for repeated cache hits, by request line.
     fast_path_entries: Cache<RequestLine, Arc<FastPathEntry>>,
+    computed_digests: ComputedDigests,
 }
 
 impl Proxy {
@@ -179,6 +187,7 @@ impl Proxy {
             rfc9111: fetch.rfc9111.clone(),
             snapshots,
             fast_path_entries: Cache::new(FAST_PATH_ENTRIES_MAX),
+            computed_digests: ComputedDigests::default(),
         }))
     }
 
@@ -266,6 +275,13 @@ impl Proxy {
         request: &ClientRequest,
         classification: &UrlClassification,
     ) -> Result<ProxyResponse, Fault> {
+        if classification.class == ContentClass::Package
+            && let Some(digest) = &request.stated_digest
+            && let Some(response) = Box::pin(self.serve_by_stated_digest(request, digest)).await
+        {
+            return Ok(response);
+        }
+
         let snapshots = &self.0.snapshots;
         let url = &request.key;
         let directives = RequestDirectives::from_headers(&request.headers);
@@ -324,11 +340,22 @@ impl Proxy {
 
     /// Serves the content from a copy within the site, or else fetches it, and counts the request.
     async fn serve_and_count(&self, request: &ClientRequest, needed: &Requirement) -> Result<ProxyResponse, Fault> {
-        let site = &self.0.site;
         let key = needed.expected.cache_lookup_key(&request.key);
+        self.count_request(request, needed, key, pin!(self.serve_with_fallbacks(request, needed))).await
+    }
+
+    /// Counts a request for the object with this `key`, whose response comes from `serving`.
+    async fn count_request(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+        key: KeyHash,
+        serving: impl Future<Output = Result<ProxyResponse, Fault>>,
+    ) -> Result<ProxyResponse, Fault> {
+        let site = &self.0.site;
         // The object is counted first, because its count decides whether a peer's copy is cached here too.
         site.count_client_request(&ObjectRequestCounter::new(&key, None));
-        let response = self.serve_with_fallbacks(request, needed).await?;
+        let response = serving.await?;
         // Only a package that exists is counted, so that invented names cannot displace real ones in the prefetch plan.
         let exists = response.status.is_success() || response.status == StatusCode::NOT_MODIFIED;
         if needed.expected.class == ContentClass::Package

@@ -81,6 +81,7 @@ mod tests {
                 headers,
                 line: None,
                 client: None,
+                stated_digest: None,
                 requester: Requester::for_tests(),
             };
             assert_eq!(location_for_dnf(&request).as_ref().map(|it| it.to_str().unwrap()), expected, "{agent} {path}");

@@ -296,6 +296,7 @@ mod tests {
             headers: HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0,5-6"))]),
             line: None,
             client: None,
+            stated_digest: None,
             requester: Requester::for_tests(),
         };
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/x-deb"))]);

@@ -9,7 +9,7 @@ use imirror_common::by_digest::{self, DigestRequest};
 use imirror_common::privacy::redact_login;
 
 use super::hook_target::HookTarget;
-use crate::content::Url;
+use crate::content::{Algorithm, Digest, Url};
 use crate::fault::Fault;
 
 /// The resource that a request addresses.
@@ -29,7 +29,7 @@ pub enum ParsedTarget {
     /// `GET /-/list/SCHEME/HOST/PATH/-/rest?QUERY` for the repository whose mirror list is at
     /// `SCHEME://HOST/PATH?QUERY`. `rest` starts with a slash, and is just `/` in a request for the mirror list itself.
     MirrorList { list: Url, rest: String },
-    /// `GET /-/live/…` or `GET /-/kept/…`.
+    /// One of the URLs in `hook_target.rs`, such as `GET /-/live/…`.
     Hook(HookTarget),
     /// `GET /by-digest/ALGORITHM:HEX/HOST/PATH`, with the URL under which that file is cached.
     ByDigest(Url),
@@ -182,6 +182,14 @@ fn parse_https_prefixed_path(tail: &str) -> Result<ParsedTarget, Fault> {
     Ok(ParsedTarget::Resource(Url::from_https_request_path(tail)?))
 }
 
+/// The parameter in which a hook states the newest version in the metalink that its client has just downloaded.
+const REPOMD_PARAMETER: &str = "imirror-repomd=";
+
+/// Returns the SHA-256 of `repomd.xml` that the query of a `/-/list/` URL states.
+pub fn stated_repomd_digest(query: &str) -> Option<Digest> {
+    Digest::from_hex(Algorithm::Sha256, query.split('&').find_map(|part| part.strip_prefix(REPOMD_PARAMETER))?)
+}
+
 /// Parses a target under `/-/list/`, which stands for a mirror list. dnf and zypper insert the file's path before the
 /// query, so the query belongs to the mirror list.
 fn parse_mirror_list_path(target: &str) -> Option<Result<ParsedTarget, Fault>> {
@@ -198,8 +206,8 @@ fn parse_mirror_list_path(target: &str) -> Option<Result<ParsedTarget, Fault>> {
     let parts =
         list_path.iter().rposition(|segment| *segment == "-").map(|at| (&list_path[..at], &list_path[at + 1..]));
     let Some((["http" | "https", host, list @ ..], rest)) = parts else { return Some(Err(malformed())) };
-    let is_not_countme = |part: &&str| !part.starts_with("countme=");
-    let query = query.map(|query| query.split('&').filter(is_not_countme).collect::<Vec<_>>().join("&"));
+    let is_for_upstream = |part: &&str| !part.starts_with("countme=") && !part.starts_with(REPOMD_PARAMETER);
+    let query = query.map(|query| query.split('&').filter(is_for_upstream).collect::<Vec<_>>().join("&"));
     let query = query.filter(|query| !query.is_empty()).map(|query| format!("?{query}")).unwrap_or_default();
     let list = Url::from_parts(list_path[0] == "https", host, &format!("/{}{query}", list.join("/")));
     let slash = if path.ends_with('/') && !rest.is_empty() { "/" } else { "" };

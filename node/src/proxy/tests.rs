@@ -98,6 +98,7 @@ impl ProxyWithUpstream {
             headers,
             line: None,
             client: None,
+            stated_digest: None,
             requester: Requester::for_tests(),
         }
     }

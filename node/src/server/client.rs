@@ -27,6 +27,7 @@ use tokio::task::coop;
 use super::body::ResponseBody;
 use super::client_quota::{CONNECTIONS_PER_CLIENT_MAX, ClientQuota};
 use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT, reject_with_503};
+use super::early_requests::{EarlyRequests, EarlyResponse};
 use super::fast_path::{FastPathConnection, FastPathExit};
 use super::head_timer::HeaderTimeoutTimer;
 use super::meter::{RequestTarget, ResponseRecorder};
@@ -136,6 +137,7 @@ pub struct ClientService {
     pub public_address: Option<config::HostPort>,
     pub clock: Clock,
     pub run_reports: super::run_reports::RunReports,
+    pub early_requests: EarlyRequests<EarlyResponse>,
     pub hosts: HostIsNodeCache,
     pub read_ahead: ReadAheadLimiter,
     /// Each open CONNECT tunnel holds one permit.

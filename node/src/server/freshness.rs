@@ -72,6 +72,7 @@ impl ClientService {
             headers: headers.clone(),
             line: None,
             client: None,
+            stated_digest: None,
             requester,
         };
         let started_at = self.clock.now();

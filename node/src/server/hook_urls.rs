@@ -12,13 +12,14 @@ use hyper::body::Incoming;
 
 use super::admission::NamedFile;
 use super::client::ClientService;
+use super::early_requests::can_be_requested_early;
 use super::meter::ResponseRecorder;
 use super::run_reports::RunEvent;
 use super::stale_metadata::is_unconfirmed;
 use crate::content::Url;
 use crate::family::{ContentClass, Family, classify_url};
 use crate::fault::Fault;
-use crate::proxy::hook_target::HookTarget;
+use crate::proxy::hook_target::{HookRun, HookTarget};
 use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::{ResolvedUrl, root};
 use crate::rules::access::Route;
@@ -50,7 +51,7 @@ const SIGNATURE_SUFFIXES: [&str; 3] = [".sig", ".asc", ".key"];
 const OPTIONAL_ZYPP_FILES: [&str; 2] = ["/media.1/media", "/content"];
 
 /// Returns the top-level metadata of the repository in which `file` is optional.
-fn top_level_metadata_for_optional_file(file: &Url) -> Option<Url> {
+pub(super) fn top_level_metadata_for_optional_file(file: &Url) -> Option<Url> {
     let without = |suffixes: &[&str]| suffixes.iter().find_map(|suffix| file.as_str().strip_suffix(*suffix));
     let top_level = match without(&SIGNATURE_SUFFIXES) {
         Some(signed) => Url::parse(signed),
@@ -62,7 +63,7 @@ fn top_level_metadata_for_optional_file(file: &Url) -> Option<Url> {
 impl ClientService {
     pub(super) async fn serve_hook_url(
         &self,
-        request: Request<Option<Incoming>>,
+        mut request: Request<Option<Incoming>>,
         target: HookTarget,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
@@ -74,14 +75,35 @@ impl ClientService {
             }
             HookTarget::Spare(url) => (url, None),
             HookTarget::Live { url, run } => (url, run),
+            HookTarget::Early { url, run } => {
+                if !can_be_requested_early(&url) {
+                    return Err(Fault::bad_request("only a repository's metadata can be requested early"));
+                }
+                let file = self.file_on_mirror(url.clone());
+                let admitted = self.admit_client_request(request, file.upstream_url(), file, recorder);
+                // The package manager's own request is the one that counts as traffic.
+                recorder.set_own_page("/-/early/".into());
+                return Ok(Box::pin(self.serve_early_request(admitted?.0, &url, run)).await);
+            }
+            HookTarget::Expecting { url, digest } => {
+                request.extensions_mut().insert(digest);
+                return self.serve_mirror_url(request, self.file_on_mirror(url), recorder).await;
+            }
         };
 
+        // apt has a run for each Release file, and requests the indexes by other URLs on the same connection.
+        if let Some(run) = run.filter(|run| !run.accepts_held_update) {
+            request.extensions_mut().insert(run);
+        }
         let file = self.file_on_mirror(url.clone());
         if classify_url(&url).class == ContentClass::Package {
             return self.serve_mirror_url(request, file, recorder).await;
         }
         Ok(match self.admit_client_request(request, file.upstream_url(), file, recorder) {
-            Ok((request, _)) => self.serve_confirmed_or_redirect(&request, &url, run).await,
+            Ok((request, _)) => match self.take_early_response(&request, &url, run).await {
+                Some(response) => response,
+                None => self.serve_confirmed_or_redirect(&request, &url, run).await,
+            },
             Err(refusal) => self.record_and_report_fault(&refusal, recorder).into_redirect_to(&url),
         })
     }
@@ -90,9 +112,13 @@ impl ClientService {
         NamedFile { route: Route::MirrorUrl, resolved: self.repos.resolve(&url), named: url }
     }
 
-    /// Serves the file at `url`, which is not a package. Only a request with a `run` accepts a held-back update, because
-    /// its hook can warn of that.
-    async fn serve_confirmed_or_redirect(&self, request: &ClientRequest, url: &Url, run: Option<u64>) -> ProxyResponse {
+    /// Serves the file at `url`, which is not a package.
+    pub(super) async fn serve_confirmed_or_redirect(
+        &self,
+        request: &ClientRequest,
+        url: &Url,
+        run: Option<HookRun>,
+    ) -> ProxyResponse {
         let redirect = |reason| {
             tracing::debug!(%url, reason, "redirecting the client to its mirror");
             ProxyResponse::from_reason(StatusCode::BAD_GATEWAY, reason).into_redirect_to(url)
@@ -121,7 +147,7 @@ impl ClientService {
         }
 
         let is_held_back = self.is_update_held_back(request, &response, started_at);
-        let Some(run) = run else {
+        let Some(HookRun { id: run, accepts_held_update: true }) = run else {
             return if is_held_back { redirect("the mirror has an incomplete update") } else { response };
         };
         if is_held_back {

@@ -7,6 +7,7 @@ pub mod client;
 mod client_quota;
 mod connection_limit;
 pub mod detour;
+mod early_requests;
 mod fast_path;
 mod freshness;
 pub mod front;

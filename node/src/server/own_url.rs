@@ -49,7 +49,8 @@ impl ClientService {
 fn is_mirror_path(path: &str) -> bool {
     match path.trim_start_matches('/').split_once('/') {
         Some(("-", rest)) => {
-            matches!(rest.split_once('/'), Some(("list" | "live" | "kept" | "mirrorlist" | "metalink" | "mirrors", _)))
+            let prefixes = ["list", "live", "kept", "early", "expect", "mirrorlist", "metalink", "mirrors"];
+            rest.split_once('/').is_some_and(|(prefix, _)| prefixes.contains(&prefix))
         }
         other => other.is_some(),
     }

@@ -22,9 +22,11 @@ use crate::content::Url;
 use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
-use crate::proxy::hook_target::parse_run;
-use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error, url_for_unqualified_host};
-use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent};
+use crate::proxy::hook_target::{HookRun, parse_run};
+use crate::proxy::target::{
+    ParsedTarget, parse_target, stated_repomd_digest, unknown_path_error, url_for_unqualified_host,
+};
+use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent, StatedRepomd};
 use crate::python_index;
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
@@ -347,7 +349,7 @@ impl ClientService {
     /// URLs of those mirrors.
     async fn serve_file_via_mirror_list(
         &self,
-        request: Request<Option<Incoming>>,
+        mut request: Request<Option<Incoming>>,
         list: &Url,
         rest: &str,
         recorder: &mut ResponseRecorder,
@@ -375,6 +377,10 @@ impl ClientService {
             mirrors.sort_by_cached_key(|mirror| self.host_health.known_outage_error(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
+        }
+        if let Some(digest) = request.uri().query().and_then(stated_repomd_digest) {
+            let url = repo.resolve_path(metalink::REPOMD_PATH)?.key;
+            request.extensions_mut().insert(StatedRepomd { url, digest });
         }
         self.serve_through_cache(
             request,
@@ -432,11 +438,17 @@ impl ClientService {
     ) -> Result<ProxyResponse, Fault> {
         let route = file.route;
         let named = file.named.clone();
+        let stated_repomd = request.extensions().get::<StatedRepomd>().cloned();
         let (client_request, body) = self.admit_client_request(request, file.upstream_url(), file, recorder)?;
         let is_upload = matches!(client_request.method, Method::PUT | Method::PATCH | Method::DELETE);
         if is_upload && self.repos.is_read_only(&client_request.key) {
             let text = "This repository has `read_only = true` on the node. Deploy to upstream's own URL.\n";
             return Ok(into_proxy_response(method_not_allowed("GET, HEAD, POST", text)));
+        }
+        if let Some(stated) = stated_repomd
+            && let Some(response) = Box::pin(self.proxy.confirm_by_metalink(&client_request, &stated)).await
+        {
+            return Ok(response);
         }
         if let Some(repo) = self.repos.find_by_repomd_url(&client_request.key) {
             self.mirror_lists.refresh_if_stale(&repo).await;
@@ -537,15 +549,21 @@ impl ClientService {
         let admitted = self.admit(recorder.client().address, request.method(), &file)?;
         let requester = recorder.client().requester_for(&request).admitted_as(admitted);
         recorder.presence = Some(requester.presence());
+        let run = request.extensions().get::<HookRun>().copied();
+        // No other run repeats a request line that contains the number of a run.
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
+            .filter(|_| run.is_none())
             .map(RequestLineRef::to_owned_request_line);
         let (parts, body) = request.into_parts();
         let names_mirror = file.names_mirror();
         let ResolvedUrl { key, sources } = file.resolved;
-        let client = Some(recorder.client().connection.for_request(&parts.headers));
+        let connection = recorder.client().connection.for_request(&parts.headers);
+        let client = Some(run.map_or(connection, |run| connection.in_run(run.id)));
+        let stated_digest = parts.extensions.get().cloned();
         let method = parts.method;
         let headers = parts.headers;
-        let request = ClientRequest { method, url, key, sources, names_mirror, headers, line, client, requester };
+        let request =
+            ClientRequest { method, url, key, sources, names_mirror, headers, line, client, stated_digest, requester };
         recorder.mirror_list_host = request.mirror_list_host();
         Ok((request, body))
     }

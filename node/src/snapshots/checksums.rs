@@ -293,6 +293,17 @@ impl RepositorySnapshots {
         }
     }
 
+    /// Records that the client `to` has received the response for `url` that was prepared for `from`.
+    pub(crate) fn copy_served_version(&self, url: &Url, from: ClientConnection, to: ClientConnection) {
+        self.0.client_generations.copy(url, from, to, self.0.clock.now());
+    }
+
+    /// Records that `url` has just been revalidated for `client`, whose packages therefore need no further revalidation.
+    pub(crate) async fn record_revalidation_for(&self, client: ClientConnection, url: &Url) {
+        let now = self.0.clock.now();
+        self.0.refreshes.revalidate_if_due(client, url.key_hash(), now, async {}).await;
+    }
+
     /// Records that a client received or revalidated top-level metadata, because the client will next request the files
     /// listed there.
     pub(crate) fn record_metadata_served_to_client(

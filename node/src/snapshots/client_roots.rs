@@ -65,7 +65,12 @@ impl ClientConnection {
     /// Returns the identity for a request that has not passed a proxy. If a hook has numbered the package manager's run,
     /// all connections of that run count as one, so that they do not each wait for a revalidation.
     pub(crate) fn for_user_agent(self, user_agent: Option<&[u8]>) -> Self {
-        user_agent.and_then(run_of_user_agent).map_or(self, |run| Self { connection: Some(run | RUN_FLAG), ..self })
+        user_agent.and_then(run_of_user_agent).map_or(self, |run| self.in_run(run))
+    }
+
+    /// Returns the identity that all connections of one run have.
+    pub(crate) fn in_run(self, run: u64) -> Self {
+        Self { connection: Some(run | RUN_FLAG), ..self }
     }
 
     /// Returns whether the address is that of a proxy, and so stands for many machines.
@@ -143,6 +148,15 @@ impl ClientMetadataVersions {
             self.0.insert((client, top_level.key_hash()), (record.clone(), now));
         }
         record
+    }
+
+    /// Records that `to` has received the response that was recorded for `from`.
+    pub(super) fn copy(&self, top_level: &Url, from: ClientConnection, to: ClientConnection, now: Timestamp) {
+        let key = top_level.key_hash();
+        let Some((record, _)) = self.0.get(&(from, key)) else { return };
+        for client in [to, to.without_connection()] {
+            self.0.insert((client, key), (record.clone(), now));
+        }
     }
 
     /// Returns the version that each address has last received.

@@ -43,6 +43,7 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, routes: &Routes, repos: &Know
         headers,
         line: None,
         client: None,
+        stated_digest: None,
         requester: Requester::for_all_clients(&admitted),
     };
     let proxy = proxy.clone();

@@ -4,6 +4,7 @@ mod arch;
 mod connections;
 mod decision_tree;
 mod differential;
+mod early_requests;
 mod histories;
 mod hook_urls;
 mod patches;

@@ -39,6 +39,7 @@ fuzz_target!(|input: &[u8]| {
 fn check_hook_target(target: &str) {
     let urls = match HookTarget::parse(target) {
         Some(Ok(HookTarget::Live { url, .. } | HookTarget::Spare(url))) => vec![url],
+        Some(Ok(HookTarget::Early { url, .. } | HookTarget::Expecting { url, .. })) => vec![url],
         Some(Ok(HookTarget::Kept { urls, .. })) => urls,
         Some(Err(_)) | None => return,
     };

@@ -125,6 +125,7 @@ impl TestNode {
             public_address: None,
             clock: clock.clone(),
             run_reports: Default::default(),
+            early_requests: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
             client_quota: Default::default(),
@@ -184,6 +185,7 @@ impl TestNode {
             headers,
             line,
             client: None,
+            stated_digest: None,
             requester: Requester::for_tests(),
         };
         assert_eq!(self.service.proxy.handle(request, None).await.status, 200);

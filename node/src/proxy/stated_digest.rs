@@ -1,0 +1,131 @@
+//! Serves a file for which the client has stated the digest that it expects: a package for apt, or `repomd.xml` for dnf.
+//! A copy with that digest is certainly right, so upstream is not contacted.
+//!
+//! The digest is only a claim. It selects a copy for this client, and is never stored or compared with upstream's file.
+//! If the site has no such copy, the request is handled as if it had no digest.
+
+use std::sync::Arc;
+
+use http::header::VIA;
+use quick_cache::sync::Cache;
+
+use super::{ClientRequest, Proxy, ProxyResponse, StoredContent};
+use crate::content::{Digest, KeyHash, Url};
+use crate::family::{ContentClass, DigestOrigin, ExpectedChecksum, ExpectedContent, VersionSelector};
+use crate::fetch::facts_of_entry;
+use crate::rules::copies::{Permit, Requirement, judge};
+use crate::rules::packages::RequestDirectives;
+use crate::store::{CacheEntry, ObjectId};
+use crate::telemetry::Outcome;
+
+const COMPUTED_DIGESTS_MAX: usize = 16 * 1024;
+
+/// The digests of objects whose entries have none. A digest in an entry would change how other requests judge the copy.
+pub(super) struct ComputedDigests(Cache<ObjectId, Digest>);
+
+impl Default for ComputedDigests {
+    fn default() -> Self {
+        Self(Cache::new(COMPUTED_DIGESTS_MAX))
+    }
+}
+
+/// The newest version of the `repomd.xml` at `url`, according to the metalink that the client has just downloaded.
+#[derive(Clone)]
+pub(crate) struct StatedRepomd {
+    pub(crate) url: Url,
+    pub(crate) digest: Digest,
+}
+
+impl Proxy {
+    /// Returns `None` unless the site has a copy with the digest `stated`.
+    pub(super) async fn serve_by_stated_digest(
+        &self,
+        request: &ClientRequest,
+        stated: &Digest,
+    ) -> Option<ProxyResponse> {
+        let url = &request.key;
+        let content_key = stated.content_cache_key()?;
+
+        // If the node's metadata lists the same digest, this is the request of any client with that metadata.
+        if let Some(listed) = self.0.generations.current_checksum(url).filter(|it| it.digest == *stated) {
+            let needed = self.requirement_of_checksum(url, ContentClass::Package, listed, DigestOrigin::Metadata);
+            let is_in_site = self.0.site.is_available_from_peers(&content_key)
+                || self.0.copies.find_cached_entry(url, &needed.expected).await.is_some();
+            return if is_in_site { self.serve_and_count(request, &needed).await.ok() } else { None };
+        }
+
+        let needed = self.requirement_of_claim(url, ContentClass::Package, stated);
+        for key in [content_key, url.key_hash()] {
+            if let Some((entry, permit)) = self.find_claimed_copy(key, &needed).await
+                && let Some(response) = self.serve_claimed_copy(request, entry, permit).await
+            {
+                return self.count_request(request, &needed, key, async { Ok(response) }).await.ok();
+            }
+        }
+        None
+    }
+
+    /// If the node's version of `repomd.xml` is the stated one, lets that count as its revalidation for this client, and
+    /// serves the file if it is the requested one.
+    pub(crate) async fn confirm_by_metalink(
+        &self,
+        request: &ClientRequest,
+        stated: &StatedRepomd,
+    ) -> Option<ProxyResponse> {
+        // The clients of a proxy share one identity.
+        let client = request.client.filter(|_| !request.headers.contains_key(VIA))?;
+        let needed = self.requirement_of_claim(&stated.url, ContentClass::MutableMetadata, &stated.digest);
+        let (entry, permit) = self.find_claimed_copy(stated.url.key_hash(), &needed).await?;
+        if !self.0.snapshots.passes_signature_check(&stated.url, &entry).await {
+            return None;
+        }
+
+        self.0.snapshots.record_revalidation_for(client, &stated.url).await;
+        if request.key == stated.url { self.serve_claimed_copy(request, entry, permit).await } else { None }
+    }
+
+    fn requirement_of_claim(&self, url: &Url, class: ContentClass, digest: &Digest) -> Requirement {
+        let checksum = ExpectedChecksum { digest: digest.clone(), size: None };
+        self.requirement_of_checksum(url, class, checksum, DigestOrigin::Request)
+    }
+
+    fn requirement_of_checksum(
+        &self,
+        url: &Url,
+        class: ContentClass,
+        checksum: ExpectedChecksum,
+        origin: DigestOrigin,
+    ) -> Requirement {
+        let expected = ExpectedContent { class, selector: VersionSelector::Exact(checksum, origin) };
+        self.0.planner.requirement_for(url, expected, RequestDirectives::default())
+    }
+
+    /// Returns the entry with this `key` if it has the digest in `needed`. Changes no entry.
+    async fn find_claimed_copy(&self, key: KeyHash, needed: &Requirement) -> Option<(Arc<CacheEntry>, Permit)> {
+        let entry = self.0.store.lookup(key).await.unwrap_or_default()?;
+        let algorithm = needed.expected.digest()?.algorithm();
+        let digest = match entry.digest.clone().filter(|digest| digest.algorithm() == algorithm) {
+            Some(digest) => digest,
+            None => {
+                let computation = self.0.store.digest_of(&entry, algorithm);
+                self.0.computed_digests.0.get_or_insert_async(&entry.object, computation).await.ok()?
+            }
+        };
+
+        let mut copy = facts_of_entry(&entry);
+        copy.version.digest = Some(&digest);
+        let permit = judge(needed, copy).permit()?;
+        Some((entry, permit))
+    }
+
+    async fn serve_claimed_copy(
+        &self,
+        request: &ClientRequest,
+        entry: Arc<CacheEntry>,
+        permit: Permit,
+    ) -> Option<ProxyResponse> {
+        let blob = self.0.store.open_blob(&entry).await.ok()?;
+        tracing::debug!(url = %request.url, "serving a copy with the digest that the client has stated");
+        Some(self.respond_from_cache(request, StoredContent { entry, blob }, permit, Outcome::Hit))
+    }
+}

@@ -1,0 +1,202 @@
+//! Tests the two ways in which a hook saves round trips: early requests for metadata, and a stated digest.
+
+use imirror_tests::http::Response;
+use imirror_tests::metadata::{
+    RELEASE_PATH, fetch_metadata, metalink_page, pool_path, publish_arch_repository, publish_deb_repository, repomd_xml,
+};
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Origin, Page};
+use imirror_tests::sha256_hex;
+use imirror_tests::site::{start_site_for_origins, wait_until_all_know_object_count};
+
+const DATABASE_PATH: &str = "/core/core.db";
+const MISSING_PATH: &str = "/suse/media.1/media";
+
+/// A mirror, and a node that has cached the first version of its database.
+struct Fixture {
+    mirror: Origin,
+    node: Node,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let mirror = Origin::start();
+        let node = Node::start(&[mirror.address()], "");
+        let lab = Self { mirror, node };
+        lab.publish(1);
+        assert_eq!(lab.get("live", DATABASE_PATH).status, 200);
+        lab.node.wait_for_objects(1);
+        lab
+    }
+
+    fn publish(&self, day: u8) -> Vec<u8> {
+        publish_arch_repository(&self.mirror, day, &[day]);
+        self.mirror.page(DATABASE_PATH).body.to_vec()
+    }
+
+    fn get(&self, prefix: &str, path: &str) -> Response {
+        self.node.get(&format!("/-/{prefix}/{}{path}", self.mirror.address()))
+    }
+}
+
+#[test]
+fn early_request_replaces_one_request_and_a_retry_reaches_upstream() {
+    let lab = Fixture::new();
+    for (path, early_status, status, requests_after_repetition) in
+        [(DATABASE_PATH, 200, 200, 2), ("/gone/gone.db", 424, 302, 2), (MISSING_PATH, 424, 404, 1)]
+    {
+        let before = lab.mirror.requests(path).len();
+        let requests = || lab.mirror.requests(path).len() - before;
+        assert_eq!((lab.get("early/command-1", path).status, requests()), (early_status, 1), "{path}");
+        assert_eq!((lab.get("live/command-1", path).status, requests()), (status, 1), "{path}");
+        assert_eq!((lab.get("early/command-1", path).status, requests()), (409, 1), "{path}");
+        assert_eq!((lab.get("live/command-1", path).status, requests()), (status, requests_after_repetition), "{path}");
+    }
+    assert_eq!(lab.get("early/command-1", "/core/a-1-1-any.pkg.tar.zst").status, 400);
+}
+
+#[test]
+fn early_request_also_replaces_one_head_request() {
+    let lab = Fixture::new();
+    assert_eq!(lab.get("early/command-1", DATABASE_PATH).status, 200);
+    let url = format!("/-/live/command-1/{}{DATABASE_PATH}", lab.mirror.address());
+    for requests in [2, 3] {
+        assert_eq!(lab.node.request("HEAD", &url, &lab.node.address(), &[]).status, 200);
+        assert_eq!(lab.mirror.requests(DATABASE_PATH).len(), requests);
+    }
+}
+
+#[test]
+fn confirmation_from_before_a_command_never_counts_for_it() {
+    for later_command in [&["live"][..], &["live/command-2"], &["early/command-2", "live/command-2"], &["live/run-1"]] {
+        let lab = Fixture::new();
+        assert_eq!(lab.get("early/command-1", DATABASE_PATH).status, 200);
+        let update = lab.publish(2);
+        let mut responses: Vec<_> = later_command.iter().map(|prefix| lab.get(prefix, DATABASE_PATH)).collect();
+        assert_eq!(responses.pop().unwrap().body, update, "{later_command:?}");
+    }
+}
+
+#[test]
+fn early_download_of_an_update_reaches_the_run_that_its_user_agent_names() {
+    let lab = Fixture::new();
+    let update = lab.publish(2);
+    assert_eq!(lab.get("early/command-1f", DATABASE_PATH).status, 200);
+    let url = format!("/-/live/{}{DATABASE_PATH}", lab.mirror.address());
+    assert_eq!(lab.node.get_with_headers(&url, &["User-Agent: libdnf imirror-run/1f"]).body, update);
+    assert_eq!(lab.mirror.requests(DATABASE_PATH).len(), 2);
+}
+
+#[test]
+fn early_304_never_reaches_a_client_without_that_version() {
+    let lab = Fixture::new();
+    let url = format!("/-/early/command-1/{}{DATABASE_PATH}", lab.mirror.address());
+    assert_eq!(lab.node.get_with_headers(&url, &["If-Modified-Since: Sat, 01 Nov 2025 10:11:12 GMT"]).status, 200);
+    assert_eq!(lab.get("live/command-1", DATABASE_PATH).body, *lab.mirror.page(DATABASE_PATH).body);
+}
+
+fn get_expecting(node: &Node, mirror: &Origin, name: &str, content: &[u8]) -> Vec<u8> {
+    node.get(&format!("/-/expect/sha256:{}/{}{}", sha256_hex(content), mirror.address(), pool_path(name))).body
+}
+
+#[test]
+fn stated_digest_needs_no_request_whether_or_not_the_node_has_the_index() {
+    for has_index in [false, true] {
+        let mirror = Origin::start();
+        let node = Node::start(&[mirror.address()], "");
+        publish_deb_repository(&mirror, 1, &[("a", b"build")]);
+        if has_index {
+            fetch_metadata(&node, &mirror);
+        }
+        assert_eq!(get_expecting(&node, &mirror, "a", b"build"), b"build");
+        node.wait_for_objects(if has_index { 3 } else { 1 });
+
+        let requests = || [RELEASE_PATH, &pool_path("a")].map(|path| mirror.requests(path).len());
+        let before = requests();
+        assert_eq!(get_expecting(&node, &mirror, "a", b"build"), b"build");
+        assert_eq!(requests(), before, "{has_index}");
+    }
+}
+
+#[test]
+fn stated_digest_that_the_metadata_lists_selects_a_peers_copy() {
+    let mirror = Origin::start();
+    let site = start_site_for_origins(2, &[mirror.address()]);
+    publish_deb_repository(&mirror, 1, &[("a", b"build")]);
+    fetch_metadata(&site[0], &mirror);
+    assert_eq!(get_expecting(&site[0], &mirror, "a", b"build"), b"build");
+    wait_until_all_know_object_count(&site, 0, 3);
+    fetch_metadata(&site[1], &mirror);
+    site[1].wait_for(|| site[1].status()["repos"][0]["roots"][0]["lists"] == 1);
+
+    let before = mirror.requests(RELEASE_PATH).len();
+    assert_eq!(get_expecting(&site[1], &mirror, "a", b"build"), b"build");
+    assert_eq!([RELEASE_PATH, &pool_path("a")].map(|path| mirror.requests(path).len()), [before, 1]);
+}
+
+#[test]
+fn wrong_stated_digest_changes_nothing_for_other_clients() {
+    for has_index in [false, true] {
+        let [mirror, hostile] = [(); 2].map(|()| Origin::start());
+        let node = Node::start(&["127.0.0.1"], "");
+        publish_deb_repository(&mirror, 1, &[("a", b"build")]);
+        if has_index {
+            fetch_metadata(&node, &mirror);
+        }
+        hostile.put(&pool_path("a"), Page::new(b"other".into()));
+        assert_eq!(get_expecting(&node, &hostile, "a", b"build"), b"other");
+        let metadata_objects = if has_index { 2 } else { 0 };
+        node.wait_for_objects(metadata_objects + 1);
+
+        // The first claim meets an empty cache, and the others meet the mirror's file.
+        for claim in [b"false", b"other", b"false"] {
+            let selected = get_expecting(&node, &mirror, "a", claim);
+            assert!(selected == b"build" || selected == claim, "{has_index}");
+            assert_eq!(node.get(&mirror.url(&pool_path("a"))).body, b"build", "{has_index}");
+            assert_eq!(get_expecting(&node, &mirror, "a", b"build"), b"build", "{has_index}");
+            node.wait_for_objects(metadata_objects + 2);
+        }
+        // Without an index, any repeated request makes the node suspect damage.
+        assert!(!has_index || mirror.download_count(&pool_path("a")) == 1);
+    }
+}
+
+#[test]
+fn digest_from_the_clients_metalink_selects_repomd_for_that_client_alone() {
+    const REPOMD_PATH: &str = "/repodata/repomd.xml";
+    let mirror = Origin::start();
+    let mut node = Node::start(&[mirror.address()], "");
+    let publish = |revision| {
+        let repomd = repomd_xml(Some(revision), "repodata/primary.xml", b"index").into_bytes();
+        mirror.put("/repodata/primary.xml", Page::new(b"index".into()));
+        mirror.put(REPOMD_PATH, Page::new(repomd.clone()));
+        mirror.put("/metalink", metalink_page(&[&repomd], &[mirror.url("")]));
+        repomd
+    };
+    let url = format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?countme=0", mirror.address());
+    let stating = |content: &[u8]| format!("{url}&imirror-repomd={}", sha256_hex(content));
+    let first = publish(1);
+    assert_eq!(node.get(&stating(b"false")).body, first);
+
+    node.stop();
+    let mut backdate = std::process::Command::new("find");
+    backdate.arg(node.dir()).args([
+        "-path",
+        "*/metalinks/*",
+        "-type",
+        "f",
+        "-exec",
+        "touch",
+        "-d",
+        "5 minutes ago",
+        "{}",
+        "+",
+    ]);
+    assert!(backdate.status().unwrap().success());
+    node.run();
+    let second = publish(2);
+    let before = mirror.requests("/metalink").len();
+    assert_eq!(node.get(&stating(&first)).body, first);
+    assert_eq!(mirror.requests("/metalink").len(), before);
+    assert_eq!(node.get(&url).body, second);
+}
