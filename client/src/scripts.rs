@@ -66,6 +66,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
         sources!(
             "shared/files.sh",
             "dnf/command_line.sh",
+            "dnf/url_hashes.sh",
             "dnf/network_use.sh",
             "dnf/proxy.sh",
             "dnf/mirror_list.sh",

@@ -5,6 +5,9 @@
 # The nodes' results of `node_has_live_urls`.
 my %has_live_urls;
 
+# The connection to each node for `request_early`, or 0 if it has failed.
+my %early_sockets;
+
 # The errors that apt receives if the node has no old copy either, keyed by the original URL.
 my %held_errors;
 
@@ -35,6 +38,21 @@ sub directory_of { return shift =~ s{/[^/]*\z}{}r }
 sub live_url {
   my ($node_url) = @_;
   return node_has_live_urls() ? "http://$node/-/live/run-" . new_run_id() . path_on_node($node_url) : $node_url;
+}
+
+# apt's own transport sends a request without a checksum only after the previous response. This sends the same request
+# at once, and the node sets its response aside. The requests are pipelined, and their own responses are not needed.
+sub request_early {
+  my ($node_url, $request) = @_;
+  my ($path) = path_on_node($node_url) =~ m{\A/-/live(/run-[!-~]+)\z} or return;
+  # apt would resume the file, so its request would be a different one.
+  return if -s field($request, 'Filename');
+  my $socket = $early_sockets{$node} //= connect_to($node) || 0 or return;
+  my $agent = $node_settings =~ /::user-agent=(.*)/ ? $1 =~ s/%([0-9a-f]{2})/chr hex $1/gier : $APT_USER_AGENT;
+  my $date = field($request, 'Last-Modified');
+  my $headers = "Host: $node\r\nUser-Agent: $agent\r\nCache-Control: max-age=0\r\n";
+  $headers .= "If-Modified-Since: $date\r\n" if $date;
+  return syswrite $socket, "GET /-/early$path HTTP/1.1\r\n$headers\r\n";
 }
 
 # Returns the node's report about the metadata that it has just served: `held` for the version before an incomplete

@@ -62,12 +62,21 @@ sub route_request {
 sub locate_on_node {
   my ($uri, $request) = @_;
   my ($node_url, $why) = route_request($uri, $request);
-  return ($node_url, $why) if !$node_url || !field($request, 'Index-File');
+  return (undef, $why) if !$node_url;
+  return with_stated_digest($node_url, $request) if !field($request, 'Index-File');
   return live_url($node_url) if is_top_level_metadata($request);
   my ($directory) = grep { index($uri, "$_/") == 0 } reverse sort keys %index_sources;
   return is_unverified_metadata($request) ? live_url($node_url) : $node_url if !$directory;
   return (undef, 'its Release file came from upstream') if !$index_sources{$directory};
   return $index_sources{$directory} . substr $uri, length $directory;
+}
+
+# Adds the digest that apt expects to a URL on the node, which can then serve its copy without contacting upstream.
+sub with_stated_digest {
+  my ($node_url, $request) = @_;
+  my ($digest) = $request =~ /^Expected-SHA256: ([0-9a-f]{64})$/m;
+  return $node_url if !$digest || is_by_digest($node_url) || !node_has_live_urls();
+  return "http://$node/-/expect/sha256:$digest" . path_on_node($node_url);
 }
 
 sub is_by_digest {

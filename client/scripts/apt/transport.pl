@@ -108,7 +108,7 @@ sub start_request {
 
 sub request_from_node {
   my ($node_url, $request) = @_;
-  $last_node_message = time if !%pending;
+  if (%pending) { request_early($node_url, $request) } else { $last_node_message = time }
   $pending{$node_url} = $request;
   return queue_message($node_transport, with_uri($request, $node_url) =~ s/^Proxy:.*\n//mr);
 }

@@ -7,10 +7,11 @@
 #   query     it downloads no packages
 #   download  it downloads outside a transaction, whatever is cached. So can any other program that uses dnf's library
 #   other     anything else
+# Sets $is_refreshing if the command expires all metadata, and $loads_repositories if it is known to load them all.
 classify_command() { # PROCESS
-  command_kind=download words='' is_refreshing=''
+  command_kind=download words='' is_refreshing='' loads_repositories='' sets_urls=''
   # shellcheck disable=SC2046
-  set -- $(tr '\0 ' '\n_' <"/proc/$1/cmdline")
+  set -- $(exec tr '\0 ' '\n_' <"/proc/$1/cmdline")
   # Skip an interpreter and its options.
   while [ $# -gt 0 ]; do
     case ${1##*/} in dnf | dnf[45] | dnf-3 | dnf5-in-front | yum | microdnf) break ;; *) shift ;; esac
@@ -21,6 +22,7 @@ classify_command() { # PROCESS
       --url | --urls | --location | --dump-* | *'%{location}'* | *'%{remote_location}'*) command_kind=urls && return ;;
       --complete=* | --help | -h | --version | installed | --installed) command_kind=local && return ;;
       --refresh) is_refreshing=yes ;;
+      *.baseurl=* | *.mirrorlist=*) sets_urls=yes ;;
       -* | *[!a-z-]*) ;;
       *) words=$words$word/ ;;
     esac
@@ -36,6 +38,12 @@ classify_command() { # PROCESS
     system-upgrade/* | offline-*) command_kind=other ;;
     *download/* | *reposync/* | manifest/*) ;;
     *) command_kind=other ;;
+  esac
+  case $sets_urls${words%%/*} in
+    install | reinstall | upgrade | update | downgrade | distro-sync | swap | makecache | check-upgrade | check-update | \
+      search | provides)
+      loads_repositories=yes
+      ;;
   esac
   case $is_refreshing$command_kind in yesquery | yesother) command_kind=download ;; esac
 } 2>/dev/null

@@ -20,36 +20,58 @@ query_options() { # KEY…
   for key; do call_dnf get conf "\"key\":\"$key\""; done
 }
 
-# Prints dnf5's collected JSON responses as `KEY=VALUE` and `ID.KEY=VALUE` lines. Omits dnf5's internal repositories,
-# such as @System and @commandline, which download nothing but would count as repositories that bypass the node.
-# Reads $replies.
-print_values() {
-  printf %s "$replies" | sed 's/" *}\([],]\| \]\)/"\n/g' |
-    sed -n -e '/"key": "@/d' -e 's/\\\(["\\/]\)/\1/g' \
-      -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' | sort
+# Runs COMMAND for each option in a response. A value ends at its first quotation mark, and keeps its backslashes.
+# Sets $option, $value.
+for_each_option() { # RESPONSE COMMAND
+  while :; do
+    case $1 in *'"key": "'*) set -- "${1#*'"key": "'}" "$2" ;; *) break ;; esac
+    option=${1%%\"*} value=${1#*'"value": "'} && value=${value%%\"*}
+    "$2"
+  done
 }
 
-# Converts `ID.KEY=VALUE` lines to the format of .repo files.
-# Uses no variables.
-print_sections() {
-  last=''
-  while IFS= read -r line; do
-    id=${line%%=*}
-    id=${id%.*}
-    [ "$id" = "$last" ] || printf '[%s]\n' "$id"
-    printf '%s\n' "${line#"$id."}"
-    last=$id
-  done
+# Converts dnf5's collected JSON responses to the input of `dnf-repositories`. Omits dnf5's internal repositories, such
+# as @System and @commandline, which download nothing but would count as repositories that bypass the node.
+# Reads $replies. Sets $main, $sections.
+convert_replies() {
+  values=$(
+    exec sed -n -e 's/" *}\([],]\| \]\)/"\n/' -e h -e 's/\n.*//' -e 's/.*"key": "@.*//' -e 's/\\\(["\\/]\)/\1/g' \
+      -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' -e g -e D <<END
+$replies
+END
+  )
+  values=$(
+    exec sort <<END
+$values
+END
+  )
+  main='' sections='' last=''
+  for_each_line "$values" add_value
+}
+
+# Appends a `KEY=VALUE` line to $main, or an `ID.KEY=VALUE` line to $sections in the format of .repo files.
+# Reads $line. Sets $last.
+add_value() {
+  id=${line%%=*}
+  case $id in *.*) id=${id%.*} ;; *) main=$main$line$newline && return ;; esac
+  [ "$id" = "$last" ] || sections="${sections}[$id]$newline"
+  sections=$sections${line#"$id."}$newline last=$id
+}
+
+# Reads $value. Sets $directories.
+save_directories() {
+  replace_all "$value" '\/' /
+  directories=$replaced
 }
 
 # Prints an `ID` line for each repository in the .repo files, and an `ID.metalink` or `ID.mirrorlist` line if the
 # repository sets that option. The caller then queries only the options that are set, because dnf5 logs an error when an
 # unset option is queried. This function replaces its shell with sed, so it must run in a subshell.
-# Reads $main.
+# Reads $directories.
 print_list_options() {
-  directories=${main#*"${newline}reposdir="} IFS=', '
+  IFS=', '
   set +f --
-  for directory in ${directories%%"$newline"*} /etc/dnf/repos.override.d /usr/share/dnf5/repos.override.d; do
+  for directory in $directories /etc/dnf/repos.override.d /usr/share/dnf5/repos.override.d; do
     for file in "$directory"/*.repo; do [ ! -f "$file" ] || set -- "$@" "$file"; done
   done
   exec sed -n -e '/^\[/{s/^\[\([^]]*\).*/\1/;h;p;}' \
@@ -57,10 +79,11 @@ print_list_options() {
 } </dev/null 2>/dev/null
 
 # Queries the options that depend on one setting of a repository: the login for its proxy, or its mirror list.
-# Reads $line, $written. Sets $reply, and appends each response to $replies.
+# Reads $option, $value, $written. Sets $reply, and appends each response to $replies.
 query_dependent_options() {
-  id=${line%%=*} id=${id%.*}
-  case ${line#"$id."} in
+  id=${option%.*}
+  case $id in @*) return ;; esac
+  case ${option##*.}=$value in
     proxy=?*) query_options "$id.proxy_username" "$id.proxy_password" "$id.proxy_auth_method" ;;
     enabled=1)
       for list in metalink mirrorlist; do
@@ -84,33 +107,45 @@ has_deferred_downloads() {
   case $reply in *'"repo_id": "'[!@]*) call_dnf set actions_vars '"name":"imirror"' ;; *) return 1 ;; esac
 }
 
-[ "$1" != packages ] || has_deferred_downloads || exit 0
-replies=''
-query_options cacheonly cachedir system_cachedir reposdir optional_metadata_types
-for name in basearch releasever; do call_dnf get vars "\"name\":\"$name\""; done
-main=$(print_values)
-case $main in *cacheonly=none*) ;; *) exit ;; esac
-replies=''
-query_options '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' \
-  '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire' \
-  '*.countme' '*.sslcacert' '*.sslverify' '*.user_agent'
-written=$newline$(print_list_options)$newline
-for_each_line "$(print_values)" query_dependent_options
-changes=$({ printf '%s\n' "$main" && print_values | print_sections; } | "$HERE/dnf-repositories" "$PPID" "$1" 2>&4)
-[ $? != 3 ] || call_dnf set actions_vars '"name":"imirror","value":"deferred"'
-printf %s "${changes:+$changes$newline}" | {
-  kept=''
-  while read -r id key new; do
-    # A repository URL on dnf's command line overrides the node's URL. In that case, leave the repository's other
-    # settings unchanged too.
-    [ "$id" != "$kept" ] || continue
-    # If any repository keeps a URL from the command line, it bypasses the node, so do not raise
-    # `max_parallel_downloads`. The lines for that key come last in the input, when $kept is final.
-    case $key:$kept:$new in max_parallel_downloads:[!:]* | user_agent:[!:]* | *[\"\\]*) continue ;; esac
-    call_dnf set conf "\"key\":\"$id.$key\",\"value\":\"$new\""
-    node=${new#*://}
-    case $new in http:*) expected=/${node%%/*} ;; file:*) expected=/imirror- ;; *) continue ;; esac
-    case $reply in *"$expected"*) ;; *) kept=$id ;; esac
-  done
-  [ -z "${IMIRROR_CHECK:-}" ] || echo 'imirror: done' >&2
+# Applies one `ID KEY VALUE` line.
+# Reads $line. Sets $kept to the last repository that has kept its own URL.
+apply_change() {
+  id=${line%% *} key=${line#* } && new=${key#* } key=${key%% *}
+  # A repository URL on dnf's command line overrides the node's URL. In that case, leave the repository's other
+  # settings unchanged too.
+  [ "$id" != "$kept" ] || return 0
+  # If any repository keeps a URL from the command line, it bypasses the node, so do not raise
+  # `max_parallel_downloads`. The lines for that key come last in the input, when $kept is final.
+  case $key:$kept:$new in max_parallel_downloads:[!:]* | user_agent:[!:]* | *[\"\\]*) return 0 ;; esac
+  call_dnf set conf "\"key\":\"$id.$key\",\"value\":\"$new\""
+  node=${new#*://}
+  case $new in http:*) expected=/${node%%/*} ;; file:*) expected=/imirror- ;; *) return 0 ;; esac
+  case $reply in *"$expected"*) ;; *) kept=$id ;; esac
 }
+
+[ "$1" != packages ] || has_deferred_downloads || exit 0
+replies='' directories='' kept=''
+query_options cacheonly
+case $reply in *'"value": "none"'*) ;; *) exit ;; esac
+query_options cachedir system_cachedir optional_metadata_types reposdir
+for_each_option "$reply" save_directories
+for name in basearch releasever; do call_dnf get vars "\"name\":\"$name\""; done
+
+written=$newline$(print_list_options)$newline
+for name in enabled proxy; do
+  query_options "*.$name"
+  for_each_option "$reply" query_dependent_options
+done
+query_options '*.baseurl' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' '*.fastestmirror' \
+  '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire' '*.countme' '*.sslcacert' \
+  '*.sslverify' '*.user_agent'
+convert_replies
+
+changes=$(
+  exec "$HERE/dnf-repositories" "$PPID" "$1" 2>&4 <<END
+$main$sections
+END
+)
+[ $? != 3 ] || call_dnf set actions_vars '"name":"imirror","value":"deferred"'
+for_each_line "$changes" apply_change
+[ -z "${IMIRROR_CHECK:-}" ] || echo 'imirror: done' >&2

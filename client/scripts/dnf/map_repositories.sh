@@ -13,23 +13,29 @@ DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
 NODE_DOWNLOADS=15
 
-# Parses standard input and runs COMMAND at the end of each section.
-# Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
+# Parses the settings, and runs COMMAND at the end of each section.
+# Reads $sections. Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
 # first section $basearch, $releasever, $cachedir, $system_cachedir, $reposdir, $optional_metadata_types,
 # $sets_no_proxy, $is_service and $user_agent.
 for_each_section() { # COMMAND
-  id=''
-  while IFS= read -r line || [ -n "$line" ]; do
-    value='' key=${line%%[ =]*}
-    case $line in
+  split_lines "$sections" parse_sections "$1"
+}
+
+# Sets the variables of `for_each_section`.
+parse_sections() { # COMMAND LINE…
+  section_command=$1 id=''
+  shift
+  for section_line; do
+    value='' key=${section_line%%[ =]*}
+    case $section_line in
       \[*\])
-        [ -z "$id" ] || "$1"
-        id=${line#?} id=${id%?}
+        [ -z "$id" ] || "$section_command"
+        id=${section_line#?} id=${id%?}
         baseurl='' metalink='' mirrorlist='' has_credentials='' gpgcheck='' repo_gpgcheck='' sslcacert='' sslverify=1
         proxy='' proxy_username='' proxy_password='' proxy_auth_method='' enabled=1 metadata_expire='' countme=0
         fastestmirror=0 max_parallel_downloads='' max_downloads_per_mirror=$DEFAULT_DOWNLOADS is_throttled='' sync=''
         ;;
-      *=*) value=${line#*=} value=${value# } ;;
+      *=*) value=${section_line#*=} value=${value# } ;;
     esac
     case ${value:+$key} in
       enabled | baseurl | metalink | mirrorlist | gpgcheck | repo_gpgcheck | sslcacert | sslverify | countme | proxy | \
@@ -43,7 +49,7 @@ for_each_section() { # COMMAND
       throttle) case $value in *[1-9]*) is_throttled=yes ;; esac ;;
     esac
   done
-  [ -z "$id" ] || "$1"
+  [ -z "$id" ] || "$section_command"
 }
 
 # Prints the planned setting changes for one repository. The work for a cacheable repository runs in the
@@ -69,21 +75,36 @@ plan_repository() {
 }
 
 # Maps the repository to the node, and prints its planned setting changes. Runs in a background process.
-# Reads $list, $upstream_urls, $cachedir, $repository_count. Sets $entries, $run_id and the variables of `map_list`.
+# Reads $list, $upstream_urls, $cachedir, $repository_count. Sets $entries, $command_id, $run_id and the variables of
+# `map_list`.
 map_and_print() {
   use_network_settings
   # In a build step, builds/run.sh cleans the directories in this list afterwards.
   [ ! -w "$RUN/step-directories" ] || printf '%s\n' "$cachedir" >>"$RUN/step-directories"
   # Each repository has its own ID, so that the node's report concerns only that repository.
-  run_id=$run_id$repository_count
+  command_id=$run_id run_id=$run_id$repository_count
   # shellcheck disable=SC2086
   if [ -n "$list" ]; then map_list; else translate_mirrors $upstream_urls; fi || entries=''
   if [ -n "$entries" ] && [ -n "${IMIRROR_CHECK:-}" ]; then check_repository || entries=''; fi
   if [ -n "$entries" ]; then
+    request_repomd_early
     link_cache_directory
-    copy_root_metadata
+    if [ "$stage" != packages ] && is_root_cache_shared; then copy_root_metadata; fi
   fi
   print_changes
+}
+
+# Sends dnf's first request for the repository now, so that it waits for upstream together with the mirror lists and the
+# other repositories. The user agent names the run, because the URL determines the name of dnf's cache directory.
+# Reads $node, $entries, $command_id, $sets_no_proxy. Sets $changes.
+request_repomd_early() {
+  case $entries in "http://$node/-/live/"*) is_repomd_request_due || return 0 ;; *) return 0 ;; esac
+  # The node would see dnf's own request come from another address.
+  [ -n "$sets_no_proxy" ] || ! is_node_proxied || return 0
+  url_of_file "${entries%% *}" $REPOMD
+  exec_curl --noproxy '*' -m $NODE_TIMEOUT -A "${user_agent:-libdnf}" -H 'Cache-Control: no-cache' \
+    "http://$node/-/early/command-$command_id/${file_url#*/-/live/}" >/dev/null 2>&1 3<&- 4>&- &
+  add_change marked "${user_agent:-libdnf}"
 }
 
 # Translates a list of mirrors. After a timeout, librepo swaps the entry with the last one. That must be the last
@@ -117,10 +138,10 @@ check_repository() {
 
 # Copies root's metadata to a user's cache if it is newer. dnf5 does that itself only if root has a directory of the same
 # name, which depends on the URL that the hook sets.
-# Reads $id, $original, $stage, $cachedir, $system_cachedir.
+# Reads $id, $original, $cachedir, $system_cachedir.
 copy_root_metadata() (
-  [ "$stage" != packages ] && is_root_cache_shared || exit
-  cache_name=$id-$(print_url_hash "$original")
+  find_url_hash "$original"
+  cache_name=$id-$url_hash
   set +f
   set -- "$cachedir/$cache_name"/repodata/*primary*
   set -- "$1" "$system_cachedir/$cache_name"/repodata/*primary*
@@ -205,13 +226,15 @@ repeat_for_connections() { # NODE_URL
   done
 }
 
-# Converts the planned changes on standard input to the final `ID KEY VALUE` lines. dnf applies `max_parallel_downloads`
+# Converts the planned changes to the final `ID KEY VALUE` lines. dnf applies `max_parallel_downloads`
 # to all repositories together. That limit is therefore raised only if every download goes to the node, and no two base
 # URLs are on the same server, which would receive more connections than usual if the node failed.
 # Reads $run_id.
-apply_plan() {
+apply_plan() { # LINE…
   hosts=' ' limits='' may_raise=yes spare_lines='' default_id=''
-  while read -r id key value; do
+  for line; do
+    id=${line%% *} key=${line#* } && key=${key%% *}
+    value=${line#"$id $key"} && value=${value# }
     case $key:$id:$value in
       baseurl:"$default_id":*/-/live/spare/*) spare_lines="$spare_lines$id $key $value$newline" && continue ;;
     esac
@@ -295,7 +318,8 @@ choose_node() {
 link_cache_directory() {
   [ -n "$cachedir" ] || return 0
   url=${list_copy:+file://$list_copy}
-  original_directory=$id-$(print_url_hash "$original") directory=$id-$(print_url_hash "${url:-${entries%% *}}")
+  find_url_hash "$original" && original_directory=$id-$url_hash
+  find_url_hash "${url:-${entries%% *}}" && directory=$id-$url_hash
   [ -d "$cachedir/$original_directory" ] || mkdir -p "$cachedir/$original_directory" || return 0
   [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   if [ "$stage" != packages ] && [ -z "${IMIRROR_CHECK:-}" ] && node_has_live_urls; then
@@ -303,17 +327,13 @@ link_cache_directory() {
   fi >"$cachedir/imirror-$id"
 } 2>/dev/null
 
-# Prints the hash that dnf uses in the names of its cache directories.
-# Uses no variables.
-print_url_hash() { # TEXT
-  printf %.16s "$(printf %s "$1" | sha256sum)"
-}
-
-stage=${2:-} sections=$(cat)
+stage=${2:-} sections=''
+while IFS= read -r line || [ -n "$line" ]; do sections=$sections$line$newline; done
+load_url_hashes
 is_download_due "${1:-}" "$stage" || exit 3
 # The dnf5 wrapper may already have waited for the nodes in vain.
 [ -z "${_imirror_no_node:-}" ] || has_chosen_node=yes node=''
 choose_run_id
 bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")
-printf '%s\n' "$sections" | { for_each_section plan_repository; wait; } | apply_plan
+split_lines "$(for_each_section plan_repository; wait)" apply_plan

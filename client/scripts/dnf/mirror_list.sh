@@ -21,9 +21,10 @@ map_list() {
 map_list_within() { # CONNECT_SECONDS SECONDS
   # The node is queried while this machine downloads the list. In $lists, a `|` separates the two results.
   # A final dot protects the newlines at the end of the list, which dnf saves in its cache.
-  lists=$(query_node_for_list "$2" | {
-    text=$(run_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 "$list" && printf .) || text=''
-    cat && printf '|%s' "$text"
+  url_of_file "$list_on_node" ''
+  lists=$(print_response "$2" "$file_url" | {
+    text=$(exec_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 -w . "$list") || text=''
+    print_node_mirrors && printf '|%s' "$text"
   })
   node_mirrors=${lists%%|*} list_text=${lists#*|} list_text=${list_text%.}
   why='its mirror list cannot be downloaded or has no usable mirror'
@@ -33,7 +34,8 @@ map_list_within() { # CONNECT_SECONDS SECONDS
     # The node skips mirrors whose URL contains a variable, so read the list itself through the node.
     *) at_node "$list" list && request 10 "$at" || return ;;
   esac
-  upstream_urls=$(print_mirrors "${list_text:-$answer}")
+  find_mirrors "${list_text:-$answer}"
+  upstream_urls=$listed_mirrors
   case $upstream_urls in
     *\$*) upstream_urls=$(echo "$upstream_urls" | sed "s/\$basearch/$basearch/g; s|\$releasever|$releasever|g") ;;
   esac
@@ -56,12 +58,25 @@ map_list_within() { # CONNECT_SECONDS SECONDS
 # Reads $list_on_node, $upstream_urls, $node_mirrors. Sets $list_entry, $entries.
 use_list_entry() {
   at=$list_on_node
+  state_repomd_digest
   # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
   # directories above the repository, which the node's /-/list/ URLs cannot address.
   first=${upstream_urls%%"$newline"*}
   { [ "$first" != "$upstream_urls" ] && node_knows_a_listed_mirror; } || live_at_node "$first" || return
   list_entry=$at
   repeat_for_connections "$at" && entries=$repeated
+}
+
+# Adds the digest of the metalink's newest repomd.xml to the node's URL. A node with that version then does not download
+# the metalink too. Without a stage, the URL could outlive this command.
+# Reads $stage, $list_key, $list_text. Sets $at.
+state_repomd_digest() {
+  newest=${list_text%%'<mm0:alternates'*}
+  case ${stage:+hook}:$list_key:$newest in hook:metalink:*'<hash type="sha256">'*) ;; *) return 0 ;; esac
+  newest=${newest#*'<hash type="sha256">'} && newest=${newest%%<*}
+  case ${#newest}:$newest in 64:*[!0-9a-f]*) return 0 ;; 64:*) ;; *) return 0 ;; esac
+  node_has_live_urls || return 0
+  case $at in *\?*) at="$at&imirror-repomd=$newest" ;; *) at="$at?imirror-repomd=$newest" ;; esac
 }
 
 # Makes the node the only source of a repository whose list this machine cannot download. Fails if a mirror works for
@@ -72,7 +87,8 @@ use_only_node() {
   metadata_path=$REPOMD
   ! printf '%s\n' "$upstream_urls" | sed 8q | find_first_passing mirror_serves || return
   # The list can have another order each time, so begin with the mirrors that this machine has used.
-  earlier_mirrors=$(print_mirrors "$(sed '/^# imirror$/{N;d;}' "$(print_list_copy_path)" 2>/dev/null)" | sed 4q)
+  find_list_copy_path
+  earlier_mirrors=$(print_mirrors "$(sed '/^# imirror$/{N;d;}' "$list_copy_path" 2>/dev/null)" | sed 4q)
   [ -z "$list_entry" ] || earlier_mirrors=''
   split_lines "$earlier_mirrors$newline$upstream_urls" find_working_entry $REPOMD
   if [ "$working_kind$list_entry" = kept ]; then entries=$working_url; else use_list_entry || return; fi
@@ -85,13 +101,14 @@ use_only_node() {
   entries=$entries${base_urls:+ $base_urls} upstream_urls=$base_urls
 }
 
-# Prints the mirrors in the node's version of the list, and the HTTP status of that request.
-# Reads $list_on_node and the variables of `request`. Sets $mirrors and those of `request`.
-query_node_for_list() { # SECONDS
-  mirrors=''
-  url_of_file "$list_on_node" ''
-  ! request "$1" "$file_url" || mirrors=$(print_mirrors "$answer")
-  printf %s "${mirrors:+$mirrors$newline}$code"
+# Prints the mirrors in the node's response on standard input, and its HTTP status.
+# Sets $answer, $code, $listed_mirrors.
+print_node_mirrors() {
+  answer=''
+  while [ ${#answer} -lt 65536 ] && { read -r line || [ -n "$line" ]; }; do answer=$answer$line$newline; done
+  find_status
+  [ "$code" != 200 ] || print_mirrors "$answer"
+  printf %s "$code"
 }
 
 # Succeeds if the node's version of the list shares a mirror with this machine's.
@@ -103,9 +120,28 @@ node_knows_a_listed_mirror() {
   return 1
 }
 
-# Reads $cachedir, $id, $list.
-print_list_copy_path() {
-  printf %s "$cachedir/imirror-$(print_url_hash "$id $list").list"
+# Reads $cachedir, $id, $list. Sets $list_copy_path.
+find_list_copy_path() {
+  find_url_hash "$id $list"
+  list_copy_path=$cachedir/imirror-$url_hash.list
+}
+
+# Inserts the node's entries at the start of each `resources` element.
+# Reads $entries. Sets $list_text.
+add_entries_to_metalink() {
+  elements=''
+  for url in $entries; do
+    replace_all "$url" '&' '&amp;'
+    elements="$elements<url protocol=\"http\" type=\"http\" preference=\"100\">$replaced</url>"
+  done
+
+  rest=$list_text list_text=''
+  while :; do
+    case $rest in *'<resources'*'>'*) ;; *) break ;; esac
+    before=${rest%%'<resources'*} && rest=${rest#"$before"}
+    list_text="$list_text$before${rest%%>*}>$newline$elements<!-- imirror -->$newline" rest=${rest#*>}
+  done
+  list_text=$list_text$rest
 }
 
 # Writes the list with the node's entries. `dnf-cache` recognises the added entries by their comments.
@@ -114,13 +150,10 @@ print_list_copy_path() {
 write_list_copy() {
   why="a copy of its mirror list cannot be written to $cachedir"
   case $cachedir in '' | *[!A-Za-z0-9/._@+-]*) return 1 ;; esac
-  list_copy=$(print_list_copy_path) first_lines='' last_lines=''
+  find_list_copy_path
+  list_copy=$list_copy_path first_lines='' last_lines=''
   if [ "$list_key" = metalink ]; then
-    # shellcheck disable=SC2086
-    urls=$(printf '<url protocol="http" type="http" preference="100">%s</url>' $entries |
-      sed -e 's/&/&amp;/g' -e 's/[\\&|]/\\&/g')
-    list_text=$(printf %s. "$list_text" | sed "s|<resources[^>]*>|&\\n$urls<!-- imirror -->\\n|")
-    list_text=${list_text%.}
+    add_entries_to_metalink
   else
     # The list's own lines take the place of the mirrors between the last `live` entry and the old copy.
     urls=${entries% "${kept_url:--} "*} last_node_url=${urls##*"http://$node/"}

@@ -14,20 +14,39 @@ is_download_due() { # PROCESS STAGE
   case $2:$command_kind in
     *:urls | configured:local | :local) return 1 ;;
     loading:* | configured:other | configured:query | :query)
-      ! printf '%s\n' "$sections" | (for_each_section exit_unless_cached)
+      is_metadata_missing=''
+      for_each_section check_cached_metadata
+      [ -n "$is_metadata_missing" ]
       ;;
   esac
 }
 
-# Exits with an error if dnf would download the repository's metadata.
+# Sets $is_metadata_missing if dnf would download the repository's metadata.
+check_cached_metadata() {
+  [ -n "$is_metadata_missing" ] || has_usable_metadata || is_metadata_missing=yes
+}
+
+# Succeeds unless dnf would download the repository's metadata.
 # Reads the variables of `for_each_section`.
-exit_unless_cached() {
+has_usable_metadata() {
   url=${metalink:-${mirrorlist:-${baseurl%%[, ]*}}}
   case $enabled:$url in 1:file:*) return 0 ;; 1:?*) ;; *) return 0 ;; esac
   expire_unconfirmed_metadata
-  directory=$id-$(print_url_hash "$url")
-  is_cache_usable "$cachedir/$directory" || { is_root_cache_shared && is_cache_usable "$system_cachedir/$directory"; } ||
-    exit 1
+  find_url_hash "$url"
+  directory=$id-$url_hash
+  is_cache_usable "$cachedir/$directory" || { is_root_cache_shared && is_cache_usable "$system_cachedir/$directory"; }
+}
+
+# Succeeds if dnf is about to request repomd.xml from the repository's first mirror. With a metalink, it does that only
+# after an update.
+# Reads $stage, $list, $list_key, $IMIRROR_CHECK and the variables of `classify_command` and `for_each_section`.
+is_repomd_request_due() {
+  [ -z "${IMIRROR_CHECK:-}" ] && [ "${list:+$list_key}" != metalink ] || return
+  case $stage:$loads_repositories:$is_refreshing in
+    configured:yes:yes) ;;
+    configured:yes: | loading:*) ! has_usable_metadata ;;
+    *) return 1 ;;
+  esac
 }
 
 # Succeeds if this is a user's dnf5, which starts from a copy of root's metadata. dnf 4 passes no $system_cachedir.
@@ -51,24 +70,30 @@ is_cache_usable() { # DIRECTORY
 
 # Succeeds if REPODATA has each optional index that dnf is going to load and that the repository offers.
 # Reads $optional_metadata_types.
-has_optional_metadata() ( # REPODATA
-  set +f
+has_optional_metadata() { # REPODATA
   for index in filelists other updateinfo; do
-    case $optional_metadata_types in *$index* | *all*) set -- "$1" "$1"/*"$index"* ;; *) continue ;; esac
-    [ -e "$2" ] || ! grep -q "type=\"$index\"" "$1/repomd.xml" || exit
+    case $optional_metadata_types in *$index* | *all*) ;; *) continue ;; esac
+    set +f
+    set -- "$1" "$1"/*"$index"*
+    set -f
+    [ -e "$2" ] || while read -r repomd_line || [ -n "$repomd_line" ]; do
+      case $repomd_line in *"type=\"$index\""*) return 1 ;; esac
+    done <"$1/repomd.xml"
   done
-)
+  return 0
+}
 
 # Succeeds if the repository's .repo file is newer than FILE.
 # Reads $id, $reposdir.
-is_configured_after() ( # FILE
-  set +f
-  IFS=', '
-  for repo_directory in $reposdir; do
-    for file in "$repo_directory"/*.repo; do
-      # shellcheck disable=SC3013 # Every supported shell has -nt.
-      if [ "$file" -nt "$1" ] && grep -qF "[$id]" "$file"; then exit 0; fi
-    done
+is_configured_after() { # FILE
+  metadata_file=$1 IFS=', '
+  set +f --
+  for repo_directory in $reposdir; do set -- "$@" "$repo_directory"/*.repo; done
+  set -f
+  unset IFS
+  for file; do
+    # shellcheck disable=SC3013 # Every supported shell has -nt.
+    if [ "$file" -nt "$metadata_file" ] && grep -qF "[$id]" "$file"; then return 0; fi
   done
-  exit 1
-)
+  return 1
+}

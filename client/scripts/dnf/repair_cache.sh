@@ -5,29 +5,49 @@
 # It records the real path but searches for the path with the symbolic link that `dnf-repositories` has created.
 downloads=$2/temporary_files.toml
 
-# Warns of each old copy that dnf has just loaded. That repository's file from `link_cache_directory` stays, with `-` as
-# its run, so that the next run expires the metadata.
-# Sets $node.
-report_old_copies() { # CACHE
+# Runs COMMAND for each file from `link_cache_directory` whose run has not been examined.
+# Sets $file, $node, $run, $directory.
+for_each_run() { # CACHE COMMAND
   for file in "$1"/imirror-*; do
     case $file in *.list | *.list.* | *.solv | *.solvx) continue ;; esac
-    if [ ! -f "$file" ] || ! read -r node run directory <"$file" || [ "${run:--}" = - ]; then continue; fi
-    if copies=$(print_old_copies "$run") && [ -z "$copies" ]; then
-      true >"$file"
-    else
-      printf '%s\n' "$node - $directory" >"$file"
-      [ -z "$copies" ] || print_stale_warning "repository ${file#"$1"/imirror-}" >&3
-    fi
+    if [ -f "$file" ] && read -r node run directory <"$file" && [ "${run:--}" != - ]; then "$2"; fi
   done
+}
+
+# Reads $node, $run. Sets $report_urls, and $empty_reports to the statuses of as many empty reports.
+add_report_url() {
+  report_urls=${report_urls}http://$node/-/run/$run$newline empty_reports=${empty_reports}204
+}
+
+# Warns if dnf has just loaded an old copy. The repository's file then stays, with `-` as its run, so that the next run
+# expires the metadata.
+# Reads $statuses, $empty_reports and the variables of `for_each_run`.
+examine_run() {
+  if [ "$statuses" = "$empty_reports" ] || { copies=$(print_old_copies "$run") && [ -z "$copies" ]; }; then
+    true >"$file"
+  else
+    printf '%s\n' "$node - $directory" >"$file"
+    [ -z "$copies" ] || print_stale_warning "repository ${file##*/imirror-}" >&3
+  fi
+}
+
+# Examines the runs of all repositories. One process normally shows that all their reports are empty.
+# Sets the variables of `for_each_run`.
+report_old_copies() { # CACHE
+  report_urls='' empty_reports=''
+  for_each_run "$1" add_report_url
+  [ -n "$report_urls" ] || return 0
+  statuses=$(split_lines "$report_urls" exec_curl --noproxy '*' --fail-early -m 2 -w '%{http_code}')
+  for_each_run "$1" examine_run
 } 3>&2 2>/dev/null
 
 [ "$1" != --after-loading ] || report_old_copies "$2"
 case $1 in
   --restore-lists | --after-loading)
     # dnf saves each mirror list with the metadata, and prints package URLs with the first mirror of the saved list.
-    grep -l -e '^# imirror$' -e '<!-- imirror -->' "$2"/*/mirrorlist "$2"/*/metalink.xml | while IFS= read -r file; do
-      sed -i -e '/^# imirror$/{N;d;}' -e '/<resources[^>]*>$/{N;N;s/\n.*<!-- imirror -->\n//;}' "$file"
-    done
+    lists=$(exec grep -l -e '^# imirror$' -e '<!-- imirror -->' "$2"/*/mirrorlist "$2"/*/metalink.xml)
+    [ -z "$lists" ] ||
+      split_lines "$lists" sed -i -e '/^# imirror$/{N;d;}' -e '/<resources[^>]*>$/{N;N;s/\n.*<!-- imirror -->\n//;}'
     ;;
   --record-links)
     # Before a transaction, record both paths. dnf5 removes only one of them, so first drop those of deleted files.

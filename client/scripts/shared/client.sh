@@ -11,18 +11,28 @@ user_agent='' curl_options=''
 # Downloads URL and prints the response body, bypassing any proxy. Fails on network and HTTP errors.
 # Uses no variables.
 get() { # SECONDS URL
-  if command -v curl >/dev/null; then
-    curl -qgfs --noproxy '*' -m "$1" "$2"
-  else
-    (bypass_proxy "$2" && run_wget "$1" -q -O - "$2")
-  fi
+  (exec_get "$@")
+}
+
+# Like `get`, but ends this process. A subshell, such as a command substitution, then needs no further process.
+# Uses no variables.
+exec_get() { # SECONDS URL
+  ! command -v curl >/dev/null || exec curl -qgfs --noproxy '*' -m "$1" "$2"
+  bypass_proxy "$2" && run_wget "$1" -q -O - "$2"
+  exit
 } </dev/null 2>/dev/null
 
 # Runs curl with the package manager's user agent and options, and without the user's ~/.curlrc.
 # Reads $user_agent, $curl_options.
 run_curl() { # ARGUMENT…
+  (exec_curl "$@")
+}
+
+# Like `run_curl`, but replaces this process.
+# Reads $user_agent, $curl_options.
+exec_curl() { # ARGUMENT…
   # shellcheck disable=SC2086
-  curl -qgs $curl_options ${user_agent:+-A "$user_agent"} "$@"
+  exec curl -qgs $curl_options ${user_agent:+-A "$user_agent"} "$@"
 } </dev/null 2>/dev/null
 
 # Runs wget with a timeout, and without the user's ~/.wgetrc.
@@ -68,21 +78,8 @@ add_proxy_exception() { # HOST:PORT VALUE
 # clients. Fails unless the status is 200. The request bypasses any proxy.
 # Reads $node, $user_agent. Sets $answer (the start of the response), $code (its status), and $why if it fails.
 request() { # SECONDS URL
-  answer=$(
-    bypass_proxy "$2"
-    if command -v curl >/dev/null; then
-      run_curl -i -m "$1" "$2"
-    elif ! command -v wget >/dev/null; then
-      print_headers_with_apt "$@"
-    elif wget --version | grep -q Wget2; then
-      # wget2 ignores -S if the file goes to standard output.
-      run_wget "$1" -q --save-headers --content-on-error --max-redirect 0 -U "$user_agent" -O - "$2"
-    else
-      run_wget "$1" -qS -U "$user_agent" -O - "$2" 2>&1
-    fi </dev/null 2>/dev/null | head -c 65536 | tr -cd ' -~\n'
-  )
-  code=${answer#*HTTP/* }
-  code=${code%%[!0-9]*}
+  answer=$(print_response "$@" | head -c 65536 | tr -cd ' -~\n')
+  find_status
   case $code:$answer in
     200:*) return 0 ;;
     :*) explain_silence "$@" ;;
@@ -97,6 +94,28 @@ request() { # SECONDS URL
     *) why="the request failed with status $code, possibly from a proxy or firewall on the way to $node" ;;
   esac
   return 1
+}
+
+# Prints the response for `request` with its headers. Call it in a subshell, which curl replaces.
+# Reads $user_agent.
+print_response() { # SECONDS URL
+  bypass_proxy "$2"
+  if command -v curl >/dev/null; then
+    exec_curl -i -m "$1" "$2"
+  elif ! command -v wget >/dev/null; then
+    print_headers_with_apt "$@"
+  elif wget --version | grep -q Wget2; then
+    # wget2 ignores -S if the file goes to standard output.
+    run_wget "$1" -q --save-headers --content-on-error --max-redirect 0 -U "$user_agent" -O - "$2"
+  else
+    run_wget "$1" -qS -U "$user_agent" -O - "$2" 2>&1
+  fi
+} </dev/null 2>/dev/null
+
+# Reads $answer. Sets $code to its HTTP status.
+find_status() {
+  code=${answer#*HTTP/* }
+  code=${code%%[!0-9]*}
 }
 
 # The one test for the repositories of all package managers: succeeds if the node serves the file and stores it.
@@ -134,7 +153,7 @@ PROBE=/-/proxy.pac
 # address may belong to a server that accepts any request.
 # Uses no variables.
 is_node() { # HOST:PORT
-  get 2 "http://$1$PROBE" | grep -q FindProxyForURL
+  exec_get 2 "http://$1$PROBE" | grep -q FindProxyForURL
 }
 
 # Succeeds if the server responds to this machine, even if it refuses the request.
@@ -255,6 +274,17 @@ split_lines() { # TEXT COMMAND…
   unset IFS
   set "$glob_option"
   "$@"
+}
+
+# Sets $replaced to TEXT with each OLD replaced.
+replace_all() { # TEXT OLD NEW
+  replaced=''
+  while :; do
+    case $1 in *"$2"*) ;; *) break ;; esac
+    replaced=$replaced${1%%"$2"*}$3
+    set -- "${1#*"$2"}" "$2" "$3"
+  done
+  replaced=$replaced$1
 }
 
 # Runs COMMAND for each line of TEXT that is not empty, and stops if COMMAND fails.

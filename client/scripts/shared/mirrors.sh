@@ -74,7 +74,7 @@ choose_run_id() {
 # Prints the URL of each top-level metadata file of which a run has received an old copy. Fails without a response.
 # Reads $node.
 print_old_copies() { # RUN_ID
-  run_report=$(get 2 "http://$node/-/run/$1") || return
+  run_report=$(exec_get 2 "http://$node/-/run/$1") || return
   [ -z "$run_report" ] || printf '%s\n' "$run_report" | sed -n 's/^kept \([!-~]*\)$/\1/p'
 }
 
@@ -128,14 +128,25 @@ try_entry() { # KIND URL
 
 # Succeeds if a `live` entry serves the metadata. A response that is only slow is left to the package manager's own
 # timeout, because a direct connection on a congested uplink would be no faster.
-# Reads $node, $metadata_path. Sets the variables of `request`.
+# Reads $node, $metadata_path, $run_id, $sends_early_requests. Sets the variables of `request`.
 node_serves() { # NODE_URL
   url_of_file "$1" "$metadata_path"
   # An earlier node can serve an old copy under the plain URL.
   if ! node_has_live_urls && ! request $NODE_TIMEOUT "http://$node/-/freshness${file_url#"http://$node"}"; then
     [ "$code" != 502 ] || { why='the node has only an old copy of its metadata' && return 1; }
   fi
+  [ -z "${sends_early_requests:-}" ] || { name_run_in early "$file_url" && file_url=$url_with_run; }
   request $NODE_TIMEOUT "$file_url" || [ -z "$code" ]
+}
+
+# Adds the run to a `live` URL, and leaves any other URL as it is. The node sets the response for an `early` URL aside,
+# and gives it to the run's first request for the `live` one.
+# Reads $node, $run_id. Sets $url_with_run.
+name_run_in() { # early|live URL
+  case $2 in
+    "http://$node/-/live/"*) url_with_run=http://$node/-/$1/command-$run_id/${2#*/-/live/} ;;
+    *) url_with_run=$2 ;;
+  esac
 }
 
 # Succeeds if a mirror begins to send the metadata to this machine in time. The mark in the user agent keeps a node

@@ -88,12 +88,42 @@ list_at_node() { # URL
   case $at in *,*) at=$(printf '%s' "$at" | sed 's/,[^&]*//g') ;; esac
 }
 
-# Prints the base URLs in a metalink or mirror list, without a final slash. Accepts only plain URLs, because they can go
+# Finds the base URLs in a metalink or mirror list, without a final slash. Accepts only plain URLs, because they can go
 # into a package manager's settings.
-# Uses no variables.
+# Sets $listed_mirrors, one on each line.
+find_mirrors() { # TEXT
+  listed_mirrors=''
+  case $- in *f*) glob_option=-f ;; *) glob_option=+f && set -f ;; esac
+  IFS="<>$newline"
+  # shellcheck disable=SC2086
+  set -- $1
+  unset IFS
+  set "$glob_option"
+
+  for listed_url; do
+    case $listed_url in *http://* | *https://*) ;; *) continue ;; esac
+    while :; do
+      case $listed_url in
+        [[:space:]]*) listed_url=${listed_url#?} ;;
+        *[[:space:]/]) listed_url=${listed_url%?} ;;
+        */$REPOMD) listed_url=${listed_url%/"$REPOMD"} ;;
+        *\&amp\;*) replace_all "$listed_url" '&amp;' '&' && listed_url=$replaced ;;
+        *) break ;;
+      esac
+    done
+    case $listed_url in
+      *[!][A-Za-z0-9._~%:@+/\$?\&=-]*) ;;
+      http://* | https://*) listed_mirrors=$listed_mirrors$newline$listed_url ;;
+    esac
+  done
+  listed_mirrors=${listed_mirrors#"$newline"}
+}
+
+# Prints the result of `find_mirrors`.
+# Sets $listed_mirrors.
 print_mirrors() { # TEXT
-  printf '%s\n' "$1" | tr '<>\r' '\n' | sed -n -e 's/^[[:space:]]*//' -e 's/&amp;/\&/g' -e 's,/repodata/repomd.xml$,,' \
-    -e 's,/*[[:space:]]*$,,' -e '/^https\{0,1\}:\/\/[][A-Za-z0-9._~%:@+/$?&=-]*$/p'
+  find_mirrors "$1"
+  printf %s "${listed_mirrors:+$listed_mirrors$newline}"
 }
 
 # --- Private URLs, which are never sent to a node. tests/fixtures/private_urls.txt has examples, and apt/routing.pl

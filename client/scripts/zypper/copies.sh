@@ -22,10 +22,10 @@ print_settings() { # ROOT|''
 }
 
 # Reads libzypp's settings.
-# Sets $settings, $repositories_directory, $services_directory, $connections, $default_pkg_gpgcheck.
+# Sets $settings, $repositories_directory, $services_directory, $connections, $default_pkg_gpgcheck, $refresh_delay.
 read_settings() {
   repositories_directory=/etc/zypp/repos.d services_directory=/etc/zypp/services.d
-  connections=5 default_pkg_gpgcheck=''
+  connections=5 refresh_delay=10 default_pkg_gpgcheck=''
   settings=$(print_settings '')
   for_each_line "$settings" parse_setting
 }
@@ -40,6 +40,7 @@ parse_setting() {
     pkg_gpgcheck:*) default_pkg_gpgcheck=$value ;;
     *:*[!0-9]*) ;;
     download.max_concurrent_connections:?*) connections=$value ;;
+    repo.refresh.delay:?*) refresh_delay=$value ;;
   esac
 }
 

@@ -1,6 +1,9 @@
 
 # --- zypper's proxies. libzypp turns a repository's `proxy` key into parameters of its URLs, which no server receives.
 
+# The user agent of the hook's own requests. Some servers accept only known package managers.
+ZYPP_USER_AGENT='ZYpp 17'
+
 # Splits off a URL's query if that query only selects a proxy.
 # Sets $plain_url, and $proxy_query, which starts with `?` unless it is empty.
 split_proxy_query() { # URL

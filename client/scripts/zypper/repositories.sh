@@ -57,9 +57,11 @@ load_listing() {
 # Sets $selected to one line per cacheable repository: its alias, a tab, and `url=URL` or `list=URL`. Sets $excluded
 # to the reasons why the other repositories are not cached, and $services to the aliases of the repository services.
 # $further_urls gets a line for each base URL after a repository's first: the alias, a tab, and the URL.
+# $autorefreshed gets the aliases of the repositories that zypper refreshes automatically.
 # Reads $listing, $root, $HOME, $skips_signatures.
 select_repositories() {
   selected=$newline excluded='' services=$newline further_urls='' alias='' bases='' credentials=''
+  autorefreshed=$newline
   [ ! -f "$HERE/bases" ] || bases=$newline$(cat "$HERE/bases")$newline
   for file in "$root/etc/zypp/credentials.cat" "${HOME:-/root}/.zypp/credentials.cat"; do
     [ ! -f "$file" ] || credentials="$credentials $(sed -n 's/^[[:space:]]*\[\([^]?]*:[^]?]*\).*/\1/p' "$file")"
@@ -70,13 +72,15 @@ select_repositories() {
 }
 
 # Handles one line of zypper's XML. $alias is empty outside a repository, and once the repository has been excluded.
-# Reads $line, $bases, $skips_signatures. Sets $alias, $query, $is_signed, $selected, $excluded, $services.
+# Reads $line, $bases, $skips_signatures. Sets $alias, $query, $is_signed, $selected, $excluded, $services,
+# $autorefreshed.
 parse_listing_line() {
   case $line in
     '<service '*' type="ris"'*) read_attribute alias && services=$services$text$newline ;;
     '<repo '*' enabled="1" '*)
       read_attribute alias
       alias=$text query='' is_signed=yes
+      case $line in *' autorefresh="1"'*) autorefreshed=$autorefreshed$alias$newline ;; esac
       case $skips_signatures$line in yes* | *' repo_gpgcheck="0" pkg_gpgcheck="0"'*) is_signed='' ;; esac
       for list in metalink mirrorlist; do
         case $line in *" $list="*) read_attribute $list && check_url list "$text" ;; esac

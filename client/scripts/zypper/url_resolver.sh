@@ -8,7 +8,9 @@
 work=${ZYPP_CONF%/*}
 work=${work##*/}
 work=$RUN/${work:-packagekit} url='' list='' again='' mirror_number='' proxy=''
-user_agent='ZYpp 17' why='no node responds' tab='	' is_signed=yes
+user_agent=$ZYPP_USER_AGENT why='no node responds' tab='	' is_signed=yes
+# PackageKit keeps its results for many commands, which must not share a run.
+[ -n "${IMIRROR_CHECK:-}" ] || sends_early_requests=${ZYPP_CONF:+yes}
 read_uptime && search_began_at=$uptime
 while IFS= read -r line && [ -n "$line" ]; do
   case $line in
@@ -87,7 +89,7 @@ add_upstream_url() {
 }
 
 # Finds the URLs of a repository while a node responds.
-# Reads $work, $mirrors and the proxy variables. Sets $results, which stays empty if no entry works, and $why.
+# Reads $work, $mirrors, $sends_early_requests and the proxy variables. Sets $results, which stays empty if no entry works, and $why.
 resolve_with_node() {
   why='its mirror list cannot be downloaded or has no usable mirror'
   split_lines "$mirrors" find_working_entry $REPOMD || return 0
@@ -107,7 +109,10 @@ resolve_with_node() {
       ;;
   esac
   # zypper's proxy may be unable to reach the node.
-  for live_url in $live_urls; do results="$results $live_url?proxy=_none_"; done
+  for live_url in $live_urls; do
+    [ -z "${sends_early_requests:-}" ] || { name_run_in live "$live_url" && live_url=$url_with_run; }
+    results="$results $live_url?proxy=_none_"
+  done
   # Of the repository's own URLs, libzypp may try only the first.
   [ "$working_kind" != direct ] || { line=$working_url && add_upstream_url; }
 }

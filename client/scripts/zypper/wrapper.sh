@@ -82,17 +82,66 @@ print_report() {
   printf '%s' "$excluded" | sed 's/^/#- /'
 }
 
-# Runs the URL resolver for all repositories at once if zypper is going to refresh them all. The resolver saves its
-# results. zypper would run it for one repository at a time, and each run waits for a round trip to upstream.
+# Succeeds if the command begins with zypper's automatic refresh. Options such as `--repo` and `--installed-only` limit
+# that refresh, and others move the cache, so only the options in this list may be present.
+# Reads $command, $has_operands, $settings.
+refreshes_automatically() { # ARGUMENT…
+  case $command:$has_operands in
+    update:* | up:* | list-updates:* | lu:* | dist-upgrade:* | dup:* | patch: | list-patches: | lp: | patch-check:) ;;
+    pchk: | search:* | se:* | install:?* | in:?* | info:?* | if:?*) ;;
+    *) return 1 ;;
+  esac
+  for argument; do
+    case $argument in
+      -n | --non-interactive | -y | --no-confirm | -q | --quiet | -v | --verbose | -x | --xmlout | --no-color) ;;
+      -l | --auto-agree-with-licenses | --gpg-auto-import-keys | -d | --download-only | --dry-run | --details) ;;
+      --recommends | --no-recommends | --allow-vendor-change | --no-allow-vendor-change | --with-interactive) ;;
+      -*) return 1 ;;
+    esac
+  done
+  case $settings in *cachedir* | *metadatadir*) return 1 ;; esac
+}
+
+# Succeeds if the automatic refresh includes the repository, because its files are older than `repo.refresh.delay`.
+# Reads $autorefreshed, $work.
+is_refresh_due() { # ALIAS
+  case $autorefreshed in *"$newline$1$newline"*) ;; *) return 1 ;; esac
+  # libzypp gives the directory of such an alias another name.
+  case $1 in */*) return 1 ;; esac
+  for file in repodata/repomd.xml media.1/media; do
+    # shellcheck disable=SC3013 # Every supported shell has -nt.
+    [ ! -e "/var/cache/zypp/raw/$1/$file" ] || [ "$work/due" -nt "/var/cache/zypp/raw/$1/$file" ] || return
+  done
+}
+
+# Sends the requests with which zypper checks a repository early. The resolver requests repomd.xml, and saves its result.
+# Once that has worked, libzypp always requests media.1/media from a `plugin:` URL.
+# Reads the variables of `resolves_to_node`. Sets $user_agent and the variables of `request`.
+request_repository_early() {
+  resolves_to_node || return
+  exec 8>&-
+  user_agent=$ZYPP_USER_AGENT
+  url_of_file "http://$node/-/early/${at#*/-/live/}" media.1/media
+  case $at in "http://$node/-/live/command-"*) request $NODE_TIMEOUT "$file_url" ;; esac
+}
+
+# Runs the URL resolver at once for all repositories that zypper is going to refresh. zypper would run it for one
+# repository at a time, and each run waits for a round trip to upstream.
 # The resolvers hold the lock $work/resolving, so that zypper can start meanwhile. Without flock, this function waits.
-# Reads $command, $has_operands, $selected, $work.
-resolve_repositories_in_parallel() (
-  case $command:$has_operands in ref: | refresh:) ;; *) exit ;; esac
-  # zypper refuses the command for other users than root.
-  [ -w /etc/zypp ] && exec 8>"$work/resolving" || exit
+# Reads $command, $has_operands, $refresh_delay, $selected, $work.
+resolve_repositories_in_parallel() ( # ARGUMENT…
+  # zypper refreshes only for root.
+  [ -w /etc/zypp ] || exit
+  case $command:$has_operands in
+    ref: | refresh:) is_due=true ;;
+    *) refreshes_automatically "$@" && touch -d "$refresh_delay minutes ago" "$work/due" && is_due=is_refresh_due ;;
+  esac || exit
+  exec 8>"$work/resolving" || exit
   flock 8 && is_locked=yes
   printf '%s' "${selected#"$newline"}" | {
-    while IFS=$tab read -r _ query; do resolves_to_node & done
+    while IFS=$tab read -r alias query; do
+      if "$is_due" "$alias"; then request_repository_early & fi
+    done
     [ -n "${is_locked:-}" ] || wait
   }
 ) </dev/null >/dev/null 2>&1
@@ -148,7 +197,7 @@ if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$H
     # ZYPP_CONF but cannot resolve the path. That is intended: the repositories and services that they add must go into
     # the original directories.
     conf=/proc/self/task/$$/root$work/zypp.conf
-    resolve_repositories_in_parallel
+    resolve_repositories_in_parallel "$@"
     [ ! -f "$conf" ] || exec_as_caller "ZYPP_CONF=$conf" "$program" "$@"
   fi
 fi

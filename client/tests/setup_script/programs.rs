@@ -300,8 +300,8 @@ fn dnf_hook_waits_only_once_for_a_silent_mirror_list() {
     let directory = tempfile::tempdir().unwrap();
     let code = format!(
         "{}{}cd {} && rm -f pipe && mkfifo pipe
-         request() {{ timeout 30 cat pipe >&2 || echo alone >&2; code=''; false; }}
-         run_curl() {{ timeout 30 sh -c 'echo together >pipe'; false; }}
+         print_response() {{ timeout 30 cat pipe >&2 || echo alone >&2; }}
+         exec_curl() {{ timeout 30 sh -c 'echo together >pipe'; false; }}
          node_reaches() {{ false; }}
          HERE=. node=node:1 list=http://example.org/list; map_list || echo unchanged",
         installable_script_text("client.sh"),
@@ -537,6 +537,18 @@ fn replacements_for_find_search_all_depths_and_compare_times() {
 }
 
 #[test]
+#[ignore = "needs dash and busybox"]
+fn only_plain_urls_of_a_list_count_as_mirrors() {
+    let code = r#"print_mirrors "$(printf '# http://a/\n  http://b/$basearch// \r\nhttp://c/;id\nhttp://d/*\nftp://e\n')
+        <url type=\"http://f\">https://[::1]/g?h&amp;i/repodata/repomd.xml</url>""#;
+    let script = [installable_script_text("client.sh"), code].concat();
+    for shell in SHELLS {
+        let output = run_with_interpreter(shell, &script, Stdio::null());
+        assert_eq!(output, "http://b/$basearch\nhttps://[::1]/g?h&i\n", "{shell:?}");
+    }
+}
+
+#[test]
 fn conditional_variables_of_dnf_are_expanded() {
     let code = r#"print_variables() { printf '%s\n' 'v 10' 'v_minor 1' 'empty '; }
         echo 'epel${v_minor:+-z}-$v${v_minor:+.$v_minor} $v$v_minor ${empty:+a}${no:-${v:-b}} ${v:+${no:-c}} $other' |
@@ -565,7 +577,7 @@ fn error_is_attributed_to_the_node_only_if_it_has_the_nodes_header() {
         ("Via: 1.1 proxy (squid)", "the request failed with status 403, possibly from a proxy"),
     ] {
         let code = format!(
-            "{}run_curl() {{ echo 'HTTP/1.1 403 Forbidden\n{header}'; }}
+            "{}exec_curl() {{ echo 'HTTP/1.1 403 Forbidden\n{header}'; }}
              node=node:1; request 1 http://node:1/; echo \"$why\"",
             installable_script_text("client.sh")
         );

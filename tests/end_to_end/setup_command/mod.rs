@@ -10,6 +10,7 @@ mod setup_parallel;
 mod setup_proxy;
 mod setup_recipes;
 mod setup_report;
+mod setup_round_trips;
 mod setup_services;
 mod setup_subcommands;
 mod setup_tools;

@@ -30,6 +30,16 @@ impl HooksFixture {
     /// Starts the mirror and the node, and sets up a client whose `/bin/sh` is `shell`.
     pub(crate) fn new(shell: &str) -> Self {
         let origin = Origin::start();
+        let address = origin.address().to_owned();
+        Self::start(shell, origin, &address)
+    }
+
+    /// Like [`Self::new`], with a node that may contact all of `hosts`.
+    pub(crate) fn with_allowed_hosts(shell: &str, hosts: &str) -> Self {
+        Self::start(shell, Origin::start(), hosts)
+    }
+
+    fn start(shell: &str, origin: Origin, hosts: &str) -> Self {
         let trees = [signed_deb_repository, create_rpm_repository, create_pacman_repository].map(|build| {
             let tree = TempDir::new().unwrap();
             build(tree.path());
@@ -37,7 +47,7 @@ impl HooksFixture {
             tree
         });
         origin.put("/x86_64/APKINDEX.tar.gz", Page::new(b"\x1f\x8bindex".to_vec()));
-        let node = Node::start(&[origin.address()], "");
+        let node = Node::start(&[hosts], "");
         let url = origin.url("");
         let repository = format!("[lab]\nname=lab\nenabled=1\ntype=rpm-md\ngpgcheck=0\nbaseurl={url}\n");
         let client = ClientMachine::with_files(&[

@@ -690,7 +690,8 @@ fn repositories_are_probed_in_advance_only_if_zypper_refreshes_all() {
         printf '%s\n' '#!/bin/sh' 'case $* in *services*) exec /zypper "$@" ;; esac' \
             'cd /run/imirror-client/zypper.$$; flock -s resolving cat results 2>/dev/null | wc -l' >/usr/bin/zypper
         chmod 755 /usr/bin/zypper"#);
-    assert_eq!(client.sh("zypper refresh; zypper refresh lab; zypper search hello"), "2\n0\n0\n");
+    assert_eq!(client.sh("zypper refresh; zypper search hello"), "2\n2\n");
+    assert_eq!(client.sh("zypper refresh lab; zypper search -i hello; zypper --no-refresh search hello"), "0\n0\n0\n");
 }
 
 #[test]

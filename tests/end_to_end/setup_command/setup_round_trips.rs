@@ -1,0 +1,110 @@
+//! Tests that a command asks upstream once about each repository, and about all of them at once.
+
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, DNF_DOWNLOAD_SCRIPT};
+use imirror_tests::origin::{Origin, Page};
+
+use super::setup_hooks::HooksFixture;
+
+const RELEASE_PATH: &str = "/dists/stable/InRelease";
+const REPOMD_PATH: &str = "/repodata/repomd.xml";
+
+/// Starts a server with two repositories, `/a` and `/b`, that have the metadata of the fixture's mirror. It withholds the
+/// file `top_level` of each until both are requested, and responds with 503 if that does not happen.
+fn start_mirror_that_awaits_both(lab: &HooksFixture, top_level: &'static str) -> Origin {
+    let mirror = Origin::start();
+    let source = lab.origin.url("");
+    let arrivals = Arc::new((Mutex::new(0), Condvar::new()));
+    mirror.set_handler(move |request| {
+        let path = &request.path[2..];
+        if path == top_level {
+            let mut count = arrivals.0.lock().unwrap();
+            *count += 1;
+            arrivals.1.notify_all();
+            let (count, _) = arrivals.1.wait_timeout_while(count, Duration::from_secs(60), |count| *count < 2).unwrap();
+            if *count < 2 {
+                return Page::new(Vec::new()).with_status(503);
+            }
+        }
+        let output = std::process::Command::new("curl").args(["-fs", &format!("{source}{path}")]).output().unwrap();
+        Page::new(output.stdout).with_status(if output.status.success() { 200 } else { 404 })
+    });
+    mirror
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn hooks_request_the_metadata_of_all_repositories_at_once() {
+    let lab = HooksFixture::with_allowed_hosts("dash", "127.0.0.1");
+    let section = "[$name]\\ntype=rpm-md\\nautorefresh=1\\ngpgcheck=0\\nbaseurl=$url/$name";
+    for (settings, source, command, path) in [
+        (
+            "/etc/apt/sources.list",
+            "deb [arch=amd64 signed-by=/key.gpg] $url/$name stable main",
+            "apt-get update --error-on=any",
+            RELEASE_PATH,
+        ),
+        ("/etc/yum.repos.d/lab.repo", section, "dnf --releasever=1 makecache", REPOMD_PATH),
+        ("/etc/zypp/repos.d/lab.repo", section, "zypper -n list-updates", REPOMD_PATH),
+    ] {
+        let mirror = start_mirror_that_awaits_both(&lab, path);
+        let url = mirror.url("");
+        lab.client.sh(&format!("url={url}; for name in a b; do printf \"{source}\\n\"; done >{settings}; {command}"));
+        for name in ["a", "b"] {
+            let requests = mirror.requests(&format!("/{name}{path}"));
+            assert!(requests.len() == 1 && requests[0].headers.contains_key("via"), "{command}: {name}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn each_command_causes_its_own_request_and_no_other() {
+    for shell in ["dash", "bash"] {
+        let lab = HooksFixture::new(shell);
+        lab.client.sh("echo autorefresh=1 >>/etc/zypp/repos.d/lab.repo");
+        for (refresh, other, path) in [
+            ("apt-get update", "apt-cache policy", RELEASE_PATH),
+            ("dnf --releasever=1 makecache --refresh", "dnf --releasever=1 repoquery", REPOMD_PATH),
+            ("zypper -n refresh", "zypper -n search", REPOMD_PATH),
+        ] {
+            lab.client.sh(refresh);
+            for (command, expected) in [(refresh, 1), (refresh, 1), (other, 0)] {
+                let before = lab.origin.requests(path).len();
+                lab.client.sh(command);
+                assert_eq!(lab.origin.requests(path).len() - before, expected, "{shell}: {command}");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_gets_a_cached_package_without_any_request_to_the_mirror() {
+    let lab = HooksFixture::new("dash");
+    lab.client.sh(APT_DOWNLOAD_SCRIPT);
+    let requests = || [RELEASE_PATH, "/pool/imirror-hello_1.0_all.deb"].map(|path| lab.origin.requests(path).len());
+    let before = requests();
+    lab.client.sh("cd \"$(mktemp -d)\"; chmod 777 .; apt-get download imirror-hello; test -s imirror-hello*");
+    assert_eq!(requests(), before);
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf_uses_the_node_with_a_broken_binary_and_with_damaged_hashes() {
+    let lab = HooksFixture::new("bash");
+    lab.client.sh(DNF_DOWNLOAD_SCRIPT);
+    for damage in [
+        "rm -f imirror",
+        "printf '#!/bin/sh\\necho nonsense\\nexit 7\\n' >imirror; chmod 755 imirror",
+        "printf '\\177ELF' >imirror",
+        "sed -i 's,> .*,> ../../..,' /run/imirror-client/dnf-hashes",
+        "rm -r /run/imirror-client; : >/run/imirror-client",
+    ] {
+        lab.client.sh(&format!("cd /usr/local/lib/imirror; : >site; {damage}"));
+        lab.client.sh(DNF_DOWNLOAD_SCRIPT);
+        assert_eq!(lab.direct_request_count(), 0, "{damage}");
+    }
+}
