@@ -29,10 +29,11 @@ chmod 1777 tmp var/tmp"""
 
 
 class Machine:
-    def __init__(self, host: Host, logs: Path) -> None:
+    def __init__(self, host: Host, logs: Path, system: Path = Path("/")) -> None:
         self.host, self.root, self.log = host, SCRATCH / host.name / "merged", logs / f"{host.name}.log"
         self.root.parent.mkdir(parents=True)
-        subprocess.run(["sh", "-ec", MOUNTS], cwd=self.root.parent, check=True)
+        mounts = MOUNTS.replace("lowerdir=/,", f"lowerdir={system},")
+        subprocess.run(["sh", "-ec", mounts], cwd=self.root.parent, check=True)
         hosts = "".join(f"{address} {name} {redirector(name)}\n" for name, address in ADDRESSES.items())
         self.write("/etc/hosts", f"127.0.0.1 localhost\n{hosts}")
         self.write("/etc/resolv.conf", "nameserver 127.0.0.1\n")

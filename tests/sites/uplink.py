@@ -29,12 +29,16 @@ QUEUE_BYTES_MIN = 30_000
 
 
 class Counters(ctypes.Structure):
-    """The bytes that have arrived at the site, with packet headers, and the time for which the relay was held up."""
+    """The bytes that have arrived at the site, with packet headers, and the time for which the relay was held up.
+
+    The relay only reads `added_round_trip_ms`, with which a benchmark lengthens the link between its measurements.
+    """
 
     _fields_ = (
         ("mirror_bytes", ctypes.c_int64),
         ("neighbour_bytes", ctypes.c_int64),
         ("late_seconds", ctypes.c_double),
+        ("added_round_trip_ms", ctypes.c_double),
     )
 
 
@@ -101,6 +105,7 @@ def relay(site: Site, inner: int, outer: int, counters: Counters) -> None:
     while True:
         if not up.in_flight and not down.in_flight:
             select.select([inner, outer], [], [])
+        up.delay = down.delay = (site.round_trip_ms + counters.added_round_trip_ms) / 2000
         before = time.monotonic()
         time.sleep(tick)
         now = time.monotonic()
