@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::download::{DownloadEngine, PeerCandidate, PeerCopyFacts, StartFailure, WrongContentCallback};
+use super::download::{
+    DownloadEngine, EngineOptions, PeerCandidate, PeerCopyFacts, StartFailure, WrongContentCallback,
+};
 use super::mirror_order::MirrorOrder;
 use super::offer::AcceptedOffer;
 use super::stored::StoredCopies;
@@ -38,6 +40,24 @@ pub(crate) struct DownloadStarter {
 
 impl DownloadStarter {
     pub(super) fn new(node: &NodeHandles, copies: &Arc<StoredCopies>, mirror_order: &Arc<MirrorOrder>) -> Arc<Self> {
+        let mismatches = node.checksum_mismatches.clone();
+        let options = EngineOptions {
+            replication_rate: node.options.copy_rate,
+            trusts_peers: node.options.trusts_peers,
+            has_digest_failed: Box::new(move |digest| mismatches.has_digest_failed(digest)),
+        };
+        let engine = DownloadEngine::new(
+            node.store.clone(),
+            node.upstream.client.clone(),
+            node.upstream.routes.clone(),
+            node.upstream.host_health.clone(),
+            node.upstream.host_limits.clone(),
+            node.site.clone(),
+            node.telemetry.clone(),
+            node.clock.clone(),
+            node.downloads.clone(),
+            options,
+        );
         Arc::new(Self {
             store: node.store.clone(),
             host_health: node.upstream.host_health.clone(),
@@ -48,7 +68,7 @@ impl DownloadStarter {
             clock: node.clock.clone(),
             copies: copies.clone(),
             mirror_order: mirror_order.clone(),
-            engine: DownloadEngine::new(node),
+            engine,
         })
     }
 

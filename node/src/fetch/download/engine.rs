@@ -21,7 +21,6 @@ use super::{
 use crate::cluster::site::Site;
 use crate::content::{Digest, Url};
 use crate::fault::Fault;
-use crate::fetch::{ChecksumMismatches, NodeHandles};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
 use crate::os::tasks;
@@ -49,6 +48,15 @@ pub(super) const CACHE_COMMIT_THREADS_MAX: usize = 16;
 /// The reason why a download could not start, and the upstream response if it can still be passed through.
 pub(crate) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
 
+/// The settings that apply to all downloads.
+pub(crate) struct EngineOptions {
+    /// The limit for all replicas together, in bytes per second. `None` means unlimited.
+    pub(crate) replication_rate: Option<u64>,
+    pub(crate) trusts_peers: bool,
+    /// Returns whether any server has delivered wrong content for a digest.
+    pub(crate) has_digest_failed: Box<dyn Fn(&Digest) -> bool + Send + Sync>,
+}
+
 /// The parts of the node that downloads use.
 pub(crate) struct DownloadEngine {
     pub(super) store: Store,
@@ -65,26 +73,41 @@ pub(crate) struct DownloadEngine {
     pub(super) replication_limiter: RateLimiter,
     pub(crate) rates: SourceRates,
     pub(super) trusts_peers: bool,
-    checksum_mismatches: Arc<ChecksumMismatches>,
+    has_digest_failed: Box<dyn Fn(&Digest) -> bool + Send + Sync>,
 }
 
 impl DownloadEngine {
-    pub(crate) fn new(node: &NodeHandles) -> Arc<Self> {
+    #[allow(clippy::too_many_arguments)] // Each argument has a type of its own.
+    pub(crate) fn new(
+        store: Store,
+        upstreams: Arc<UpstreamClient>,
+        routes: Arc<Routes>,
+        host_health: Arc<HostHealth>,
+        host_limits: Arc<HostLimits>,
+        site: Site,
+        telemetry: Arc<Telemetry>,
+        clock: Clock,
+        active: ActiveDownloads,
+        options: EngineOptions,
+    ) -> Arc<Self> {
+        let EngineOptions { replication_rate, trusts_peers, has_digest_failed } = options;
+        let commit_pool = WorkerPool::new(CACHE_COMMIT_THREADS_MAX);
+        let replication_limiter = RateLimiter::new(replication_rate);
         Arc::new(Self {
-            store: node.store.clone(),
-            upstreams: node.upstream.client.clone(),
-            routes: node.upstream.routes.clone(),
-            host_health: node.upstream.host_health.clone(),
-            host_limits: node.upstream.host_limits.clone(),
-            site: node.site.clone(),
-            telemetry: node.telemetry.clone(),
-            clock: node.clock.clone(),
-            active: node.downloads.clone(),
-            commit_pool: WorkerPool::new(CACHE_COMMIT_THREADS_MAX),
-            replication_limiter: RateLimiter::new(node.options.copy_rate),
+            store,
+            upstreams,
+            routes,
+            host_health,
+            host_limits,
+            site,
+            telemetry,
+            clock,
+            active,
+            commit_pool,
+            replication_limiter,
             rates: SourceRates::new(),
-            trusts_peers: node.options.trusts_peers,
-            checksum_mismatches: node.checksum_mismatches.clone(),
+            trusts_peers,
+            has_digest_failed,
         })
     }
 
@@ -97,7 +120,7 @@ impl DownloadEngine {
         digest: Option<&Digest>,
     ) -> UnverifiedDownload<'a> {
         let has_failed_before = self.host_health.has_host_sent_wrong_content(provenance.other_server().unwrap_or(url))
-            || digest.is_some_and(|digest| self.checksum_mismatches.has_digest_failed(digest));
+            || digest.is_some_and(|digest| (self.has_digest_failed)(digest));
         UnverifiedDownload { url, provenance, total, has_failed_before }
     }
 

@@ -56,7 +56,7 @@ pub use connect::DownloadSource;
 pub(crate) use continuation::{facts_of_offer, provenance_of};
 pub use destination::Destination;
 pub(crate) use destination::{PeerCopyFacts, is_caching_failure};
-pub(crate) use engine::{DownloadEngine, StartFailure};
+pub(crate) use engine::{DownloadEngine, EngineOptions, StartFailure};
 pub(crate) use first_peer::{PeerCandidate, PeerScope};
 pub use open::OpenedDownload;
 pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
