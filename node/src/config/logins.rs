@@ -10,7 +10,7 @@ use super::{ClientNetwork, Key, KeyScope, units};
 section! {
     /// A login with which this server downloads private files for some of its clients.
     pub struct Login in "" {
-        /// The networks that can download everything that this login can (required). They must be in [clients] allow too.
+        /// The networks that can download everything that this login can (required). They need clients.allow too.
         Machine clients: Vec<ClientNetwork> = unset like ["192.0.2.0/24"], ConfigKeyReader::parse_client_networks;
         /// A file with one HTTPS base URL on each line, which includes its password or query if it needs one (required).
         Machine url_file: PathBuf = unset like "/etc/imirror/logins/vendor",
