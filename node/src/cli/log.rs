@@ -120,8 +120,6 @@ const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("upstream::file_refusal", &["upstream::limits::file_refusal"]),
     ("upstream::health", &["upstream::host_health::outages", "upstream::uplink_checks::recovery"]),
     ("upstream::host_health::outages", &["upstream::host_health::outages", "upstream::uplink_checks::recovery"]),
-    ("upstream::host_health::probes", &["upstream::uplink_checks"]),
-    ("upstream::host_health::uplink_check", &["upstream::uplink_checks"]),
     // This line must follow the lines for the modules in `host_health`.
     ("upstream::host_health", &["upstream::host_health", "upstream::uplink_checks"]),
     ("upstream::http2", &["upstream::http_versions::http2"]),
@@ -132,7 +130,6 @@ const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("upstream::parent_limit", &["upstream::connections::parent_limit"]),
     ("upstream::pipelining", &["upstream::http_versions::pipelining"]),
     ("upstream::pool", &["upstream::connections::pool"]),
-    ("upstream::probes", &["upstream::uplink_checks"]),
     ("upstream::queue", &["upstream::limits::queue"]),
     ("upstream::records", &["upstream::host_health::records"]),
     ("upstream::registries", &["upstream::client::registries"]),
@@ -142,7 +139,6 @@ const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("upstream::resolve", &["upstream::connections::resolve"]),
     ("upstream::stream", &["upstream::connections::stream"]),
     ("upstream::tls", &["upstream::connections::tls"]),
-    ("upstream::uplink_check", &["upstream::uplink_checks"]),
     ("upstream::weaknesses", &["upstream::host_health::weaknesses"]),
 ];
 
