@@ -123,7 +123,7 @@ impl UpstreamComponents {
 
         let pauses = membership.map(|it| RepositoryPauses::new(it.repos, it.site.clone(), clock.clone()));
         let (announcer, down_hosts) = mpsc::unbounded_channel();
-        let health = Arc::new(HostHealth::new(routes.clone(), pauses, announcer, clock.clone()));
+        let host_health = Arc::new(HostHealth::new(routes.clone(), pauses, announcer, clock.clone()));
 
         let pool = Arc::new(ConnectionPool::new(clock.clone()));
         let queues = Arc::new(HostQueues::new(config.connections_per_host.into()));
@@ -131,11 +131,11 @@ impl UpstreamComponents {
         let parent_queue = HostQueue::new(&parent_name, usize::MAX);
         let idle_connections = Arc::new(IdleConnections::new(pool.clone(), queues.clone(), parent_queue.clone()));
 
-        let connector = Arc::new(Connector::new(routes.clone(), health.clone(), tls));
+        let connector = Arc::new(Connector::new(routes.clone(), host_health.clone(), tls));
         let parent_limit = ParentLimit::new(parent_queue.clone(), connector.clone(), idle_connections.clone());
         let transport = HttpTransport::new(
             routes.clone(),
-            health.clone(),
+            host_health.clone(),
             connector.clone(),
             parent_limit,
             pool,
@@ -147,7 +147,7 @@ impl UpstreamComponents {
         let allows_http2 = config.http2 && config.rate_limit.is_none();
         let limits = HostLimits::new(
             routes.clone(),
-            health.clone(),
+            host_health.clone(),
             transport.clone(),
             queues,
             parent_queue,
@@ -158,16 +158,19 @@ impl UpstreamComponents {
 
         let client = Arc::new(UpstreamClient::new(
             routes.clone(),
-            health.clone(),
+            host_health.clone(),
             transport.clone(),
             host_limits.clone(),
             clock,
         ));
         let uplink_checks =
-            Arc::new(UplinkChecks::new(routes.clone(), health.clone(), connector.clone(), client.clone()));
-        tasks::spawn("probe the hosts that are down", probe_down_hosts(down_hosts, health.clone(), client.clone()));
+            Arc::new(UplinkChecks::new(routes.clone(), host_health.clone(), connector.clone(), client.clone()));
+        tasks::spawn(
+            "probe the hosts that are down",
+            probe_down_hosts(down_hosts, host_health.clone(), client.clone()),
+        );
 
-        Self { routes, host_health: health, idle_connections, connector, transport, host_limits, client, uplink_checks }
+        Self { routes, host_health, idle_connections, connector, transport, host_limits, client, uplink_checks }
     }
 }
 

@@ -59,7 +59,7 @@ impl AttemptResult {
 /// Sends single requests and opens tunnels, on this node's own route or on a detour.
 pub struct HttpTransport {
     routes: Arc<Routes>,
-    health: Arc<HostHealth>,
+    host_health: Arc<HostHealth>,
     connector: Arc<Connector>,
     parent_limit: ParentLimit,
     detours: Detours,
@@ -76,7 +76,7 @@ impl HttpTransport {
     /// `rate_limit` is in bytes per second.
     pub(super) fn new(
         routes: Arc<Routes>,
-        health: Arc<HostHealth>,
+        host_health: Arc<HostHealth>,
         connector: Arc<Connector>,
         parent_limit: ParentLimit,
         pool: Arc<ConnectionPool>,
@@ -89,7 +89,7 @@ impl HttpTransport {
         };
         Self {
             routes,
-            health,
+            host_health,
             connector,
             parent_limit,
             detours,
@@ -190,7 +190,7 @@ impl HttpTransport {
     pub(super) fn validate(&self, request: OutgoingRequest<'_>, exchange: Exchange) -> Result<UpstreamResponse, Fault> {
         let Exchange { response, hop, tickets } = exchange;
         if let NextHop::Direct(address) = hop {
-            self.health.record_address_response(&request.host, address);
+            self.host_health.record_address_response(&request.host, address);
         }
         request.requester.record_activity();
 
@@ -269,7 +269,7 @@ impl HttpTransport {
         if self.routes.resolver().cached_addresses(request.url.host()).len() < 2 {
             return false;
         }
-        self.health.avoid_address(&request.url, address);
+        self.host_health.avoid_address(&request.url, address);
         true
     }
 
@@ -318,7 +318,7 @@ impl HttpTransport {
             Ok(Either::Right(exchange)) => {
                 let status = exchange.response.status();
                 match usability(exchange) {
-                    Usability::Usable => return self.health.end_detour_alarm(url),
+                    Usability::Usable => return self.host_health.end_detour_alarm(url),
                     Usability::RouteFailure if status.is_server_error() => {}
                     _ => return,
                 }
@@ -331,7 +331,7 @@ impl HttpTransport {
             }
             _ => return,
         };
-        self.health.raise_detour_alarm(url, fault);
+        self.host_health.raise_detour_alarm(url, fault);
     }
 
     async fn send_on_detour(
@@ -446,7 +446,7 @@ impl HttpTransport {
         }
         // Keep trying, but mark the host as down, so that other clients get a cached version without waiting.
         if !request.access.facts().is_private() || !self.routes.has_other_servers() {
-            self.health.record_host_failure(url, &request.access, head.headers().clone(), &fault);
+            self.host_health.record_host_failure(url, &request.access, head.headers().clone(), &fault);
         }
         connecting.await
     }

@@ -30,7 +30,7 @@ use repetition::send_with_repetition;
 /// The upstream HTTP client.
 pub struct UpstreamClient {
     routes: Arc<Routes>,
-    health: Arc<HostHealth>,
+    host_health: Arc<HostHealth>,
     transport: Arc<HttpTransport>,
     limits: Arc<HostLimits>,
     registries: RegistryClient,
@@ -41,13 +41,21 @@ pub struct UpstreamClient {
 impl UpstreamClient {
     pub(super) fn new(
         routes: Arc<Routes>,
-        health: Arc<HostHealth>,
+        host_health: Arc<HostHealth>,
         transport: Arc<HttpTransport>,
         limits: Arc<HostLimits>,
         clock: Clock,
     ) -> Self {
-        let registries = RegistryClient::new(health.clone(), clock.clone());
-        Self { routes, health, transport, limits, registries, release_redirects: ReleaseRedirects::default(), clock }
+        let registries = RegistryClient::new(host_health.clone(), clock.clone());
+        Self {
+            routes,
+            host_health,
+            transport,
+            limits,
+            registries,
+            release_redirects: ReleaseRedirects::default(),
+            clock,
+        }
     }
 
     /// Returns where the Release files that this client has fetched were redirected.
@@ -106,7 +114,7 @@ impl UpstreamClient {
         detour_server: &mut Option<NodeId>,
     ) -> Result<UpstreamResponse, Fault> {
         let target = if is_verified_by_digest { redirect::parse_location } else { redirect::safe_redirect_target };
-        if self.health.is_host_down(&request.url) {
+        if self.host_health.is_host_down(&request.url) {
             request.timeouts.connect = request.timeouts.connect.min(DOWN_HOST_CONNECT_TIMEOUT);
         }
         request.settle_access()?;
@@ -134,7 +142,7 @@ impl UpstreamClient {
             // A redirect that the node does not follow is passed through unchanged.
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
                 self.release_redirects.record(&visited[0], &response);
-                self.health.pause_repository_if_limited(&visited[0], &response);
+                self.host_health.pause_repository_if_limited(&visited[0], &response);
                 return Ok(response);
             };
             if visited.contains(&target) || visited.len() > redirect::REDIRECTS_MAX {
@@ -163,7 +171,8 @@ impl UpstreamClient {
         // The host may refuse a second attempt only because it is serving the first.
         let records_failure = !request.requester.is_second_attempt();
         let result = if request.is_repeated_after_error && records_failure {
-            send_with_repetition(&self.health, &self.clock, request, |request| self.send_once(request, sender)).await
+            send_with_repetition(&self.host_health, &self.clock, request, |request| self.send_once(request, sender))
+                .await
         } else {
             self.send_once(request, sender).await
         };
@@ -171,14 +180,14 @@ impl UpstreamClient {
             return result;
         }
         if is_own_request && let Ok(response) = &result {
-            self.health.record_download_status(&url, response);
+            self.host_health.record_download_status(&url, response);
         }
         match &result {
             Ok(response) if is_own_request || !is_overload_status(response.status) => {
-                self.health.record_host_response(&url, access.facts(), response)
+                self.host_health.record_host_response(&url, access.facts(), response)
             }
             Err(fault) if is_own_request || !matches!(fault.cause, Cause::NoResponse { .. }) => {
-                self.health.record_host_failure(&url, &access, headers, fault);
+                self.host_health.record_host_failure(&url, &access, headers, fault);
             }
             _ => {}
         }

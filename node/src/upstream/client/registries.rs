@@ -103,13 +103,13 @@ impl RegistryTokensAndBackoffs {
 pub(super) struct RegistryClient {
     state: RegistryTokensAndBackoffs,
     /// Keeps the pauses in manifest requests.
-    health: Arc<HostHealth>,
+    host_health: Arc<HostHealth>,
     clock: Clock,
 }
 
 impl RegistryClient {
-    pub(super) fn new(health: Arc<HostHealth>, clock: Clock) -> Self {
-        Self { state: RegistryTokensAndBackoffs::default(), health, clock }
+    pub(super) fn new(host_health: Arc<HostHealth>, clock: Clock) -> Self {
+        Self { state: RegistryTokensAndBackoffs::default(), host_health, clock }
     }
 
     /// Sends a request that the node makes itself, and adds an anonymous bearer token if a container registry requires
@@ -179,7 +179,7 @@ impl RegistryClient {
         let url = request.url.clone();
         let is_manifest =
             RegistryPath::parse(url.path()).is_some_and(|registry_path| registry_path.kind == ResourceKind::Manifest);
-        if is_manifest && let Some(fault) = self.health.manifest_pause_error(&url) {
+        if is_manifest && let Some(fault) = self.host_health.manifest_pause_error(&url) {
             return Err(fault);
         }
         if let Some(token) = token {
@@ -206,14 +206,14 @@ impl RegistryClient {
         // Do not lengthen a pause that is already running, so that concurrent requests that all get a 429 count only
         // once.
         let backoff = || {
-            let is_paused = !self.health.remaining_rate_limit_pause(&url).is_zero();
+            let is_paused = !self.host_health.remaining_rate_limit_pause(&url).is_zero();
             if is_paused { None } else { Some(self.state.next_backoff(host_and_port(&url))) }
         };
         if let Some(delay) = retry_after(&response).or_else(backoff) {
             let registry = url.host();
             let seconds = delay.as_secs();
             tracing::warn!(registry, seconds, "the registry is rate-limiting this site's image requests");
-            self.health.pause_manifest_requests(&url, delay);
+            self.host_health.pause_manifest_requests(&url, delay);
         }
         Ok(response)
     }

@@ -18,7 +18,7 @@ use crate::upstream::request::{Request, UpstreamResponse};
 
 /// Sends a request without a body, and sends it once more after a temporary failure.
 pub(super) fn send_with_repetition<'a, F: Future<Output = Result<UpstreamResponse, Fault>> + Send>(
-    health: &'a HostHealth,
+    host_health: &'a HostHealth,
     clock: &'a Clock,
     request: Request,
     send: impl Fn(Request) -> F + Send + 'a,
@@ -28,9 +28,9 @@ pub(super) fn send_with_repetition<'a, F: Future<Output = Result<UpstreamRespons
         let first = send(request.clone_without_body()).await;
 
         // Only the file that has failed ends the record, because an outage can affect only part of a server.
-        let futile_pause = health.file_of_futile_pause(&request.url);
+        let futile_pause = host_health.file_of_futile_pause(&request.url);
         if futile_pause.as_ref() == Some(&request.url) && !has_failed(&first) {
-            health.end_futile_pause(&request.url);
+            host_health.end_futile_pause(&request.url);
         }
 
         // A second timeout would double the client's wait, and the time until a silent host counts as down.
@@ -59,7 +59,7 @@ pub(super) fn send_with_repetition<'a, F: Future<Output = Result<UpstreamRespons
         let url = request.url.clone();
         let second = send(request).await;
         if !pause.is_zero() && has_failed(&second) {
-            health.record_futile_pause(url);
+            host_health.record_futile_pause(url);
         }
         second
     }

@@ -27,13 +27,13 @@ use crate::upstream::routes::Routes;
 pub struct Connector {
     routes: Arc<Routes>,
     /// Tells which addresses of a host to try last.
-    health: Arc<HostHealth>,
+    host_health: Arc<HostHealth>,
     tls: TlsClient,
 }
 
 impl Connector {
-    pub(in crate::upstream) fn new(routes: Arc<Routes>, health: Arc<HostHealth>, tls: TlsClient) -> Self {
-        Self { routes, health, tls }
+    pub(in crate::upstream) fn new(routes: Arc<Routes>, host_health: Arc<HostHealth>, tls: TlsClient) -> Self {
+        Self { routes, host_health, tls }
     }
 
     /// Loads the CA certificates in advance. Only HTTPS needs them.
@@ -119,7 +119,7 @@ impl Connector {
                 Err(reason) => refusal = Some(reason),
             }
         }
-        permitted.sort_by_cached_key(|address| self.health.is_address_avoided(host, *address));
+        permitted.sort_by_cached_key(|address| self.host_health.is_address_avoided(host, *address));
         match refusal {
             Some(reason) if permitted.is_empty() => Err(Fault::forbidden(reason)),
             _ => dial_before_deadline(host, dial_stream(&permitted), deadline).await,

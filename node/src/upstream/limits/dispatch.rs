@@ -139,7 +139,7 @@ impl QueuedRequest<'_> {
 /// Sends the node's own requests within the limits of their hosts.
 pub struct HostLimits {
     routes: Arc<Routes>,
-    health: Arc<HostHealth>,
+    host_health: Arc<HostHealth>,
     transport: Arc<HttpTransport>,
     queues: Arc<HostQueues>,
     /// Only shows whether the parent proxy has a limit. The transport waits in this queue.
@@ -153,14 +153,14 @@ pub struct HostLimits {
 impl HostLimits {
     pub(in crate::upstream) fn new(
         routes: Arc<Routes>,
-        health: Arc<HostHealth>,
+        host_health: Arc<HostHealth>,
         transport: Arc<HttpTransport>,
         queues: Arc<HostQueues>,
         parent_queue: Arc<HostQueue>,
         allows_http2: bool,
         clock: Clock,
     ) -> Self {
-        Self { routes, health, transport, queues, parent_queue, allows_http2, unread_bytes: Arc::default(), clock }
+        Self { routes, host_health, transport, queues, parent_queue, allows_http2, unread_bytes: Arc::default(), clock }
     }
 
     /// Returns whether anybody waits for repository content from any upstream server.
@@ -293,7 +293,7 @@ impl HostLimits {
         start: TurnStart,
         response: &Response<B>,
     ) -> Option<Refusal> {
-        if self.health.is_long_repository_pause(&queued.request.url, response) {
+        if self.host_health.is_long_repository_pause(&queued.request.url, response) {
             return None;
         }
         let other_lanes = start.other_lanes.max(queued.ticket.other_lane_count());

@@ -55,10 +55,10 @@ const TESTED_SERVERS_MAX: usize = 4;
 /// Answers questions about hosts and the uplink that need a test request.
 pub struct UplinkChecks {
     routes: Arc<Routes>,
-    health: Arc<HostHealth>,
+    host_health: Arc<HostHealth>,
     /// Tests the parent proxy itself.
     connector: Arc<Connector>,
-    client: Arc<UpstreamClient>,
+    upstreams: Arc<UpstreamClient>,
     /// The running probes of `is_reachable`, by host and port. Concurrent callers share one probe.
     reachability_probes: Arc<Mutex<HashMap<String, ReachabilityProbe>>>,
 }
@@ -68,21 +68,21 @@ type ReachabilityProbe = Shared<BoxFuture<'static, bool>>;
 impl UplinkChecks {
     pub(super) fn new(
         routes: Arc<Routes>,
-        health: Arc<HostHealth>,
+        host_health: Arc<HostHealth>,
         connector: Arc<Connector>,
-        client: Arc<UpstreamClient>,
+        upstreams: Arc<UpstreamClient>,
     ) -> Self {
-        Self { routes, health, connector, client, reachability_probes: Arc::default() }
+        Self { routes, host_health, connector, upstreams, reachability_probes: Arc::default() }
     }
 
     /// Returns whether this URL's host is reachable. Sends a HEAD request unless the host has recently responded or
     /// failed. If the response takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was
     /// down the last time.
     pub async fn is_reachable(&self, url: &Url, admitted: &Admitted) -> bool {
-        if self.health.known_outage_error(url).is_some() {
+        if self.host_health.known_outage_error(url).is_some() {
             return false;
         }
-        if self.health.responded_at(url).is_some() {
+        if self.host_health.responded_at(url).is_some() {
             return true;
         }
         if let Some(probe) = self.join_or_start_reachability_probe(url, admitted)
@@ -90,12 +90,12 @@ impl UplinkChecks {
         {
             return is_reachable;
         }
-        !self.health.was_route_last_seen_down(url)
+        !self.host_health.was_route_last_seen_down(url)
     }
 
     /// Probes this URL's host now if it counts as down, and waits briefly until the result is recorded.
     pub async fn probe_host_if_down(&self, url: &Url, requester: &Requester) {
-        if self.health.is_route_down(url)
+        if self.host_health.is_route_down(url)
             && let Ok(admitted) = requester.admission()
             && let Some(probe) = self.join_or_start_reachability_probe(url, admitted)
         {
@@ -106,9 +106,9 @@ impl UplinkChecks {
     /// Returns whether the server of `url` is silent. If so, probes `url` in the background, because the caller will
     /// avoid the server, whose recovery would then go unnoticed.
     pub fn should_avoid_silent_mirror(&self, url: &Url, requester: &Requester) -> bool {
-        let is_silent = self.health.has_weakness(url, MirrorWeakness::Silent);
+        let is_silent = self.host_health.has_weakness(url, MirrorWeakness::Silent);
         if is_silent
-            && self.health.known_outage_error(url).is_none()
+            && self.host_health.known_outage_error(url).is_none()
             && let Ok(admitted) = requester.admission()
         {
             drop(self.join_or_start_reachability_probe(url, admitted));
@@ -122,13 +122,13 @@ impl UplinkChecks {
         let mut probes = self.reachability_probes.lock();
         let host = host_and_port(url);
         if !probes.contains_key(&host) && probes.len() < REACHABILITY_PROBES_MAX {
-            let client = self.client.clone();
+            let upstreams = self.upstreams.clone();
             let running = self.reachability_probes.clone();
             let key = host.clone();
             let request =
                 Request::new(Method::HEAD, url.clone(), HeaderMap::new(), Requester::for_all_clients(admitted));
             let probe = tasks::spawn("check whether a host is reachable", async move {
-                let is_reachable = client.send(request).await.is_ok();
+                let is_reachable = upstreams.send(request).await.is_ok();
                 running.lock().remove(&key);
                 is_reachable
             });
@@ -200,7 +200,7 @@ impl UplinkChecks {
         // The probe outlives the deadline, so that its failure is recorded and the next client need not wait.
         let has_proxy = self.routes.uses_parent_proxy(url);
         let probe =
-            tasks::spawn("probe the uplink", reaches_server(self.client.clone(), url.clone(), admitted, has_proxy));
+            tasks::spawn("probe the uplink", reaches_server(self.upstreams.clone(), url.clone(), admitted, has_proxy));
         let Ok(Ok(true)) = timeout_at(deadline, probe).await else { return Some(false) };
         // A host in `no_proxy` is reached without the parent proxy, so it shows nothing about that proxy's uplink.
         if self.routes.uses_parent_proxy(failed) && !has_proxy {
@@ -229,7 +229,7 @@ impl UplinkChecks {
         for url in urls.iter().filter(|url| !self.is_server_down(url)).take(PROBED_SERVERS_MAX) {
             let headers = package_manager_user_agent(client_headers);
             let request = probe_request(url.clone(), headers, requester.clone());
-            probes.push(timeout(PROBE_TIMEOUT, self.client.fetch(request)));
+            probes.push(timeout(PROBE_TIMEOUT, self.upstreams.fetch(request)));
         }
         let mut has_file = None;
         while let Some(result) = probes.next().await {
@@ -245,7 +245,7 @@ impl UplinkChecks {
 
     /// Unlike [`HostHealth::known_outage_error`], this ignores a 429 or 503 for the file, which shows that the server is up.
     fn is_server_down(&self, url: &Url) -> bool {
-        self.health.known_outage_error(url).is_some_and(|fault| !matches!(fault.cause, Cause::Status { .. }))
+        self.host_health.known_outage_error(url).is_some_and(|fault| !matches!(fault.cause, Cause::Status { .. }))
     }
 
     /// Tests the parent proxy, and requests the headers of one of `urls` in the same way as a download. `imirror doctor`
@@ -253,7 +253,7 @@ impl UplinkChecks {
     pub async fn check_uplink(&self, config: &config::Upstream, urls: &[Url]) -> UplinkCheck {
         let mut allowed: Vec<Url> = urls.iter().filter(|url| self.admit_check_of(url).is_ok()).cloned().collect();
         // Only a few servers are tested, and a list can begin with more dead or blocked mirrors than that.
-        allowed.sort_by_cached_key(|url| !self.health.has_responded(&host_and_port(url)));
+        allowed.sort_by_cached_key(|url| !self.host_health.has_responded(&host_and_port(url)));
         // An internal mirror that works must not hide a proxy that refuses all other repositories.
         let proxied = self.urls_behind_parent(&allowed);
         let urls = if proxied.is_empty() { &allowed } else { &proxied };
@@ -312,7 +312,7 @@ impl UplinkChecks {
     async fn request_headers(&self, url: &Url) -> Result<String, String> {
         let server = host_and_port(url);
         let requester = Requester::for_all_clients(&self.admit_check_of(url).map_err(|fault| fault.to_string())?);
-        let response = self.client.send(Request::new(Method::HEAD, url.clone(), HeaderMap::new(), requester)).await;
+        let response = self.upstreams.send(Request::new(Method::HEAD, url.clone(), HeaderMap::new(), requester)).await;
         let response = response.map_err(|fault| fault.to_string())?;
         match response.status.as_u16() {
             status if is_squid_error(&response.headers) => {
@@ -324,9 +324,9 @@ impl UplinkChecks {
     }
 }
 
-async fn reaches_server(client: Arc<UpstreamClient>, url: Url, admitted: Admitted, has_proxy: bool) -> bool {
+async fn reaches_server(upstreams: Arc<UpstreamClient>, url: Url, admitted: Admitted, has_proxy: bool) -> bool {
     let request = probe_request(url, HeaderMap::new(), Requester::for_all_clients(&admitted));
-    match client.send(request).await {
+    match upstreams.send(request).await {
         // A proxy reports its own failure to connect as a server error.
         Ok(response) => matches!(response.via, NextHop::Direct(_)) || !response.status.is_server_error(),
         // The server has accepted the connection before closing it.

@@ -21,27 +21,27 @@ const DOWN_HOST_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Limits how many unreachable hosts are probed concurrently.
 static CONCURRENT_PROBE_PERMITS: Semaphore = Semaphore::const_new(64);
 
-/// Starts the probes of each host that `health` announces on `down_hosts`.
+/// Starts the probes of each host that `host_health` announces on `down_hosts`.
 pub(in crate::upstream) async fn probe_down_hosts(
     mut down_hosts: mpsc::UnboundedReceiver<DownHost>,
-    health: Arc<HostHealth>,
-    client: Arc<UpstreamClient>,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
 ) {
     while let Some(host) = down_hosts.recv().await {
-        tasks::spawn("probe an unreachable host", probe_until_up(host, health.clone(), client.clone()));
+        tasks::spawn("probe an unreachable host", probe_until_up(host, host_health.clone(), upstreams.clone()));
     }
 }
 
 /// Probes an unreachable host with exponential backoff until it responds or its health record expires. The probe is
 /// an HTTP request, because a host can accept connections without responding. The probe requests `/` first: any
 /// response shows that the host is up, whereas the failed URL may simply be slow.
-async fn probe_until_up(host: DownHost, health: Arc<HostHealth>, client: Arc<UpstreamClient>) {
+async fn probe_until_up(host: DownHost, host_health: Arc<HostHealth>, upstreams: Arc<UpstreamClient>) {
     let root = host.url.with_path_and_query("/").unwrap_or(host.url.clone());
     let mut wait = DOWN_HOST_PROBE_INTERVAL_MIN;
     for attempt in 0_u32.. {
         // Add up to 25% jitter, so that different nodes do not probe the host at the same time.
         tokio::time::sleep(wait + wait * u32::from(entropy::random_bytes()[0]) / 1024).await;
-        if !health.is_still_down(&host) {
+        if !host_health.is_still_down(&host) {
             return;
         }
 
@@ -54,9 +54,9 @@ async fn probe_until_up(host: DownHost, health: Arc<HostHealth>, client: Arc<Ups
         let request = Request::new(method, url.clone(), headers, Requester::for_all_clients(&host.admitted));
 
         let _permit = CONCURRENT_PROBE_PERMITS.acquire().await;
-        if let Err(fault) = client.send_and_record_health(request, Sender::Node).await {
+        if let Err(fault) = upstreams.send_and_record_health(request, Sender::Node).await {
             tracing::debug!(host = host.name(), %fault, "the upstream host is still unreachable");
-            if health.end_outage_if_detour_may_work(&host, &fault) {
+            if host_health.end_outage_if_detour_may_work(&host, &fault) {
                 return;
             }
         }
