@@ -21,7 +21,8 @@ use crate::upstream::{HostHealth, Routes, UplinkChecks, UpstreamClient};
 /// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
 const MIRRORS_TRIED_MAX: usize = 6;
 
-/// Ranks the mirrors of a fetch. It sends no requests.
+/// Ranks the mirrors of a fetch. Ranking can start a background probe of a silent mirror, through
+/// [`UplinkChecks::should_avoid_silent_mirror`].
 pub(crate) struct MirrorOrder {
     store: Store,
     routes: Arc<Routes>,

@@ -2,7 +2,7 @@
 //! the bytes. Concurrent requests for the same content share one fetch and one [`Download`]. The node owns both, so one
 //! client cannot slow or cancel them for another client.
 //!
-//! Each component has its own file, and its fields say what it may touch.
+//! Each component has its own file, and can use only the state and the components in its fields.
 //!
 //! This module does not track which metadata version each client has. It returns a new version of top-level metadata
 //! (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`, and the caller decides when to serve it.

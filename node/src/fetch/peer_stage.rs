@@ -47,7 +47,8 @@ impl PeerStageResult {
     }
 }
 
-/// Runs the first stage of a fetch, which ends with a copy from the site or with the turn to go upstream.
+/// Runs the first stage of a fetch, which tries the peers that [`Sources`] chooses. The stage ends with a copy from the
+/// site, or with the decision that this node contacts upstream itself.
 pub(super) struct PeerStageRunner {
     store: Store,
     site: Site,

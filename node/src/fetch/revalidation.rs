@@ -38,7 +38,7 @@ pub(super) enum Doubt {
     OtherMirror,
 }
 
-/// Asks upstream whether a peer's file or a running download is current.
+/// Revalidates a peer's file or a running download with upstream.
 pub(super) struct Revalidator {
     downloads: ActiveDownloads,
     telemetry: Arc<Telemetry>,

@@ -98,8 +98,8 @@ impl SilenceWatch {
         self.limits.record_response_time(key, time);
     }
 
-    /// Like [`Self::unless_upstream_is_silent`] for a request of its own. A request to a silent mirror continues in the
-    /// background, because only its timeout can mark the mirror as down.
+    /// Awaits an upstream request that `fetch` itself sends, with the limit of [`Self::unless_upstream_is_silent`]. A
+    /// request to a silent mirror continues in the background, because only its timeout can mark the mirror as down.
     pub(super) async fn await_or_detach<T: Send + 'static>(
         &self,
         fetch: &FetchRequest,

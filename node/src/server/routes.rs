@@ -43,7 +43,7 @@ use crate::web::resolves::{ConnectionEnds, compare_addresses};
 use crate::web::response::{method_not_allowed, text_response};
 use crate::web::setup;
 
-/// What a request asks for.
+/// The resource or service that a request addresses.
 enum Destination {
     Target {
         target: ParsedTarget,
@@ -77,7 +77,7 @@ impl ClientService {
         }
     }
 
-    /// Validates the head of a request, and finds out what the request asks for.
+    /// Validates a request's headers, and determines its destination.
     async fn find_destination(
         &self,
         request: &Request<Option<Incoming>>,

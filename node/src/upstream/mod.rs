@@ -70,9 +70,9 @@ use uplink_checks::recovery::probe_down_hosts;
 
 /// The assembled components, each of which uses only earlier ones. Give each user only the handles that it needs.
 pub struct UpstreamComponents {
-    /// What may be reached, and by which route.
+    /// The permitted destinations, and the route to each.
     pub routes: Arc<Routes>,
-    /// What each host has recently shown.
+    /// The recent failures and weaknesses of each host.
     pub host_health: Arc<HostHealth>,
     pub idle_connections: Arc<IdleConnections>,
     /// Opens connections on this node's own route.

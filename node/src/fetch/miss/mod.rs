@@ -18,7 +18,7 @@ use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, SourceOutc
 use crate::telemetry::Telemetry;
 use late_peers::{follow_new_leader, run_peer_stage};
 
-/// Performs one attempt of a fetch. It knows nothing about concurrent requests.
+/// Fetches a file from the peers, or else from the mirrors. It does not handle the sharing of a fetch between requests.
 pub(crate) struct SourceFetcher {
     downloads: ActiveDownloads,
     telemetry: Arc<Telemetry>,

@@ -26,7 +26,7 @@ use crate::upstream::routes::Routes;
 /// Opens connections to upstream servers and to proxies, on this node's own route.
 pub struct Connector {
     routes: Arc<Routes>,
-    /// Tells which addresses of a host to try last.
+    /// Identifies the addresses of a host that are tried last.
     host_health: Arc<HostHealth>,
     tls: TlsClient,
 }

@@ -38,9 +38,9 @@ use weaknesses::MirrorRecords;
 /// which Docker Hub counts pulls.
 pub(super) const REGISTRY_RETRY_AFTER_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// What upstream servers have recently shown: outages, pauses, block pages, wrong content and weaknesses.
+/// Records the recent outages, pauses, block pages, wrong content and weaknesses of upstream servers.
 pub struct HostHealth {
-    /// Tells whether a request depends on the parent proxy or on a detour.
+    /// Determines whether a request depends on the parent proxy or on a detour.
     routes: Arc<Routes>,
     records: HealthRecords,
     mirror_records: MirrorRecords,

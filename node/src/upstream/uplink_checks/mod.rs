@@ -52,7 +52,7 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(8);
 const SERVER_STAGGER: Duration = Duration::from_secs(1);
 const TESTED_SERVERS_MAX: usize = 4;
 
-/// Answers questions about hosts and the uplink that need a test request.
+/// Sends test requests to check whether hosts are reachable and whether the uplink works.
 pub struct UplinkChecks {
     routes: Arc<Routes>,
     host_health: Arc<HostHealth>,
