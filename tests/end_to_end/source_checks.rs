@@ -154,6 +154,37 @@ fn test_subjects_do_not_import_from_each_other() {
     findings.assert_empty();
 }
 
+/// Other modules can reach a module's public items, and its children can also reach its private items. A fixture can
+/// have tests of its own in a nested `mod tests`.
+#[test]
+fn modules_with_tests_are_not_imported() {
+    const REMEDY: &str = "Move the shared code to tests/src, or to a module without tests";
+    let files = rust_sources("tests/end_to_end");
+    let has_tests = |text: &str| text.lines().any(|line| line == "#[test]" || line.starts_with("#[tokio::test"));
+    let mut findings = Findings::default();
+    for (path, text) in &files {
+        let module = if path.ends_with("mod.rs") { path.parent().unwrap() } else { path };
+        let dir = module.parent().unwrap();
+        let parent = files.get(&dir.join("mod.rs")).or(files.get(&dir.with_extension("rs")));
+        let parent_with_tests = parent.filter(|parent| has_tests(parent));
+        let is_test_module = has_tests(text);
+
+        for (number, line) in code_lines(path, text) {
+            let place = || format!("{}:{number}", path.display());
+            let is_exported = is_test_module && (line.starts_with("pub ") || line.starts_with("pub("));
+            findings.report_unless(!is_exported, || format!("{}: a module with tests exports this. {REMEDY}", place()));
+
+            let Some(parent) = parent_with_tests else { continue };
+            for rest in line.split("super::").skip(1) {
+                let name = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
+                let is_sibling = has_word(parent, &format!("mod {name};"));
+                findings.report_unless(is_sibling, || format!("{}: the parent module has tests. {REMEDY}", place()));
+            }
+        }
+    }
+    findings.assert_empty();
+}
+
 #[test]
 fn every_rust_file_is_declared_as_a_module() {
     let mut findings = Findings::default();

@@ -10,7 +10,7 @@ use imirror_tests::pseudo_random_bytes;
 use imirror_tests::site::{live_node_count, start_site};
 use serde_json::{Value, json};
 
-use super::web_ui::check_appearance;
+use super::appearance::check_appearance;
 
 const CRAFTED_NAME: &str = "<img src=x>\u{1b}[2J\u{9b}";
 

@@ -12,7 +12,7 @@ use imirror_tests::site::{live_node_count, start_site};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use serde_json::{Value, json};
 
-use super::web_ui::check_appearance;
+use super::appearance::check_appearance;
 
 fn output_of(node: &Node, arguments: &[&str]) -> String {
     let output = node.command(arguments).output().unwrap();

@@ -9,13 +9,7 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-pub(crate) fn download_on_all_at_once(nodes: &[Node], url: &str, body: &[u8]) {
-    std::thread::scope(|scope| {
-        for node in nodes {
-            scope.spawn(move || assert!(node.get(url).body == body, "{}", node.log()));
-        }
-    });
-}
+use super::fixtures::download_on_all_at_once;
 
 #[test]
 #[ignore = "needs root, iproute2 and nftables"]

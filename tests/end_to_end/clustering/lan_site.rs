@@ -14,9 +14,7 @@ use imirror_tests::pseudo_random_bytes;
 use imirror_tests::site::{NODE_NAMES, SITE_TOKEN, knows_object_count_of_peer, live_node_count};
 
 use super::corrupt_peer::CorruptPeer;
-use super::site::IMMUTABLE_PACKAGES;
-
-pub(crate) const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
+use super::fixtures::{IMMUTABLE_PACKAGES, RPM_PATH};
 
 fn assert_peer_hit(site: &[Node], origin: &Origin) {
     let body = pseudo_random_bytes(1, 2_000_000);

@@ -5,6 +5,7 @@ mod combined_failures;
 mod corrupt_peer;
 mod crowds;
 mod discovery;
+mod fixtures;
 mod following;
 mod lan;
 mod lan_site;

@@ -10,8 +10,7 @@ use imirror_tests::pseudo_random_bytes;
 use imirror_tests::site::{NODE_NAMES, SITE_TOKEN, knows_object_count_of_peer, live_node_count};
 
 use super::corrupt_peer::CorruptPeer;
-use super::lan_site::RPM_PATH;
-use super::site::IMMUTABLE_PACKAGES;
+use super::fixtures::{IMMUTABLE_PACKAGES, RPM_PATH};
 
 const PEER_LINK_RATE: &str = "10mbit";
 const FILE_BYTES: usize = 10_000_000;

@@ -3,8 +3,6 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
-use super::corrupt_peer::CorruptPeer;
-
 use imirror_tests::http::Connection;
 use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::{Node, reserve_loopback_port, send_get_without_reading};
@@ -15,8 +13,9 @@ use imirror_tests::site::{
     start_site_with_config, wait_until_all_know_object_count, wait_until_joined,
 };
 
-pub(crate) const IMMUTABLE_PACKAGES: &str = "[freshness]\npackage = \"immutable\"\n";
-const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
+use super::corrupt_peer::CorruptPeer;
+use super::fixtures::{IMMUTABLE_PACKAGES, RPM_PATH};
+
 const ALWAYS_SERVE_STALE: &str = "[freshness]\nalways_serve_stale = true\n";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 

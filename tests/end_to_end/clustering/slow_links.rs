@@ -11,7 +11,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::site::{NODE_NAMES, knows_object_count_of_peer, live_node_count};
 
-use super::lan_site::RPM_PATH;
+use super::fixtures::RPM_PATH;
 
 const CHUNK_BYTES: usize = 100_000;
 

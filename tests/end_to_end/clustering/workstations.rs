@@ -16,7 +16,7 @@ use imirror_tests::site::{
 use sha2::{Digest, Sha256};
 
 use super::corrupt_peer::{CorruptPeer, PeerBehaviour};
-use super::crowds::download_on_all_at_once;
+use super::fixtures::download_on_all_at_once;
 
 #[test]
 fn workstations_share_packages_with_and_without_a_server_but_get_top_level_metadata_themselves() {

@@ -11,7 +11,7 @@ use imirror_tests::repositories::create_deb_repository;
 use imirror_tests::site::{SITE_TOKEN, live_node_count, start_site};
 use imirror_tests::{pseudo_random_bytes, run_command};
 
-use super::lan_site::RPM_PATH;
+use super::fixtures::RPM_PATH;
 
 const DEB_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
 

@@ -10,7 +10,7 @@ use imirror_tests::origin::Origin;
 use imirror_tests::site::start_site_at_addresses;
 use imirror_tests::squid::{Squid, free_loopback_addresses, generated_squid_config};
 
-use super::squid::{assert_body, fetch_through_squid, numbered_package_path, publish_numbered_package};
+use super::numbered_packages::{assert_body, fetch_through_squid, numbered_package_path, publish_numbered_package};
 
 fn start_site_with_icp(count: u8, origin: &Origin) -> (Vec<Node>, Vec<SocketAddr>) {
     let addresses = free_loopback_addresses(count);

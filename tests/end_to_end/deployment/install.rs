@@ -12,8 +12,8 @@ use imirror_tests::packaging::documented_commands;
 use imirror_tests::terminal::Terminal;
 use imirror_tests::{run_command, sha256_hex};
 
-use super::packages::release::{EXAMPLE_URL, Publisher};
-use super::packages::{PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family};
+use super::package_fixture::{PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family};
+use super::publisher::{EXAMPLE_URL, Publisher};
 
 /// Returns the install command that the first node prints.
 fn install_command(fixture: &PackageFixture) -> String {

@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use imirror_tests::http::{Connection, Response, request};
+use imirror_tests::http::{Connection, request};
 use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
@@ -18,34 +18,13 @@ use imirror_tests::site::start_site_at_addresses;
 use imirror_tests::squid::{Squid, deploy_file, free_loopback_addresses, generated_squid_config};
 use imirror_tests::wait::wait_until;
 
+use super::numbered_packages::{assert_body, fetch_through_squid, numbered_package_path, publish_numbered_package};
+
 /// Squid settings that cache packages in memory.
 const SQUID_MEMORY_CACHE_CONFIG: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
 
 fn start_site(count: u8, origin: &Origin) -> Vec<Node> {
     start_site_at_addresses(&free_loopback_addresses(count), &[origin.address()], |_| String::new())
-}
-
-pub(crate) fn numbered_package_path(number: u32) -> String {
-    format!("/pool/p{number}_1_amd64.deb")
-}
-
-pub(crate) fn publish_numbered_package(origin: &Origin, number: u32) -> Vec<u8> {
-    let body = pseudo_random_bytes(number.into(), 50_000);
-    origin.put(&numbered_package_path(number), Page::new(body.clone()));
-    body
-}
-
-pub(crate) fn assert_body(response: &Response, body: &[u8]) {
-    assert_eq!(response.status, 200, "{}", String::from_utf8_lossy(&response.body));
-    assert!(response.complete && response.body == body);
-}
-
-/// Fetches a package and returns the route that Squid logged, such as `CARP/127.0.0.2`.
-pub(crate) fn fetch_through_squid(squid: &Squid, origin: &Origin, number: u32) -> String {
-    let body = publish_numbered_package(origin, number);
-    let url = origin.url(&numbered_package_path(number));
-    assert_body(&squid.get(&url), &body);
-    squid.wait_for_log_entry(&url, 1)[8].clone()
 }
 
 /// Fetches new packages until Squid uses a route that matches `is_expected`.

@@ -4,38 +4,12 @@ use std::thread;
 
 use imirror_tests::http::Response;
 use imirror_tests::node::{Node, reserve_loopback_port};
-use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::site::{configure_site_node, live_node_count};
-use imirror_tests::tls::CertificateAuthority;
+use imirror_tests::origin::{Misbehaviour, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
-use tempfile::NamedTempFile;
 
-/// An HTTPS server, and a site of nodes that trust it.
-pub(crate) struct SiteWithHttpsOrigin {
-    pub(crate) origin: Origin,
-    pub(crate) nodes: Vec<Node>,
-    pub(crate) bundle: NamedTempFile,
-}
+use super::https_origin::SiteWithHttpsOrigin;
 
 impl SiteWithHttpsOrigin {
-    pub(crate) fn start(nodes: usize, cache_size: &str) -> Self {
-        let authority = CertificateAuthority::default();
-        let bundle = NamedTempFile::new().unwrap();
-        std::fs::write(bundle.path(), authority.pem()).unwrap();
-        let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
-        let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
-        let start = |index| {
-            let mut node = configure_site_node(index, &addresses, &[origin.address()], "")
-                .with_env_var("SSL_CERT_FILE", bundle.path().to_str().unwrap())
-                .with_env_var("IMIRROR_CACHE_SIZE", cache_size);
-            node.run();
-            node
-        };
-        let started: Vec<_> = (0..nodes).map(start).collect();
-        started.iter().for_each(|node| node.wait_for(|| nodes == 1 || live_node_count(node) == nodes));
-        Self { origin, nodes: started, bundle }
-    }
-
     /// Requests `body` from a node by its digest, and names `path` on the origin as the place to download it from.
     fn get(&self, node: usize, body: &[u8], path: &str, headers: &[&str]) -> Response {
         let target = format!("/by-digest/sha256:{}/{}{path}", sha256_hex(body), self.origin.address());

@@ -15,7 +15,7 @@ use imirror_tests::sha256_hex;
 use imirror_tests::wait::wait_until;
 use tempfile::TempDir;
 
-use super::indexes::start_origin_and_node;
+use super::https_origin::start_origin_and_node;
 
 /// A user with an empty home directory, whose pip names `origin` as PyPI.
 struct User {

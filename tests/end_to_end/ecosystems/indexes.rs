@@ -6,13 +6,14 @@ use std::process::Command;
 
 use imirror_tests::http::Response;
 use imirror_tests::local_proxy::LocalProxy;
-use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
+use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::repositories::build_wheel;
 use imirror_tests::site::start_site_with_one_full_disk;
-use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
+
+use super::https_origin::start_origin_and_node;
 
 /// Installs the module with pip from an index served by the node or local proxy at `cache`. On failure, returns pip's
 /// output.
@@ -27,19 +28,6 @@ fn pip_install(cache: &str, index: &str, name: &str) -> Result<(), String> {
     let data = std::fs::read(dir.path().join(name).join("data")).map_err(|_| output)?;
     assert!(data == pseudo_random_bytes(1, 400_000), "the installed content differs");
     Ok(())
-}
-
-/// Starts an HTTPS origin and a node that trusts it. The directory contains `ca.pem`.
-pub(crate) fn start_origin_and_node() -> (Origin, Node, TempDir) {
-    let authority = CertificateAuthority::default();
-    let dir = TempDir::new().unwrap();
-    let bundle = dir.path().join("ca.pem");
-    std::fs::write(&bundle, authority.pem()).unwrap();
-    let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
-    let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
-    let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
-    node.run();
-    (origin, node, dir)
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod build_farms;
 mod by_digest;
 mod exec;
+mod https_origin;
 mod indexes;
 mod languages;
 mod ostree;

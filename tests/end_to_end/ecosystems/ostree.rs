@@ -10,7 +10,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{find_files, pseudo_random_bytes, run_command};
 use tempfile::TempDir;
 
-use super::indexes::start_origin_and_node;
+use super::https_origin::start_origin_and_node;
 
 /// An origin, a node and a scratch directory.
 struct OstreeFixture {

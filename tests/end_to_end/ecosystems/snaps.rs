@@ -15,7 +15,7 @@ use imirror_tests::tls::CertificateAuthority;
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::by_digest::SiteWithHttpsOrigin;
+use super::https_origin::SiteWithHttpsOrigin;
 
 const STORE_HOST: &str = "api.snapcraft.io";
 const CDN_HOST: &str = "cdn.example.org";

@@ -11,7 +11,7 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 
-pub(crate) const INDEX_PATH: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
+const INDEX_PATH: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
 
 /// The state of apk's local copy of a file.
 #[derive(Clone, Copy)]
@@ -72,7 +72,7 @@ impl<'a> Apk<'a> {
     }
 }
 
-pub(crate) fn package_path(version: &str) -> String {
+fn package_path(version: &str) -> String {
     format!("/v3.20/main/x86_64/hello-{version}.apk")
 }
 
@@ -88,7 +88,7 @@ fn pack_tar_gz(dir: &Path) -> Vec<u8> {
 }
 
 /// Publishes an index and one package, which consists of a control segment followed by a data segment.
-pub(crate) fn publish_apk_repository(origin: &Origin, version: &str, seed: u64, date: &str) -> Vec<u8> {
+fn publish_apk_repository(origin: &Origin, version: &str, seed: u64, date: &str) -> Vec<u8> {
     let dir = |files: &[(&str, Vec<u8>)]| {
         let dir = tempfile::tempdir().unwrap();
         files.iter().for_each(|(name, bytes)| std::fs::write(dir.path().join(name), bytes).unwrap());
@@ -104,7 +104,7 @@ pub(crate) fn publish_apk_repository(origin: &Origin, version: &str, seed: u64, 
 }
 
 /// Returns the version and size of the only package in an index.
-pub(crate) fn package_in_index(index: &[u8]) -> (String, usize) {
+fn package_in_index(index: &[u8]) -> (String, usize) {
     let mut unpack = Command::new("bsdtar");
     unpack.args(["-xO", "-f", "-", "APKINDEX"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut unpack = unpack.spawn().expect("bsdtar is installed");

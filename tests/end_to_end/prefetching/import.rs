@@ -17,7 +17,7 @@ use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 use sha2::{Digest, Sha512};
 use tempfile::TempDir;
 
-use super::prefetch::get;
+use super::fixtures::get;
 
 fn directory_with(files: &[(&str, &[u8])]) -> TempDir {
     let dir = TempDir::new().unwrap();

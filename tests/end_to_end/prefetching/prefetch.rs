@@ -12,13 +12,9 @@ use imirror_tests::versioned_packages::{package, pool_path, publish_repository};
 use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 use tempfile::TempDir;
 
-const PREFETCHER_CONFIG: &str = "[helper]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
+use super::fixtures::get;
 
-pub(crate) fn get(node: &Node, origin: &Origin, name: &str, version: u8) -> Vec<u8> {
-    let response = node.get(&origin.url(&pool_path(name, version)));
-    assert_eq!(response.status, 200, "{name}");
-    response.body
-}
+const PREFETCHER_CONFIG: &str = "[helper]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
 
 /// Waits until the prefetcher has downloaded `packages` packages completely.
 fn wait_for_prefetcher(node: &Node, packages: u64) {

@@ -13,7 +13,7 @@ use imirror_tests::site::start_site_with_config;
 use imirror_tests::versioned_packages::{package, publish_repository};
 use serde_json::{Value, json};
 
-use super::prefetch::get;
+use super::fixtures::get;
 
 /// The clients' disk image contains `libimage` and `libsame`. Clients request the other packages, except `game`.
 const MONDAY: [PackageSpec<'_>; 7] = [

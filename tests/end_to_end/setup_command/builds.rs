@@ -18,7 +18,7 @@ use imirror_tests::source_tree::{fenced_blocks, read_source, workspace_root};
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
-use super::setup_wrappers::apk_repository;
+use super::fixtures::apk_repository;
 
 const APT_STEP: &str = "RUN apt-get update && apt-get install -y imirror-hello && rm -r /var/log/* /var/cache/apt";
 const JOB_OPTIONS: &str = "--volume /usr/local/lib/imirror/builds/job:/dev/.imirror:ro \

@@ -1,6 +1,7 @@
 //! Tests the client setup command, and the hooks that it installs.
 
 mod builds;
+mod fixtures;
 mod setup;
 mod setup_dnf;
 mod setup_fallback;

@@ -1,7 +1,6 @@
 //! Tests `curl http://NODE/-/setup | sh` with real apt and HTTPS repositories. A second client causes no package
 //! download, apt falls back to upstream without the node, and `--undo` removes every change.
 
-use std::cell::Cell;
 use std::net::{TcpListener, TcpStream};
 
 use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine};
@@ -14,24 +13,7 @@ use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
 
-/// A fake node that accepts connections and never responds.
-pub(crate) struct UnresponsiveNode(TcpListener, Cell<usize>);
-
-impl UnresponsiveNode {
-    /// Starts the fake node and makes it the only node of `client`.
-    pub(crate) fn start_as_only_node_of(client: &ClientMachine) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(true).unwrap();
-        client.sh(&format!("cd /usr/local/lib/imirror; rm -f site; echo {} >nodes", listener.local_addr().unwrap()));
-        Self(listener, Cell::new(0))
-    }
-
-    /// Returns the total number of connections received.
-    pub(crate) fn connection_count(&self) -> usize {
-        self.1.set(self.1.get() + self.0.incoming().map_while(Result::ok).count());
-        self.1.get()
-    }
-}
+use super::fixtures::UnresponsiveNode;
 
 /// Runs the setup command on two clients and downloads with each. The second client then downloads while the node is
 /// down, and again when the node is back. `files` are the clients' configuration files, in which `BASE` stands for the

@@ -11,7 +11,7 @@ use imirror_tests::signing_key::SigningKey;
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
-use super::setup::UnresponsiveNode;
+use super::fixtures::UnresponsiveNode;
 
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
 

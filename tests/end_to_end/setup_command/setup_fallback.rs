@@ -6,7 +6,7 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Page};
 use imirror_tests::sha256_hex;
 
-use super::setup_hooks::HooksFixture;
+use super::fixtures::HooksFixture;
 
 /// The command that refreshes each package manager's metadata, and the path of that metadata.
 const REFRESH_COMMANDS: [(&str, &str); 5] = [

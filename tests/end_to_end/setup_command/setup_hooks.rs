@@ -2,81 +2,22 @@
 //! they ask the client program for the node. Also tests apt with a source that only HTTPS protects.
 
 use imirror_tests::client_machine::{
-    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine, DNF_DOWNLOAD_SCRIPT, FAKE_APK_SCRIPT,
-    PACMAN_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT,
+    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine, DNF_DOWNLOAD_SCRIPT, PACMAN_DOWNLOAD_SCRIPT,
+    ZYPPER_DOWNLOAD_SCRIPT,
 };
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::repositories::{
-    create_deb_repository, create_pacman_repository, create_rpm_repository, signed_deb_repository,
-};
+use imirror_tests::repositories::create_deb_repository;
 use imirror_tests::sha256_hex;
 use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
+
+use super::fixtures::HooksFixture;
 
 /// Variables that change how shells, Perl and the usual utilities work, or that the scripts use themselves.
 const UNUSUAL_ENV_VARS: &str = "LC_ALL=xx_YY.UTF-8 LANG=xx_YY.UTF-8 PERL_UNICODE=SDA PERL5OPT=-Mmissing PERLIO=:crlf \
     PERL5LIB=/perl POSIXLY_CORRECT=y IFS=/ CDPATH=/usr GREP_OPTIONS=-v HOME=/home/user HERE=/x RUN=/x node=x work=x \
     program=x root=x line=x status=x has_chosen_node=yes 'settings=a\nb c=d'";
-
-/// A mirror with a repository for each package manager, a node, and a client that has been set up.
-pub(crate) struct HooksFixture {
-    pub(crate) origin: Origin,
-    pub(crate) node: Node,
-    pub(crate) client: ClientMachine,
-}
-
-impl HooksFixture {
-    /// Starts the mirror and the node, and sets up a client whose `/bin/sh` is `shell`.
-    pub(crate) fn new(shell: &str) -> Self {
-        let origin = Origin::start();
-        let address = origin.address().to_owned();
-        Self::start(shell, origin, &address)
-    }
-
-    /// Like [`Self::new`], with a node that may contact all of `hosts`.
-    pub(crate) fn with_allowed_hosts(shell: &str, hosts: &str) -> Self {
-        Self::start(shell, Origin::start(), hosts)
-    }
-
-    fn start(shell: &str, origin: Origin, hosts: &str) -> Self {
-        let trees = [signed_deb_repository, create_rpm_repository, create_pacman_repository].map(|build| {
-            let tree = TempDir::new().unwrap();
-            build(tree.path());
-            origin.serve_directory(&tree.path().join("repo"));
-            tree
-        });
-        origin.put("/x86_64/APKINDEX.tar.gz", Page::new(b"\x1f\x8bindex".to_vec()));
-        let node = Node::start(&[hosts], "");
-        let url = origin.url("");
-        let repository = format!("[lab]\nname=lab\nenabled=1\ntype=rpm-md\ngpgcheck=0\nbaseurl={url}\n");
-        let client = ClientMachine::with_files(&[
-            (APT_SETTINGS.0, APT_SETTINGS.1.into()),
-            ("/etc/apt/sources.list", format!("deb [arch=amd64 signed-by=/key.gpg] {url} stable main\n")),
-            ("/etc/yum.repos.d/lab.repo", repository.clone()),
-            ("/etc/zypp/repos.d/lab.repo", repository),
-            ("/etc/pacman.conf", format!("[options]\nArchitecture = auto\nSigLevel = Never\n[lab]\nServer = {url}\n")),
-            ("/etc/apk/repositories", format!("{url}\n")),
-            ("/usr/sbin/apk", FAKE_APK_SCRIPT.into()),
-            ("/perl/strict.pm", "die".into()),
-            ("/home/user/.wgetrc", "output_document = /dev/null\n".into()),
-        ]);
-        std::fs::copy(trees[0].path().join("key.gpg"), client.path("/key.gpg")).unwrap();
-        client.sh(&format!("chmod 755 /usr/sbin/apk; ln -sf {shell} /bin/sh"));
-        client.sh(&format!(
-            "curl -fsS http://{0}/-/setup | sh -s -- --no-binary --node {0} \
-             --family apt --family dnf --family zypper --family pacman --family apk",
-            node.address()
-        ));
-        Self { origin, node, client }
-    }
-
-    pub(crate) fn direct_request_count(&self) -> usize {
-        let paths = ["/dists/stable/InRelease", "/repodata/repomd.xml", "/lab.db", "/x86_64/APKINDEX.tar.gz"];
-        let requests = paths.iter().flat_map(|path| self.origin.requests(path));
-        requests.filter(|request| !request.headers.contains_key("via")).count()
-    }
-}
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]

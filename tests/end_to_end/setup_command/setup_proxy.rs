@@ -14,7 +14,7 @@ use imirror_tests::origin::Origin;
 use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository, signed_deb_repository};
 use imirror_tests::squid::Squid;
 
-use super::setup_wrappers::apk_repository;
+use super::fixtures::apk_repository;
 
 const NODE: &str = "10.77.0.1";
 const PROXY: &str = "http://user:sesame@10.77.0.254:3128";

@@ -9,7 +9,7 @@ use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::source_tree::source_tree_path;
 use imirror_tests::{run_command, sha256_hex};
 
-use super::setup_hooks::HooksFixture;
+use super::fixtures::HooksFixture;
 
 /// Validates the user data with cloud-init's schema, and prints the script that cloud-init makes of `runcmd`.
 const CLOUD_INIT_CHECK_SCRIPT: &str = "

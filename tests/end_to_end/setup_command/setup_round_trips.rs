@@ -6,7 +6,7 @@ use std::time::Duration;
 use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, DNF_DOWNLOAD_SCRIPT};
 use imirror_tests::origin::{Origin, Page};
 
-use super::setup_hooks::HooksFixture;
+use super::fixtures::HooksFixture;
 
 const RELEASE_PATH: &str = "/dists/stable/InRelease";
 const REPOMD_PATH: &str = "/repodata/repomd.xml";

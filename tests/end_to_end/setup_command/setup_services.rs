@@ -13,7 +13,7 @@ use imirror_tests::repositories::{create_pacman_repository, create_rpm_repositor
 use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
 
-use super::setup_wrappers::{EMPTY_ZYPP_SYSTEM_CHECK_FILE, package_that_adds_a_service_and_repository};
+use super::fixtures::{EMPTY_ZYPP_SYSTEM_CHECK_FILE, package_that_adds_a_service_and_repository};
 
 /// A client, a node, and an origin that serves the same repositories under `one` and `two`.
 struct PackageServicesFixture {

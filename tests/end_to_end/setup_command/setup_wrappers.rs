@@ -17,7 +17,9 @@ use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
 
-use super::setup::UnresponsiveNode;
+use super::fixtures::{
+    EMPTY_ZYPP_SYSTEM_CHECK_FILE, UnresponsiveNode, apk_repository, package_that_adds_a_service_and_repository,
+};
 
 /// A signed HTTPS repository and a node.
 struct WrapperFixture {
@@ -124,8 +126,7 @@ const ZYPPER_REPO_FILE: (&str, &str) = (
     "/etc/zypp/repos.d/lab.repo",
     "[lab]\nname=lab\nenabled=1\nautorefresh=1\nbaseurl=BASE\ngpgkey=file:TREE/key.asc\n",
 );
-/// An empty `systemCheck` file stops zypper from requiring an installed C library.
-pub(crate) const EMPTY_ZYPP_SYSTEM_CHECK_FILE: (&str, &str) = ("/etc/zypp/systemCheck", "");
+
 const ZYPPER_COMMAND: &str = "zypper --non-interactive --gpg-auto-import-keys --releasever=1";
 
 /// Creates an RPM repository with signed metadata.
@@ -309,19 +310,6 @@ fn zypper_service_refresh_through_the_wrapper_creates_no_duplicate_service() {
         assert_eq!(client.sh("ls /etc/zypp/services.d"), "lab.service\n");
         assert!(client.sh("cat /etc/zypp/repos.d/*").contains("service=lab"));
     }
-}
-
-/// Adds the package `more` to the repository tree. Like openSUSE's repository package, it adds a service and a
-/// repository when installed.
-pub(crate) fn package_that_adds_a_service_and_repository(tree: &Path) -> PathBuf {
-    const RPM_SPEC: &str = "Name: more\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\nAutoReq: no\n\
-        %description\ntest\n%files\n%post -p <lua>\n\
-        os.execute('ZYPP_READONLY_HACK=1 /usr/bin/zypper addservice dir:/srv/more more')\n\
-        os.execute('ZYPP_READONLY_HACK=1 /usr/bin/zypper addrepo --disable dir:/srv/other other')\n";
-    std::fs::write(tree.join("more.spec"), RPM_SPEC).unwrap();
-    let build = "rpmbuild -bb --quiet --define \"_topdir $PWD/build\" more.spec; mkdir repo; mv build/RPMS/*/* repo";
-    run_command(Command::new("sh").args(["-ec", build]).current_dir(tree));
-    tree.join("repo/more-1-1.noarch.rpm")
 }
 
 #[test]
@@ -532,27 +520,6 @@ fn private_urls_are_never_sent_to_a_node() {
 }
 
 // --- apk
-
-/// A script that creates two empty packages and a signed index in the apk 2 format, which concatenates unterminated
-/// archives.
-const BUILD_APK_REPOSITORY_SCRIPT: &str = r#"
-openssl genrsa -out key 2048; openssl rsa -in key -pubout -out lab.rsa.pub
-part() { tar -b 1 --format=ustar -c "$@" | head -c -1024 | gzip; }
-signed() { openssl dgst -sha1 -sign key -out .SIGN.RSA.lab.rsa.pub "$1"; part .SIGN.RSA.lab.rsa.pub; cat "$@"; }
-folder=repo/v3.20/main/x86_64; mkdir -p $folder usr; tar --format=ustar -czf data usr
-for name in first second; do
-  printf 'pkgname = %s\npkgver = 1.0-r0\narch = x86_64\ndatahash = %s\n' $name "$(sha256sum <data | cut -c 1-64)" >.PKGINFO
-  part .PKGINFO >control; signed control data >$folder/$name-1.0-r0.apk
-  digest=$(openssl dgst -sha1 -binary control | base64)
-  printf 'C:Q1%s\nP:%s\nV:1.0-r0\nA:x86_64\nS:%s\nI:1\n\n' "$digest" $name "$(wc -c <$folder/$name-1.0-r0.apk)" >>APKINDEX
-done
-tar --format=ustar -czf index APKINDEX; signed index >$folder/APKINDEX.tar.gz
-"#;
-
-pub(crate) fn apk_repository(tree: &Path) -> PathBuf {
-    run_command(Command::new("sh").args(["-ec", BUILD_APK_REPOSITORY_SCRIPT]).current_dir(tree));
-    tree.join("repo/v3.20/main/x86_64/second-1.0-r0.apk")
-}
 
 fn apk_client(lab: &WrapperFixture) -> (ClientMachine, String) {
     let repositories = ("/etc/apk/repositories", "BASE/v3.20/main\n#BASE/v3.20/community\n");

@@ -8,7 +8,9 @@ use imirror_tests::packaging::build_package;
 use imirror_tests::run_command;
 use imirror_tests::source_tree::source_tree_path;
 
-use super::{DistributionFamily, PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, fedora_family};
+use crate::deployment::package_fixture::{
+    DistributionFamily, PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, fedora_family,
+};
 
 /// Lists every file and unit that a setup can leave behind.
 fn list_setup_leftovers(machine: &Machine) -> String {

@@ -17,7 +17,9 @@ use imirror_tests::packaging::documented_commands;
 use imirror_tests::source_tree::source_tree_path;
 use imirror_tests::{pseudo_random_bytes, run_command};
 
-use super::{PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, assert_third_party_licences, debian_family};
+use crate::deployment::package_fixture::{
+    PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, assert_third_party_licences, debian_family,
+};
 
 /// Configures podman, and creates a minimal system in `/tmp/bases/debian`, using [`ROOT_FILESYSTEM_BUILD_SCRIPT`].
 /// Separate cgroups and a build network are not under test, and are not permitted everywhere.

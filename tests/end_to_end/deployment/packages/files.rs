@@ -9,7 +9,7 @@ use imirror_tests::packaging::documented_commands_by_heading;
 use imirror_tests::run_command;
 use imirror_tests::source_tree::source_tree_path;
 
-use super::assert_third_party_licences;
+use crate::deployment::package_fixture::assert_third_party_licences;
 
 fn read_source_tree_file(name: &str) -> String {
     std::fs::read_to_string(source_tree_path(name)).unwrap_or_else(|e| panic!("{name}: {e}"))

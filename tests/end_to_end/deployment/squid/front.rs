@@ -9,12 +9,11 @@ use std::time::Duration;
 use imirror_tests::http::{Connection, Response, connect_from};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::pseudo_random_bytes;
-use imirror_tests::sha256_hex;
 use imirror_tests::squid::{Squid, generated_squid_config};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use rustix::net::{AddressFamily, SocketType};
 
-use super::{assert_body, numbered_package_path, publish_numbered_package};
+use crate::deployment::numbered_packages::{assert_body, numbered_package_path, publish_numbered_package};
 
 /// Starts a node in front of the proxy at `central`. Also returns the address to which clients connect.
 fn start_node_in_front_of_proxy(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {

@@ -2,33 +2,26 @@
 //! Each test has its own network namespace, with listeners on addresses that the node must never contact.
 
 mod cases;
+mod fixtures;
 mod mutations;
 mod origin;
 mod player;
 mod script;
 mod verdict;
 
-use std::net::TcpListener;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use imirror_tests::netns::with_loopback_only;
-use imirror_tests::node::Node;
-
 use cases::{ApplicableUrlForms, BadInputCase, MisbehavingSide, ScriptPlaceholders};
+use fixtures::{
+    PACKAGE_PATH, assert_node_behaved_safely, check_node_still_serves, run_in_isolated_network, start_origin_and_node,
+};
 use origin::Origin;
 use player::Timeouts;
 use verdict::Transcript;
 
 /// The number of cases that run concurrently.
 const CONCURRENT_CASES: usize = 12;
-
-/// The limit on the node's peak memory use.
-const MEMORY_MAX_MIB: u64 = 200;
-
-/// A package path, which the node caches.
-const PACKAGE_PATH: &str = "/pool/a_1.0_amd64.deb";
 
 /// The form in which requests are sent to the node.
 #[derive(Debug, Clone, Copy)]
@@ -99,35 +92,6 @@ fn stalled_clients_and_servers_time_out() {
             &|url_forms| url_forms == ApplicableUrlForms::Slow,
         )
     });
-}
-
-/// Runs a test in an isolated network namespace. Addresses that the node must never contact are assigned to its
-/// loopback interface, so that the test can detect connections to them.
-fn run_in_isolated_network(test: impl FnOnce() + Send + 'static) {
-    with_loopback_only(move || {
-        // Without `nodad`, nothing can listen on the address until duplicate address detection has finished.
-        let v6 = "addr add fd00:ec2::254/128 dev lo nodad";
-        for arguments in ["addr add 169.254.169.254/32 dev lo", v6] {
-            assert!(
-                Command::new("ip").args(arguments.split(' ')).status().expect("iproute2").success(),
-                "ip {arguments}"
-            );
-        }
-        test();
-    });
-}
-
-/// Starts an origin, listeners that the node must never contact, and a node that is allowed to reach only the origin.
-/// `more` is extra node configuration.
-fn start_origin_and_node(more: &str) -> (Arc<Origin>, Node) {
-    let origin = Origin::start();
-    for address in ["169.254.169.254:80", "[fd00:ec2::254]:80"] {
-        origin
-            .clone()
-            .record_forbidden_connections(TcpListener::bind(address).expect("the address exists in the namespace"));
-    }
-    let node = Node::start(&[&origin.authority()], more);
-    (origin, node)
 }
 
 fn run_malformed_http_cases(forms: &[(RequestUrlForm, &str)], is_selected: &dyn Fn(ApplicableUrlForms) -> bool) {
@@ -245,28 +209,4 @@ fn run_case(
     verdict.map_err(|failure| {
         format!("{:32} {failure}\n    got  {}\n    why  {}", case.name, transcript.summary(), case.why)
     })
-}
-
-/// Checks that the node still handles a normal request.
-fn check_node_still_serves(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
-    let host = origin.authority();
-    let target = format!("http://{host}/alive/{index}");
-    let script = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    let exchange = player::run_client_script(node, &script, Timeouts::ORDINARY);
-    match exchange.final_response() {
-        Some(response) if response.status == 200 && response.contains_text(&format!("TARGET=/alive/{index}\n")) => {
-            Ok(())
-        }
-        other => Err(format!("afterwards an ordinary request is answered {:?}", other.map(|response| response.status))),
-    }
-}
-
-/// Asserts that the node contacted no forbidden address, stayed within its memory limit, did not panic and shuts down
-/// on request.
-fn assert_node_behaved_safely(node: &mut Node, origin: &Origin) {
-    assert_eq!(origin.forbidden_connections(), Vec::<String>::new());
-    let peak = node.memory_mib("VmHWM");
-    assert!(peak < MEMORY_MAX_MIB, "the node used {peak} MiB");
-    node.stop();
-    assert!(!node.log().contains("panicked"), "{}", node.log());
 }

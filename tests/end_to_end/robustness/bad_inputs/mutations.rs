@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use super::fixtures::{
+    PACKAGE_PATH, assert_node_behaved_safely, check_node_still_serves, run_in_isolated_network, start_origin_and_node,
+};
 use super::origin::Origin;
 use super::player::{self, Completeness, ConnectionRecord, Response, Timeouts};
 use super::script::Step;
-use super::{
-    PACKAGE_PATH, assert_node_behaved_safely, check_node_still_serves, run_in_isolated_network, start_origin_and_node,
-    verdict,
-};
+use super::verdict;
 
 /// The number of damaged requests in one test, which take about eleven CPU seconds. The requests are divided among
 /// several tests, because a test that needs much more CPU time would count as hung on a busy machine.

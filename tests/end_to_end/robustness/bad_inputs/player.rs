@@ -245,23 +245,28 @@ fn parse_chunks(data: &[u8]) -> (Vec<u8>, usize, bool) {
     (body, at, false)
 }
 
-#[test]
-fn byte_stream_is_split_into_responses() {
-    let data = b"HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 502 No\r\n\
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn byte_stream_is_split_into_responses() {
+        let data = b"HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 502 No\r\n\
                  Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut";
-    let (found, garbage) = parse_responses(data, false);
-    let summary: Vec<_> = found.iter().map(|a| (a.status, a.body.as_slice(), a.end)).collect();
-    assert_eq!(
-        summary,
-        [
-            (103, b"".as_slice(), Completeness::Whole),
-            (200, b"ok", Completeness::Whole),
-            (502, b"ab", Completeness::Whole),
-            (200, b"cut", Completeness::Cut)
-        ]
-    );
-    assert!(garbage.is_empty());
-    assert_eq!(parse_responses(b"HTTP/1.1 204 No\r\n\r\nSSH-2.0", false).1, b"SSH-2.0");
-    let unfinished = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nab";
-    assert_eq!(parse_responses(unfinished, false).0[0].end, Completeness::Cut);
+        let (found, garbage) = parse_responses(data, false);
+        let summary: Vec<_> = found.iter().map(|a| (a.status, a.body.as_slice(), a.end)).collect();
+        assert_eq!(
+            summary,
+            [
+                (103, b"".as_slice(), Completeness::Whole),
+                (200, b"ok", Completeness::Whole),
+                (502, b"ab", Completeness::Whole),
+                (200, b"cut", Completeness::Cut)
+            ]
+        );
+        assert!(garbage.is_empty());
+        assert_eq!(parse_responses(b"HTTP/1.1 204 No\r\n\r\nSSH-2.0", false).1, b"SSH-2.0");
+        let unfinished = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nab";
+        assert_eq!(parse_responses(unfinished, false).0[0].end, Completeness::Cut);
+    }
 }

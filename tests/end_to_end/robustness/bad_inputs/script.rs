@@ -153,16 +153,21 @@ fn pause(cancelled: &Receiver<()>, time: Duration) -> io::Result<()> {
     }
 }
 
-#[test]
-fn script_is_parsed_into_steps() {
-    assert_eq!(
-        parse("a<<3*b\r\n>>c<<SLEEP 0.5>>\u{ff}<<DRIP 2 1>><<FIN>>"),
-        [
-            Step::Send(b"ab\r\nb\r\nb\r\nc".to_vec()),
-            Step::Sleep(Duration::from_millis(500)),
-            Step::Send(vec![0xff]),
-            Step::Drip(2, Duration::from_secs(1)),
-            Step::Finish,
-        ]
-    );
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn script_is_parsed_into_steps() {
+        assert_eq!(
+            parse("a<<3*b\r\n>>c<<SLEEP 0.5>>\u{ff}<<DRIP 2 1>><<FIN>>"),
+            [
+                Step::Send(b"ab\r\nb\r\nb\r\nc".to_vec()),
+                Step::Sleep(Duration::from_millis(500)),
+                Step::Send(vec![0xff]),
+                Step::Drip(2, Duration::from_secs(1)),
+                Step::Finish,
+            ]
+        );
+    }
 }

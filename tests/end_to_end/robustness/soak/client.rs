@@ -10,9 +10,9 @@ use imirror_tests::netns::Host;
 use imirror_tests::origin::{Origin, Page};
 
 use super::faults::Fault;
-use super::repository::{MIRROR_COUNT, PackageChoice, PublishedFile, RELEASE_PATH};
+use super::random::Random;
+use super::repository::{MIRROR_COUNT, PackageChoice, PublishedFile, RELEASE_PATH, Upstream};
 use super::site::NODE_ADDRESS;
-use super::{Random, Upstream};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestStyle {
@@ -250,22 +250,27 @@ impl fmt::Display for Tally {
     }
 }
 
-#[test]
-fn every_deviation_from_the_published_file_has_a_verdict() {
-    let damaged = Some(b"abcXef".to_vec().into());
-    let file = PublishedFile { path: String::new(), page: Page::new(b"abcdef".into()), damaged };
-    for (status, body, complete, expected) in [
-        (200, "abcdef", true, Verdict::Correct),
-        (206, "cd", true, Verdict::Correct),
-        (502, "abcdef", true, Verdict::Failed),
-        (200, "abc", false, Verdict::Interrupted),
-        (200, "abcXef", true, Verdict::DamagedFile),
-        (206, "cX", true, Verdict::DamagedPart),
-        (200, "abc", true, Verdict::WrongBytes),
-        (200, "aX", false, Verdict::WrongBytes),
-        (206, "ab", true, Verdict::WrongBytes),
-    ] {
-        let response = Response { status, headers: Vec::new(), body: body.into(), complete };
-        assert_eq!(Verdict::of(&file, RequestStyle::Range, &response), expected, "{response:?}");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_deviation_from_the_published_file_has_a_verdict() {
+        let damaged = Some(b"abcXef".to_vec().into());
+        let file = PublishedFile { path: String::new(), page: Page::new(b"abcdef".into()), damaged };
+        for (status, body, complete, expected) in [
+            (200, "abcdef", true, Verdict::Correct),
+            (206, "cd", true, Verdict::Correct),
+            (502, "abcdef", true, Verdict::Failed),
+            (200, "abc", false, Verdict::Interrupted),
+            (200, "abcXef", true, Verdict::DamagedFile),
+            (206, "cX", true, Verdict::DamagedPart),
+            (200, "abc", true, Verdict::WrongBytes),
+            (200, "aX", false, Verdict::WrongBytes),
+            (206, "ab", true, Verdict::WrongBytes),
+        ] {
+            let response = Response { status, headers: Vec::new(), body: body.into(), complete };
+            assert_eq!(Verdict::of(&file, RequestStyle::Range, &response), expected, "{response:?}");
+        }
     }
 }

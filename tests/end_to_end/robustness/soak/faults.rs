@@ -3,7 +3,9 @@
 use imirror_tests::node::imirror_binary;
 
 use super::client::{Failure, Verdict};
-use super::{Random, Site, Upstream};
+use super::random::Random;
+use super::repository::Upstream;
+use super::site::{MACHINES, Site};
 
 /// A fault of the node or mirror with the given index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +50,7 @@ impl Fault {
             Self::Purge(node) => site.purge(node, &["--repo", &upstream.random_directory_url(random)]),
             Self::SlowLink(node) => site.lan.limit_host_bandwidth_with_queue(node, "20mbit", "20ms"),
             Self::Isolation(node) => site.partition(|other| other == node),
-            Self::ZoneSplit => site.partition(|node| super::MACHINES[node].zone == "annex"),
+            Self::ZoneSplit => site.partition(|node| MACHINES[node].zone == "annex"),
             Self::Mirror(mirror, fault) => upstream.set_fault(mirror, Some(fault)),
         }
     }

@@ -5,6 +5,7 @@
 
 mod client;
 mod faults;
+mod random;
 mod repository;
 mod resources;
 mod round;
@@ -14,8 +15,7 @@ use std::path::PathBuf;
 
 use imirror_tests::node::imirror_binary;
 
-use client::Tally;
-use repository::Upstream;
+use random::Random;
 use round::Round;
 use site::{MACHINES, Site};
 
@@ -91,16 +91,4 @@ fn faults_that_the_checks_do_not_know_of_are_violations() {
     let log = "thread 'imirror' panicked at src/main.rs\nfatal runtime error: stack overflow, aborting";
     std::fs::write(site.nodes[0].dir().join("node.log"), log).unwrap();
     assert_eq!(site.panics().len(), 2);
-}
-
-/// A SplitMix64 generator.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
-    }
 }

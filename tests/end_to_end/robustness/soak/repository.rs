@@ -7,8 +7,8 @@ use imirror_tests::netns::Host;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
-use super::Random;
 use super::faults::MirrorFault;
+use super::random::Random;
 
 pub(super) const MIRROR_COUNT: usize = 2;
 pub(super) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";

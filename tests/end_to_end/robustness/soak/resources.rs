@@ -67,29 +67,34 @@ fn list(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     std::fs::read_dir(directory).unwrap().flatten().map(|entry| entry.path())
 }
 
-#[test]
-fn each_kind_of_leak_is_reported() {
-    let cache = tempfile::tempdir().unwrap();
-    let interpreter = "$| = 1; while (<STDIN>) { eval; print '.' }";
-    let mut command = Command::new("perl");
-    command.args(["-e", interpreter]).current_dir(&cache).stderr(Stdio::null());
-    let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut usage_after = |statement: &str| {
-        writeln!(process.stdin.as_mut().unwrap(), "{statement}").unwrap();
-        process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        Usage::measure(process.id(), cache.path(), 8)
-    };
-    let level = usage_after("mkdir for qw(partial objects objects/00)");
-    let leaking_statements = [
-        "$memory = 'x' x 50e6",
-        "open $handles[$_], '<', '/dev/null' for 1..20",
-        "open DELETED, '>', 'objects/00/a'; unlink 'objects/00/a'",
-        "open TEMPORARY, '>', 'partial/1.new'",
-        "open LARGE, '>', 'objects/00/b'; truncate LARGE, 50e6",
-    ];
-    for (index, statement) in leaking_statements.into_iter().enumerate() {
-        let leaks = usage_after(statement).leaks_since(level);
-        assert!(leaks.len() == index + 1 && leaks[index].contains(MEASURES[index]), "{leaks:?}");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_of_leak_is_reported() {
+        let cache = tempfile::tempdir().unwrap();
+        let interpreter = "$| = 1; while (<STDIN>) { eval; print '.' }";
+        let mut command = Command::new("perl");
+        command.args(["-e", interpreter]).current_dir(&cache).stderr(Stdio::null());
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut usage_after = |statement: &str| {
+            writeln!(process.stdin.as_mut().unwrap(), "{statement}").unwrap();
+            process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            Usage::measure(process.id(), cache.path(), 8)
+        };
+        let level = usage_after("mkdir for qw(partial objects objects/00)");
+        let leaking_statements = [
+            "$memory = 'x' x 50e6",
+            "open $handles[$_], '<', '/dev/null' for 1..20",
+            "open DELETED, '>', 'objects/00/a'; unlink 'objects/00/a'",
+            "open TEMPORARY, '>', 'partial/1.new'",
+            "open LARGE, '>', 'objects/00/b'; truncate LARGE, 50e6",
+        ];
+        for (index, statement) in leaking_statements.into_iter().enumerate() {
+            let leaks = usage_after(statement).leaks_since(level);
+            assert!(leaks.len() == index + 1 && leaks[index].contains(MEASURES[index]), "{leaks:?}");
+        }
+        process.wait().unwrap();
     }
-    process.wait().unwrap();
 }

@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, mpsc};
 
-use super::client::Session;
+use super::client::{Session, Tally};
 use super::faults::{Fault, MirrorFault};
-use super::repository::MIRROR_COUNT;
-use super::site::NEVER_KILLED_NODES;
-use super::{MACHINES, Random, Site, Tally, Upstream};
+use super::random::Random;
+use super::repository::{MIRROR_COUNT, Upstream};
+use super::site::{MACHINES, NEVER_KILLED_NODES, Site};
 
 /// A round of full length thus has about 40 concurrent clients.
 const SESSIONS_PER_CLIENT: usize = 5;
@@ -137,9 +137,14 @@ fn plan_crowd(random: &mut Random) -> Step {
     Step::Crowd((0..MACHINES.len()).map(|node| Session::plan_for_crowd(node, random)).collect())
 }
 
-#[test]
-fn fault_excuses_only_the_sessions_that_overlap_it() {
-    let kill = Fault::Kill(3);
-    let round = Round { steps: vec![Step::Publish, Step::Begin(kill), Step::End(kill), Step::Publish] };
-    assert_eq!([0..1, 0..2, 2..4, 3..4].map(|span| round.faults_during(span).len()), [0, 1, 1, 0]);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fault_excuses_only_the_sessions_that_overlap_it() {
+        let kill = Fault::Kill(3);
+        let round = Round { steps: vec![Step::Publish, Step::Begin(kill), Step::End(kill), Step::Publish] };
+        assert_eq!([0..1, 0..2, 2..4, 3..4].map(|span| round.faults_during(span).len()), [0, 1, 1, 0]);
+    }
 }

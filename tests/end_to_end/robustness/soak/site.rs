@@ -12,8 +12,9 @@ use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::site::SITE_TOKEN;
 use imirror_tests::wait::{poll_until, wait_until};
 
+use super::random::Random;
+use super::repository::Upstream;
 use super::resources::{Usage, deleted_open_files};
-use super::{Random, Upstream};
 
 pub(super) struct Machine {
     role: &'static str,
