@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use super::{client_config, help, install, prefetch, readers, site, squid};
+use super::{client_config, help, install, login, prefetch, readers, site, squid};
 use crate::family::PackageManagerInfo;
 use crate::telemetry::status::ClientQuery;
 
@@ -176,6 +176,15 @@ pub(super) enum Command {
         /// Leave the current site without asking.
         #[arg(long, short)]
         yes: bool,
+    },
+    /// Cache repositories that need a login (experimental).
+    ///
+    /// Gives this server a login for RHEL, Ubuntu Pro, SLES or a similar vendor, with which it downloads packages for
+    /// the networks that you name. Every machine there still needs its own subscription.
+    #[command(after_help = "Example:\n  sudo imirror login list")]
+    Login {
+        #[command(subcommand)]
+        command: login::LoginCommand,
     },
     /// Install or upgrade imirror as a systemd service.
     ///

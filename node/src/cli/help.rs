@@ -10,7 +10,7 @@ const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
     ("Everyday commands", &["status", "top", "list", "why", "doctor", "nodes", "clients"]),
     (
         "Set up nodes and clients",
-        &["demo", "run", "install", "uninstall", "site", "join", "config", "client-config", "client"],
+        &["demo", "run", "install", "uninstall", "site", "join", "login", "config", "client-config", "client"],
     ),
     ("Manage the cache", &["lookup", "purge", "verify", "prefetch", "drain"]),
     ("Integrate with Squid and apt", &["squid-config", "squid-rewrite", "squid-store-id", "apt-proxy-detect"]),

@@ -12,6 +12,7 @@ mod hints;
 mod http_client;
 mod install;
 mod log;
+mod login;
 mod prefetch;
 mod progress;
 mod prompt;
@@ -192,6 +193,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             write_stdout(&site::delete_former_signing_keys(&load_for_site()?)?)?
         }
         Command::Join { token, node, yes } => write_stdout(&site::join_site(&load_for_site()?, &token, node, yes)?)?,
+        Command::Login { command } => login::dispatch(command, &load_for_site()?, overrides(&settings)?)?,
         Command::Install(options) => {
             write_stdout(&install::install(&Arguments::command(), &options, overrides(&settings)?)?)?
         }

@@ -342,7 +342,7 @@ fn node_start_command(loaded: &LoadedConfig) -> &'static str {
     if is_systemd_service_config(loaded) { "sudo systemctl start imirror" } else { "imirror run" }
 }
 
-fn is_systemd_service_config(loaded: &LoadedConfig) -> bool {
+pub(super) fn is_systemd_service_config(loaded: &LoadedConfig) -> bool {
     Path::new(install::SYSTEMD_UNIT_PATH).exists() && loaded.config.state_dir == Path::new(SERVICE_STATE_DIR)
 }
 

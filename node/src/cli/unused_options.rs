@@ -34,6 +34,7 @@ impl UsedOptions {
             }
             Command::Site { .. } => (SELECT_NODE, Some(&["state_dir", "site.token", "site.token_file"])),
             Command::Join { .. } => (SELECT_NODE, Some(&["state_dir", "role", "site.seeds", "site.own_settings"])),
+            Command::Login { .. } => (&["config"], Some(&["state_dir", "upstream"])),
             Command::ClientConfig { options, .. } if options.uses_local_node() => {
                 (SELECT_NODE, Some(&["state_dir", "listen"]))
             }

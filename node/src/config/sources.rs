@@ -92,13 +92,18 @@ impl ConfigSources {
 
     /// Returns the file for the settings that are copied from the site, or `None` if only one named file is read.
     pub fn copied_settings_file(&self) -> Option<PathBuf> {
+        Some(self.config_dir()?.join(COPIED_SETTINGS_FILE))
+    }
+
+    /// Returns the directory in which a command adds settings, or `None` if only one named file is read.
+    pub fn config_dir(&self) -> Option<PathBuf> {
         let dirs = self.process_env.config_dirs();
         // A user's first file would hide the files in /etc.
         let dir = if self.process_env.config_files().is_empty() { dirs.first() } else { dirs.last() };
         if self.overrides.file.is_some() {
             return None;
         }
-        Some(dir?.join(COPIED_SETTINGS_FILE))
+        dir.cloned()
     }
 
     /// Reads the record of the settings that were copied from the site, if there is one.

@@ -5,6 +5,7 @@ mod first_node;
 mod hardened_site;
 mod icp;
 mod install;
+mod login_command;
 mod numbered_packages;
 mod package_fixture;
 mod packages;

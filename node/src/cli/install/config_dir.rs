@@ -4,8 +4,10 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// Removes the configuration files in `dir`, and `token_file` if it is next to one of them. Directories that are then
-/// empty are removed too.
+use crate::cli::login::LoginPaths;
+
+/// Removes the configuration files in `dir`, the secrets that `imirror login` has saved, and `token_file` if it is next
+/// to a configuration file. Directories that are then empty are removed too.
 pub(super) fn remove(dir: &Path, token_file: Option<&Path>) -> io::Result<()> {
     // The target of a link can be shared with other machines.
     if dir.is_symlink() {
@@ -21,6 +23,7 @@ pub(super) fn remove(dir: &Path, token_file: Option<&Path>) -> io::Result<()> {
         if path.ends_with("conf.d") {
             remove(&path, token_file)?;
         } else if is_setting && !path.is_dir() {
+            LoginPaths::of_section(&path).map_or(Ok(()), |login| login.remove_urls())?;
             fs::remove_file(&path)?;
         }
     }
@@ -37,14 +40,15 @@ mod tests {
     fn settings_and_token_are_removed_and_other_files_remain() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
-        let own = ["imirror.toml", "conf.d/a.toml", "secret"];
+        let own = ["imirror.toml", "conf.d/a.toml", "secret", "conf.d/login-b.toml", "logins/b"];
         let foreign = ["vendor.gpg", "other.toml", "conf.d/notes"];
         fs::create_dir(dir.join("conf.d")).unwrap();
+        fs::create_dir(dir.join("logins")).unwrap();
         for name in own.iter().chain(&foreign) {
             fs::write(dir.join(name), "").unwrap();
         }
         remove(dir, Some(dir.join("secret").as_path())).unwrap();
-        assert_eq!(own.map(|name| dir.join(name).exists()), [false; 3]);
+        assert_eq!(own.map(|name| dir.join(name).exists()), [false; 5]);
         assert_eq!(foreign.map(|name| dir.join(name).exists()), [true; 3]);
     }
 

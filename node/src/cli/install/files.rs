@@ -181,6 +181,13 @@ pub(in crate::cli) fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Re
     replace_file(path, bytes, file_mode(path, bytes), Durability::Synced)
 }
 
+/// Like [`write_file_atomically`], for a file that only its owner and the service may read.
+pub(in crate::cli) fn write_secret_file(path: &Path, bytes: &[u8], is_for_service: bool) -> io::Result<()> {
+    fs::create_dir_all(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
+    let user = if is_for_service { User::look_up(SERVICE_USER) } else { None };
+    replace_file(path, bytes, user.map_or(FileMode::Private, |user| FileMode::ForGroup(user.group)), Durability::Synced)
+}
+
 /// Derives a file's permissions from its name and content, so that a rollback also restores them.
 fn file_mode(path: &Path, bytes: &[u8]) -> FileMode {
     if ["usr/bin/imirror", "imirror-client/imirror", "sbin/imirror-setup"].iter().any(|name| path.ends_with(name)) {

@@ -34,10 +34,11 @@ use crate::web::endpoint::Endpoint;
 use crate::web::setup;
 use data_dirs::DataDir;
 use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
-pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically};
+pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically, write_secret_file};
 use interruption::InterruptionGuard;
 pub(super) use machine::is_unreadable_for_service;
 use machine::{PackageManager, User, command_output, run_system_tool};
+pub(super) use settings::load_as_service;
 use takeover::{ManuallyStartedNode, Takeover};
 
 const SERVICE_UNIT_NAME: &str = "imirror.service";
@@ -214,10 +215,10 @@ fn install_under_root(
 }
 
 fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLineOverrides) -> anyhow::Result<String> {
-    let load = || settings::load_as_service(&CommandLineOverrides::default());
+    let load = || load_as_service(&CommandLineOverrides::default());
     machine::check_installable()?;
     let package_manager = PackageManager::owner_of_installed_binary();
-    let planned = settings::load_as_service(flags).map(|loaded| loaded.config);
+    let planned = load_as_service(flags).map(|loaded| loaded.config);
     if planned.as_ref().is_ok_and(|planned| apt_cacher_ng::is_listening(planned.listen)) {
         let command = (package_manager.is_none() || options.workstation).then(|| options.command());
         bail!(apt_cacher_ng::switching_steps(Path::new(apt_cacher_ng::CONFIG_DIR), command.as_deref()));
@@ -235,7 +236,7 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
     let token = options.join.as_deref().map(site::read_token).transpose()?;
     // The flags may correct a configuration that is invalid without them.
     let planned = planned?;
-    let loaded = load().or_else(|_| settings::load_as_service(flags))?;
+    let loaded = load().or_else(|_| load_as_service(flags))?;
     let custom_dirs = settings::dirs_to_prepare(flags, &planned)?;
     parent_proxy::check_given(flags, &planned, options.node)?;
     site::confirm_change_of_site_or_role(&loaded.config, token.as_ref(), options.workstation, options.yes)?;
@@ -446,6 +447,16 @@ fn ensure_listen_port_is_free(config: &Config, options: &InstallArgs) -> anyhow:
     }
 }
 
+/// Restarts the service unless it is stopped. Returns whether it has done so.
+pub(super) fn restart_running_service() -> anyhow::Result<bool> {
+    if command_output("systemctl", &["is-active", SERVICE_UNIT_NAME]).is_none() {
+        return Ok(false);
+    }
+    // systemd refuses a sixth start within ten seconds, which a script with several logins can reach.
+    let _ = run_system_tool("systemctl", &["reset-failed", SERVICE_UNIT_NAME]);
+    run_system_tool("systemctl", &["restart", SERVICE_UNIT_NAME]).map(|()| true)
+}
+
 /// Returns whether the service or its socket unit is active. `systemctl is-active` succeeds if either one is.
 fn is_service_active() -> bool {
     command_output("systemctl", &["is-active", SERVICE_UNIT_NAME, SOCKET_UNIT_NAME]).is_some()
@@ -497,7 +508,7 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
     if !Path::new(INSTALLED_BINARY_PATH).exists() && !Path::new(SYSTEMD_UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
     }
-    let config = settings::load_as_service(&CommandLineOverrides::default()).ok().map(|loaded| loaded.config);
+    let config = load_as_service(&CommandLineOverrides::default()).ok().map(|loaded| loaded.config);
     let socket = config.as_ref().map_or(Path::new(control::SERVICE_CONTROL_SOCKET), |config| &config.socket);
     let dirs = DataDir::all(config.as_ref());
     if !keep && !is_confirmed && io::stdin().is_terminal() {

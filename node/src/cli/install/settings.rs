@@ -23,7 +23,7 @@ const SETTINGS_PATH: &str = "/etc/imirror/conf.d/install.toml";
 pub(super) const DIRECTORIES_DROP_IN_PATH: &str = "/etc/systemd/system/imirror.service.d/install.conf";
 
 /// Loads the configuration as the service would with `flags`. The service has none of this process's variables.
-pub(super) fn load_as_service(flags: &CommandLineOverrides) -> anyhow::Result<LoadedConfig> {
+pub(in crate::cli) fn load_as_service(flags: &CommandLineOverrides) -> anyhow::Result<LoadedConfig> {
     let environment = ProcessEnvironment { variables: Default::default(), ..ProcessEnvironment::capture() };
     Ok(config::load(flags, &environment)?)
 }
