@@ -65,6 +65,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
         "dnf-repositories",
         sources!(
             "shared/files.sh",
+            "shared/logins.sh",
             "dnf/command_line.sh",
             "dnf/url_hashes.sh",
             "dnf/network_use.sh",
@@ -94,8 +95,10 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
         sources!(
             "shared/files.sh",
             "shared/wrapper.sh",
+            "shared/logins.sh",
             "zypper/run_directory.sh",
             "zypper/proxy.sh",
+            "zypper/logins.sh",
             "zypper/repositories.sh",
             "zypper/copies.sh",
             "zypper/service.sh",
@@ -104,7 +107,13 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ),
     (
         "zypper-url",
-        sources!("shared/wrapper.sh", "zypper/run_directory.sh", "zypper/proxy.sh", "zypper/url_resolver.sh"),
+        sources!(
+            "shared/wrapper.sh",
+            "shared/logins.sh",
+            "zypper/run_directory.sh",
+            "zypper/proxy.sh",
+            "zypper/url_resolver.sh"
+        ),
     ),
     ("pacman", sources!("shared/wrapper.sh", "shared/write_back.sh", "pacman/wrapper.sh")),
     ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),

@@ -2,7 +2,7 @@
 # --- Metadata without a checksum, which is mainly the Release file. It comes from the node only if the mirror has just
 # confirmed it, then from the mirror itself, and last as the node's old copy. shared/mirrors.sh describes the URLs.
 
-# The nodes' results of `node_has_live_urls`.
+# The nodes' responses for `node_has_live_urls`.
 my %has_live_urls;
 
 # The connection to each node for `request_early`, or 0 if it has failed.
@@ -25,8 +25,11 @@ sub is_top_level_metadata {
 
 # Returns false for a node of version 0.14.0 or earlier, which has only the plain URLs.
 sub node_has_live_urls {
-  return $has_live_urls{$node} //= !!query_node('/-/live/', qr/\A\S+ 200/);
+  return $has_live_urls{$node} //= query_node('/-/live/', qr/\A\S+ 200.*\r\n\r\n/s);
 }
+
+# Returns whether this machine may use one of the node's logins.
+sub node_has_logins { return node_has_live_urls() =~ /^Imirror-Logins: 1/im }
 
 sub new_run_id { return sprintf '%08x%08x', rand 2**32, rand 2**32 }
 

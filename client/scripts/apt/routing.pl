@@ -2,6 +2,7 @@
 # --- Deciding which requests go to the node
 
 my $UNSIGNED = 'only HTTPS protects this source, so its metadata comes from upstream';
+my $OWN_LOGIN = 'it has no checksum, so it comes from upstream with the login of this machine';
 my $APT_USER_AGENT = 'Debian APT-HTTP/1.3';
 
 # Maps the URL prefixes of servers that require authentication to the reason for bypassing the cache.
@@ -35,10 +36,11 @@ sub route_request {
   return (undef, 'a .onion name must not be looked up in DNS') if $server =~ /[.]onion(?::\d+)?\z/i;
   return (undef, 'it has already failed on the node') if $has_failed_on_node{$uri};
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
-  return (undef, $authenticated_prefixes{$prefix}) if $prefix;
+  return (undef, $authenticated_prefixes{$prefix}) if $prefix && !may_use_node_login($uri, $request);
   my $host = lc $server =~ s/:\d*\z//r;
   return (undef, "/etc/hosts has an address for $host, and the node does not confirm that it uses the same one")
     if !node_resolves_alike($host);
+  return $request =~ /^Expected-SHA256: /m ? "http://$node/-/private/$server$path" : (undef, $OWN_LOGIN) if $prefix;
   if ($scheme eq 'http') {
     # Add the port to a host name without a domain, so that the node does not mistake it for a configured repository
     # name. `HTTPS` is exempt, because apt-cacher-ng clients write https:// as HTTPS///.
@@ -63,6 +65,7 @@ sub locate_on_node {
   my ($uri, $request) = @_;
   my ($node_url, $why) = route_request($uri, $request);
   return (undef, $why) if !$node_url;
+  return $node_url if relies_on_digest($node_url);
   return with_stated_digest($node_url, $request) if !field($request, 'Index-File');
   return live_url($node_url) if is_top_level_metadata($request);
   my ($directory) = grep { index($uri, "$_/") == 0 } reverse sort keys %index_sources;
@@ -75,13 +78,22 @@ sub locate_on_node {
 sub with_stated_digest {
   my ($node_url, $request) = @_;
   my ($digest) = $request =~ /^Expected-SHA256: ([0-9a-f]{64})$/m;
-  return $node_url if !$digest || is_by_digest($node_url) || !node_has_live_urls();
+  return $node_url if !$digest || !node_has_live_urls();
   return "http://$node/-/expect/sha256:$digest" . path_on_node($node_url);
 }
 
-sub is_by_digest {
+# Returns whether only a digest vouches for a file from this URL, because its metadata has come from upstream.
+sub relies_on_digest {
   my ($node_url) = @_;
-  return index($node_url, "http://$node/by-digest/") == 0;
+  return path_on_node($node_url) =~ m{\A/(?:by-digest|-/private)/};
+}
+
+# Returns whether the node may have a login of its own for a request. Without a digest, the node is asked only for the
+# setup's test.
+sub may_use_node_login {
+  my ($uri, $request) = @_;
+  return 0 if $uri !~ /\Ahttps:/ || $has_node_login_timed_out;
+  return ($request =~ /^Expected-SHA256: /m || $ENV{IMIRROR_CHECK}) && node_has_logins();
 }
 
 sub matching_prefixes {

@@ -145,6 +145,7 @@ apt_node_stores() { # RELEASE_URL
   case $why in
     'from '*) node=${why#from } && at_node "$1" ;;
     'only HTTPS protects this source'*) node=$alive && apt_by_digest "$1" ;;
+    *'with the login of this machine') node=$alive && apt_with_node_login "$1" ;;
     *:[0-9]*': '*)
       # apt reports only the status code, so repeat the request to get the node's reason.
       node=${why%%: *}
@@ -171,6 +172,20 @@ apt_by_digest() { # RELEASE_URL
   done </dev/null >/dev/null 2>&1
   why='apt cannot download its metadata'
   return 1
+}
+
+# Succeeds if the node's login gets the smallest package of a source, because the metadata can be public. Before the
+# first `apt-get update`, only the Release file is known.
+# Reads $node. Sets $at, or $why if it fails.
+apt_with_node_login() { # RELEASE_URL
+  # shellcheck disable=SC2016 # These variables are apt's.
+  sample=$(apt-get indextargets --format '$(REPO_URI) $(FILENAME)' "Base-URI: ${1%/*}/" 'Created-By: Packages' |
+    while read -r url index; do
+      /usr/lib/apt/apt-helper cat-file "$index" | sed -n '/^Filename: /h;/^Size: /{G;s/^Size: \(.*\)\nFilename: /\1 /p;}' |
+        while read -r size package_path; do say "$size $url${package_path#./}"; done
+    done 2>/dev/null | sort -n | sed -n '1s/^[^ ]* //p') 2>/dev/null
+  at=${sample:-$1} && at=http://$node/-/private/${at#https://}
+  request_with_node_login "$at"
 }
 
 # Succeeds if the node supports /by-digest/. Such a node rejects a request without a digest with an error that contains

@@ -62,6 +62,9 @@ my %requests;
 # The URLs that have failed on the node, and that apt will request again.
 my %has_failed_on_node;
 
+# Whether the node's login has failed with a timeout, which each further file would repeat.
+my $has_node_login_timed_out;
+
 # The node's error responses for requests that are being retried upstream, keyed by the original URL.
 my %node_errors;
 

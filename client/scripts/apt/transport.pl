@@ -157,6 +157,7 @@ sub handle_node_failure {
   return reply($response) if !is_only_for_node($request) && !can_reach_upstream($uri) && !$hides_error;
 
   debug("$uri: $node: $why");
+  $has_node_login_timed_out = 1 if $node_url =~ m{/-/private/} && $reason =~ /\A(?:HttpError504|Timeout)/;
   unlink field($response, 'Filename') if $response =~ /\A201/;
   if (is_only_for_node($request)) {
     discard_unverified_part($node_url, $request);
@@ -183,7 +184,7 @@ sub is_hidden_error {
   my ($uri, $node_url, $message) = @_;
   my $reason = field($message, 'FailReason');
   return 1 if $message =~ /\A201/ || $message =~ /\A103/ && path_on_node($node_url) =~ m{\A/-/live/};
-  return 1 if is_by_digest($node_url) || $message =~ /\A400/ && $reason !~ /\AHttpError(?!50[24])/;
+  return 1 if relies_on_digest($node_url) || $message =~ /\A400/ && $reason !~ /\AHttpError(?!50[24])/;
   return $reason eq 'HttpError403' && !can_reach_upstream($uri) && is_refused_by_node($node_url);
 }
 
@@ -207,7 +208,7 @@ sub retry_upstream {
 # Deletes a partial file that was requested from the node by digest, so that no other download resumes from its bytes.
 sub discard_unverified_part {
   my ($node_url, $request) = @_;
-  unlink field($request, 'Filename') if delete $has_started{$node_url} && is_by_digest($node_url);
+  unlink field($request, 'Filename') if delete $has_started{$node_url} && relies_on_digest($node_url);
   return;
 }
 
@@ -252,7 +253,7 @@ sub find_file_problem {
     $is_verified = 1;
   }
   return q{} if $is_verified;
-  return 'the checksum of the downloaded file could not be verified' if is_by_digest(field($response, 'URI'));
+  return 'the checksum of the downloaded file could not be verified' if relies_on_digest(field($response, 'URI'));
   return q{} if field($response, 'IMS-Hit') || field($request, 'URI') !~ m{/(?:InRelease|Release[.]gpg)\z};
   return read_file(field($response, 'Filename')) =~ /\A-----BEGIN PGP/ ? q{} : 'the file has no PGP signature';
 }

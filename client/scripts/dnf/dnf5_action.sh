@@ -139,10 +139,12 @@ done
 query_options '*.baseurl' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' '*.fastestmirror' \
   '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire' '*.countme' '*.sslcacert' \
   '*.sslverify' '*.user_agent'
+case $replies in *'.sslclientcert", "value": "'[!\"]*) query_options '*.sslclientkey' ;; esac
 convert_replies
 
 changes=$(
   exec "$HERE/dnf-repositories" "$PPID" "$1" 2>&4 <<END
+may_use_logins=yes
 $main$sections
 END
 )

@@ -7,7 +7,7 @@
 
 set -f
 basearch='' releasever='' cachedir='' system_cachedir='' reposdir='' optional_metadata_types='' sets_no_proxy=''
-is_service='' repository_count=0
+is_service='' may_use_logins='' repository_count=0
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
@@ -16,7 +16,7 @@ NODE_DOWNLOADS=15
 # Parses the settings, and runs COMMAND at the end of each section.
 # Reads $sections. Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
 # first section $basearch, $releasever, $cachedir, $system_cachedir, $reposdir, $optional_metadata_types,
-# $sets_no_proxy, $is_service and $user_agent.
+# $sets_no_proxy, $is_service, $may_use_logins and $user_agent.
 for_each_section() { # COMMAND
   split_lines "$sections" parse_sections "$1"
 }
@@ -34,6 +34,7 @@ parse_sections() { # COMMAND LINE…
         baseurl='' metalink='' mirrorlist='' has_credentials='' gpgcheck='' repo_gpgcheck='' sslcacert='' sslverify=1
         proxy='' proxy_username='' proxy_password='' proxy_auth_method='' enabled=1 metadata_expire='' countme=0
         fastestmirror=0 max_parallel_downloads='' max_downloads_per_mirror=$DEFAULT_DOWNLOADS is_throttled='' sync=''
+        sslclientcert='' sslclientkey=''
         ;;
       *=*) value=${section_line#*=} value=${value# } ;;
     esac
@@ -41,11 +42,11 @@ parse_sections() { # COMMAND LINE…
       enabled | baseurl | metalink | mirrorlist | gpgcheck | repo_gpgcheck | sslcacert | sslverify | countme | proxy | \
         proxy_username | proxy_password | proxy_auth_method | fastestmirror | metadata_expire | basearch | cachedir | \
         releasever | system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror | reposdir | \
-        optional_metadata_types | sets_no_proxy | is_service | sync)
+        optional_metadata_types | sets_no_proxy | is_service | may_use_logins | sync | sslclientcert | sslclientkey)
         eval "$key=\$value"
         ;;
       pkg_gpgcheck) gpgcheck=$value ;;
-      username | sslclientcert | http_headers) has_credentials=yes ;;
+      username | http_headers) has_credentials=yes ;;
       throttle) case $value in *[1-9]*) is_throttled=yes ;; esac ;;
     esac
   done
@@ -54,7 +55,8 @@ parse_sections() { # COMMAND LINE…
 
 # Prints the planned setting changes for one repository. The work for a cacheable repository runs in the
 # background, so that all mirror lists are downloaded in parallel.
-# Reads the variables of `for_each_section`. Sets $changes, $entries, $list_copy, $proxy, $usable, $repository_count.
+# Reads the variables of `for_each_section`. Sets $changes, $entries, $list_copy, $proxy, $usable, $public_url,
+# $repository_count.
 plan_repository() {
   [ "$enabled" = 1 ] || return 0
   # The output is separated by spaces, so it cannot represent an ID that contains white space.
@@ -71,12 +73,14 @@ plan_repository() {
       fi
       ;;
   esac
-  if [ -n "$usable" ] && choose_node; then map_and_print & else print_changes; fi
+  public_url=''
+  if [ -n "$usable" ]; then choose_node; else choose_node_with_login; fi || { print_changes; return 0; }
+  map_and_print &
 }
 
 # Maps the repository to the node, and prints its planned setting changes. Runs in a background process.
-# Reads $list, $upstream_urls, $cachedir, $repository_count. Sets $entries, $command_id, $run_id and the variables of
-# `map_list`.
+# Reads $list, $public_url, $upstream_urls, $cachedir, $repository_count. Sets $entries, $command_id, $run_id and the
+# variables of `map_list`.
 map_and_print() {
   use_network_settings
   # In a build step, builds/run.sh cleans the directories in this list afterwards.
@@ -84,7 +88,13 @@ map_and_print() {
   # Each repository has its own ID, so that the node's report concerns only that repository.
   command_id=$run_id run_id=$run_id$repository_count
   # shellcheck disable=SC2086
-  if [ -n "$list" ]; then map_list; else translate_mirrors $upstream_urls; fi || entries=''
+  if [ -n "$public_url" ]; then
+    map_with_login
+  elif [ -n "$list" ]; then
+    map_list
+  else
+    translate_mirrors $upstream_urls
+  fi || entries=''
   if [ -n "$entries" ] && [ -n "${IMIRROR_CHECK:-}" ]; then check_repository || entries=''; fi
   if [ -n "$entries" ]; then
     request_repomd_early
@@ -105,6 +115,13 @@ request_repomd_early() {
   exec_curl --noproxy '*' -m $NODE_TIMEOUT -A "${user_agent:-libdnf}" -H 'Cache-Control: no-cache' \
     "http://$node/-/early/command-$command_id/${file_url#*/-/live/}" >/dev/null 2>&1 3<&- 4>&- &
   add_change marked "${user_agent:-libdnf}"
+}
+
+# Puts the node's login before the vendor.
+# Reads $upstream_urls, $sslclientcert, $sslclientkey. Sets $entries, or $why if it fails.
+map_with_login() {
+  node_login_works "$upstream_urls" "$sslclientcert" "$sslclientkey" || return
+  repeat_for_connections "$at" && entries="$repeated $upstream_urls"
 }
 
 # Translates a list of mirrors. After a timeout, librepo swaps the entry with the last one. That must be the last
@@ -206,9 +223,9 @@ print_changes() {
 }
 
 # Succeeds if the administrator has not changed the repository's limits, and the node lets the hook raise them.
-# Reads the variables of `for_each_section`.
+# Reads $public_url and the variables of `for_each_section`.
 has_default_limits() {
-  node_has_live_urls || return
+  [ -z "$public_url" ] && node_has_live_urls || return
   [ "$is_throttled$max_parallel_downloads $max_downloads_per_mirror" = "$DEFAULT_DOWNLOADS $DEFAULT_DOWNLOADS" ]
 }
 
@@ -287,11 +304,12 @@ may_use_node() {
   done
   original=${list:-${upstream_urls%% *}}
   why='its host requires a password, a client certificate or a header from a plugin, which is never sent to a node'
-  [ -z "$has_credentials" ] || return
   case $gpgcheck$repo_gpgcheck in *1*) is_signed=yes ;; *) is_signed='' ;; esac
+  repository_name=$id
+  [ -z "$has_credentials$sslclientcert" ] || return
   # A repository bypasses the cache if any of its URLs is excluded, or if it is unsigned and has any HTTPS URL.
   # Otherwise one cacheable URL is enough.
-  why='the repository has no URL' usable='' repository_name=$id
+  why='the repository has no URL' usable=''
   for url in $list $upstream_urls; do
     if is_cacheable "$url" "$is_signed" ${list:+list}; then usable=${usable:-$url}; fi
     case $why in "$UNSIGNED"* | "$EXCLUDED") return 1 ;; esac
@@ -307,8 +325,26 @@ choose_node() {
   dnf_reaches_node || return
   # shellcheck disable=SC2086
   node_resolves_alike $list $upstream_urls || return
-  # The background processes inherit this result.
+  # The background processes inherit these results. One request is enough if a later repository has a certificate.
+  case $may_use_logins$sections in yes*sslclientcert=/* | yes*'sslclientcert = /'*) node_has_logins ;; esac
   node_has_live_urls || :
+}
+
+# Like `choose_node`, for a private repository. Fails unless the node has logins. dnf sends `username` and a plugin's
+# headers to every base URL, but not a client certificate or the secrets in another URL. Only the hooks inside dnf pass
+# `may_use_logins`, because the others put the URLs on a command line, or keep them for days.
+# Reads the variables of `for_each_section` and `may_use_node`. Sets $node, $public_url, and $why if the node has logins.
+choose_node_with_login() {
+  [ -n "$may_use_logins" ] && [ -z "$has_credentials$list" ] || return
+  is_cacheable_without_login "$upstream_urls" "$is_signed" || return
+  set -- "$why"
+  if [ -n "$proxy" ]; then require_node; else require_node "$public_url"; fi || { why=$1 && return 1; }
+  node_has_logins || return
+  if [ -z "$sets_no_proxy" ] && is_node_proxied; then
+    why="the proxy ${effective_proxy##*@} cannot use the node's login. Add ${node%:*} to no_proxy"
+    return 1
+  fi
+  node_resolves_alike "$public_url"
 }
 
 # dnf uses a separate cache directory for each repository URL. This links the directory for the new URL to the directory

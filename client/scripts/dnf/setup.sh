@@ -152,7 +152,11 @@ dnf_check() {
   [ -z "$microdnf$packagekit" ] || dnf_try "$HERE/dnf-copies" || return
   sort -u "$work/repositories" >"$work/sorted"
   while read -r id result; do
-    case $result in "comes from "*) ready "$id" ;; *) report_uncached_repository "$id" "$result" ;; esac
+    case ", $ready, :$result" in
+      *', :comes from '*) ready "$id" ;;
+      *", $id, "*'never sent to a node') leave "[$id]: microdnf and PackageKit cannot use the node's login" ;;
+      *) report_uncached_repository "$id" "$result" ;;
+    esac
   done <"$work/sorted"
 }
 

@@ -323,6 +323,7 @@ remove_setup() {
     accept
     [ -z "$has_stale_units" ] || stop_removed_units 2>/dev/null
     ! is_listed dnf "$removed" || dnf_remove_results
+    ! is_listed zypper "$removed" || zypper_remove_results
     [ -e "$root$HERE/files" ] || remove_state
     # Without a setup, this machine could never replace its last report.
     [ -n "$root" ] || [ -e "$HERE/files" ] || send_counts cached=0 "$former_nodes"
@@ -339,6 +340,7 @@ remove_setup() {
 remove_state() {
   [ ! -e "$root$STATE" ] || rm -rf "$root$STATE"
   dnf_remove_results
+  zypper_remove_results
   [ -n "$root" ] || remove "$RUN/state.json"
   # Under systemd, keep $RUN: a service such as PackageKit may still be reading the configuration copies there. The
   # directory disappears at the next boot.

@@ -96,6 +96,17 @@ request() { # SECONDS URL
   return 1
 }
 
+# Like `request`, for a URL under /-/private/. A repository for which the node has no login bypasses it on purpose.
+# Reads and sets the variables of `request`.
+request_with_node_login() { # URL
+  request $NODE_TIMEOUT "$1" && return
+  case $code in
+    307) why="$node does not offer its logins under this name. Set public_address on the node, or use its IP address" ;;
+    403) why="$node has no login for it that this machine may use, and its own is never sent to a node" ;;
+  esac
+  return 1
+}
+
 # Prints the response for `request` with its headers. Call it in a subshell, which curl replaces.
 # Reads $user_agent.
 print_response() { # SECONDS URL

@@ -208,9 +208,8 @@ print_base_urls() {
       ;;
   esac
   # libzypp looks for the signing key under the first base URL, so set the upstream location explicitly.
-  case $has_keys$query in
-    url=*) printf 'gpgkey=%s%s/repodata/repomd.xml.key%s\n' "$url" "${path:+/${path#/}}" "$proxy_query" ;;
-  esac
+  directory=${path#/} && url_of_file "$url$proxy_query" "${directory:+${directory%/}/}$REPOMD.key"
+  case $has_keys$query in url=*) printf 'gpgkey=%s\n' "$file_url" ;; esac
 }
 
 # Succeeds if libzypp reads VALUE as true.

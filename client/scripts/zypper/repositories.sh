@@ -130,7 +130,9 @@ check_url() { # url|list URL
   plain_url=$2
   [ "$1" = list ] || split_proxy_query "$2"
   # Signatures would not help a repository with a password, so the password is the reason to report.
-  if ! is_cacheable "$plain_url" "$is_signed" "$1" && { [ "$why" != "$UNSIGNED" ] || ! has_password "$2"; }; then
+  if [ "$1$query" = url ] && ! has_password "$2" && may_try_node_login "$2"; then
+    query=$1=$2
+  elif ! is_cacheable "$plain_url" "$is_signed" "$1" && { [ "$why" != "$UNSIGNED" ] || ! has_password "$2"; }; then
     exclude_repository "$why"
   elif has_password "$2"; then
     exclude_repository 'its host requires a password, which is never sent to a node'

@@ -45,6 +45,12 @@ zypper_proxy() {
     sed -n 's/^HTTPS\{0,1\}_PROXY="\{0,1\}\([^"]*\).*/\1/p' "$root/etc/sysconfig/proxy"
 }
 
+# Deletes the marker of zypper/logins.sh.
+# Reads $root.
+zypper_remove_results() {
+  remove "$root/var/cache/zypp/imirror-logins"
+}
+
 # Tests that the zypper wrapper runs, and reports which repositories a node serves.
 # Sets $why if it fails.
 zypper_check() {

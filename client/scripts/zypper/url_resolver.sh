@@ -117,6 +117,14 @@ resolve_with_node() {
   [ "$working_kind" != direct ] || { line=$working_url && add_upstream_url; }
 }
 
+# Uses the node's login for a repository with a token, if that works.
+# Reads $url, $is_signed. Sets $results, or $why if it fails.
+resolve_with_login() {
+  why=$PRIVATE
+  is_cacheable_without_login "$url" "$is_signed" && node_resolves_alike "$public_url" && node_login_works "$url" &&
+    results=" $at?proxy=_none_"
+}
+
 # Finds the mirrors that libzypp itself requests from openSUSE's hosts, but only for a repository with one base URL.
 # Reads $url. Sets $results.
 resolve_opensuse_mirrors() {
@@ -153,7 +161,7 @@ if [ -z "$node$mirror_number" ] || ! load_result; then
     resolve_opensuse_mirrors
   else
     load_mirrors
-    [ -z "$node" ] || resolve_with_node
+    case ${node:+node}:$url in node:*\?*) resolve_with_login ;; node:*) resolve_with_node ;; esac
     [ -n "$results" ] || for_each_line "$mirrors" add_upstream_url
   fi
   [ -z "$node$mirror_number" ] || printf '%s\t%s\t%s\n' "$requested_url" "${results:- }" "$why" >>"$work/results"

@@ -16,9 +16,6 @@ use super::report::{ReportLineKind, SetupReport};
 use super::snap::Snap;
 use super::system_images::system_images;
 
-/// The file with the passwords of Ubuntu Pro's repositories.
-const UBUNTU_PRO_PASSWORDS_PATH: &str = "/etc/apt/auth.conf.d/90ubuntu-advantage";
-
 /// The maximum number of bytes that are read from a user's Flatpak configuration.
 const USER_CONFIG_BYTES_MAX: u64 = 16 * 1024;
 
@@ -42,9 +39,6 @@ pub(super) fn report_uncached_updates(machine: &Machine, change_set: &FileChange
              the applications with `flatpak install --system` instead",
             directories[0]
         ));
-    }
-    if machine.exists(UBUNTU_PRO_PASSWORDS_PATH) {
-        lines.push("Ubuntu Pro: its repositories require a password, which is never sent to a node".to_owned());
     }
     for line in &lines {
         report.add("-", ReportLineKind::Uncovered, line);

@@ -7,6 +7,7 @@ mod setup_dnf;
 mod setup_fallback;
 mod setup_hooks;
 mod setup_interrupted;
+mod setup_logins;
 mod setup_parallel;
 mod setup_proxy;
 mod setup_recipes;

@@ -8,14 +8,13 @@ fn uncached_after_setup(machine: &TestMachine, families: &[&str]) -> String {
 }
 
 #[test]
-fn snaps_and_ubuntu_pro_are_reported_with_a_command_only_if_one_helps() {
+fn snaps_are_reported_with_a_command_only_if_one_helps() {
     let machine = TestMachine::with_files(&[FAKE_SNAPD_BINARY]);
     assert!(uncached_after_setup(&machine, &[]).contains("`imirror-setup --family snap`"));
     assert_eq!(uncached_after_setup(&machine, &["snap"]), "");
     machine.write("/var/lib/snapd/ssl/store-certs/own.pem", "");
-    machine.write("/etc/apt/auth.conf.d/90ubuntu-advantage", "");
     let lines = uncached_after_setup(&machine, &[]);
-    assert!(lines.contains("store-certs") && lines.contains("Ubuntu Pro") && !lines.contains("--family"), "{lines}");
+    assert!(lines.contains("store-certs") && !lines.contains("--family"), "{lines}");
 }
 
 #[test]

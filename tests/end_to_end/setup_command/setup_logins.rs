@@ -1,0 +1,188 @@
+//! Tests the hooks with repositories for which the node has a login of its own.
+
+use std::fs;
+
+use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine, SETUP};
+use imirror_tests::node::Node;
+use imirror_tests::relay::RecordingRelay;
+use imirror_tests::repositories::{create_rpm_repository, signed_deb_repository};
+use imirror_tests::sha256_hex;
+use imirror_tests::signing_key::SigningKey;
+use imirror_tests::vendor::{Proof, SECRET_PREFIX, Vendor};
+use tempfile::TempDir;
+
+const DNF_SCRIPT: &str =
+    "rm -rf /var/cache/dnf /var/cache/libdnf5; dnf -y --releasever=1 install --downloadonly imirror-hello
+    find /var/cache -name 'imirror-hello*.rpm' -exec sha256sum {} +";
+const ZYPPER_SCRIPT: &str =
+    "rm -rf /var/cache/zypp; zypper -n --gpg-auto-import-keys install --download-only imirror-hello
+    find /var/cache -name 'imirror-hello*.rpm' -exec sha256sum {} +";
+
+/// A vendor with one package, and a node. Clients reach the node through a relay that records their requests.
+struct Room {
+    family: &'static str,
+    vendor: Vendor,
+    node: Node,
+    relay: RecordingRelay,
+    tree: TempDir,
+    package_path: String,
+    package_digest: String,
+}
+
+impl Room {
+    /// Gives the node a login for the network `clients`.
+    fn start(family: &'static str, proof: Proof, clients: &str) -> Self {
+        let tree = TempDir::new().unwrap();
+        let package = if family == "apt" { signed_deb_repository(tree.path()) } else { signed_rpm_repository(&tree) };
+        let vendor = Vendor::start(proof);
+        vendor.serve_directory(&tree.path().join("repo"));
+        let node = Node::start(&["127.0.0.1"], &vendor.issue("site").settings(clients));
+        let relay = RecordingRelay::start(node.address().parse().unwrap());
+        let package_path = format!("/content/{}", package.strip_prefix(tree.path().join("repo")).unwrap().display());
+        let package_digest = sha256_hex(&fs::read(package).unwrap());
+        Self { family, vendor, node, relay, tree, package_path, package_digest }
+    }
+
+    /// Returns a machine with the subscription `name`, which has been set up.
+    fn add_machine(&self, system: ClientDistribution, name: &str) -> ClientMachine {
+        let account = self.vendor.issue(name);
+        let (url, base) = (&account.url, self.vendor.url("/content"));
+        let mut certificate_settings = String::new();
+        let machine = ClientMachine::with_distribution(system, &[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
+        for file in account.certificate_dir.iter().flat_map(|dir| fs::read_dir(dir).unwrap().flatten()) {
+            let key =
+                if file.path().to_string_lossy().ends_with("-key.pem") { "sslclientkey" } else { "sslclientcert" };
+            fs::copy(file.path(), machine.path(key)).unwrap();
+            certificate_settings += &format!("{key}=/{key}\n");
+        }
+        fs::copy(self.tree.path().join("key.gpg"), machine.path("/key.gpg")).unwrap();
+        fs::copy(&account.ca_file, machine.path("/etc/ssl/certs/ca-certificates.crt")).unwrap();
+        machine.sh(&format!(
+            "mkdir -p /etc/apt/auth.conf.d /etc/yum.repos.d /etc/zypp/repos.d; rm -f /etc/dnf/libdnf5-plugins/local.conf
+             cd /etc/ssl/certs; cp ca-certificates.crt $(openssl x509 -hash -noout <ca-certificates.crt).0
+             echo 'deb [arch=amd64 signed-by=/key.gpg] {base} stable main' >/etc/apt/sources.list
+             echo 'machine {base}/ login bearer password {}' >/etc/apt/auth.conf.d/paid.conf
+             echo '[paid]\nbaseurl={url}\nrepo_gpgcheck=1\ngpgcheck=0\ngpgkey=file:///key.gpg\nskip_if_unavailable=0
+{certificate_settings}' >/etc/yum.repos.d/paid.repo
+             echo '[paid]\nenabled=1\ntype=rpm-md\nbaseurl={url}\nrepo_gpgcheck=1\npkg_gpgcheck=0' >/etc/zypp/repos.d/paid.repo
+             curl -fsS http://{}/-/setup | sh -s -- --no-binary --node {} --family {}",
+            account.secret,
+            self.node.address(),
+            self.relay.address(),
+            self.family
+        ));
+        machine
+    }
+
+    fn download_script(&self) -> &'static str {
+        match self.family {
+            "apt" => APT_DOWNLOAD_SCRIPT,
+            "dnf" => DNF_SCRIPT,
+            _ => ZYPPER_SCRIPT,
+        }
+    }
+
+    #[track_caller]
+    fn assert_downloads(&self, machine: &ClientMachine) {
+        let output = machine.sh(self.download_script());
+        assert!(output.contains(&self.package_digest), "{output}");
+    }
+
+    fn requests_to_node(&self) -> String {
+        self.relay.sent_text().concat()
+    }
+
+    #[track_caller]
+    fn assert_no_secret_was_sent(&self) {
+        let requests = self.requests_to_node();
+        assert!(!requests.contains(SECRET_PREFIX) && !requests.to_lowercase().contains("authorization"), "{requests}");
+    }
+}
+
+/// Creates an RPM repository whose metadata is signed by `key.gpg`, and returns the path of its package.
+fn signed_rpm_repository(tree: &TempDir) -> std::path::PathBuf {
+    let package = create_rpm_repository(tree.path());
+    let key = SigningKey::new();
+    let repomd = tree.path().join("repo/repodata/repomd.xml");
+    fs::write(repomd.with_extension("xml.asc"), key.sign_detached(&fs::read_to_string(&repomd).unwrap())).unwrap();
+    let public_key = key.export_armoured_public_key();
+    for copy in [repomd.with_extension("xml.key"), tree.path().join("key.gpg")] {
+        fs::copy(&public_key, copy).unwrap();
+    }
+    package
+}
+
+/// Three machines cause one download. They still get the package after the node has lost its login, and has stopped.
+fn check_room(family: &'static str, proof: Proof) {
+    let mut room = Room::start(family, proof, "127.0.0.0/8");
+    let machines = [ClientDistribution::Stable, ClientDistribution::Today, ClientDistribution::Stable];
+    let machines: Vec<_> =
+        (0..).zip(machines).map(|(n, system)| room.add_machine(system, &format!("desk{n}"))).collect();
+    machines.iter().for_each(|machine| room.assert_downloads(machine));
+    assert_eq!(room.vendor.download_count(&room.package_path), 1);
+    let status = |machine: &ClientMachine| machine.sh(&format!("{SETUP} --status"));
+    assert!(status(&machines[0]).contains(&format!("{family}: cached by")), "{}", status(&machines[0]));
+
+    if family != "apt" {
+        room.vendor.revoke("desk2");
+        assert!(status(&machines[2]).contains("Check this machine's subscription"), "{}", status(&machines[2]));
+        machines[2].sh(&format!("! sh -ec \"{}\"", room.download_script()));
+    }
+
+    room.vendor.revoke("site");
+    for machine in &machines[..2] {
+        room.assert_downloads(machine);
+        assert!(status(machine).contains("the login site"), "{}", status(machine));
+    }
+    room.node.stop();
+    machines[..2].iter().for_each(|machine| room.assert_downloads(machine));
+    room.assert_no_secret_was_sent();
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_with_a_password_uses_the_login_of_the_node() {
+    check_room("apt", Proof::Password);
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf_with_a_certificate_uses_the_login_of_the_node() {
+    check_room("dnf", Proof::Certificate);
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn zypper_with_a_token_uses_the_login_of_the_node() {
+    check_room("zypper", Proof::Token);
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf_uses_the_node_with_a_password_in_the_url_but_not_with_its_username_setting() {
+    let room = Room::start("dnf", Proof::Password, "127.0.0.0/8");
+    for system in ClientDistribution::BOTH {
+        room.assert_downloads(&room.add_machine(system, "desk"));
+    }
+    assert_eq!(room.vendor.download_count(&room.package_path), 1);
+
+    let machine = room.add_machine(ClientDistribution::Stable, "desk");
+    machine.sh(r"sed -i 's|^baseurl=https://bearer:\(.*\)@|username=bearer\npassword=\1\nbaseurl=https://|' /etc/yum.repos.d/*");
+    room.assert_downloads(&machine);
+    assert_eq!(room.vendor.download_count(&room.package_path), 2);
+    room.assert_no_secret_was_sent();
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn machine_outside_the_networks_of_all_logins_requests_no_private_file_from_the_node() {
+    for (family, proof) in [("apt", Proof::Password), ("dnf", Proof::Certificate), ("zypper", Proof::Token)] {
+        let room = Room::start(family, proof, "192.0.2.0/24");
+        let machine = room.add_machine(ClientDistribution::Stable, "desk");
+        room.assert_downloads(&machine);
+        assert!(machine.sh(&format!("{SETUP} --status --strict")).contains("never sent to a node"), "{family}");
+        assert!(!room.requests_to_node().contains("/content"), "{family}: {}", room.requests_to_node());
+        assert!(!machine.path("/var/cache/zypp/imirror-logins").exists());
+        room.assert_no_secret_was_sent();
+    }
+}
