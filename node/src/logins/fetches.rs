@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use http::header::LAST_MODIFIED;
+use http::header::{IF_MODIFIED_SINCE, LAST_MODIFIED};
 use http::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,7 +19,9 @@ use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::proxy::StoredContent;
 use crate::rules::quirks::is_placeholder_date;
-use crate::rules::version::{conditional_headers, date_header, has_validators, not_modified_confirms_cached_response};
+use crate::rules::version::{
+    conditional_headers, date_header, has_reliable_etag, not_modified_confirms_cached_response,
+};
 use crate::store::{CachedResponseHead, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
 use crate::telemetry::Telemetry;
 use crate::upstream::{UpstreamBody, UpstreamResponse};
@@ -119,13 +121,17 @@ impl SharedFetches {
         request: &VendorRequest,
         progress: &watch::Sender<Stage>,
     ) -> Result<Stage, Fault> {
-        let Some(copy) = self.open_copy(key).await else {
+        let Some(copy) = self.open_copy(key).await.filter(|copy| is_reusable(request, &copy.entry.head.headers)) else {
             return self.download(key, request, request.send(Method::GET, HeaderMap::new()).await?, progress).await;
         };
 
         self.telemetry.count_revalidation();
         let cached = &copy.entry.head.headers;
-        let result = request.send(Method::GET, conditional_headers(cached)).await;
+        let mut conditions = conditional_headers(cached);
+        if !request.is_package() {
+            conditions.remove(IF_MODIFIED_SINCE);
+        }
+        let result = request.send(Method::GET, conditions).await;
         if let Err(Fault { cause: Cause::Status { status: 404 | 410, .. }, .. }) = result {
             let _ = self.store.remove(key).await;
         }
@@ -155,10 +161,11 @@ impl SharedFetches {
         progress: &watch::Sender<Stage>,
     ) -> Result<Stage, Fault> {
         let head = CachedResponseHead { status: StatusCode::OK, headers: headers_for_clients(&response.headers) };
+        let is_reusable = is_reusable(request, &head.headers);
         let metadata =
             NewObjectMetadata::new(request.url().clone(), key, ContentClass::Other, head, response.body.length());
         // Without framing, a truncated body would look complete.
-        let file = if response.body.has_body_framing() { self.create_file(metadata).await } else { None };
+        let file = if response.body.has_body_framing() { self.create_file(metadata, is_reusable).await } else { None };
         let Some(file) = file else { return Ok(Stage::Unshared(Arc::new(Mutex::new(Some(response))))) };
 
         let _guard = DiscardOnDrop(file.clone());
@@ -176,8 +183,7 @@ impl SharedFetches {
     }
 
     /// Returns `None` if the file does not fit.
-    async fn create_file(&self, metadata: NewObjectMetadata) -> Option<Arc<PartialObject>> {
-        let is_reusable = can_be_confirmed(&metadata.head.headers);
+    async fn create_file(&self, metadata: NewObjectMetadata, is_reusable: bool) -> Option<Arc<PartialObject>> {
         let purpose = if is_reusable { WritePurpose::Needed } else { WritePurpose::Temporary };
         let store = self.store.clone();
         run_blocking("begin a private file", move || store.begin_download(metadata, purpose)).await.ok()
@@ -254,7 +260,9 @@ fn cache_key(login: &str, url: &Url) -> KeyHash {
     KeyHash::of(format!("{login} {url}").as_bytes())
 }
 
-/// Returns whether a later 304 would prove that a file with these headers is unchanged.
-fn can_be_confirmed(headers: &HeaderMap) -> bool {
-    has_validators(headers) && !date_header(headers, LAST_MODIFIED).is_some_and(is_placeholder_date)
+/// Returns whether a later 304 would prove that a file with these headers is unchanged. A date is enough only for a
+/// package, because a vendor that restores older metadata responds to `If-Modified-Since` with 304.
+fn is_reusable(request: &VendorRequest, headers: &HeaderMap) -> bool {
+    let has_real_date = date_header(headers, LAST_MODIFIED).is_some_and(|date| !is_placeholder_date(date));
+    has_reliable_etag(headers) || (request.is_package() && has_real_date)
 }

@@ -49,6 +49,10 @@ impl VendorRequest {
         &self.url
     }
 
+    pub(super) fn is_package(&self) -> bool {
+        classify_url(&self.url).class == ContentClass::Package
+    }
+
     /// Returns the vendor's 200 or 304, and records whether the login works.
     ///
     /// # Errors
@@ -56,7 +60,7 @@ impl VendorRequest {
     /// its own login.
     pub(super) async fn send(&self, method: Method, conditions: HeaderMap) -> Result<UpstreamResponse, Fault> {
         let Self { transport, watched, login, admitted, url } = self;
-        let is_package = classify_url(url).class == ContentClass::Package;
+        let is_package = self.is_package();
         let scope_of = |url: &Url| login.base_of(url).map(|base| RefusalScope { line: base.line, is_package });
 
         let result = fetch_with_login(transport, login, admitted, method, url.clone(), conditions).await;

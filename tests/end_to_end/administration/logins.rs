@@ -146,6 +146,24 @@ fn simultaneous_clients_share_one_download_even_if_the_first_leaves() {
 }
 
 #[test]
+fn date_without_entity_tag_revalidates_only_a_package() {
+    let room = Room::open(Proof::Token);
+    let dated = |body: Vec<u8>, date| {
+        let page = Page::new(body).without_validators().with_last_modified(date);
+        page.with_misbehaviour(Misbehaviour::NotModified)
+    };
+    let metadata = "/content/repodata/repomd.xml";
+    for (body, date) in [("withdrawn", "Tue, 14 Nov 2023 22:13:20 GMT"), ("older", "Mon, 13 Nov 2023 22:13:20 GMT")] {
+        room.vendor.put(metadata, dated(body.into(), date));
+        assert_eq!(room.get(metadata).body, body.as_bytes());
+    }
+
+    room.vendor.put(PACKAGE, dated(package(1), "Tue, 14 Nov 2023 22:13:20 GMT"));
+    assert!((0..2).all(|_| room.get(PACKAGE).body == package(1)));
+    assert_eq!(room.vendor.download_count(PACKAGE), 1);
+}
+
+#[test]
 fn broken_or_damaged_file_is_never_served_as_complete() {
     let mut room = Room::open(Proof::Password);
     room.vendor.put(PACKAGE, Page::new(package(1)).with_misbehaviour(Misbehaviour::CutAt(100_000, 1)));
