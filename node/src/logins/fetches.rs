@@ -141,6 +141,8 @@ impl SharedFetches {
                 self.store.record_hit(&copy.entry, self.clock.now());
                 return Ok(Stage::Confirmed(Arc::new(copy)));
             }
+            // The second request may need the connection that this response occupies.
+            drop(response);
             response = request.send(Method::GET, HeaderMap::new()).await?;
         }
         self.download(key, request, response, progress).await

@@ -55,8 +55,10 @@ pub struct Logins {
 
 impl Logins {
     /// Reads the logins' files, and deletes the cached files of all other logins. `store` is the node's main store.
+    /// Each login has at most `connections_max` requests in progress.
     pub async fn open(
         settings: &BTreeMap<String, config::Login>,
+        connections_max: u8,
         store: Store,
         routes: Arc<Routes>,
         transport: Arc<HttpTransport>,
@@ -73,7 +75,7 @@ impl Logins {
 
         let mut logins = Vec::new();
         for (name, settings) in settings {
-            let login = Arc::new(WatchedLogin::new(name.clone(), settings.clone(), clock.clone()));
+            let login = Arc::new(WatchedLogin::new(name.clone(), settings.clone(), connections_max, clock.clone()));
             let _ = login.reload().await;
             logins.push(login);
         }

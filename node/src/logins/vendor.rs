@@ -53,7 +53,8 @@ impl VendorRequest {
         classify_url(&self.url).class == ContentClass::Package
     }
 
-    /// Returns the vendor's 200 or 304, and records whether the login works.
+    /// Returns the vendor's 200 or 304, and records whether the login works. The response occupies one of the login's
+    /// connections until it is dropped.
     ///
     /// # Errors
     /// Fails with `Status` only for a missing file. A client would take any other status for the vendor's verdict on
@@ -63,8 +64,9 @@ impl VendorRequest {
         let is_package = self.is_package();
         let scope_of = |url: &Url| login.base_of(url).map(|base| RefusalScope { line: base.line, is_package });
 
+        let permit = watched.reserve_connection().await?;
         let result = fetch_with_login(transport, login, admitted, method, url.clone(), conditions).await;
-        let response = result.inspect_err(|fault| {
+        let mut response = result.inspect_err(|fault| {
             // With TLS 1.3, the refusal of a client certificate arrives in place of the response.
             if let Cause::Tls { host, .. } | Cause::Malformed { host, .. } = &fault.cause
                 && **host == *url.host()
@@ -73,6 +75,7 @@ impl VendorRequest {
                 watched.record_refusal(login, RefusalScope { is_package: false, ..scope }, &fault.to_string());
             }
         })?;
+        response.body.hold_permit(permit);
 
         let host = response.url.host();
         let status = response.status;

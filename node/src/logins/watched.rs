@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::login::{LoadedLogin, LoginError, LoginFiles};
 use crate::config::{self, ClientNetwork};
@@ -16,6 +17,7 @@ pub(super) struct WatchedLogin {
     settings: config::Login,
     clock: Clock,
     state: Mutex<LoginState>,
+    connections: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -38,8 +40,14 @@ pub(super) struct RefusalScope {
 }
 
 impl WatchedLogin {
-    pub(super) fn new(name: String, settings: config::Login, clock: Clock) -> Self {
-        Self { name, settings, clock, state: Mutex::default() }
+    pub(super) fn new(name: String, settings: config::Login, connections_max: u8, clock: Clock) -> Self {
+        let connections = Arc::new(Semaphore::new(connections_max.max(1).into()));
+        Self { name, settings, clock, state: Mutex::default(), connections }
+    }
+
+    /// Waits until this login may use another connection.
+    pub(super) async fn reserve_connection(&self) -> Result<OwnedSemaphorePermit, Fault> {
+        self.connections.clone().acquire_owned().await.map_err(|_| Fault::internal("the login's queue is closed"))
     }
 
     pub(super) fn name(&self) -> &str {

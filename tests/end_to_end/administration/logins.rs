@@ -164,6 +164,28 @@ fn date_without_entity_tag_revalidates_only_a_package() {
 }
 
 #[test]
+fn login_uses_at_most_connections_per_host() {
+    let room = Room::open_with(Proof::Token, |settings, _| {
+        Node::new(reserve_loopback_port(), &["127.0.0.0/8"], &format!("connections_per_host = 1\n{settings}"))
+    });
+    let other = "/content/pool/other_1.0_amd64.deb";
+    room.vendor.put(other, Page::new(package(2)));
+    room.vendor.put(PACKAGE, Page::new(package(1)).with_misbehaviour(Misbehaviour::StallAt(100_000)));
+    let _first = room.begin_download();
+    let mut second = connect(&room.node, MEMBER);
+    second.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", room.vendor.private_path(other), room.node.address()));
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    assert!(room.vendor.requests(other).is_empty());
+
+    room.vendor.origin.release_stalled_responses();
+    assert_eq!(second.read_head().unwrap().0, 200);
+    assert!(second.read(300_008) == package(2));
+
+    room.vendor.put(other, Page::new(package(3)).with_misbehaviour(Misbehaviour::NotModified));
+    assert!(room.get(other).body == package(3), "a repeated request must not wait for its own first attempt");
+}
+
+#[test]
 fn broken_or_damaged_file_is_never_served_as_complete() {
     let mut room = Room::open(Proof::Password);
     room.vendor.put(PACKAGE, Page::new(package(1)).with_misbehaviour(Misbehaviour::CutAt(100_000, 1)));

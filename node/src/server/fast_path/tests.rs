@@ -90,7 +90,7 @@ impl TestNode {
         let routes = upstream.routes.clone();
         let transport = upstream.transport.clone();
         let logins =
-            Logins::open(&Default::default(), store.clone(), routes, transport, telemetry.clone(), &clock).await;
+            Logins::open(&Default::default(), 8, store.clone(), routes, transport, telemetry.clone(), &clock).await;
         let service = Arc::new(ClientService {
             logins: Arc::new(logins),
             registries: RegistryCache::new(&node, &fetch, proxy.clone()),
