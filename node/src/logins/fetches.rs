@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -32,6 +33,8 @@ pub(super) struct SharedFetches {
     telemetry: Arc<Telemetry>,
     clock: Clock,
     latest: Mutex<HashMap<KeyHash, Weak<Fetch>>>,
+    /// Whether the latest reusable file did not fit, so that a series of such files is logged once.
+    is_out_of_space: AtomicBool,
 }
 
 /// The clients' handle to one fetch, which stops when the last of them has left.
@@ -85,7 +88,13 @@ impl SharedFetches {
         if !unowned.is_empty() {
             store.remove_where(unowned, |_| true).await?;
         }
-        Ok(Some(Arc::new(Self { store, telemetry, clock, latest: Mutex::default() })))
+        Ok(Some(Arc::new(Self {
+            store,
+            telemetry,
+            clock,
+            latest: Mutex::default(),
+            is_out_of_space: AtomicBool::new(false),
+        })))
     }
 
     /// Returns the running fetch for `request`, and whether this call has started it.
@@ -188,7 +197,17 @@ impl SharedFetches {
     async fn create_file(&self, metadata: NewObjectMetadata, is_reusable: bool) -> Option<Arc<PartialObject>> {
         let purpose = if is_reusable { WritePurpose::Needed } else { WritePurpose::Temporary };
         let store = self.store.clone();
-        run_blocking("begin a private file", move || store.begin_download(metadata, purpose)).await.ok()
+        let result = run_blocking("begin a private file", move || store.begin_download(metadata, purpose)).await;
+        if is_reusable
+            && !self.is_out_of_space.swap(result.is_err(), Ordering::Relaxed)
+            && let Err(fault) = &result
+        {
+            tracing::warn!(
+                "a private file is served without being cached: {fault}. Private files can use half of `cache_size`, \
+                 which must fit on the disk"
+            );
+        }
+        result.ok()
     }
 
     /// Writes `body` to `file`, and returns its length.
