@@ -37,7 +37,7 @@ pub(super) struct SharedFetches {
     is_out_of_space: AtomicBool,
 }
 
-/// The clients' handle to one fetch, which stops when the last of them has left.
+/// A handle to one fetch, which stops when the last handle is dropped.
 pub(super) struct Fetch {
     stage: watch::Receiver<Stage>,
     store: Store,
@@ -180,6 +180,9 @@ impl SharedFetches {
         let Some(file) = file else { return Ok(Stage::Unshared(Arc::new(Mutex::new(Some(response))))) };
 
         let _guard = DiscardOnDrop(file.clone());
+        // With a handle of its own, the download outlasts a client that needs only one range, and the next can join it.
+        let outlasts_clients = is_reusable && file.total_length().is_some();
+        let _handle = self.latest.lock().get(&key).filter(|_| outlasts_clients).and_then(Weak::upgrade);
         let length = self.receive(response.body, &file, progress).await?;
 
         let complete = file.clone();
@@ -219,7 +222,7 @@ impl SharedFetches {
     ) -> Result<u64, Fault> {
         let mut length = 0;
         loop {
-            // The last bytes wait for the commit, because a client that has them leaves, which would stop the fetch.
+            // The last bytes wait for the commit, so that the client's next request finds the cached file.
             if Some(length) != file.total_length() {
                 progress.send_replace(Stage::Download { file: file.clone(), length, is_complete: false });
             }

@@ -186,6 +186,22 @@ fn login_uses_at_most_connections_per_host() {
 }
 
 #[test]
+fn successive_ranges_share_one_download() {
+    let room = Room::open(Proof::Token);
+    room.vendor.put(PACKAGE, Page::new(package(1)).with_misbehaviour(Misbehaviour::StallAt(100_000)));
+    for start in (0..5000).step_by(1000) {
+        let part = room.get_with_headers(PACKAGE, &[&format!("Range: bytes={start}-{}", start + 999)]);
+        assert!(part.body == package(1)[start..start + 1000]);
+    }
+    assert_eq!(room.vendor.requests(PACKAGE).len(), 1);
+
+    room.vendor.origin.release_stalled_responses();
+    room.node.wait_for(|| !copies_on_disk(&room.node, &package(1)).is_empty());
+    assert!(room.get(PACKAGE).body == package(1));
+    assert_eq!(room.vendor.download_count(PACKAGE), 1);
+}
+
+#[test]
 fn broken_or_damaged_file_is_never_served_as_complete() {
     let mut room = Room::open(Proof::Password);
     room.vendor.put(PACKAGE, Page::new(package(1)).with_misbehaviour(Misbehaviour::CutAt(100_000, 1)));
