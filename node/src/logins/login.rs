@@ -114,6 +114,10 @@ impl LoadedLogin {
         self.bases.iter().filter(|base| base.covers(url)).max_by_key(|base| base.url.as_str().len())
     }
 
+    pub(super) fn has_certificate(&self) -> bool {
+        self.certificate.is_some()
+    }
+
     /// Fails if the client certificate is not valid at `now`.
     pub(super) fn check_certificate(&self, now: Timestamp) -> Result<(), LoginError> {
         let Some((path, certificate)) = &self.certificate else { return Ok(()) };

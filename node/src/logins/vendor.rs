@@ -20,6 +20,9 @@ use crate::upstream::{
 
 const REDIRECT_BODY_BYTES_MAX: usize = 16 * 1024;
 
+/// How rustls describes an alert from the server. A fault keeps only the text of its cause.
+const TLS_ALERT_TEXT: &str = "received fatal alert";
+
 /// An admitted request for a private file, with the login that covers it.
 #[derive(Clone)]
 pub(super) struct VendorRequest {
@@ -68,8 +71,10 @@ impl VendorRequest {
         let result = fetch_with_login(transport, login, admitted, method, url.clone(), conditions).await;
         let mut response = result.inspect_err(|fault| {
             // With TLS 1.3, the refusal of a client certificate arrives in place of the response.
-            if let Cause::Tls { host, .. } | Cause::Malformed { host, .. } = &fault.cause
+            if let Cause::Tls { host, detail } | Cause::Malformed { host, detail } = &fault.cause
                 && **host == *url.host()
+                && detail.contains(TLS_ALERT_TEXT)
+                && login.has_certificate()
                 && let Some(scope) = scope_of(url)
             {
                 watched.record_refusal(login, RefusalScope { is_package: false, ..scope }, &fault.to_string());
@@ -87,7 +92,9 @@ impl VendorRequest {
             }
             (404 | 410, _) => Err(Fault::from_http_status(host, status, &HeaderMap::new())),
             (401 | 403, Some(scope)) => {
-                let reason = format!("{host} refuses it with {status} for line {} of its `url_file`", scope.line);
+                // A valid login also gets 403, for a repository that the subscription does not include.
+                let refused = if status == StatusCode::FORBIDDEN { "one repository" } else { "the login" };
+                let reason = format!("{host} refuses {refused} with {status} (line {} of `url_file`)", scope.line);
                 watched.record_refusal(login, scope, &reason);
                 Err(watched.fault(&reason))
             }

@@ -1,6 +1,7 @@
 //! Tests that a server caches repositories that need a login, and that their files and secrets reach nobody else.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::net::{TcpListener, UdpSocket};
 
 use imirror_tests::http::{Connection, Response, connect_from, request_on_connection};
@@ -199,6 +200,32 @@ fn successive_ranges_share_one_download() {
     room.node.wait_for(|| !copies_on_disk(&room.node, &package(1)).is_empty());
     assert!(room.get(PACKAGE).body == package(1));
     assert_eq!(room.vendor.download_count(PACKAGE), 1);
+}
+
+#[test]
+fn only_a_tls_alert_for_a_certificate_counts_as_a_refusal_without_a_status() {
+    const BAD_CERTIFICATE_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 42];
+    for proof in [Proof::Certificate, Proof::Token] {
+        let room = Room::open(proof);
+        let redirect = Misbehaviour::MovedTo(Origin::start().url("/a.deb"));
+        room.vendor.put(PACKAGE, Page::new(Vec::new()).with_misbehaviour(redirect));
+        assert_eq!((room.get(PACKAGE).status, room.problems().as_str()), (502, ""));
+        room.vendor.revoke("room");
+        assert_eq!(room.get(PACKAGE).status, 502);
+        assert!(room.problems().contains("refuses one repository with 403"), "{}", room.problems());
+
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            stream.read_exact(&mut [0]).unwrap();
+            stream.write_all(&BAD_CERTIFICATE_ALERT).unwrap();
+            let _ = stream.read_to_end(&mut Vec::new());
+        });
+        fs::write(&room.account.url_file, format!("https://{address}/content/?token")).unwrap();
+        assert_eq!(request(&room.node, MEMBER, "GET", &format!("/-/private/{address}{PACKAGE}"), &[]).status, 502);
+        assert_eq!(room.problems().contains("BadCertificate"), proof == Proof::Certificate, "{}", room.problems());
+    }
 }
 
 #[test]
@@ -450,7 +477,7 @@ fn refused_login_is_reported_until_it_works_again() {
 
     room.vendor.revoke("room");
     let refusal = room.get(PACKAGE);
-    assert!(refusal.status == 502 && refusal.header("proxy-status").unwrap().contains("refuses it with 401"));
+    assert!(refusal.status == 502 && refusal.header("proxy-status").unwrap().contains("refuses the login with 401"));
     assert_eq!(room.get("/content/dists/stable/InRelease").status, 200);
     assert!(room.problems().starts_with("room: 127.0.0.1 refuses"));
     let status = room.node.command(&["status"]).output().unwrap();
