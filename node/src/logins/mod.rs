@@ -154,7 +154,8 @@ impl Logins {
         for (watched, admitted) in permitted {
             match watched.reload().await {
                 Ok(login) => candidates.push((watched, login, admitted)),
-                Err(fault) => failure = Some(fault),
+                Err(fault) if watched.may_cover(&url) => failure = Some(fault),
+                Err(_) => {}
             }
         }
         let base_length = |login: &LoadedLogin| login.base_of(&url).map(|base| base.url.as_str().len());

@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::login::{LoadedLogin, LoginError, LoginFiles};
 use crate::config::{self, ClientNetwork};
+use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Clock;
 use crate::store::run_blocking;
@@ -87,6 +88,11 @@ impl WatchedLogin {
         state.loaded = Some((files, login.clone()));
         state.refusals.clear();
         Ok(login)
+    }
+
+    /// Returns whether the latest valid files cover `url`, or no files have been valid yet.
+    pub(super) fn may_cover(&self, url: &Url) -> bool {
+        self.state.lock().loaded.as_ref().is_none_or(|(_, login)| login.base_of(url).is_some())
     }
 
     /// Records that the vendor has refused `login`, unless the files have changed since.

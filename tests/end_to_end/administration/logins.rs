@@ -515,6 +515,7 @@ fn unusable_files_are_named_and_never_replaced_by_earlier_ones() {
         assert_eq!((room.get(PACKAGE).status, room.problems().as_str()), (200, ""));
         make_mistake();
         assert_eq!(room.get(PACKAGE).status, 502);
+        assert_eq!(room.get("/other/a.deb").status, 403);
         assert!(room.problems().contains(reason), "{reason}: {}", room.problems());
         room.vendor.issue("room");
     }
