@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, Method};
+use percent_encoding::percent_decode_str;
 
 pub use base_url::{BaseUrl, parse_url_file};
 pub use login::{LoadedLogin, LoginError, LoginFiles};
@@ -135,7 +136,7 @@ impl Logins {
         url: Url,
         headers: &HeaderMap,
     ) -> Result<VendorRequest, Fault> {
-        if url.query().is_some() || may_leave_its_directory(&url) {
+        if url.query().is_some() || may_leave_its_directory(&url) || has_twice_encoded_dot_or_slash(&url) {
             return Err(Fault::bad_request("the URL of a private file cannot contain a query or `..`"));
         }
         let access = AccessRequest::new(Some(client), Route::Private, method, &url, &url);
@@ -167,4 +168,10 @@ impl Logins {
         };
         Ok(VendorRequest::new(self.transport.clone(), watched, login, admitted, url))
     }
+}
+
+/// Returns whether a vendor that decodes the path twice could find a `..` that the node has not seen.
+fn has_twice_encoded_dot_or_slash(url: &Url) -> bool {
+    let decoded = percent_decode_str(url.path()).decode_utf8_lossy().to_ascii_lowercase();
+    ["%2e", "%2f", "%5c"].iter().any(|escape| decoded.contains(escape))
 }

@@ -278,6 +278,7 @@ fn only_direct_requests_from_the_named_networks_use_a_login() {
     for (path, status) in [("/other/a.deb", 403), ("/content/%2e%2e/a.deb", 400), ("/content/a.deb?own", 400)] {
         assert_eq!(room.get(path).status, status, "{path}");
     }
+    assert_eq!(room.get("/content/%252e%252E/a.deb").status, 400);
     assert!(room.vendor.origin.all_requests().is_empty());
 
     let announcement = |client| request(node, client, "GET", "/-/live/", &[]);
