@@ -8,8 +8,9 @@
 #   download  it downloads outside a transaction, whatever is cached. So can any other program that uses dnf's library
 #   other     anything else
 # Sets $is_refreshing if the command expires all metadata, and $loads_repositories if it is known to load them all.
+# Sets $is_timer for `makecache --timer`, which often does nothing.
 classify_command() { # PROCESS
-  command_kind=download words='' is_refreshing='' loads_repositories='' sets_urls=''
+  command_kind=download words='' is_refreshing='' loads_repositories='' sets_urls='' is_timer=''
   # shellcheck disable=SC2046
   set -- $(exec tr '\0 ' '\n_' <"/proc/$1/cmdline")
   # Skip an interpreter and its options.
@@ -21,6 +22,7 @@ classify_command() { # PROCESS
     case $word in
       --url | --urls | --location | --dump-* | *'%{location}'* | *'%{remote_location}'*) command_kind=urls && return ;;
       --complete=* | --help | -h | --version | installed | --installed) command_kind=local && return ;;
+      --tim* | timer) is_timer=yes ;;
       --refresh) is_refreshing=yes ;;
       *.baseurl=* | *.mirrorlist=*) sets_urls=yes ;;
       -* | *[!a-z-]*) ;;

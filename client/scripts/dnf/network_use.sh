@@ -41,7 +41,10 @@ has_usable_metadata() {
 # after an update.
 # Reads $stage, $list, $list_key, $IMIRROR_CHECK and the variables of `classify_command` and `for_each_section`.
 is_repomd_request_due() {
-  [ -z "${IMIRROR_CHECK:-}" ] && [ "${list:+$list_key}" != metalink ] || return
+  [ -z "${IMIRROR_CHECK:-}$is_timer" ] && [ "${list:+$list_key}" != metalink ] || return
+  # Without root, dnf5 rejects some commands only after it has called the hook.
+  [ "$stage" != configured ] || [ -w /etc ] || return
+  needs_certain_expiry=yes
   case $stage:$loads_repositories:$is_refreshing in
     configured:yes:yes) ;;
     configured:yes: | loading:*) ! has_usable_metadata ;;
@@ -56,6 +59,7 @@ is_root_cache_shared() {
 }
 
 # Succeeds if dnf will use the metadata in DIRECTORY without a request. These are the rules of libdnf and libdnf5.
+# Metadata that is about to expire counts as expired, unless $needs_certain_expiry is set.
 # Reads the variables of `for_each_section`.
 is_cache_usable() { # DIRECTORY
   set +f
@@ -64,7 +68,11 @@ is_cache_usable() { # DIRECTORY
   [ -e "$2" ] && has_optional_metadata "$1/repodata" || return
   [ "$sync" != lazy ] || return 0
   [ "$sync" != expired ] && [ ! -e "$1/attrs/expired" ] || return
-  case $metadata_expire in -1) return 0 ;; '' | *[!0-9]*) return 1 ;; esac
+  case $metadata_expire in -1) return 0 ;; '' | *[!0-9]*) [ -n "${needs_certain_expiry:-}" ] || return ;; esac
+  if [ -n "${needs_certain_expiry:-}" ]; then
+    ! { read_age "$2" && [ "$age" -gt "$metadata_expire" ]; }
+    return
+  fi
   read_age "$2" && [ $((age / 60)) -lt $((metadata_expire / 60)) ] && ! is_configured_after "$2"
 } 2>/dev/null
 

@@ -91,12 +91,20 @@ refreshes_automatically() { # ARGUMENT…
     pchk: | search:* | se:* | install:?* | in:?* | info:?* | if:?*) ;;
     *) return 1 ;;
   esac
+  # zypper rejects an option that its subcommand does not have.
+  scope=global
   for argument; do
-    case $argument in
-      -n | --non-interactive | -y | --no-confirm | -q | --quiet | -v | --verbose | -x | --xmlout | --no-color) ;;
-      -l | --auto-agree-with-licenses | --gpg-auto-import-keys | -d | --download-only | --dry-run | --details) ;;
-      --recommends | --no-recommends | --allow-vendor-change | --no-allow-vendor-change | --with-interactive) ;;
-      -*) return 1 ;;
+    case $scope:$argument in
+      global:-[nqvx] | global:--non-interactive | global:--quiet | global:--verbose | global:--xmlout) ;;
+      global:--no-color | global:--gpg-auto-import-keys | search:--details | search:-d) ;;
+      *commit:-[yld] | *commit:--no-confirm | *commit:--auto-agree-with-licenses | *commit:--download-only) ;;
+      *commit:--dry-run | *commit:--details | *commit:--recommends | *commit:--no-recommends) ;;
+      *commit:--allow-vendor-change | *commit:--no-allow-vendor-change | update-commit:--with-interactive) ;;
+      "$scope":-*) return 1 ;;
+      global:update | global:up | global:patch) scope=update-commit ;;
+      global:install | global:in | global:dist-upgrade | global:dup) scope=commit ;;
+      global:search | global:se) scope=search ;;
+      global:*) scope=other ;;
     esac
   done
   case $settings in *cachedir* | *metadatadir*) return 1 ;; esac
@@ -132,6 +140,8 @@ request_repository_early() {
 resolve_repositories_in_parallel() ( # ARGUMENT…
   # zypper refreshes only for root.
   [ -w /etc/zypp ] || exit
+  # zypper fails while another process holds its lock.
+  if read -r lock_holder </run/zypp.pid && [ -d "/proc/${lock_holder:-none}" ]; then exit; fi
   case $command:$has_operands in
     ref: | refresh:) is_due=true ;;
     *) refreshes_automatically "$@" && touch -d "$refresh_delay minutes ago" "$work/due" && is_due=is_refresh_due ;;
