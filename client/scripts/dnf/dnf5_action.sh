@@ -36,12 +36,14 @@ for_each_option() { # RESPONSE COMMAND
 convert_replies() {
   values=$(
     exec sed -n -e 's/" *}\([],]\| \]\)/"\n/' -e h -e 's/\n.*//' -e 's/.*"key": "@.*//' -e 's/\\\(["\\/]\)/\1/g' \
+      -e 's/.*"key": "\([^"]*\)\.\([^".]*\)", "value": "\(.*\)".*/\1]\2=\3/p' \
       -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' -e g -e D <<END
 $replies
 END
   )
+  # An ID can contain dots, but no bracket, so the lines of each repository stay together.
   values=$(
-    exec sort <<END
+    LC_ALL=C exec sort <<END
 $values
 END
   )
@@ -49,13 +51,13 @@ END
   for_each_line "$values" add_value
 }
 
-# Appends a `KEY=VALUE` line to $main, or an `ID.KEY=VALUE` line to $sections in the format of .repo files.
+# Appends a `KEY=VALUE` line to $main, or an `ID]KEY=VALUE` line to $sections in the format of .repo files.
 # Reads $line. Sets $last.
 add_value() {
   id=${line%%=*}
-  case $id in *.*) id=${id%.*} ;; *) main=$main$line$newline && return ;; esac
+  case $id in *\]*) id=${id%\]*} ;; *) main=$main$line$newline && return ;; esac
   [ "$id" = "$last" ] || sections="${sections}[$id]$newline"
-  sections=$sections${line#"$id."}$newline last=$id
+  sections=$sections${line#"$id]"}$newline last=$id
 }
 
 # Reads $value. Sets $directories.

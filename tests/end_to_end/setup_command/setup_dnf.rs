@@ -301,6 +301,29 @@ fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_re
     }
 }
 
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf5_keeps_the_password_of_a_repository_whose_id_begins_another_id() {
+    let lab = DnfFixture::new(ClientDistribution::Today);
+    lab.client.sh(
+        "sed -i -e 's/^.lab2.$/[lab1.source]/' -e '/^.lab1.$/a username=user\\npassword=secret' /etc/yum.repos.d/lab.repo",
+    );
+    assert!(lab.bypasses_node_with_empty_cache(""));
+    let mut with_password = lab.origin.all_requests();
+    with_password.retain(|request| request.headers.contains_key("authorization"));
+    assert!(!with_password.is_empty() && with_password.iter().all(|request| !request.headers.contains_key("via")));
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf5_sends_no_early_request_for_an_installation_without_root() {
+    let lab = DnfFixture::new(ClientDistribution::Today);
+    let before = lab.origin.requests(REPOMD_PATH).len();
+    lab.client.sh("rm -rf /var/cache/libdnf5; install -d -o 65534 /home/user
+        chroot --userspec=65534:65534 / env -i HOME=/home/user dnf -y --releasever=1 install imirror-hello || sleep 1");
+    assert_eq!(lab.origin.requests(REPOMD_PATH).len(), before);
+}
+
 /// dnf5 does not let a plugin change a base URL given on the command line.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
