@@ -1,7 +1,6 @@
 
 # --- The hashes in the names of dnf's cache directories. Each takes three processes to compute, and a command needs up
-# to three for each repository, so they are saved until the next boot. Only root can read them, because a URL may contain
-# a password.
+# to three for each repository, so they are saved until the next boot. A private URL is never saved.
 
 SAVED_HASHES=$RUN/dnf-hashes
 SAVED_HASHES_MAX=128
@@ -26,6 +25,7 @@ find_url_hash() { # TEXT
 
   url_hash=$(printf %s "$1" | sha256sum)
   url_hash=${url_hash%"${url_hash#????????????????}"}
+  case $1 in file:*) ;; *) ! is_private "$1" list || return 0 ;; esac
   [ -d "$RUN" ] || { [ -w "${RUN%/*}" ] && mkdir "$RUN"; } || return 0
   umask 077
   printf '<%s> %s\n' "$1" "$url_hash" >>"$SAVED_HASHES"
