@@ -9,7 +9,7 @@ use std::sync::Arc;
 use http::header::VIA;
 use quick_cache::sync::Cache;
 
-use super::{ClientRequest, Proxy, ProxyResponse, StoredContent};
+use super::{ClientRequest, ObjectRequestCounter, Proxy, ProxyResponse, StoredContent};
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ContentClass, DigestOrigin, ExpectedChecksum, ExpectedContent, VersionSelector};
 use crate::fetch::facts_of_entry;
@@ -59,6 +59,11 @@ impl Proxy {
             if let Some((entry, permit)) = self.find_claimed_copy(key, &needed).await
                 && let Some(response) = self.serve_claimed_copy(request, entry, permit).await
             {
+                // Any name can be combined with a cached digest, so only the URL's own copy shows that the package exists.
+                if key == content_key {
+                    self.0.site.count_client_request(&ObjectRequestCounter::new(&key, None));
+                    return Some(response);
+                }
                 return self.count_request(request, &needed, key, async { Ok(response) }).await.ok();
             }
         }
