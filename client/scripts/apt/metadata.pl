@@ -48,6 +48,7 @@ sub live_url {
 sub request_early {
   my ($node_url, $request) = @_;
   my ($path) = path_on_node($node_url) =~ m{\A/-/live(/run-[!-~]+)\z} or return;
+  return if $node_settings =~ /::pipeline-depth=0+$/m;
   # apt would resume the file, so its request would be a different one.
   return if -s field($request, 'Filename');
   my $socket = $early_sockets{$node} //= connect_to($node) || 0 or return;

@@ -128,14 +128,19 @@ try_entry() { # KIND URL
 
 # Succeeds if a `live` entry serves the metadata. A response that is only slow is left to the package manager's own
 # timeout, because a direct connection on a congested uplink would be no faster.
-# Reads $node, $metadata_path, $run_id, $sends_early_requests. Sets the variables of `request`.
+# Reads $node, $metadata_path, $run_id, $sends_early_requests, $after_refusal. Sets the variables of `request`.
 node_serves() { # NODE_URL
   url_of_file "$1" "$metadata_path"
   # An earlier node can serve an old copy under the plain URL.
   if ! node_has_live_urls && ! request $NODE_TIMEOUT "http://$node/-/freshness${file_url#"http://$node"}"; then
     [ "$code" != 502 ] || { why='the node has only an old copy of its metadata' && return 1; }
   fi
-  [ -z "${sends_early_requests:-}" ] || { name_run_in early "$file_url" && file_url=$url_with_run; }
+  if [ -n "${sends_early_requests:-}" ] && name_run_in early "$file_url" && [ "$url_with_run" != "$file_url" ]; then
+    request $NODE_TIMEOUT "$url_with_run" && return
+    # These statuses leave the result open until the `live` request.
+    case $code in '') return 0 ;; 409 | 503) "${after_refusal:-:}" ;; *) return 1 ;; esac
+    name_run_in live "$file_url" && file_url=$url_with_run
+  fi
   request $NODE_TIMEOUT "$file_url" || [ -z "$code" ]
 }
 

@@ -32,6 +32,22 @@ load_result() {
   return 1
 } 2>/dev/null
 
+# Ends a resolver that runs in parallel with others, if they may have caused the mirror's refusal. libzypp starts the
+# resolver again when it needs the repository, and that resolver continues the same run.
+# Reads $work, $requested_url, $run_id.
+# shellcheck disable=SC2317,SC2329 # `node_serves` calls this function.
+postpone_repository() {
+  printf '%s\t%s\n' "$requested_url" "$run_id" >>"$work/postponed"
+  exit 0
+}
+
+# Reads $work, $requested_url. Sets $run_id if the repository was postponed.
+load_postponed_run() {
+  [ ! -e "$work/postponed" ] || while IFS=$tab read -r known postponed_run; do
+    [ "$known" != "$requested_url" ] || run_id=$postponed_run
+  done <"$work/postponed"
+}
+
 # Chooses the node once per zypper run. After a probe has failed, the rest of the run uses no node. The chosen node is
 # probed again when libzypp retries after a failed URL, and when the last probe is over a minute old, for example
 # because zypper has waited at a prompt.
@@ -151,6 +167,7 @@ set -f
 # Repeating the probes would take longer, so the wait can last almost as long as libzypp's 30-second plugin timeout.
 case $ZYPP_CONF in
   /proc/*) [ ! -e "$work/resolving" ] || load_result || flock -s -w 27 "$work/resolving" true 2>/dev/null ;;
+  *) [ ! -e "$work/resolving" ] || after_refusal=postpone_repository ;;
 esac
 if [ -n "$mirror_number" ] || ! load_node; then node=''; fi
 has_chosen_node=yes
@@ -161,6 +178,7 @@ if [ -z "$node$mirror_number" ] || ! load_result; then
     resolve_opensuse_mirrors
   else
     load_mirrors
+    load_postponed_run
     case ${node:+node}:$url in node:*\?*) resolve_with_login ;; node:*) resolve_with_node ;; esac
     [ -n "$results" ] || for_each_line "$mirrors" add_upstream_url
   fi

@@ -4,19 +4,25 @@
 //! An early request is handled like the package manager's own, and its response is set aside. Only the first request of
 //! the same run for the same URL can get that response, unless it is the 404 for an optional file. The node thus
 //! contacts upstream after the command has begun, and again for a retry.
+//!
+//! A mirror may refuse requests only because they arrive together, which the package manager alone would not have caused.
+//! A refusal that overlaps with an early request from the same address to the same host is therefore never the result.
+//! The node sends the request again when the package manager needs it, and after those early requests have ended.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, RANGE};
 use http::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::client::ClientService;
-use super::hook_urls::top_level_metadata_for_optional_file;
+use super::hook_urls::{MirrorAttempt, top_level_metadata_for_optional_file};
+use super::stale_metadata::is_unconfirmed;
 use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url};
 use crate::os::clock::Timestamp;
@@ -33,12 +39,30 @@ const LIFETIME: Duration = Duration::from_secs(60);
 
 /// A response can keep a file open. While the table is full, each request waits for upstream itself.
 const ENTRIES_MAX: usize = 2048;
+const ENTRIES_PER_ADDRESS_MAX: usize = 256;
+
+/// The largest uncached response that is set aside in memory.
+const BUFFERED_BYTES_MAX: u64 = 256 * 1024;
+
+/// How long a repetition waits for early requests. The clients behind one address may never stop sending them.
+const OVERLAP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client's address, its run, the URL on the mirror, and the method.
 type EarlyKey = (IpAddr, HookRun, KeyHash, Method);
 
-/// An early request, and the response that was set aside.
-pub struct EarlyResponse(ClientRequest, ProxyResponse);
+/// The result of an early request.
+pub enum EarlyResponse {
+    /// The request, and the response that was set aside.
+    Usable(Box<ClientRequest>, ProxyResponse),
+    /// The request was running during this period, and may have failed because of other requests.
+    Refused(RangeInclusive<Timestamp>),
+}
+
+/// The two ends of a registered early request. Dropping `ended_at` also ends the request.
+struct Registration<T> {
+    response: oneshot::Sender<T>,
+    ended_at: watch::Sender<Option<Timestamp>>,
+}
 
 /// The files that each run has recently requested, early or not.
 pub struct EarlyRequests<T>(Arc<Mutex<HashMap<EarlyKey, Entry<T>>>>);
@@ -47,6 +71,8 @@ struct Entry<T> {
     requested_at: Timestamp,
     /// `None` once the package manager has sent its own request.
     response: Option<oneshot::Receiver<T>>,
+    /// For an early request, the mirror's host and the time at which the request has ended.
+    early: Option<(Box<str>, watch::Receiver<Option<Timestamp>>)>,
 }
 
 impl<T> Default for EarlyRequests<T> {
@@ -57,22 +83,56 @@ impl<T> Default for EarlyRequests<T> {
 
 impl<T: Send + 'static> EarlyRequests<T> {
     /// Registers an early request, and returns where to set its response aside. Returns `None` if the run has already
-    /// requested the file, because the response could then only take the place of a retry.
-    fn begin(&self, key: EarlyKey, now: Timestamp) -> Option<oneshot::Sender<T>> {
+    /// requested the file, because the response could then only take the place of a retry, or if the table is full.
+    fn begin(&self, key: EarlyKey, host: &str, now: Timestamp) -> Option<Registration<T>> {
         let mut entries = self.0.lock();
         if entries.contains_key(&key) {
             return None;
         }
         let (sender, receiver) = oneshot::channel();
-        self.insert(&mut entries, key, Entry { requested_at: now, response: Some(receiver) });
-        Some(sender)
+        let (ended_at, end) = watch::channel(None);
+        let entry = Entry { requested_at: now, response: Some(receiver), early: Some((host.into(), end)) };
+        self.insert(&mut entries, key, entry).then_some(Registration { response: sender, ended_at })
+    }
+
+    /// Returns when each recent early request from `address` to `host` has begun, and a receiver for its end.
+    fn sent_to(&self, address: IpAddr, host: &str) -> Vec<(Timestamp, watch::Receiver<Option<Timestamp>>)> {
+        let entries = self.0.lock();
+        let matching = entries.iter().filter(|(key, _)| key.0 == address).filter_map(|(_, entry)| {
+            let (_, end) = entry.early.as_ref().filter(|(early_host, _)| **early_host == *host)?;
+            Some((entry.requested_at, end.clone()))
+        });
+        matching.collect()
+    }
+
+    /// Waits until no early request from `address` to `host` is running. If one has overlapped with `attempt`, returns
+    /// the period in which the host may have refused requests for that reason.
+    async fn wait_for_overlap(
+        &self,
+        address: IpAddr,
+        host: &str,
+        attempt: RangeInclusive<Timestamp>,
+    ) -> Option<RangeInclusive<Timestamp>> {
+        let running = || self.sent_to(address, host).into_iter().find(|(_, end)| end.has_changed().is_ok());
+        let all_ended = async {
+            while let Some((_, mut end)) = running() {
+                while end.changed().await.is_ok() {}
+            }
+        };
+        let _ = tokio::time::timeout(OVERLAP_TIMEOUT, all_ended).await;
+
+        let (began_at, ended_at) = attempt.into_inner();
+        let requests = self.sent_to(address, host);
+        let first_start = requests.iter().map(|(start, _)| *start).min()?;
+        let last_end = requests.iter().map(|(_, end)| end.borrow().unwrap_or(ended_at)).max()?;
+        (last_end >= began_at).then(|| first_start.min(began_at)..=last_end.max(ended_at))
     }
 
     /// Registers the package manager's own request, and returns the response to the early one if that is still unused.
     fn take(&self, key: EarlyKey, now: Timestamp) -> Option<oneshot::Receiver<T>> {
         let mut entries = self.0.lock();
         let Some(entry) = entries.get_mut(&key) else {
-            self.insert(&mut entries, key, Entry { requested_at: now, response: None });
+            self.insert(&mut entries, key, Entry { requested_at: now, response: None, early: None });
             return None;
         };
         // The timer that removes the entry stops while the machine sleeps.
@@ -88,9 +148,11 @@ impl<T: Send + 'static> EarlyRequests<T> {
         }
     }
 
-    fn insert(&self, entries: &mut HashMap<EarlyKey, Entry<T>>, key: EarlyKey, entry: Entry<T>) {
-        if entries.len() >= ENTRIES_MAX {
-            return;
+    /// Returns false if the table is full, or if the address has used up its share.
+    fn insert(&self, entries: &mut HashMap<EarlyKey, Entry<T>>, key: EarlyKey, entry: Entry<T>) -> bool {
+        if entries.len() >= ENTRIES_MAX || entries.keys().filter(|it| it.0 == key.0).count() >= ENTRIES_PER_ADDRESS_MAX
+        {
+            return false;
         }
         entries.insert(key.clone(), entry);
         let table = self.0.clone();
@@ -98,6 +160,7 @@ impl<T: Send + 'static> EarlyRequests<T> {
             tokio::time::sleep(LIFETIME).await;
             table.lock().remove(&key);
         });
+        true
     }
 }
 
@@ -121,15 +184,32 @@ impl ClientService {
     /// Handles an early request for the file at `url`. The hook learns only whether the node can serve that file.
     pub(super) async fn serve_early_request(&self, request: ClientRequest, url: &Url, run: HookRun) -> ProxyResponse {
         let client = request.client.filter(|_| request.method == Method::GET);
-        let begin =
-            |method| self.early_requests.begin((client?.address(), run, url.key_hash(), method), self.clock.now());
-        let (Some(client), Some(sender)) = (client, begin(Method::GET)) else {
-            let text = "An early request must be a GET, and the run's first request for its file.\n";
+        let begin = |method| {
+            self.early_requests.begin((client?.address(), run, url.key_hash(), method), url.host(), self.clock.now())
+        };
+        let (Some(client), Some(Registration { response: sender, ended_at })) = (client, begin(Method::GET)) else {
+            let text = "The request is not a GET, the run has already requested the file, or there are too many early requests.\n";
             return ProxyResponse::text(StatusCode::CONFLICT, text, Outcome::Own);
         };
-        let head_sender = begin(Method::HEAD);
+        let head_sender = begin(Method::HEAD).map(|head| {
+            head.ended_at.send_replace(Some(self.clock.now()));
+            head.response
+        });
 
-        let response = self.serve_confirmed_or_redirect(&request, url, Some(run)).await;
+        let attempt = self.ask_mirror(&request).await;
+        if self.may_be_caused_by_overlap(&request, &attempt) {
+            ended_at.send_replace(Some(*attempt.period.end()));
+            let _ = sender.send(EarlyResponse::Refused(attempt.period));
+            return ProxyResponse::text(StatusCode::SERVICE_UNAVAILABLE, "", Outcome::Own);
+        }
+        let mut response = self.confirmed_or_redirect(&request, url, Some(run), attempt).await;
+        if response.status == StatusCode::OK && is_unread(&response) {
+            // After an error, the response is still unread, and is dropped below.
+            let _ = self.proxy.buffer_body(&mut response, BUFFERED_BYTES_MAX).await;
+        } else if response.status == StatusCode::NOT_MODIFIED {
+            response.content = ResponseContent::Empty;
+        }
+        ended_at.send_replace(Some(self.clock.now()));
         let status = if response.delivers_file() { StatusCode::OK } else { StatusCode::FAILED_DEPENDENCY };
         if response.delivers_file() {
             self.snapshots.record_revalidation_for(client.in_run(run.id), &request.key).await;
@@ -138,35 +218,79 @@ impl ClientService {
         // After an update, libzypp tests with a HEAD request that the file exists.
         if let Some(head_sender) = head_sender.filter(|_| response.status == StatusCode::OK) {
             let head = with_content(&response, ResponseContent::Empty);
-            let _ = head_sender.send(EarlyResponse(request.clone(), head));
+            let _ = head_sender.send(EarlyResponse::Usable(request.clone().into(), head));
         }
-        match &response.content {
-            // An unread response would occupy a connection to the mirror, which the command may need for another file.
-            ResponseContent::Streamed(..) | ResponseContent::PassedThrough(_) => {}
-            content => {
-                if let Some(download) = content.download() {
-                    download.keep_running();
-                }
-                let _ = sender.send(EarlyResponse(request, response));
+        // An unread response would occupy a connection to the mirror, which the command may need for another file.
+        if !is_unread(&response) {
+            if let Some(download) = response.content.download() {
+                download.keep_running();
             }
+            let _ = sender.send(EarlyResponse::Usable(request.into(), response));
         }
         ProxyResponse::text(status, "", Outcome::Own)
     }
 
-    /// Returns the response that was set aside for `request`, after waiting for it if necessary.
-    pub(super) async fn take_early_response(
+    /// Serves the package manager's own request for the file at `url`, which is not a package.
+    pub(super) async fn serve_live_metadata(
+        &self,
+        request: &ClientRequest,
+        url: &Url,
+        run: Option<HookRun>,
+    ) -> ProxyResponse {
+        let (period, refusal) = match self.take_early_response(request, url, run).await {
+            Some(EarlyResponse::Usable(_, response)) => return response,
+            Some(EarlyResponse::Refused(period)) => (period, None),
+            None => {
+                let attempt = self.ask_mirror(request).await;
+                if !self.may_be_caused_by_overlap(request, &attempt) {
+                    return self.confirmed_or_redirect(request, url, run, attempt).await;
+                }
+                (attempt.period.clone(), Some(attempt))
+            }
+        };
+
+        let overlap = match request.client {
+            Some(client) => self.early_requests.wait_for_overlap(client.address(), url.host(), period).await,
+            None => None,
+        };
+        if let Some(overlap) = &overlap {
+            tracing::debug!(%url, "repeating a request that has failed together with early requests");
+            request.sources.iter().for_each(|source| self.host_health.forget_failures_during(source, overlap));
+        }
+        let attempt = match refusal.filter(|_| overlap.is_none()) {
+            Some(refusal) => refusal,
+            None => Box::pin(self.ask_mirror(request)).await,
+        };
+        self.confirmed_or_redirect(request, url, run, attempt).await
+    }
+
+    /// Returns whether a limit on concurrent requests can explain the result. An update is also held back if the mirror
+    /// refuses one of its indexes.
+    fn may_be_caused_by_overlap(&self, request: &ClientRequest, attempt: &MirrorAttempt) -> bool {
+        attempt.response.as_ref().is_ok_and(|response| {
+            response.may_indicate_server_overload()
+                || is_unconfirmed(request, response)
+                || self.is_update_held_back(request, response, *attempt.period.start())
+        })
+    }
+
+    /// Returns the result that was set aside for `request`, after waiting for it if necessary.
+    async fn take_early_response(
         &self,
         request: &ClientRequest,
         url: &Url,
         run_in_url: Option<HookRun>,
-    ) -> Option<ProxyResponse> {
+    ) -> Option<EarlyResponse> {
         // dnf names its cache after the URL, which therefore cannot contain the run.
         let run_in_user_agent = || Some(HookRun { id: run_of_request(&request.headers)?, accepts_held_update: false });
         let run = run_in_url.or_else(run_in_user_agent)?;
         let client = request.client.filter(|_| can_be_requested_early(url))?;
         let key = (client.address(), run, url.key_hash(), request.method.clone());
         let pending = self.early_requests.take(key.clone(), self.clock.now())?;
-        let EarlyResponse(early, response) = pending.await.ok()?;
+        let (early, response) = match pending.await.ok()? {
+            EarlyResponse::Usable(early, response) => (early, response),
+            refused => return Some(refused),
+        };
         if !is_equivalent(&early.headers, &request.headers) {
             tracing::debug!(%url, "discarding an early response, because the client's own request differs");
             return None;
@@ -183,11 +307,17 @@ impl ClientService {
             && response.status == StatusCode::NOT_FOUND
             && top_level_metadata_for_optional_file(url).is_some()
         {
-            self.early_requests
-                .put_back(&key, EarlyResponse(early, with_content(&response, ResponseContent::Text(text.clone()))));
+            self.early_requests.put_back(
+                &key,
+                EarlyResponse::Usable(early.clone(), with_content(&response, ResponseContent::Text(text.clone()))),
+            );
         }
-        Some(response)
+        Some(EarlyResponse::Usable(early, response))
     }
+}
+
+fn is_unread(response: &ProxyResponse) -> bool {
+    matches!(response.content, ResponseContent::Streamed(..) | ResponseContent::PassedThrough(_))
 }
 
 fn with_content(response: &ProxyResponse, content: ResponseContent) -> ProxyResponse {
@@ -209,7 +339,7 @@ mod tests {
 
     fn table_with_one_response() -> EarlyRequests<()> {
         let table = EarlyRequests::default();
-        table.begin(key(1, 1, "a"), Timestamp(0)).unwrap().send(()).unwrap();
+        table.begin(key(1, 1, "a"), "host", Timestamp(0)).unwrap().response.send(()).unwrap();
         table
     }
 
@@ -227,7 +357,7 @@ mod tests {
     async fn early_request_that_comes_late_is_refused() {
         let table = EarlyRequests::<()>::default();
         assert!(table.take(key(1, 1, "a"), Timestamp(0)).is_none());
-        assert!(table.begin(key(1, 1, "a"), Timestamp(1)).is_none());
+        assert!(table.begin(key(1, 1, "a"), "host", Timestamp(1)).is_none());
     }
 
     #[tokio::test(start_paused = true)]
@@ -240,10 +370,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn full_table_sets_no_response_aside() {
-        let table = EarlyRequests::default();
-        let set_aside = |id| table.begin(key(1, id, "a"), Timestamp(0)).unwrap().send(()).is_ok();
-        assert_eq!((0..2 * ENTRIES_MAX as u64).filter(|id| set_aside(*id)).count(), ENTRIES_MAX);
+    async fn early_requests_are_limited_for_each_address_and_in_total() {
+        let table = EarlyRequests::<()>::default();
+        let fill = |machine| (0..300).filter_map(|id| table.begin(key(machine, id, "a"), "host", Timestamp(0))).count();
+        assert_eq!([1, 2].map(fill), [ENTRIES_PER_ADDRESS_MAX; 2]);
+        assert_eq!((3..12).map(fill).sum::<usize>(), ENTRIES_MAX - 2 * ENTRIES_PER_ADDRESS_MAX);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! unless that mirror confirms the node's copy. Metadata thus follows the client's own order of mirrors, while a package
 //! is first sought on the node under all mirrors. Only the kept URL serves stale metadata.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use http::header::CACHE_CONTROL;
@@ -19,6 +20,7 @@ use super::stale_metadata::is_unconfirmed;
 use crate::content::Url;
 use crate::family::{ContentClass, Family, classify_url};
 use crate::fault::Fault;
+use crate::os::clock::Timestamp;
 use crate::proxy::hook_target::{HookRun, HookTarget};
 use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::{ResolvedUrl, root};
@@ -29,6 +31,13 @@ use crate::telemetry::Outcome;
 /// How long a mirror may be silent before a request for its top-level metadata is redirected. pacman gives up after ten
 /// seconds, and would then skip a mirror that is silent only for the node.
 const SILENCE_BEFORE_REDIRECT: Duration = Duration::from_secs(8);
+
+/// One attempt to get a file that is not a package from its mirror.
+pub(super) struct MirrorAttempt {
+    /// The response, or the reason why there is none.
+    pub(super) response: Result<ProxyResponse, &'static str>,
+    pub(super) period: RangeInclusive<Timestamp>,
+}
 
 /// Returns whether a client gets the mirror's refusal of `url` instead of a redirect. Many files are optional, and a client
 /// without internet access can continue only if it learns that they are missing.
@@ -100,10 +109,7 @@ impl ClientService {
             return self.serve_mirror_url(request, file, recorder).await;
         }
         Ok(match self.admit_client_request(request, file.upstream_url(), file, recorder) {
-            Ok((request, _)) => match self.take_early_response(&request, &url, run).await {
-                Some(response) => response,
-                None => self.serve_confirmed_or_redirect(&request, &url, run).await,
-            },
+            Ok((request, _)) => Box::pin(self.serve_live_metadata(&request, &url, run)).await,
             Err(refusal) => self.record_and_report_fault(&refusal, recorder).into_redirect_to(&url),
         })
     }
@@ -112,24 +118,32 @@ impl ClientService {
         NamedFile { route: Route::MirrorUrl, resolved: self.repos.resolve(&url), named: url }
     }
 
-    /// Serves the file at `url`, which is not a package.
-    pub(super) async fn serve_confirmed_or_redirect(
+    pub(super) async fn ask_mirror(&self, request: &ClientRequest) -> MirrorAttempt {
+        let started_at = self.clock.now();
+        let response = if RequestDirectives::from_headers(&request.headers).only_if_cached {
+            Err("the request forbids a revalidation")
+        } else {
+            self.handle_unless_mirror_is_silent(request).await.ok_or("the mirror does not respond to the node")
+        };
+        MirrorAttempt { response, period: started_at..=self.clock.now() }
+    }
+
+    /// Returns the client's response after an `attempt` to get the file at `url`.
+    pub(super) async fn confirmed_or_redirect(
         &self,
         request: &ClientRequest,
         url: &Url,
         run: Option<HookRun>,
+        attempt: MirrorAttempt,
     ) -> ProxyResponse {
         let redirect = |reason| {
             tracing::debug!(%url, reason, "redirecting the client to its mirror");
             ProxyResponse::from_reason(StatusCode::BAD_GATEWAY, reason).into_redirect_to(url)
         };
-        if RequestDirectives::from_headers(&request.headers).only_if_cached {
-            return redirect("the request forbids a revalidation");
-        }
-
-        let started_at = self.clock.now();
-        let Some(response) = self.handle_unless_mirror_is_silent(request).await else {
-            return redirect("the mirror does not respond to the node");
+        let started_at = *attempt.period.start();
+        let response = match attempt.response {
+            Ok(response) => response,
+            Err(reason) => return redirect(reason),
         };
         // The node's own response is the redirect that keeps dnf waiting in a queue.
         if response.outcome == Outcome::Own || is_final_refusal(url, &response) {

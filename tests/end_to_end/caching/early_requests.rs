@@ -95,6 +95,36 @@ fn early_304_never_reaches_a_client_without_that_version() {
     assert_eq!(lab.get("live/command-1", DATABASE_PATH).body, *lab.mirror.page(DATABASE_PATH).body);
 }
 
+#[test]
+fn refusal_of_an_early_request_is_never_the_result() {
+    for status in [429, 503] {
+        let lab = Fixture::new();
+        lab.mirror.put(DATABASE_PATH, Page::new(Vec::new()).with_status(status).with_header("Retry-After: 60"));
+        assert_eq!(lab.get("early/command-1", DATABASE_PATH).status, 503);
+        let update = lab.publish(2);
+        assert_eq!(lab.get("live/command-1", DATABASE_PATH).body, update, "{status}");
+    }
+}
+
+#[test]
+fn small_uncacheable_response_is_set_aside() {
+    let lab = Fixture::new();
+    let path = "/private/private.db";
+    lab.mirror.put(path, lab.mirror.page(DATABASE_PATH).with_header("Cache-Control: no-store, private"));
+    assert_eq!(lab.get("early/command-1", path).status, 200);
+    assert_eq!(lab.get("live/command-1", path).body, *lab.mirror.page(path).body);
+    assert_eq!(lab.mirror.requests(path).len(), 1);
+}
+
+#[test]
+fn early_request_that_cannot_be_registered_does_not_reach_upstream() {
+    let lab = Fixture::new();
+    let statuses: Vec<_> =
+        (0..130).map(|run| lab.get(&format!("early/command-{run:x}"), MISSING_PATH).status).collect();
+    assert_eq!(statuses.last(), Some(&409));
+    assert_eq!(lab.mirror.requests(MISSING_PATH).len(), statuses.iter().filter(|status| **status != 409).count());
+}
+
 fn get_expecting(node: &Node, mirror: &Origin, name: &str, content: &[u8]) -> Vec<u8> {
     node.get(&format!("/-/expect/sha256:{}/{}{}", sha256_hex(content), mirror.address(), pool_path(name))).body
 }

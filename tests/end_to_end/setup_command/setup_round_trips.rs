@@ -28,10 +28,70 @@ fn start_mirror_that_awaits_both(lab: &HooksFixture, top_level: &'static str) ->
                 return Page::new(Vec::new()).with_status(503);
             }
         }
-        let output = std::process::Command::new("curl").args(["-fs", &format!("{source}{path}")]).output().unwrap();
-        Page::new(output.stdout).with_status(if output.status.success() { 200 } else { 404 })
+        download_page(&format!("{source}{path}"))
     });
     mirror
+}
+
+fn download_page(url: &str) -> Page {
+    let output = std::process::Command::new("curl").args(["-fs", url]).output().unwrap();
+    Page::new(output.stdout).with_status(if output.status.success() { 200 } else { 404 })
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn mirror_that_refuses_concurrent_requests_gives_the_direct_result() {
+    let lab = HooksFixture::with_allowed_hosts("dash", "127.0.0.1");
+    let section = "[$name]\\ntype=rpm-md\\ngpgcheck=0\\nskip_if_unavailable=0\\nbaseurl=$url/$name";
+    for (settings, source, command, top_level) in [
+        (
+            "/etc/apt/sources.list",
+            "deb [arch=amd64 signed-by=/key.gpg] $url/$name stable main",
+            "apt-get update --error-on=any",
+            RELEASE_PATH,
+        ),
+        ("/etc/yum.repos.d/lab.repo", section, "dnf --releasever=1 makecache --refresh", REPOMD_PATH),
+        ("/etc/zypp/repos.d/lab.repo", section, "zypper -n refresh", REPOMD_PATH),
+    ] {
+        let mirror = Origin::start();
+        let origin = lab.origin.url("");
+        let only_slot = Mutex::new(());
+        mirror.set_handler(move |request| {
+            let path = &request.path[2..];
+            if path == top_level {
+                let Ok(_slot) = only_slot.try_lock() else { return Page::new(b"busy".into()).with_status(503) };
+                std::thread::sleep(Duration::from_millis(400));
+            }
+            download_page(&format!("{origin}{path}"))
+        });
+        let url = mirror.url("");
+        lab.client.sh(&format!("url={url}; for name in a b c; do printf \"{source}\\n\"; done >{settings}"));
+        for _ in 0..2 {
+            let output = lab.client.sh(&format!("{command} 2>&1"));
+            assert!(!output.contains("old copy"), "{output}");
+        }
+        for name in ["a", "b", "c"] {
+            let requests = mirror.requests(&format!("/{name}{top_level}"));
+            assert!(requests.iter().all(|request| request.headers.contains_key("via")), "{command}: {name}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn command_that_refreshes_nothing_sends_no_early_request() {
+    let lab = HooksFixture::new("dash");
+    lab.client.sh("echo autorefresh=1 >>/etc/zypp/repos.d/lab.repo");
+    let assert_no_request = |command: &str| {
+        let before = lab.origin.requests(REPOMD_PATH).len();
+        lab.client.sh(&format!("{command} || :; sleep 1"));
+        assert_eq!(lab.origin.requests(REPOMD_PATH).len(), before, "{command}");
+    };
+    assert_no_request("dnf --releasever=1 --setopt=metadata_timer_sync=0 makecache --timer");
+    assert_no_request("zypper -n list-updates --details");
+    assert_no_request("echo $$ >/run/zypp.pid; zypper -n list-updates");
+    lab.client.sh("dnf --releasever=1 makecache");
+    assert_no_request("dnf --releasever=1 --setopt=*.metadata_expire=59 search imirror-hello");
 }
 
 #[test]

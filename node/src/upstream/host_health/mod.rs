@@ -9,6 +9,7 @@ pub(super) mod repository_pauses;
 mod weaknesses;
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -170,6 +171,16 @@ impl HostHealth {
             .unexpired_fault(&(HealthRecordScope::Url, url.to_string()))
             .or_else(|| self.repository_pauses.as_ref()?.error_if_paused(url))
             .or_else(|| self.health_record_keys_for(url).find_map(|host| records.fault_if_host_down(&host)))
+    }
+
+    /// Removes the failures of `url` and its server that were recorded during `period`, so that the next request is sent.
+    pub fn forget_failures_during(&self, url: &Url, period: &RangeInclusive<Timestamp>) {
+        for key in [(HealthRecordScope::Url, url.to_string()), (HealthRecordScope::Host, host_and_port(url))] {
+            let record = self.records.get(&key);
+            if record.is_some_and(|it| !matches!(it.health, ServerHealth::Responding) && period.contains(&it.since)) {
+                self.records.remove(&key);
+            }
+        }
     }
 
     /// Returns whether the URL's server, or the parent proxy that it needs, is down. This prolongs the probes.
