@@ -139,7 +139,12 @@ print_section() {
     else
       printf '%s' "$proxy_setting"
       save_further_urls
-      if [ -n "$has_type" ] || print_type; then print_base_urls; fi
+      # If the vendor refuses a token, an old libzypp takes a `plugin:` URL for an empty directory despite its type.
+      case $has_type:${query%%=*}:$url in
+        yes:url:*\?*) if is_known_rpm_md; then print_base_urls; fi ;;
+        yes:*) print_base_urls ;;
+        *) if is_known_rpm_md; then echo type=rpm-md && print_base_urls; fi ;;
+      esac
     fi
   elif [ -n "$alias" ]; then
     case $newline$excluded in *"$newline$alias: "*) disable_dead_proxy ;; *) printf '%s' "$proxy_setting" ;; esac
@@ -165,12 +170,11 @@ disable_dead_proxy() {
   [ -z "$proxy_setting" ] || is_node_proxy_up || printf '%s' "$proxy_setting"
 }
 
-# Prints `type=rpm-md` if the repository is known to have that type, and fails otherwise. Without an explicit type,
-# libzypp would detect a `plugin:` URL as a plain directory of packages.
+# Succeeds if the repository is known to have the type `rpm-md`. Without an explicit type, libzypp would detect a
+# `plugin:` URL as a plain directory of packages.
 # Reads $alias, $root, $query.
-print_type() {
-  [ -e "$root/var/cache/zypp/raw/$alias/repodata/repomd.xml" ] || resolves_to_node || return
-  echo type=rpm-md
+is_known_rpm_md() {
+  [ -e "$root/var/cache/zypp/raw/$alias/repodata/repomd.xml" ] || resolves_to_node
 }
 
 # Runs imirror's URL resolver plugin for the current repository, as libzypp would. Succeeds if the result is a URL on

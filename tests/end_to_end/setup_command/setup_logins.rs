@@ -128,6 +128,9 @@ fn check_room(family: &'static str, proof: Proof) {
         assert!(status(&machines[2]).contains("Check this machine's subscription"), "{}", status(&machines[2]));
         machines[2].sh(&format!("! sh -ec \"{}\"", room.download_script()));
     }
+    if family == "zypper" {
+        machines[2].sh("rm -rf /var/cache/zypp; ! zypper -n refresh");
+    }
 
     room.vendor.revoke("site");
     for machine in &machines[..2] {
