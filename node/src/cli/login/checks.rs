@@ -63,7 +63,8 @@ pub(super) fn check_vendor_accepts(
             }
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => bail!(
                 "the vendor refuses the login for {shown} ({status}). Check that the subscription is active and the \
-                 files are current. If the vendor forbids only this URL, name a package with --test-url"
+                 files are current. If the vendor forbids only this URL, leave that repository out, or name a package \
+                 with --test-url"
             ),
             _ => bail!("cannot test the login, because {shown} responds with {status}"),
         };

@@ -18,6 +18,8 @@ struct Entry {
 /// # Errors
 /// Returns a message that never quotes the input.
 pub(super) fn convert_to_url_file(input: &str) -> Result<String, String> {
+    // Some Windows editors begin a file with a byte order mark.
+    let input = input.trim_start_matches('\u{feff}');
     let lines = (1..).zip(input.lines().map(str::trim));
     let lines: Vec<(usize, &str)> = lines.filter(|(_, text)| !text.is_empty() && !text.starts_with('#')).collect();
     let entries = if lines.iter().any(|(_, text)| is_section_header(text)) {
@@ -117,6 +119,7 @@ mod tests {
                      machine https://example.org:8443\n login key\n password #machine\n";
         let expected = "https://key:%23machine@example.org:8443\nhttps://bearer:a%2Fb%40c@example.org/apps/ubuntu/\n";
         assert_eq!(convert_to_url_file(input).unwrap(), expected);
+        assert_eq!(convert_to_url_file(&format!("\u{feff}{input}")).unwrap(), expected);
     }
 
     #[test]
