@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, RANGE};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_protocol::download::timeouts::SILENT_MIRROR;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
@@ -265,8 +266,11 @@ impl ClientService {
     }
 
     /// Returns whether a limit on concurrent requests can explain the result. An update is also held back if the mirror
-    /// refuses one of its indexes.
+    /// refuses one of its indexes. Silence is not a refusal, and a second wait would exceed the client's timeout.
     fn may_be_caused_by_overlap(&self, request: &ClientRequest, attempt: &MirrorAttempt) -> bool {
+        if attempt.period.end().since(*attempt.period.start()) >= SILENT_MIRROR {
+            return false;
+        }
         attempt.response.as_ref().is_ok_and(|response| {
             response.may_indicate_server_overload()
                 || is_unconfirmed(request, response)

@@ -5,7 +5,7 @@ use imirror_tests::metadata::{
     RELEASE_PATH, fetch_metadata, metalink_page, pool_path, publish_arch_repository, publish_deb_repository, repomd_xml,
 };
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256_hex;
 use imirror_tests::site::{start_site_for_origins, wait_until_all_know_object_count};
 
@@ -104,6 +104,17 @@ fn refusal_of_an_early_request_is_never_the_result() {
         let update = lab.publish(2);
         assert_eq!(lab.get("live/command-1", DATABASE_PATH).body, update, "{status}");
     }
+}
+
+#[test]
+fn client_waits_only_once_for_a_silent_mirror() {
+    let lab = Fixture::new();
+    lab.mirror.put(DATABASE_PATH, lab.mirror.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    assert_eq!(lab.get("early/command-1", DATABASE_PATH).status, 424);
+
+    // A repeated request would get this update.
+    lab.publish(2);
+    assert_eq!(lab.get("live/command-1", DATABASE_PATH).status, 302);
 }
 
 #[test]
