@@ -20,6 +20,9 @@ use crate::upstream::{
 
 const REDIRECT_BODY_BYTES_MAX: usize = 16 * 1024;
 
+/// How rustls describes an alert from the server. A fault keeps only the text of its cause.
+const TLS_ALERT_TEXT: &str = "received fatal alert";
+
 /// An admitted request for a private file, with the login that covers it.
 #[derive(Clone)]
 pub(super) struct VendorRequest {
@@ -67,8 +70,10 @@ impl VendorRequest {
         let permit = watched.reserve_connection().await?;
         let result = fetch_with_login(transport, login, admitted, method, url.clone(), conditions).await;
         let mut response = result.inspect_err(|fault| {
-            if let Cause::Tls { host, .. } = &fault.cause
+            // With TLS 1.3, the refusal of a client certificate arrives in place of the response.
+            if let Cause::Tls { host, detail } | Cause::Malformed { host, detail } = &fault.cause
                 && **host == *url.host()
+                && detail.contains(TLS_ALERT_TEXT)
                 && login.has_certificate()
                 && let Some(scope) = scope_of(url)
             {

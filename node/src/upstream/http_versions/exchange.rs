@@ -187,10 +187,10 @@ pub(in crate::upstream) fn no_response_fault(host: &Arc<str>, waited: Duration) 
 /// Converts a hyper error into a fault.
 pub(in crate::upstream) fn fault_from_hyper_error(host: &Arc<str>, error: &hyper::Error) -> Fault {
     let mut detail = error.to_string();
-    let mut io_error = None;
+    let mut kind = None;
     let mut source = Error::source(error);
     while let Some(inner) = source {
-        io_error = io_error.or_else(|| inner.downcast_ref::<io::Error>());
+        kind = kind.or_else(|| inner.downcast_ref::<io::Error>().map(io::Error::kind));
         detail = format!("{detail}: {inner}");
         source = inner.source();
     }
@@ -204,13 +204,7 @@ pub(in crate::upstream) fn fault_from_hyper_error(host: &Arc<str>, error: &hyper
         );
         return Fault::new(Cause::Limit { detail: detail.into() });
     }
-    // With TLS 1.3, a server's refusal of the client's certificate arrives in place of the response.
-    let tls_error = io_error.and_then(io::Error::get_ref).and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    if matches!(tls_error, Some(rustls::Error::AlertReceived(_))) {
-        return Fault::new(Cause::Tls { host: host.clone(), detail: detail.into() });
-    }
     // hyper reports invalid chunked encoding as an I/O error.
-    let kind = io_error.map(io::Error::kind);
     let is_malformed =
         error.is_parse() || matches!(kind, Some(io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput));
     let host = host.clone();
