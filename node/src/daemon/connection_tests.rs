@@ -36,6 +36,9 @@ const SITE_TEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// traffic of an idle site.
 const TESTED_SERVERS_MAX: usize = 4;
 
+/// All servers test the same missing ones.
+const TESTED_MISSING_SERVERS_MAX: usize = 8;
+
 const ADDRESSES_PER_NAME_MAX: usize = 8;
 
 /// The texts of `EAI_NONAME` and `EAI_NODATA` in glibc and in musl. The standard library does not expose the codes.
@@ -169,7 +172,7 @@ impl Components {
     async fn test_missing_servers(&self) -> Vec<AddressTest> {
         let missing = self.statistics.down_nodes().into_iter().filter(|(_, it)| it.state == NodeDownReason::Missing);
         let tests = missing.map(|(node, down)| test_address(node, AddressKind::Missing, down.address));
-        join_all(tests.take(TESTED_SERVERS_MAX)).await.into_iter().flatten().collect()
+        join_all(tests.take(TESTED_MISSING_SERVERS_MAX)).await.into_iter().flatten().collect()
     }
 }
 
