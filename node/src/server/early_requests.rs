@@ -6,7 +6,7 @@
 //! contacts upstream after the command has begun, and again for a retry.
 //!
 //! A mirror may refuse requests only because they arrive together, which the package manager alone would not have caused.
-//! A refusal that overlaps with an early request from the same address to the same host is therefore never the result.
+//! A prompt refusal that overlaps with an early request from the same address to the same host is therefore not final.
 //! The node sends the request again when the package manager needs it, and after those early requests have ended.
 
 use std::collections::HashMap;
@@ -266,7 +266,7 @@ impl ClientService {
     }
 
     /// Returns whether a limit on concurrent requests can explain the result. An update is also held back if the mirror
-    /// refuses one of its indexes. Silence is not a refusal, and a second wait would exceed the client's timeout.
+    /// refuses one of its indexes. An attempt that took long is final, because the client would time out during another.
     fn may_be_caused_by_overlap(&self, request: &ClientRequest, attempt: &MirrorAttempt) -> bool {
         if attempt.period.end().since(*attempt.period.start()) >= SILENT_MIRROR {
             return false;
