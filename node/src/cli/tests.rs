@@ -40,6 +40,7 @@ Set up nodes and clients:
   uninstall         Remove the service and its data
   site              Create a site or show its token
   join              Add this machine to an existing site
+  login             Cache repositories that need a login (experimental)
   config            Show or check the configuration
   client-config     Configure a package manager to use the cache
   client            Run the local proxy and the client's helper commands
