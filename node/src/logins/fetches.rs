@@ -182,7 +182,7 @@ impl SharedFetches {
         let _guard = DiscardOnDrop(file.clone());
         // With a handle of its own, the download outlasts a client that needs only one range, and the next can join it.
         let outlasts_clients = is_reusable && file.total_length().is_some();
-        let _handle = self.latest.lock().get(&key).filter(|_| outlasts_clients).and_then(Weak::upgrade);
+        let _handle = if outlasts_clients { self.latest.lock().get(&key).and_then(Weak::upgrade) } else { None };
         let length = self.receive(response.body, &file, progress).await?;
 
         let complete = file.clone();

@@ -78,7 +78,10 @@ impl Proxy {
         stated: &StatedRepomd,
     ) -> Option<ProxyResponse> {
         // The clients of a proxy share one identity.
-        let client = request.client.filter(|_| !request.headers.contains_key(VIA))?;
+        if request.headers.contains_key(VIA) {
+            return None;
+        }
+        let client = request.client?;
         let needed = self.requirement_of_claim(&stated.url, ContentClass::MutableMetadata, &stated.digest);
         let (entry, permit) = self.find_claimed_copy(stated.url.key_hash(), &needed).await?;
         if !self.0.snapshots.passes_signature_check(&stated.url, &entry).await {

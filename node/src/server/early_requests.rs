@@ -137,7 +137,8 @@ impl<T: Send + 'static> EarlyRequests<T> {
             return None;
         };
         // The timer that removes the entry stops while the machine sleeps.
-        entry.response.take().filter(|_| now.since(entry.requested_at) < LIFETIME)
+        let response = entry.response.take();
+        if now.since(entry.requested_at) < LIFETIME { response } else { None }
     }
 
     /// Sets a response aside again, for the rest of its lifetime.
@@ -217,7 +218,8 @@ impl ClientService {
         }
 
         // After an update, libzypp tests with a HEAD request that the file exists.
-        if let Some(head_sender) = head_sender.filter(|_| response.status == StatusCode::OK) {
+        let head_sender = if response.status == StatusCode::OK { head_sender } else { None };
+        if let Some(head_sender) = head_sender {
             let head = with_content(&response, ResponseContent::Empty);
             let _ = head_sender.send(EarlyResponse::Usable(request.clone().into(), head));
         }
@@ -258,9 +260,9 @@ impl ClientService {
             tracing::debug!(%url, "repeating a request that has failed together with early requests");
             request.sources.iter().for_each(|source| self.host_health.forget_failures_during(source, overlap));
         }
-        let attempt = match refusal.filter(|_| overlap.is_none()) {
-            Some(refusal) => refusal,
-            None => Box::pin(self.ask_mirror(request)).await,
+        let attempt = match refusal {
+            Some(refusal) if overlap.is_none() => refusal,
+            _ => Box::pin(self.ask_mirror(request)).await,
         };
         self.confirmed_or_redirect(request, url, run, attempt).await
     }
@@ -288,7 +290,10 @@ impl ClientService {
         // dnf names its cache after the URL, which therefore cannot contain the run.
         let run_in_user_agent = || Some(HookRun { id: run_of_request(&request.headers)?, accepts_held_update: false });
         let run = run_in_url.or_else(run_in_user_agent)?;
-        let client = request.client.filter(|_| can_be_requested_early(url))?;
+        if !can_be_requested_early(url) {
+            return None;
+        }
+        let client = request.client?;
         let key = (client.address(), run, url.key_hash(), request.method.clone());
         let pending = self.early_requests.take(key.clone(), self.clock.now())?;
         let (early, response) = match pending.await.ok()? {
@@ -302,7 +307,10 @@ impl ClientService {
 
         tracing::debug!(%url, "serving the response to an early request");
         request.requester.join(&early.requester);
-        if let Some(early_client) = early.client.filter(|_| request.method == Method::GET && response.delivers_file()) {
+        if request.method == Method::GET
+            && response.delivers_file()
+            && let Some(early_client) = early.client
+        {
             self.snapshots.copy_served_version(&request.key, early_client, client);
         }
 

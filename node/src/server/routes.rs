@@ -551,9 +551,12 @@ impl ClientService {
         recorder.presence = Some(requester.presence());
         let run = request.extensions().get::<HookRun>().copied();
         // No other run repeats a request line that contains the number of a run.
-        let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
-            .filter(|_| run.is_none())
-            .map(RequestLineRef::to_owned_request_line);
+        let line = if run.is_none() {
+            RequestLineRef::from_request(request.method(), request.uri(), request.headers())
+                .map(RequestLineRef::to_owned_request_line)
+        } else {
+            None
+        };
         let (parts, body) = request.into_parts();
         let names_mirror = file.names_mirror();
         let ResolvedUrl { key, sources } = file.resolved;

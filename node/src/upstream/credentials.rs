@@ -1,4 +1,4 @@
-//! The secrets of a login, which enter a request only after everything else has seen it.
+//! The secrets of a login. They are added to a request last, so that no log, error or cache entry contains them.
 
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Request};
