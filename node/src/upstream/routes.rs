@@ -72,7 +72,7 @@ impl Routes {
     /// Applies the rules to a tunnel that `client` would open to port 443 of `host`, without connecting.
     ///
     /// # Errors
-    /// Fails if the node would refuse that tunnel.
+    /// Fails if the access rules forbid a tunnel from `client` to `host`.
     pub fn check_https_tunnel(&self, client: IpAddr, host: &str) -> Result<(), Fault> {
         let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, 443, Content::Other);
         self.check_access(Step::Serve(&access))?;

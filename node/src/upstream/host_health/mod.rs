@@ -409,7 +409,7 @@ impl HostHealth {
         self.records.insert(key, ServerHealth::StillFailing(url), HEALTH_RECORD_TTL);
     }
 
-    /// Returns the file for which a pause has recently been futile at the server of `url`.
+    /// Returns the file that the server of `url` has recently refused again, although the node had waited as demanded.
     pub(super) fn file_of_futile_pause(&self, url: &Url) -> Option<Url> {
         match self.records.get(&(HealthRecordScope::FutilePause, host_and_port(url)))?.health {
             ServerHealth::StillFailing(file) => Some(file),
