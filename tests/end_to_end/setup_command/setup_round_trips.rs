@@ -1,10 +1,12 @@
 //! Tests that a command asks upstream once about each repository, and about all of them at once.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, DNF_DOWNLOAD_SCRIPT};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::wait::wait_until;
 
 use super::fixtures::HooksFixture;
 
@@ -56,11 +58,15 @@ fn mirror_that_refuses_concurrent_requests_gives_the_direct_result() {
         let mirror = Origin::start();
         let origin = lab.origin.url("");
         let only_slot = Mutex::new(());
+        let has_refused = AtomicBool::new(false);
         mirror.set_handler(move |request| {
             let path = &request.path[2..];
             if path == top_level {
-                let Ok(_slot) = only_slot.try_lock() else { return Page::new(b"busy".into()).with_status(503) };
-                std::thread::sleep(Duration::from_millis(400));
+                let Ok(_slot) = only_slot.try_lock() else {
+                    has_refused.store(true, Ordering::SeqCst);
+                    return Page::new(b"busy".into()).with_status(503);
+                };
+                wait_until(|| has_refused.load(Ordering::SeqCst));
             }
             download_page(&format!("{origin}{path}"))
         });
@@ -77,6 +83,12 @@ fn mirror_that_refuses_concurrent_requests_gives_the_direct_result() {
     }
 }
 
+fn has_process_with_variable(assignment: &str) -> bool {
+    let mut environments =
+        std::fs::read_dir("/proc").unwrap().filter_map(|entry| std::fs::read(entry.ok()?.path().join("environ")).ok());
+    environments.any(|environment| environment.split(|byte| *byte == 0).any(|it| it == assignment.as_bytes()))
+}
+
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn command_that_refreshes_nothing_sends_no_early_request() {
@@ -84,7 +96,10 @@ fn command_that_refreshes_nothing_sends_no_early_request() {
     lab.client.sh("echo autorefresh=1 >>/etc/zypp/repos.d/lab.repo");
     let assert_no_request = |command: &str| {
         let before = lab.origin.requests(REPOMD_PATH).len();
-        lab.client.sh(&format!("{command} || :; sleep 1"));
+        let marker = format!("STARTED_FOR={}/", lab.origin.address());
+        lab.client.sh(&format!("export {marker}; {command} || :"));
+        // A hook sends its early requests in the background.
+        wait_until(|| !has_process_with_variable(&marker));
         assert_eq!(lab.origin.requests(REPOMD_PATH).len(), before, "{command}");
     };
     assert_no_request("dnf --releasever=1 --setopt=metadata_timer_sync=0 makecache --timer");
