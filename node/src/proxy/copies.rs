@@ -40,6 +40,8 @@ impl Proxy {
         let is_package_signature = signed_package(&request.key).is_some();
         let result = if is_package_signature && !needed.directives.only_if_cached {
             Box::pin(self.fetch_signature_or_substitute(request, needed)).await
+        } else if request.is_sent_ahead {
+            Box::pin(self.serve_after_new_confirmation(request, needed)).await
         } else {
             self.look_up_and_serve(request, needed).await
         };
@@ -53,6 +55,23 @@ impl Proxy {
             return Ok(response);
         }
         result
+    }
+
+    /// Like [`Self::look_up_and_serve`], but does not rely on the confirmation of another client or node, which may have
+    /// been requested earlier. All requests that have waited for that confirmation share the next one.
+    async fn serve_after_new_confirmation(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+    ) -> Result<ProxyResponse, Fault> {
+        let response = self.look_up_and_serve(request, needed).await?;
+        let is_confirmed = response.delivers_file() && response.outcome != Outcome::Stale;
+        let is_shared = (is_confirmed || response.status == StatusCode::NOT_FOUND) && !request.requester.has_begun();
+        if is_shared && let Some(needed) = needed.confirmed_after(self.0.clock.now()) {
+            drop(response);
+            return self.look_up_and_serve(request, &needed).await;
+        }
+        Ok(response)
     }
 
     /// Returns `needed`, or else a requirement for a new download if the cached copy may be damaged.

@@ -99,6 +99,7 @@ impl ProxyWithUpstream {
             line: None,
             client: None,
             stated_digest: None,
+            is_sent_ahead: false,
             requester: Requester::for_tests(),
         }
     }

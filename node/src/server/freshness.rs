@@ -73,6 +73,7 @@ impl ClientService {
             line: None,
             client: None,
             stated_digest: None,
+            is_sent_ahead: false,
             requester,
         };
         let started_at = self.clock.now();

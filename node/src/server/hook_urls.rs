@@ -92,7 +92,8 @@ impl ClientService {
                 let admitted = self.admit_client_request(request, file.upstream_url(), file, recorder);
                 // The package manager's own request is the one that counts as traffic.
                 recorder.set_own_page("/-/early/".into());
-                return Ok(Box::pin(self.serve_early_request(admitted?.0, &url, run)).await);
+                let request = ClientRequest { is_sent_ahead: true, ..admitted?.0 };
+                return Ok(Box::pin(self.serve_early_request(request, &url, run)).await);
             }
             HookTarget::Expecting { url, digest } => {
                 request.extensions_mut().insert(digest);

@@ -565,8 +565,19 @@ impl ClientService {
         let stated_digest = parts.extensions.get().cloned();
         let method = parts.method;
         let headers = parts.headers;
-        let request =
-            ClientRequest { method, url, key, sources, names_mirror, headers, line, client, stated_digest, requester };
+        let request = ClientRequest {
+            method,
+            url,
+            key,
+            sources,
+            names_mirror,
+            headers,
+            line,
+            client,
+            stated_digest,
+            is_sent_ahead: false,
+            requester,
+        };
         recorder.mirror_list_host = request.mirror_list_host();
         Ok((request, body))
     }

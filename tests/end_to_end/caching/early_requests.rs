@@ -78,6 +78,32 @@ fn confirmation_from_before_a_command_never_counts_for_it() {
 }
 
 #[test]
+fn early_requests_do_not_rely_on_a_running_confirmation_but_share_the_next() {
+    let lab = Fixture::new();
+    lab.mirror.put(DATABASE_PATH, lab.mirror.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    let lab = &lab;
+    let update = std::thread::scope(|scope| {
+        scope.spawn(|| lab.get("live", DATABASE_PATH));
+        lab.node.wait_for(|| lab.mirror.requests(DATABASE_PATH).len() == 2);
+        let update = lab.publish(2);
+        for run in 1..=3 {
+            scope.spawn(move || lab.get(&format!("early/command-{run}"), DATABASE_PATH));
+        }
+        let metrics = || String::from_utf8(lab.node.get("/-/metrics").body).unwrap();
+        lab.node.wait_for(|| metrics().contains("\nimirror_revalidations_total 4\n"));
+        lab.mirror.release_stalled_responses();
+        update
+    });
+
+    let requests = lab.mirror.requests(DATABASE_PATH).len();
+    for run in 1..=3 {
+        assert_eq!(lab.get(&format!("live/command-{run}"), DATABASE_PATH).body, update);
+    }
+    assert_eq!(lab.mirror.requests(DATABASE_PATH).len(), requests);
+    assert_eq!(lab.mirror.requests(DATABASE_PATH)[2..].iter().filter(|request| request.sent > 0).count(), 1);
+}
+
+#[test]
 fn early_download_of_an_update_reaches_the_run_that_its_user_agent_names() {
     let lab = Fixture::new();
     let update = lab.publish(2);

@@ -408,6 +408,11 @@ impl<A> Requester<A> {
         task.await
     }
 
+    /// Returns whether a request of this requester's own has reached the limiter of an upstream server.
+    pub fn has_begun(&self) -> bool {
+        self.work.progress.borrow().has_begun
+    }
+
     /// Waits until the first request has reached the limiter of an upstream server.
     pub async fn wait_until_begun(&self) {
         self.wait_until(|progress| progress.has_begun).await;
