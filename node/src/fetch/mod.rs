@@ -77,7 +77,7 @@ pub(crate) use rfc9111::{Rfc9111Fetcher, Rfc9111Outcome};
 pub(crate) use silence::SilenceWatch;
 pub(crate) use start::DownloadStarter;
 pub(crate) use stored::{StoredCopies, UsableCopy, facts_of_entry, head_with_merged_etags};
-pub(crate) use version_search::{FoundVersion, VersionFinder, VersionRank};
+pub(crate) use version_search::{FoundVersion, VersionFinder, VersionRank, VersionSearch};
 
 use attempts::AttemptStarter;
 use known_version::KnownVersionFetcher;

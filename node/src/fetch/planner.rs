@@ -87,6 +87,7 @@ impl FetchPlanner {
             plan: FetchPlan::new(expected, conditions),
             conditions,
             needed,
+            stated_digest: None,
             cached: None,
             trusts_dates: true,
             is_retry: false,

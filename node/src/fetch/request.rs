@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::PrefetchThrottle;
 use super::waiters::SharedAttempts;
 use crate::cluster::description::encode_object_metadata;
-use crate::content::{KeyHash, Url, is_same_origin};
+use crate::content::{Digest, KeyHash, Url, is_same_origin};
 use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::os::clock::Timestamp;
 use crate::repository::{ExpectedChecksum, root};
@@ -46,6 +46,8 @@ pub(crate) struct FetchRequest {
     /// The mirror in the client's URL. It is `None` if there is only one source, or if the client requested `/NAME/`.
     pub(crate) named_mirror: Option<Url>,
     pub(crate) needed: Requirement,
+    /// The digest that the client has stated. It is only a claim, so it never judges a copy.
+    pub(crate) stated_digest: Option<Digest>,
     /// The stored copy to revalidate.
     pub(crate) cached: Option<Arc<CacheEntry>>,
     /// The inputs of `plan`, apart from `needed`. They change only through this type's methods, which update the

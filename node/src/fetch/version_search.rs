@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::Either;
 use http::header::{CACHE_CONTROL, CONTENT_LENGTH};
 use http::{Method, StatusCode};
 use imirror_common::hashing::digest_of;
@@ -54,6 +55,9 @@ pub(crate) struct FoundVersion {
     response: MirrorResponse,
 }
 
+/// A mirror's successful response, and its body.
+type ReceivedVersion = (MirrorResponse, Bytes);
+
 /// Begins each [`VersionSearch`], and downloads the version that it has found.
 pub(crate) struct VersionFinder {
     host_health: Arc<HostHealth>,
@@ -85,45 +89,36 @@ impl VersionFinder {
         })
     }
 
-    /// Begins to search the mirrors of `fetch` for the `valid` versions, of which the node has the one with `known_rank`.
-    /// `first_mirrors` is the number of mirrors that are asked at once.
-    pub(crate) fn begin_search(
-        self: &Arc<Self>,
-        fetch: &FetchRequest,
-        valid: &[ExpectedChecksum],
-        known_rank: Option<VersionRank>,
-        first_mirrors: usize,
-    ) -> VersionSearch {
+    /// Begins to search the mirrors of `fetch`, and at once sends the requests to as many as `first_mirrors`.
+    pub(crate) fn begin_search(self: &Arc<Self>, fetch: &FetchRequest, first_mirrors: usize) -> VersionSearch {
         let mirrors = self.mirror_order.mirrors_to_try(fetch);
-        let ask = |mirror: &Url| {
-            let request = self.clone().request_version(fetch.clone(), mirror.clone(), valid.to_vec());
+        let ask = |(index, mirror): (usize, &Url)| {
+            let request = self.clone().request_version(fetch.clone(), mirror.clone());
             let mirror = mirror.clone();
             // The request outlives the search, so that a mirror which was only slower does not remain silent.
-            async move {
-                let result = tasks::spawn("request a version", request).await;
+            let send = || tasks::spawn("request a version", request);
+            let task = if index < first_mirrors { Either::Left(send()) } else { Either::Right(async { send().await }) };
+            task.map(|result| {
                 (mirror, result.unwrap_or_else(|_| Err(Fault::internal("the request ended without a result"))))
-            }
+            })
             .boxed()
         };
+        let attempts = HedgedAttempts::new(timeouts::DEADLINE, mirrors.iter().enumerate().map(ask));
         VersionSearch {
             host_health: self.host_health.clone(),
-            attempts: HedgedAttempts::new(timeouts::DEADLINE, mirrors.iter().map(ask)).starting_with(first_mirrors),
+            attempts: attempts.starting_with(first_mirrors),
             pending: PendingMirrors::new(&self.host_health, self.clock.now(), &mirrors),
             awaited: mirrors.iter().take(first_mirrors).cloned().collect(),
+            valid: Vec::new(),
             ranks: Vec::new(),
-            newest_rank: known_rank.unwrap_or(UNLISTED),
+            newest_rank: UNLISTED,
             found: Vec::new(),
             mirrors,
             first_fault: None,
         }
     }
 
-    async fn request_version(
-        self: Arc<Self>,
-        fetch: FetchRequest,
-        mirror: Url,
-        valid: Vec<ExpectedChecksum>,
-    ) -> Result<FoundVersion, Fault> {
+    async fn request_version(self: Arc<Self>, fetch: FetchRequest, mirror: Url) -> Result<ReceivedVersion, Fault> {
         if fetch.cached.is_some()
             && let Some(fault) = self.mirror_order.reason_not_to_wait_for(&mirror, &fetch)
         {
@@ -142,13 +137,11 @@ impl VersionFinder {
         let (body, read_result) = fetch.requester.run_local_task(response.body.read_up_to(FILE_BYTES_MAX)).await;
         self.telemetry.count_bytes_from_upstream(body.len() as u64);
         read_result?;
-        let rank = valid.iter().position(|it| digest_of(it.digest.algorithm(), &body).as_ref() == Some(&it.digest));
         response.headers.insert(CONTENT_LENGTH, body.len().into());
         let (sender, chunks) = mpsc::channel(1);
         let _ = sender.send(body.clone()).await;
         response.body = UpstreamBody::assembled(chunks, &response.headers, mirror.host());
-        let response = MirrorResponse { response, partial: None, exchange };
-        Ok(FoundVersion { rank: rank.unwrap_or(UNLISTED), body, mirror, response })
+        Ok((MirrorResponse { response, partial: None, exchange }, body))
     }
 
     /// Continues `fetch`, which must expect the version in `found`, as if its own request had returned that version.
@@ -168,10 +161,12 @@ impl VersionFinder {
 
 pub(crate) struct VersionSearch {
     host_health: Arc<HostHealth>,
-    attempts: HedgedAttempts<'static, (Url, Result<FoundVersion, Fault>)>,
+    attempts: HedgedAttempts<'static, (Url, Result<ReceivedVersion, Fault>)>,
     pending: PendingMirrors,
     /// Those of the first mirrors that have no result yet.
     awaited: Vec<Url>,
+    /// The valid versions, newest first.
+    valid: Vec<ExpectedChecksum>,
     /// The mirrors that have responded, each with the rank of its version.
     ranks: Vec<(Url, VersionRank)>,
     /// The rank of the newest version that has been found or was already known.
@@ -184,12 +179,18 @@ pub(crate) struct VersionSearch {
 }
 
 impl VersionSearch {
-    /// Returns the first valid version in the order of the mirrors, which dnf would take, and a newer one if another of
-    /// the first mirrors has one.
+    /// Returns the first `valid` version in the order of the mirrors, which dnf would take, and a newer one if another of
+    /// the first mirrors has one. The node already has the version with `known_rank`.
     ///
     /// # Errors
     /// Fails with the first mirror's error if no mirror has a valid version.
-    pub(crate) async fn find_without_delay(&mut self) -> Result<(FoundVersion, Option<FoundVersion>), Fault> {
+    pub(crate) async fn find_without_delay(
+        &mut self,
+        valid: &[ExpectedChecksum],
+        known_rank: Option<VersionRank>,
+    ) -> Result<(FoundVersion, Option<FoundVersion>), Fault> {
+        self.valid = valid.to_vec();
+        self.newest_rank = known_rank.unwrap_or(UNLISTED);
         while self.found.is_empty() && self.take_next_result().await {}
         let slower_mirrors = async { while self.awaits_first_mirrors() && self.take_next_result().await {} };
         let _ = timeout(SLOWER_MIRROR_TIMEOUT, slower_mirrors).await;
@@ -218,7 +219,13 @@ impl VersionSearch {
         let Some((mirror, result)) = self.attempts.next().await else { return false };
         self.awaited.retain(|it| *it != mirror);
         self.pending.record_result(&mirror, result.is_ok().then_some(StatusCode::OK));
-        match result {
+        let rank_version = |(response, body): ReceivedVersion| {
+            let has_digest =
+                |it: &ExpectedChecksum| digest_of(it.digest.algorithm(), &body).as_ref() == Some(&it.digest);
+            let rank = self.valid.iter().position(has_digest).unwrap_or(UNLISTED);
+            FoundVersion { rank, body, mirror: mirror.clone(), response }
+        };
+        match result.map(rank_version) {
             Ok(found) if found.rank == UNLISTED => {
                 let detail = "a version of the metadata that the metalink does not list";
                 self.first_fault.get_or_insert(Fault::malformed_response(mirror.authority(), detail));

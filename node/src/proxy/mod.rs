@@ -104,7 +104,7 @@ pub struct ClientRequest {
     pub line: Option<RequestLine>,
     /// Identifies the client and its connection.
     pub client: Option<ClientConnection>,
-    /// The digest that the client expects of a package, if it has stated one.
+    /// The digest that the client expects of a package or of `repomd.xml`, if it has stated one.
     pub stated_digest: Option<Digest>,
     /// Whether the response will stand for a later request, so that only a confirmation counts which the node has
     /// requested after this request arrived.
@@ -203,7 +203,8 @@ impl Proxy {
         let trusts_dates = is_conditional || request.method == Method::HEAD;
         let requester = request.requester.clone();
         let fetch = self.0.planner.new_fetch_for(resolved, needed.clone(), FetchPurpose::Client);
-        FetchRequest { headers, trusts_dates, requester, ..fetch.for_client_of(request.named_mirror()) }
+        let stated_digest = request.stated_digest.clone();
+        FetchRequest { headers, trusts_dates, requester, stated_digest, ..fetch.for_client_of(request.named_mirror()) }
     }
 
     /// Handles a request. Errors are converted into error responses.

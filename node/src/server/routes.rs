@@ -439,18 +439,21 @@ impl ClientService {
         let route = file.route;
         let named = file.named.clone();
         let stated_repomd = request.extensions().get::<StatedRepomd>().cloned();
-        let (client_request, body) = self.admit_client_request(request, file.upstream_url(), file, recorder)?;
+        let (mut client_request, body) = self.admit_client_request(request, file.upstream_url(), file, recorder)?;
         let is_upload = matches!(client_request.method, Method::PUT | Method::PATCH | Method::DELETE);
         if is_upload && self.repos.is_read_only(&client_request.key) {
             let text = "This repository has `read_only = true` on the node. Deploy to upstream's own URL.\n";
             return Ok(into_proxy_response(method_not_allowed("GET, HEAD, POST", text)));
         }
-        if let Some(stated) = stated_repomd
-            && let Some(response) = Box::pin(self.proxy.confirm_by_metalink(&client_request, &stated)).await
+        if let Some(stated) = &stated_repomd
+            && let Some(response) = Box::pin(self.proxy.confirm_by_metalink(&client_request, stated)).await
         {
             return Ok(response);
         }
-        if let Some(repo) = self.repos.find_by_repomd_url(&client_request.key) {
+        if let Some(stated) = stated_repomd.filter(|stated| stated.url == client_request.key) {
+            // The fetch then refreshes the metalink while it contacts the mirrors.
+            client_request.stated_digest = Some(stated.digest);
+        } else if let Some(repo) = self.repos.find_by_repomd_url(&client_request.key) {
             self.mirror_lists.refresh_if_stale(&repo).await;
         }
         if let Some(body) = body.filter(|body| !hyper::body::Body::is_end_stream(body)) {

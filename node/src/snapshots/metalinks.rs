@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::RepositorySnapshots;
 use crate::family::classify_url;
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, FoundVersion, SourceOutcome, VersionRank};
+use crate::fetch::{FetchOutcome, FetchRequest, FoundVersion, SourceOutcome, VersionRank, VersionSearch};
 use crate::os::tasks;
 use crate::repository::ExpectedChecksum;
 use crate::repository::metalink::RepomdVersions;
@@ -21,12 +21,26 @@ const FIRST_MIRRORS: usize = 2;
 const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 impl RepositorySnapshots {
+    /// Refreshes the metalink for a client that has stated the newest version in its own. If the site lacks that version,
+    /// a search will follow, so it begins meanwhile and is returned. Only the node's metalink judges its results.
+    pub(super) async fn refresh_metalink_during_search(&self, fetch: &FetchRequest) -> Option<VersionSearch> {
+        let stated = ExpectedChecksum { digest: fetch.stated_digest.clone()?, size: None };
+        let (lists, repo) = self.mirror_list_of(&fetch.url)?;
+        let newest = fetch.clone().with_checksum(&stated);
+        let is_in_site = self.is_on_peer(&newest) || self.find_newest_cached(fetch, &[stated]).await.is_some();
+        let needs_search = !is_in_site && repo.repomd_versions_from_metalink().is_some();
+        let search = needs_search.then(|| self.begin_search(&newest));
+        fetch.requester.run_local_task(lists.refresh_if_stale(&repo)).await;
+        search
+    }
+
     /// Fetches the newest valid version of `repomd.xml` that the site or the first mirrors have. The first mirror's
-    /// version beats another mirror's newer one whose files are missing.
+    /// version beats another mirror's newer one whose files are missing. `search` is one that has already begun.
     pub(super) async fn fetch_repomd_listed_in_metalink(
         &self,
         fetch: FetchRequest,
         permitted: &RepomdVersions,
+        search: Option<VersionSearch>,
     ) -> FetchOutcome {
         let valid: Vec<_> =
             permitted.digests_and_sizes().map(|(digest, size)| ExpectedChecksum { digest, size }).collect();
@@ -34,21 +48,33 @@ impl RepositorySnapshots {
             return FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"));
         };
         let cached = self.find_newest_cached(&fetch, &valid).await;
-        let is_on_peer = newest.plan.may_use_peers() && self.0.site.is_available_from_peers(&newest.key);
         let (client_is_served, _serving) = oneshot::channel();
         if let Some((0, entry)) = &cached {
             return self.use_cached_repomd(&fetch, entry).await;
         }
-        if is_on_peer {
+        if self.is_on_peer(&newest) {
             return self.register_repomd(self.fetch_file_or_switch_metadata(newest).await).await;
         }
         let cached_rank = cached.as_ref().map(|(rank, _)| *rank);
-        let found = self.search_mirrors(&newest, &valid, cached_rank, client_is_served).await;
+        let search = search.unwrap_or_else(|| self.begin_search(&newest));
+        let found = self.search_mirrors(search, &newest, &valid, cached_rank, client_is_served).await;
         match (found, cached) {
             (Ok(found), Some((rank, entry))) if rank <= found.rank => self.use_cached_repomd(&fetch, &entry).await,
             (Ok(found), _) => self.use_found_repomd(fetch, &valid, found).await,
             (Err(fault), _) => outcome_of_failure(&fetch, fault),
         }
+    }
+
+    fn is_on_peer(&self, version: &FetchRequest) -> bool {
+        version.plan.may_use_peers() && self.0.site.is_available_from_peers(&version.key)
+    }
+
+    fn is_search_due(&self, newest: &FetchRequest) -> bool {
+        self.0.version_searches.get(&newest.key).is_none_or(|at| self.0.clock.now().since(at) >= SEARCH_INTERVAL_MIN)
+    }
+
+    fn begin_search(&self, newest: &FetchRequest) -> VersionSearch {
+        self.0.version_finder.begin_search(newest, if self.is_search_due(newest) { FIRST_MIRRORS } else { 1 })
     }
 
     async fn find_newest_cached(
@@ -69,24 +95,22 @@ impl RepositorySnapshots {
     /// unless there has just been one. It switches to a newer version once `client_is_served` is closed.
     async fn search_mirrors(
         &self,
+        mut search: VersionSearch,
         newest: &FetchRequest,
         valid: &[ExpectedChecksum],
         cached_rank: Option<VersionRank>,
         mut client_is_served: oneshot::Sender<()>,
     ) -> Result<FoundVersion, Fault> {
-        let searches = &self.0.version_searches;
         let now = self.0.clock.now();
-        let is_due = searches.get(&newest.key).is_none_or(|at| now.since(at) >= SEARCH_INTERVAL_MIN);
-        let mut search =
-            self.0.version_finder.begin_search(newest, valid, cached_rank, if is_due { FIRST_MIRRORS } else { 1 });
-        let (mut found, newer) = search.find_without_delay().await?;
+        let is_due = self.is_search_due(newest);
+        let (mut found, newer) = search.find_without_delay(valid, cached_rank).await?;
         if let Some(newer) = newer
             && !self.is_found_incomplete(newest, &newer.body).await
         {
             found = newer;
         }
         if is_due && found.rank > 0 {
-            searches.insert(newest.key, now);
+            self.0.version_searches.insert(newest.key, now);
             let snapshots = self.clone();
             let fetch = newest.clone();
             let valid = valid.to_vec();

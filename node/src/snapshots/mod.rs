@@ -188,9 +188,10 @@ impl RepositorySnapshots {
 
     /// Fetches a file without joining a concurrent fetch of the same key.
     async fn fetch_without_collapsing(&self, fetch: FetchRequest) -> FetchOutcome {
+        let search = self.refresh_metalink_during_search(&fetch).await;
         let repo = self.0.repos.find_by_repomd_url(&fetch.url);
         if let Some(permitted) = repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
-            return self.fetch_repomd_listed_in_metalink(fetch, &permitted).await;
+            return self.fetch_repomd_listed_in_metalink(fetch, &permitted, search).await;
         }
         self.fetch_file_or_switch_metadata(fetch).await
     }

@@ -228,42 +228,76 @@ fn wrong_stated_digest_changes_nothing_for_other_clients() {
     }
 }
 
+const REPOMD_PATH: &str = "/repodata/repomd.xml";
+
+/// A mirror with a metalink, and a node whose copies of that metalink and of `first` are five minutes old.
+struct MetalinkFixture {
+    mirror: Origin,
+    node: Node,
+    first: Vec<u8>,
+}
+
+impl MetalinkFixture {
+    fn new() -> Self {
+        let mirror = Origin::start();
+        let node = Node::start(&[mirror.address()], "");
+        let mut lab = Self { mirror, node, first: Vec::new() };
+        lab.first = lab.publish(1);
+        assert_eq!(lab.get_repomd(Some(b"false")), lab.first);
+
+        lab.node.stop();
+        let mut backdate = std::process::Command::new("find");
+        backdate.arg(lab.node.dir()).args(["-path", "*/metalinks/*", "-type", "f"]);
+        assert!(backdate.args(["-exec", "touch", "-d", "5 minutes ago", "{}", "+"]).status().unwrap().success());
+        lab.node.run();
+        lab
+    }
+
+    fn publish(&self, revision: u8) -> Vec<u8> {
+        let repomd = repomd_xml(Some(revision), "repodata/primary.xml", b"index").into_bytes();
+        self.mirror.put("/repodata/primary.xml", Page::new(b"index".into()));
+        self.mirror.put(REPOMD_PATH, Page::new(repomd.clone()));
+        self.mirror.put("/metalink", metalink_page(&[&repomd], &[self.mirror.url("")]));
+        repomd
+    }
+
+    fn get_repomd(&self, stated: Option<&[u8]>) -> Vec<u8> {
+        let stated = stated.map(|content| format!("&imirror-repomd={}", sha256_hex(content))).unwrap_or_default();
+        self.node.get(&format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?countme=0{stated}", self.mirror.address())).body
+    }
+}
+
 #[test]
 fn digest_from_the_clients_metalink_selects_repomd_for_that_client_alone() {
-    const REPOMD_PATH: &str = "/repodata/repomd.xml";
-    let mirror = Origin::start();
-    let mut node = Node::start(&[mirror.address()], "");
-    let publish = |revision| {
-        let repomd = repomd_xml(Some(revision), "repodata/primary.xml", b"index").into_bytes();
-        mirror.put("/repodata/primary.xml", Page::new(b"index".into()));
-        mirror.put(REPOMD_PATH, Page::new(repomd.clone()));
-        mirror.put("/metalink", metalink_page(&[&repomd], &[mirror.url("")]));
-        repomd
-    };
-    let url = format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?countme=0", mirror.address());
-    let stating = |content: &[u8]| format!("{url}&imirror-repomd={}", sha256_hex(content));
-    let first = publish(1);
-    assert_eq!(node.get(&stating(b"false")).body, first);
+    let lab = MetalinkFixture::new();
+    let second = lab.publish(2);
+    let before = lab.mirror.requests("/metalink").len();
+    assert_eq!(lab.get_repomd(Some(&lab.first)), lab.first);
+    assert_eq!(lab.mirror.requests("/metalink").len(), before);
+    assert_eq!(lab.get_repomd(None), second);
+}
 
-    node.stop();
-    let mut backdate = std::process::Command::new("find");
-    backdate.arg(node.dir()).args([
-        "-path",
-        "*/metalinks/*",
-        "-type",
-        "f",
-        "-exec",
-        "touch",
-        "-d",
-        "5 minutes ago",
-        "{}",
-        "+",
-    ]);
-    assert!(backdate.status().unwrap().success());
-    node.run();
-    let second = publish(2);
-    let before = mirror.requests("/metalink").len();
-    assert_eq!(node.get(&stating(&first)).body, first);
-    assert_eq!(mirror.requests("/metalink").len(), before);
-    assert_eq!(node.get(&url).body, second);
+#[test]
+fn stated_version_that_the_site_lacks_is_requested_together_with_the_metalink() {
+    for is_true in [true, false] {
+        let lab = MetalinkFixture::new();
+        let second = lab.publish(2);
+        lab.mirror.put("/metalink", lab.mirror.page("/metalink").with_misbehaviour(Misbehaviour::NoResponse));
+        std::thread::scope(|scope| {
+            let response = scope.spawn(|| lab.get_repomd(Some(if is_true { &second } else { b"false" })));
+            lab.node.wait_for(|| ["/metalink", REPOMD_PATH].map(|path| lab.mirror.requests(path).len()) == [2, 2]);
+            lab.mirror.release_stalled_responses();
+            assert_eq!(response.join().unwrap(), second, "{is_true}");
+        });
+        assert_eq!(lab.mirror.requests(REPOMD_PATH).len(), 2, "{is_true}");
+    }
+}
+
+#[test]
+fn stated_version_that_the_nodes_metalink_does_not_list_is_never_served() {
+    let lab = MetalinkFixture::new();
+    let forged = repomd_xml(Some(2), "repodata/primary.xml", b"index").into_bytes();
+    lab.mirror.put(REPOMD_PATH, Page::new(forged.clone()));
+    assert_eq!(lab.get_repomd(Some(&forged)), lab.first);
+    assert_eq!(lab.get_repomd(None), lab.first);
 }
