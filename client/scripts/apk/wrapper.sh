@@ -1,7 +1,7 @@
 
 # --- The apk wrapper gives apk a copy of its repository list in which the URLs point to a node. apk has no fallback
 # between mirrors, and it names cached indexes after their URLs. The wrapper therefore waits for apk to exit. The
-# wrapper then runs apk again if the node went down, and renames the cached indexes so that apk also finds them when it
+# wrapper then runs apk again if the node has failed it, and renames the cached indexes so that apk also finds them when it
 # runs without the wrapper.
 
 # Parses apk's options to find the subcommand and the files that apk will read.
@@ -280,11 +280,17 @@ run_with_node() { # ARGUMENT…
   rm -f "$list"
 }
 
-# Succeeds if apk failed because the node went down. A second run is safe, because apk does only the remaining work. The
-# exception is `apk fix`, which would repeat the finished work too.
-# Reads $status, $is_interrupted, $command, $node.
+# Succeeds if apk may have failed because of the node: it has gone down, or the URL of an old index lacks a package. A
+# second run is safe, because apk does only the remaining work. The exception is `apk fix`, which would repeat the
+# finished work too.
+# Reads $status, $is_interrupted, $command, $node, $stale_warnings. Sets $why.
 needs_second_run() {
-  [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] && ! is_node "$node"
+  [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] || return
+  if [ -n "$stale_warnings" ]; then
+    why="apk has failed with the old copies from $node"
+  else
+    ! is_node "$node" && why="$node has stopped responding"
+  fi
 }
 
 user_agent=libfetch/2.0
@@ -302,7 +308,7 @@ if parse_arguments "$@" && may_download && can_rename_indexes; then
   generate_repositories
   if run_with_node "$@"; then
     needs_second_run || exit "$status"
-    printf 'imirror: %s has stopped responding. Running apk again without the cache.\n' "$node" >&2
+    printf 'imirror: %s. Running apk again without the cache.\n' "$why" >&2
   fi
 fi
 exec_as_caller "$program" "$@"

@@ -521,6 +521,8 @@ fn private_urls_are_never_sent_to_a_node() {
 
 // --- apk
 
+const APK_INDEX_PATH: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
+
 fn apk_client(lab: &WrapperFixture) -> (ClientMachine, String) {
     let repositories = ("/etc/apk/repositories", "BASE/v3.20/main\n#BASE/v3.20/community\n");
     let (client, output) =
@@ -605,8 +607,19 @@ fn apk_falls_back_when_only_apk_itself_reaches_the_server() {
     let proxy = Origin::start();
     // Nothing listens at this address, so only the proxy can deliver the index.
     let url = format!("http://{}", reserve_loopback_port());
-    proxy.put(&format!("{url}/x86_64/APKINDEX.tar.gz"), lab.origin.page("/v3.20/main/x86_64/APKINDEX.tar.gz"));
+    proxy.put(&format!("{url}/x86_64/APKINDEX.tar.gz"), lab.origin.page(APK_INDEX_PATH));
     client.sh(&format!("echo {url} >/etc/apk/repositories; HTTP_PROXY={} apk update", proxy.url("")));
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apk_gets_an_uncached_package_while_only_the_index_fails() {
+    let lab = WrapperFixture::new(apk_repository);
+    let (client, _) = apk_client(&lab);
+    client.sh("apk update");
+    lab.origin.put(APK_INDEX_PATH, lab.origin.page(APK_INDEX_PATH).with_misbehaviour(Misbehaviour::Status(503)));
+    let output = client.sh("touch -d @1 /var/cache/apk/*; apk add second 2>&1");
+    assert!(output.contains("Updates may be missing") && output.contains("Installing second"), "{output}");
 }
 
 #[test]
