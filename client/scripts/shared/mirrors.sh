@@ -163,6 +163,9 @@ mirror_serves() { # MIRROR
   set -- "$user_agent imirror-run/$run_id" "$file_url"
   if command -v curl >/dev/null; then
     [ "$(run_curl -fL --connect-timeout 2 -m $UPSTREAM_TIMEOUT -r 0-0 -A "$@" | head -c 1 | wc -c)" = 1 ]
+  elif [ -n "${https_proxy:-}${HTTPS_PROXY:-}" ] && [ "${2#https:}" != "$2" ] && ! wget --version >/dev/null 2>&1; then
+    # BusyBox's wget cannot open a tunnel, so its failure would prove nothing.
+    return 0
   else
     run_wget $UPSTREAM_TIMEOUT -q --spider -U "$@" </dev/null 2>/dev/null
   fi
