@@ -139,6 +139,7 @@ print_section() {
     else
       printf '%s' "$proxy_setting"
       save_further_urls
+      printf '%s\t%s\n' "$url" "$root/var/cache/zypp/raw/$alias/$REPOMD" >>"$work/own-metadata"
       # If the vendor refuses a token, an old libzypp takes a `plugin:` URL for an empty directory despite its type.
       case $has_type:${query%%=*}:$url in
         yes:url:*\?*) if is_known_rpm_md; then print_base_urls; fi ;;

@@ -104,6 +104,23 @@ add_upstream_url() {
   esac
 }
 
+# Succeeds if zypper's own copy of the repository's repomd.xml lists a later index than TEXT does.
+# Reads $work, $url, $list.
+has_newer_metadata_than() { # TEXT
+  kept_time=$(printf '%s\n' "$1" | print_latest_timestamp)
+  [ -n "$kept_time" ] && while IFS=$tab read -r known own_file; do
+    [ "$known" = "$url$list" ] && [ -r "$own_file" ] || continue
+    own_time=$(print_latest_timestamp <"$own_file")
+    [ "${own_time:-0}" -le "$kept_time" ] || return 0
+  done <"$work/own-metadata"
+  return 1
+}
+
+# Prints the latest time in the repomd.xml on standard input.
+print_latest_timestamp() {
+  tr '<' '\n' | sed -n 's/^timestamp>\([0-9]\{1,18\}\).*/\1/p' | sort -n | tail -n 1
+}
+
 # Finds the URLs of a repository while a node responds.
 # Reads $work, $mirrors, $sends_early_requests and the proxy variables. Sets $results, which stays empty if no entry works, and $why.
 resolve_with_node() {
@@ -111,6 +128,8 @@ resolve_with_node() {
   split_lines "$mirrors" find_working_entry $REPOMD || return 0
   case $working_kind in
     kept)
+      # `zypper dup` would downgrade the packages that this machine has got elsewhere.
+      if has_newer_metadata_than "$answer"; then why='the node has only older metadata than this machine' && return; fi
       print_stale_warning "$url$list" >>"$work/warnings"
       # The wrapper's `expire_unconfirmed_metadata` looks for this marker.
       true >"$RUN/zypper-unconfirmed"

@@ -78,6 +78,18 @@ fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_i
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn zypper_gets_no_old_copy_that_is_older_than_its_own_metadata() {
+    let lab = HooksFixture::new("dash");
+    let (command, path) = REFRESH_COMMANDS[2];
+    lab.client.sh(command);
+    lab.client.sh("sed -i 's,<timestamp>,&1,' /var/cache/zypp/raw/*/repodata/repomd.xml");
+    lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::Status(500)));
+    let output = lab.client.sh(&format!("{command} 2>&1 || echo failed"));
+    assert!(output.ends_with("failed\n") && !output.contains(STALE_WARNING), "{output}");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pacman_uses_later_mirrors_through_the_node() {
     let lab = HooksFixture::new("dash");
     let url = lab.client.sh("pacman -Sy >/dev/null; pacman -Sp imirror-hello");
