@@ -18,7 +18,7 @@ use super::meter::ResponseRecorder;
 use super::run_reports::RunEvent;
 use super::stale_metadata::is_unconfirmed;
 use crate::content::Url;
-use crate::family::{ContentClass, Family, classify_url};
+use crate::family::{ContentClass, Family, classify_url, signed_package};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::proxy::hook_target::{HookRun, HookTarget};
@@ -107,7 +107,13 @@ impl ClientService {
         }
         let file = self.file_on_mirror(url.clone());
         if classify_url(&url).class == ContentClass::Package {
-            return self.serve_mirror_url(request, file, recorder).await;
+            let response = self.serve_mirror_url(request, file, recorder).await;
+            if signed_package(&url).is_none() {
+                return response;
+            }
+            // pacman requests a signature only from the server of its package, and so cannot fail over by itself.
+            let response = response.unwrap_or_else(|fault| self.record_and_report_fault(&fault, recorder));
+            return Ok(response.or_redirect_to_upstream(&url));
         }
         Ok(match self.admit_client_request(request, file.upstream_url(), file, recorder) {
             Ok((request, _)) => Box::pin(self.serve_live_metadata(&request, &url, run)).await,

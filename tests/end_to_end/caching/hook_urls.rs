@@ -84,6 +84,16 @@ fn live_url_redirects_a_signature_that_the_mirror_refuses_to_the_node() {
 }
 
 #[test]
+fn live_url_redirects_the_signature_of_a_package_unless_it_is_missing() {
+    let mirror = Origin::start();
+    let node = Node::start(&[mirror.address()], "");
+    let path = "/core/a-1-1-any.pkg.tar.zst.sig";
+    assert_eq!(get_live(&node, &mirror, path).status, 404);
+    mirror.put(path, Page::new(b"signature".into()).with_misbehaviour(Misbehaviour::FailsForNodes));
+    assert_redirects_to(&get_live(&node, &mirror, path), &mirror.url(path));
+}
+
+#[test]
 fn live_url_forwards_a_403_for_an_optional_file_only_while_the_mirror_serves_the_metadata() {
     for (top_level, optional) in [
         (DATABASE_PATH, "/core/core.db.sig"),
