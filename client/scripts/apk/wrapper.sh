@@ -140,7 +140,8 @@ map_repository() { # URL [COMPONENT…]
   base=${1%/}
   [ "$first_index" != "$base" ] || base=${base%/*}
   may_request_from_node "$base" || return
-  if has_recent_index "$first_index"; then
+  # apk follows the node's redirects without its proxy, so it then depends on the probe.
+  if [ -z "${http_proxy:-}${HTTP_PROXY:-}${https_proxy:-}${HTTPS_PROXY:-}" ] && has_recent_index "$first_index"; then
     live_at_node "$base" && working_kind=live working_url=$at
   else
     find_working_entry "${first_index#"$base"/}" "$base"

@@ -631,8 +631,11 @@ fn apk_wrapper_sends_no_probe_while_apk_has_a_recent_index() {
     let before = lab.origin.requests(APK_INDEX_PATH).len();
     client.sh("apk add second");
     assert_eq!(lab.origin.requests(APK_INDEX_PATH).len(), before);
-    client.sh("apk add -U second");
-    assert!(lab.origin.requests(APK_INDEX_PATH).len() > before);
+    for command in ["apk add -U second", "HTTPS_PROXY=http://127.0.0.1:1 apk add second"] {
+        let before = lab.origin.requests(APK_INDEX_PATH).len();
+        client.sh(command);
+        assert!(lab.origin.requests(APK_INDEX_PATH).len() > before, "{command}");
+    }
     assert_eq!(lab.package_download_counts(), (0, 1));
 }
 
