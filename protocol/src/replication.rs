@@ -38,7 +38,7 @@ const REFUSED_COPY_PAUSE_MAX: Duration = Duration::from_secs(300);
 const FULL_NODE_REFUSAL_PAUSE: Duration = Duration::from_secs(3600);
 /// Free space is compared in steps of this size (of 255), so that load decides between nodes with a similar amount. A
 /// node with less than one step counts as full.
-pub(crate) const FREE_SPACE_STEP: u8 = 32;
+const FREE_SPACE_STEP: u8 = 32;
 /// The maximum number of popular objects that this node has asked other nodes to copy, and whose copying has not
 /// finished yet.
 const PENDING_COPIES_MAX: usize = 8;

@@ -156,10 +156,7 @@ pub(super) fn format_drain_result(report: &DrainProgress) -> String {
         "the drain failed because the node cannot read its cache index. See the node's log, and run this command again"
             .to_owned()
     } else if report.left == 0 && report.skipped > 0 {
-        format!(
-            "{} replaced or long unused files were skipped, because no peer has free space. This node can be stopped now",
-            report.skipped
-        )
+        format!("{} replaced or long unused files were skipped. This node can be stopped now", report.skipped)
     } else if report.left == 0 {
         "all files are also cached on other nodes, so this node can be stopped now".to_owned()
     } else {

@@ -429,11 +429,6 @@ impl Site {
         self.0.lock_state().cluster.reliable_peers_with_object(to_protocol_key(key)).next()
     }
 
-    /// See [`Cluster::find_peer_with_free_space`].
-    pub fn find_peer_with_free_space(&self, key: &KeyHash) -> Option<NodeId> {
-        self.0.lock_state().cluster.find_peer_with_free_space(to_protocol_key(key))
-    }
-
     /// Returns whether this node's copy of `key` is redundant. When several nodes of a zone (nodes with fast links
     /// between them) cache an object, one of them is chosen to keep it, and the copies on the others are redundant.
     pub fn is_own_copy_redundant(&self, key: &KeyHash) -> bool {

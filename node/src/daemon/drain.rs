@@ -1,8 +1,8 @@
 //! Drains a node. Objects that only this node has are copied to its peers, so that it can be stopped without the site
 //! losing cached content.
 //!
-//! The peers may be full, so the most recently used objects go first, and dead files go only into free space. All keys of
-//! an object go to one peer, one after the other, so that the object is transferred once.
+//! The peers may be full, so the most recently used objects go first. Dead files are skipped, because a peer counts each
+//! copy as just used. All keys of an object go to one peer, one after the other, so that the object is transferred once.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -164,7 +164,7 @@ enum HandoverOutcome {
     NotNeeded,
     Copied,
     NotCopied,
-    /// No peer has free space for this dead file.
+    /// Only this node has the object, but it is a dead file.
     Skipped,
 }
 
@@ -259,16 +259,15 @@ impl Handovers {
             if site.copies_on_other_nodes(key) > 0 {
                 continue;
             }
-            let receiver = if is_dead { holder.or_else(|| site.find_peer_with_free_space(key)) } else { holder };
-            if is_dead && receiver.is_none() {
-                outcome = HandoverOutcome::Skipped;
+            if is_dead {
+                outcome = if holder.is_some() { HandoverOutcome::NotNeeded } else { HandoverOutcome::Skipped };
                 break;
             }
-            if let Some(peer) = site.hand_object_to_peer(key, receiver).await {
+            if let Some(peer) = site.hand_object_to_peer(key, holder).await {
                 holder = Some(peer);
                 outcome = HandoverOutcome::Copied;
             } else if self.is_still_sole_copy(key).await {
-                outcome = if is_dead { HandoverOutcome::Skipped } else { HandoverOutcome::NotCopied };
+                outcome = HandoverOutcome::NotCopied;
                 break;
             }
         }
@@ -306,11 +305,11 @@ impl Handovers {
     }
 }
 
-/// Groups `keys` by their objects. The most recently used objects come first, and dead files last.
+/// Groups `keys` by their objects. The most recently used objects come first.
 fn objects_by_priority(keys: &mut [CachedKey]) -> Vec<&[CachedKey]> {
     keys.sort_unstable_by_key(|key| key.object);
     let mut objects: Vec<_> = keys.chunk_by(|a, b| a.object == b.object).collect();
-    objects.sort_unstable_by_key(|keys| keys.iter().map(|key| (key.is_dead, Reverse(key.used_at))).min());
+    objects.sort_unstable_by_key(|keys| keys.iter().map(|key| Reverse(key.used_at)).min());
     objects
 }
 
@@ -411,14 +410,14 @@ mod tests {
     }
 
     #[test]
-    fn recently_used_objects_go_first_and_dead_files_last() {
-        let key = |(object, used_at, is_dead)| CachedKey {
+    fn recently_used_objects_go_first() {
+        let key = |(object, used_at)| CachedKey {
             object: [object; 8],
             key: KeyHash([0; 16]),
             used_at: Timestamp(used_at),
-            is_dead,
+            is_dead: false,
         };
-        let mut keys = [(3, 1, true), (1, 9, true), (2, 5, false), (3, 7, false)].map(key);
+        let mut keys = [(3, 1), (1, 2), (2, 5), (3, 7)].map(key);
         let order: Vec<_> = objects_by_priority(&mut keys).iter().map(|keys| (keys[0].object[0], keys.len())).collect();
         assert_eq!(order, [(3, 2), (2, 1), (1, 1)]);
     }

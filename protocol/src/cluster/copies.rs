@@ -11,7 +11,7 @@ use crate::identity::{Key, NodeId};
 use crate::message::Message;
 use crate::output::{Output, PeerFault};
 use crate::rendezvous::coordinator_for_key;
-use crate::replication::{FREE_SPACE_STEP, ReplicationCandidate, choose_copy_receiver_and_source};
+use crate::replication::{ReplicationCandidate, choose_copy_receiver_and_source};
 use crate::time::Instant;
 
 /// The maximum number of objects that this node copies from peers at the same time.
@@ -157,13 +157,6 @@ impl Cluster {
             // key.
             self.broadcast_status();
         }
-    }
-
-    /// Returns a peer that accepts a copy of `key` and reports free space, if possible in this zone.
-    pub fn find_peer_with_free_space(&self, key: Key) -> Option<NodeId> {
-        let mut peers = self.replication_candidates(key);
-        peers.retain(|it| it.node != self.own && it.accepts_copy && it.free_space >= FREE_SPACE_STEP);
-        peers.iter().max_by_key(|it| (!self.is_in_other_zone(it.node), it.free_space)).map(|it| it.node)
     }
 
     pub(super) fn start_object_handover(&mut self, key: Key, first_peer: Option<NodeId>) {

@@ -13,6 +13,10 @@ fn succeed(node: &Node, arguments: &[&str]) {
     assert!(output.status.success(), "{output:?}");
 }
 
+fn look_up(node: &Node, url: &str) -> serde_json::Value {
+    serde_json::from_slice(&node.command(&["lookup", "--json", url]).output().unwrap().stdout).unwrap()
+}
+
 fn has_parsed_index(node: &Node) -> bool {
     let mut files = std::fs::read_dir(node.dir().join("cache/catalogue")).unwrap().flatten();
     files.any(|file| file.path().extension().is_some_and(|it| it == "list"))
@@ -94,6 +98,24 @@ fn full_peer_takes_a_replica_and_each_current_file_of_a_drain_once() {
     assert_eq!(received(), current.len());
     mirrors.iter().for_each(|mirror| mirror.set_down(true));
     mirrors.iter().for_each(|mirror| download(&peer, mirror, current));
+}
+
+#[test]
+fn drain_skips_dead_files_although_the_peer_has_free_space() {
+    let origin = Origin::start();
+    let site = start_site_with_repository(&origin);
+    let (leaving, peer) = (&site[0], &site[1]);
+    let [replaced, current] = ["a", "b"].map(|name| origin.url(&pool_path(name)));
+    assert_eq!(leaving.get(&replaced).status, 200);
+    for day in 2..6 {
+        publish_deb_repository(&origin, day, &[("b", b"!<arch>\nb"), (&format!("day{day}"), b"!<arch>\nc")]);
+        fetch_metadata(leaving, &origin);
+    }
+    assert_eq!(leaving.get(&current).status, 200);
+    leaving.wait_for(|| look_up(leaving, &replaced)["said"]["generation"] == "superseded");
+
+    succeed(leaving, &["drain"]);
+    assert_eq!([&replaced, &current].map(|url| look_up(peer, url)["stored"].is_object()), [false, true]);
 }
 
 #[test]

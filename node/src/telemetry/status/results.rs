@@ -105,7 +105,7 @@ pub struct DrainProgress {
     pub handed: u64,
     /// The number of objects that only this node has and that no peer accepted.
     pub left: u64,
-    /// The number of replaced or long unused objects for which no peer had free space. They are not part of `left`.
+    /// The number of replaced or long unused objects that only this node has. They are neither copied nor part of `left`.
     #[serde(default)]
     pub skipped: u64,
     pub finished: bool,
