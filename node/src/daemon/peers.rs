@@ -18,6 +18,7 @@ use crate::cluster::site::{LoadAndCacheUsage, PeerPurgeRequest, SiteCallbacks};
 use crate::content::KeyHash;
 use crate::family::ContentClass;
 use crate::fetch::{PeerFetcher, Purger};
+use crate::os::clock::Timestamp;
 use crate::os::load::CpuLoad;
 use crate::repository::{MetadataGenerations, Standing};
 use crate::server::detour::serve_detour;
@@ -196,13 +197,10 @@ impl StoreObserver for StoreWatcher {
         self.site.is_own_copy_redundant(key)
     }
 
-    fn standing(&self, CacheEntry { url, class, digest, size, stored_at, .. }: &CacheEntry) -> Standing {
+    fn standing(&self, entry: &CacheEntry, used_at: Timestamp) -> Standing {
+        let CacheEntry { url, class, digest, size, stored_at, .. } = entry;
         match class {
-            ContentClass::Package => match self.generations.standing_of_package(url, *stored_at) {
-                // No parsed index has ever listed this package, so it belongs to the unparsed one.
-                Standing::ProbablyReplaced if digest.is_none() => Standing::Unknown,
-                standing => standing,
-            },
+            ContentClass::Package => self.generations.standing_of_package(url, digest.as_ref(), used_at),
             ContentClass::ImmutableMetadata | ContentClass::MutableMetadata => {
                 self.generations.standing_of_index(url, digest.as_ref(), *size, *stored_at)
             }

@@ -5,7 +5,6 @@ use crate::config::NonRepositoryContentPolicy;
 use crate::content::{KeyHash, Url};
 use crate::family::package_name_with_arch;
 use crate::fault::Fault;
-use crate::os::clock::Timestamp;
 use crate::proxy::spelling::common_spellings;
 use crate::repository::Standing;
 use crate::rules::build_files::{Form, without_own_labels};
@@ -48,6 +47,7 @@ impl FileSearch {
         let in_memory = |entry: &CacheEntry| {
             self.store.lookup_open_object(&entry.key).is_some_and(|hot| hot.blob.is_held_in_memory())
         };
+        let listed = self.checksum_from_metadata(&resolved.key, entry.as_deref());
         let stored = entry.map(|entry| StoredObject {
             object: entry.object.to_string(),
             bytes: entry.size,
@@ -56,7 +56,6 @@ impl FileSearch {
             in_memory: in_memory(&entry),
             digest: entry.digest.as_ref().map(ToString::to_string),
         });
-        let listed = self.checksum_from_metadata(&resolved.key, stored.as_ref());
         let name = package_name_with_arch(&resolved.key);
         let popularity = name.and_then(|name| self.site.package_request_count(&name));
         let nodes = self.names_of_peers_with_file(&resolved.key);
@@ -112,21 +111,22 @@ impl FileSearch {
     fn checksum_from_metadata(
         &self,
         url: &Url,
-        stored: Option<&StoredObject>,
+        entry: Option<&CacheEntry>,
     ) -> Option<status::ChecksumInRepositoryMetadata> {
         let Some(listed) = self.generations.metadata_about_file(url) else {
             let generation = "superseded".into();
             let superseded =
                 status::ChecksumInRepositoryMetadata { root: String::new(), generation, digest: None, verified: None };
-            let standing = self.generations.standing_of_package(url, Timestamp::default());
+            let entry = entry?;
+            let standing = self.generations.standing_of_package(url, entry.digest.as_ref(), entry.last_used_at());
             return (standing == Standing::Replaced).then_some(superseded);
         };
-        let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
+        let digest = listed.checksum.map(|checksum| checksum.digest);
         Some(status::ChecksumInRepositoryMetadata {
             root: listed.top_level.to_string(),
             generation: if listed.is_current { "current" } else { "earlier" }.into(),
-            verified: if digest.is_some() { stored.map(|stored| stored.digest == digest) } else { None },
-            digest,
+            verified: if digest.is_some() { entry.map(|entry| entry.digest == digest) } else { None },
+            digest: digest.as_ref().map(ToString::to_string),
         })
     }
 }

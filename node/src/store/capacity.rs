@@ -518,14 +518,15 @@ impl Store {
         let observer = self.0.observer.get();
         // The index lags by up to a minute, and an object that has just been requested must not count as idle.
         let recent_use = self.lock_unwritten_hit_stats().get(&entry.key).map(|recent| recent.last_used_at());
+        let used_at = entry.last_used_at().max(recent_use.unwrap_or_default());
         EvictionCandidate {
             class: entry.class,
             size: entry.size,
             uses: entry.use_count(),
             stored_at: entry.stored_at,
-            used_at: entry.last_used_at().max(recent_use.unwrap_or_default()),
+            used_at,
             is_kept_by_peer: observer.is_some_and(|observer| observer.is_kept_by_peer(&entry.key)),
-            standing: observer.map_or(Standing::Unknown, |observer| observer.standing(entry)),
+            standing: observer.map_or(Standing::Unknown, |observer| observer.standing(entry, used_at)),
         }
     }
 
@@ -550,6 +551,7 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use crate::os::clock::Timestamp;
     use std::sync::atomic::AtomicUsize;
 
     use super::*;
@@ -568,7 +570,7 @@ mod tests {
         fn is_kept_by_peer(&self, _: &KeyHash) -> bool {
             false
         }
-        fn standing(&self, _: &CacheEntry) -> Standing {
+        fn standing(&self, _: &CacheEntry, _: Timestamp) -> Standing {
             self.0.fetch_add(1, Ordering::Relaxed);
             Standing::Listed
         }

@@ -11,6 +11,7 @@ use super::index::{IndexChange, UnreferencedFiles};
 use super::{Blob, CacheEntry, ObjectId, Store, StoreInner, files};
 use crate::content::KeyHash;
 use crate::fault::Fault;
+use crate::os::clock::Timestamp;
 use crate::repository::Standing;
 
 /// Maximum number of queued index changes that the index writer thread collects for one batch.
@@ -34,8 +35,8 @@ pub trait StoreObserver: Send + Sync {
     /// Returns whether another node holds this object and is responsible for keeping it. Of several holders, exactly one
     /// is responsible, so that they do not all treat their copies as spare.
     fn is_kept_by_peer(&self, key: &KeyHash) -> bool;
-    /// Returns whether a repository still lists this file, or has replaced it.
-    fn standing(&self, _: &CacheEntry) -> Standing {
+    /// Returns whether a repository still lists this file, or has replaced it since its last use.
+    fn standing(&self, _: &CacheEntry, _used_at: Timestamp) -> Standing {
         Standing::Unknown
     }
 }

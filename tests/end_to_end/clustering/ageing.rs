@@ -119,6 +119,33 @@ fn drain_skips_dead_files_although_the_peer_has_free_space() {
 }
 
 #[test]
+fn package_counts_as_replaced_only_if_an_index_has_listed_it_and_nobody_has_requested_it_since() {
+    let origin = Origin::start();
+    let publish = |day, names: &[&str]| {
+        let packages: Vec<_> = names.iter().map(|name| (*name, format!("!<arch>\n{name}"))).collect();
+        let packages: Vec<_> = packages.iter().map(|(name, body)| (*name, body.as_bytes())).collect();
+        publish_deb_repository(&origin, day, &packages);
+    };
+    // The node never sees an index that lists `unlisted`, as if the package belonged to another suite.
+    publish(1, &["unlisted"]);
+    publish(2, &["replaced", "requested"]);
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+    node.run();
+    fetch_metadata(&node, &origin);
+    let urls = ["replaced", "requested", "unlisted"].map(|name| origin.url(&pool_path(name)));
+    urls.iter().for_each(|url| assert_eq!(node.get(url).status, 200));
+    for day in 3..7 {
+        publish(day, &[&format!("day{day}")]);
+        fetch_metadata(&node, &origin);
+    }
+    let are_replaced = || urls.each_ref().map(|url| look_up(&node, url)["said"]["generation"] == "superseded");
+    node.wait_for(|| are_replaced() == [true, true, false]);
+
+    assert_eq!(node.get(&urls[1]).status, 200);
+    node.wait_for(|| are_replaced() == [true, false, false]);
+}
+
+#[test]
 fn known_server_is_dialled_until_it_is_removed() {
     let mut site = start_site(2, &Origin::start());
     site.iter_mut().for_each(Node::stop);

@@ -1,5 +1,6 @@
 //! Decides whether a repository has replaced a cached file. A file that no known metadata lists may just as well be
-//! new, so only metadata that has arrived after the file can show that.
+//! new, or belong to a suite that the node does not know. A package therefore counts as replaced only if an index has
+//! listed it, and if metadata that has arrived after its last request lacks it.
 
 use std::collections::BTreeMap;
 
@@ -21,16 +22,20 @@ pub enum Standing {
 }
 
 impl MetadataGenerations {
-    /// Returns the standing of the package that was cached from `url` at the time `stored_at`.
-    pub fn standing_of_package(&self, url: &Url, stored_at: Timestamp) -> Standing {
+    /// Returns the standing of the package that was cached from `url`, and last requested at `used_at`. A cached
+    /// package has a `digest` once an index has listed it.
+    pub fn standing_of_package(&self, url: &Url, digest: Option<&Digest>, used_at: Timestamp) -> Standing {
         // The URL of an imported package does not show which repository lists it.
         if url.as_str().starts_with(IMPORTED_PACKAGES_BASE) || self.is_listed_in_retained_metadata(url) {
             return Standing::Listed;
         }
+        if digest.is_none() {
+            return Standing::Unknown;
+        }
         let name = package_name_with_arch(url).unwrap_or_default();
         let Some((_, arch)) = name.rsplit_once(':') else { return Standing::Unknown };
         self.combine_suites(url, |top_level, _| {
-            let later = || top_level.generations.iter().filter(|generation| generation.since >= stored_at);
+            let later = || top_level.generations.iter().filter(|generation| generation.since >= used_at);
             let mut deciding = later().chain(top_level.generations.first());
             if !deciding.any(|generation| generation.has_parsed_all_indexes_for(url, arch)) {
                 return Some(Standing::Unknown);
