@@ -50,7 +50,7 @@ pub use listing::{MetadataListing, by_hash_path, index_identity};
 pub use magic::{first_bytes_match_file_type, is_html};
 pub use maven::{has_maven_layout, is_maven_version_list};
 pub use name_pattern::SearchPattern;
-pub use naming::{file_name_has_version, package_name_from_path, package_name_with_arch};
+pub use naming::{file_name_has_version, package_arch_from_path, package_name_from_path, package_name_with_arch};
 pub use npm::NpmTarball;
 pub use ostree::is_libostree;
 pub use package::{ExpectedChecksum, Package, UnparsedRelations};
@@ -255,6 +255,12 @@ pub trait MetadataFormat: Debug + Sync {
 
     /// Returns whether `arch` denotes architecture-independent packages.
     fn is_arch_independent(&self, arch: &str) -> bool;
+
+    /// Returns the architecture that a package index states for a package whose file name has `arch`. The two differ for
+    /// an architecture variant, such as Ubuntu's `amd64v3`. A machine prefers its variant, but also installs the others.
+    fn base_arch<'a>(&self, arch: &'a str) -> &'a str {
+        arch
+    }
 
     /// Returns whether `arch` denotes source packages.
     fn is_source(&self, arch: &str) -> bool;

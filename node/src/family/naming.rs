@@ -17,6 +17,12 @@ pub fn package_name_from_path(path: &str) -> Option<String> {
     package_name_from_file_name(dir.rsplit('/').next().unwrap_or_default(), name)
 }
 
+/// Returns the `ARCH` of [`package_name_from_path`].
+pub fn package_arch_from_path(path: &str) -> Option<&str> {
+    let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+    Some(name_and_arch(dir.rsplit('/').next().unwrap_or_default(), name)?.1)
+}
+
 /// Returns whether a package's file name includes its version. Files such as `app_amd64.deb`,
 /// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes. The
 /// version of a release asset is in its tag instead.
@@ -31,9 +37,13 @@ pub fn file_name_has_version(url: &Url) -> bool {
 }
 
 fn package_name_from_file_name(dir: &str, file: &str) -> Option<String> {
+    name_and_arch(dir, file).map(|(name, arch)| format!("{name}:{arch}"))
+}
+
+fn name_and_arch<'f>(dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
     let (name, arch) =
         Family::ALL.iter().find_map(|family| family.rules().distribution_rules()?.package_name_and_arch(dir, file))?;
-    (!name.is_empty() && !arch.is_empty()).then(|| format!("{name}:{arch}"))
+    (!name.is_empty() && !arch.is_empty()).then_some((name, arch))
 }
 
 /// Returns whether `field` begins like `1.2`, `v1` or `r9`, and is not the name of an architecture.

@@ -27,7 +27,7 @@ use super::list;
 use super::resolve;
 use crate::content::{Algorithm, Digest};
 use crate::family::package::{PARENT_DIR, invalid_data_error};
-use crate::family::{Family, MetadataFormat, Package, UnparsedRelations, relation};
+use crate::family::{Family, MetadataFormat, Package, UnparsedRelations, package_arch_from_path, relation};
 use crate::os::mapping::FileMapping;
 
 /// The first bytes of a catalogue file. Increase the number whenever the format changes.
@@ -101,6 +101,13 @@ pub struct PackageSummary<'c> {
     pub provides: &'c str,
     pub needs: &'c str,
     pub recommends: &'c str,
+}
+
+impl<'c> PackageSummary<'c> {
+    /// Returns the architecture variant for which the package is built, such as `amd64v3`, or else its architecture.
+    pub fn arch_variant(&self, format: &dyn MetadataFormat) -> &'c str {
+        package_arch_from_path(self.path).filter(|arch| format.base_arch(arch) == self.arch).unwrap_or(self.arch)
+    }
 }
 
 impl PackageCatalogue {

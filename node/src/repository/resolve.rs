@@ -224,6 +224,7 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
     /// Returns the best package for a name of the form `NAME:ARCH`, in which imirror prints packages.
     fn package_with_architecture(&mut self, name: &str) -> Option<usize> {
         let (name, arch) = name.rsplit_once(':')?;
+        let arch = self.metadata_format.base_arch(arch);
         let found = self.best_package_for(&Requirement { name, bounds: Vec::new() }, arch)?;
         (self.load_package(found)?.arch == arch).then_some(found)
     }

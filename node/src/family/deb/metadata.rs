@@ -75,6 +75,10 @@ impl MetadataFormat for DebRules {
         matches!(arch, "all" | "")
     }
 
+    fn base_arch<'a>(&self, arch: &'a str) -> &'a str {
+        if matches!(arch, "amd64v2" | "amd64v3" | "amd64v4") { "amd64" } else { arch }
+    }
+
     fn is_source(&self, arch: &str) -> bool {
         arch == "source"
     }

@@ -54,7 +54,7 @@ pub(super) struct ListedPackage<'s> {
     pub package: PackageSummary<'s>,
 }
 
-/// The release, publisher, name and architecture of a package.
+/// The release, publisher, name and architecture variant of a package.
 type PublishedName<'s> = (usize, &'s str, &'s str, &'s str);
 
 /// A dependency, with everything else that determines which packages satisfy it.
@@ -111,7 +111,11 @@ impl<'s> ListedPackage<'s> {
             return None;
         }
         let origin = view.origin.as_deref()?;
-        Some((self.release, origin, self.package.name, self.package.arch))
+        Some((self.release, origin, self.package.name, self.arch_variant()))
+    }
+
+    fn arch_variant(&self) -> &'s str {
+        self.package.arch_variant(self.source.catalogue.metadata_format())
     }
 
     /// Returns the name under which requests for this package are counted, such as `vlc:amd64`.
@@ -153,6 +157,7 @@ impl<'s> PackageSources<'s> {
     /// Returns whether a machine with the architecture `arch` would install the package. An architecture-independent
     /// package does not qualify if its package index is for other architectures.
     fn is_for_arch(&self, listed: &ListedPackage<'_>, arch: &str) -> bool {
+        let arch = self.format.base_arch(arch);
         let arches = listed.source.catalogue.package_counts_by_arch();
         let is_neutral = |arch: &String| self.format.is_arch_independent(arch) || self.format.is_source(arch);
         listed.package.arch == arch
@@ -202,7 +207,7 @@ impl<'s> DependencyClosure<'s> {
             if sources.format.is_arch_independent(listed.package.arch) {
                 queue.extend(sources.native_arches.iter().map(|arch| (listed, *arch, None)))
             } else {
-                queue.push_back((listed, listed.package.arch, None))
+                queue.push_back((listed, listed.arch_variant(), None))
             }
         }
         let mut added = Vec::new();
@@ -308,6 +313,16 @@ impl<'s> DependencyClosure<'s> {
         } else {
             providers.retain(|listed| Some(listed.source.repository) == needed.opt_in_repository)
         }
+        // A machine takes another variant of its architecture only from a repository that lacks its own.
+        let name_in_repository = |listed: &ListedPackage<'s>| (listed.source.repository, listed.package.name);
+        let is_own_variant = |listed: &ListedPackage<'s>| listed.arch_variant() == needed.arch;
+        let with_own_variant: HashSet<_> =
+            providers.iter().filter(|it| is_own_variant(it)).map(name_in_repository).collect();
+        providers.retain(|listed| {
+            is_own_variant(listed)
+                || sources.format.is_arch_independent(listed.package.arch)
+                || !with_own_variant.contains(&name_in_repository(listed))
+        });
         sources.newest_in_each_repository(providers)
     }
 

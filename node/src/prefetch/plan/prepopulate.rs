@@ -34,7 +34,7 @@ pub(super) fn plan_prepopulate_packages(
         let resolution = resolve::resolve_dependencies(
             &catalogue_set,
             metadata,
-            Some(arch).filter(|arch| !arch.is_empty()).map(|it| &**it),
+            Some(metadata.base_arch(arch)).filter(|arch| !arch.is_empty()),
             &names,
         );
         // Mark every package as a dependency for now. The packages that match `names` get the reason `Listed` in a
@@ -136,7 +136,30 @@ fn group_indexes_by_platform<'o>(
         }
         matching_groups.iter_mut().for_each(|group| group.catalogues.push((view, catalogue)));
     }
-    groups
+    groups.into_iter().flat_map(|(key, group)| split_by_arch_variant(&key, &group)).collect()
+}
+
+/// Returns one group for each architecture variant in `group`. Each has all package indexes, but those of its own variant
+/// come first, because the resolver takes the first of several equal packages.
+fn split_by_arch_variant<'o>(
+    (family, release, arch): &IndexGroupKey,
+    group: &PackageIndexesForPlatform<'o>,
+) -> Vec<(IndexGroupKey, PackageIndexesForPlatform<'o>)> {
+    let indexes: Vec<_> = group.catalogues.iter().map(|it| (arch_variant_of(it.1).unwrap_or(arch), *it)).collect();
+    let variants: BTreeSet<&str> = indexes.iter().map(|(variant, _)| *variant).collect();
+    let group_for = |variant: &str| {
+        let mut indexes = indexes.clone();
+        indexes.sort_by_key(|(it, _)| *it != variant);
+        let catalogues = indexes.into_iter().map(|(_, index)| index).collect();
+        ((*family, release.clone(), variant.to_owned()), PackageIndexesForPlatform { catalogues })
+    };
+    variants.into_iter().map(group_for).collect()
+}
+
+/// Returns the architecture variant, such as `amd64v3`, of a package index that has packages for one.
+fn arch_variant_of(catalogue: &PackageCatalogue) -> Option<&str> {
+    let mut packages = (0..catalogue.len()).filter_map(|position| catalogue.package_summary(position));
+    packages.find_map(|it| Some(it.arch_variant(catalogue.metadata_format())).filter(|variant| *variant != it.arch))
 }
 
 /// Returns the most common architecture in a package index, or an empty string if all its packages are

@@ -26,8 +26,9 @@ fn debian_package_index(lines: &str) -> Arc<PackageCatalogue> {
         let size = word();
         let depends = word();
         let sha = blake3::hash(line.as_bytes()).to_hex();
+        let base_arch = arch.trim_end_matches("v3");
         format!(
-            "Package: {name}\nVersion: {version}\nArchitecture: {arch}\nFilename: pool/{name}_{version}_{arch}.deb\nSize: {size}\nSHA256: {sha}\nDepends: {depends}\n\n"
+            "Package: {name}\nVersion: {version}\nArchitecture: {base_arch}\nFilename: pool/{name}_{version}_{arch}.deb\nSize: {size}\nSHA256: {sha}\nDepends: {depends}\n\n"
         )
     };
     parse_package_index(Family::Deb, &lines.lines().map(paragraph).collect::<String>())
@@ -131,6 +132,48 @@ fn prepopulate_packages_are_planned_with_dependencies_for_each_release() {
     assert_eq!(planned_file_names(&planned), ["libx_1_all.deb", "codecs_1_amd64.deb"]);
     assert!(planned.files.iter().all(|file| file.reason == PrefetchReason::Listed));
     assert_eq!(planned.missing, ["vlc:i386"]);
+}
+
+/// Builds the indexes for `amd64` and `amd64v3` from lines in which `ARCH` stands for either.
+fn indexes_of_both_variants(lines: &str) -> [Arc<PackageCatalogue>; 2] {
+    ["amd64", "amd64v3"].map(|arch| debian_package_index(&lines.replace("ARCH", arch)))
+}
+
+#[test]
+fn new_dependencies_are_planned_for_the_architecture_variants_that_need_them() {
+    let old = indexes_of_both_variants("vlc 1 ARCH 1\nmc 1 ARCH 1\ntool 1 all 1");
+    let new = indexes_of_both_variants(
+        "vlc 2 ARCH 1 lib, plain\nlib 1 ARCH 1\nplain 1 amd64 1\nmc 1 ARCH 1\ntool 2 all 1 lib",
+    );
+    let views = [repository_view("http://a.example.org/dists/s/InRelease", &new.each_ref(), &old.each_ref())];
+    for (popular, expected) in [
+        ("vlc:amd64", "vlc_2_amd64 lib_1_amd64 plain_1_amd64"),
+        ("vlc:amd64v3", "vlc_2_amd64v3 lib_1_amd64v3 plain_1_amd64"),
+        ("vlc:amd64 vlc:amd64v3", "vlc_2_amd64 lib_1_amd64 plain_1_amd64 vlc_2_amd64v3 lib_1_amd64v3"),
+        ("tool:all mc:amd64v3", "tool_2_all lib_1_amd64v3"),
+    ] {
+        let demand: Vec<_> = popular.split(' ').map(|name| (name, 2.0)).collect();
+        let planned = plan_on_day(&views, &demand, &[], 100);
+        assert_eq!(planned_file_names(&planned).join(" ").replace(".deb", ""), expected, "{popular}");
+    }
+}
+
+#[test]
+fn prepopulate_packages_are_planned_for_each_architecture_variant_in_use() {
+    let [plain, variant] = indexes_of_both_variants("lib 1 ARCH 1");
+    let vendor = debian_package_index("app 1 amd64 1 lib");
+    for (indexes, expected) in [
+        (&[&variant][..], &["app_1_amd64.deb", "lib_1_amd64v3.deb"][..]),
+        (&[&variant, &plain], &["app_1_amd64.deb", "lib_1_amd64.deb", "lib_1_amd64v3.deb"]),
+    ] {
+        let views = [
+            repository_view("http://a.example.org/dists/s/InRelease", indexes, &[]),
+            repository_view("http://b.example.org/dists/s/InRelease", &[&vendor], &[]),
+        ];
+        let planned = plan_on_day(&views, &[], &["app"], 100);
+        assert_eq!(planned_file_names(&planned), expected);
+        assert_eq!(planned.missing, [""; 0]);
+    }
 }
 
 #[test]

@@ -131,7 +131,7 @@ fn was_listed_earlier(listed: &ListedPackage<'_>) -> bool {
 fn native_architectures<'v>(
     format: &dyn MetadataFormat,
     views: &[&'v RepositoryView],
-    popular: &[(&str, f64)],
+    popular: &[(&'v str, f64)],
 ) -> Vec<&'v str> {
     let mut package_counts: BTreeMap<&str, u64> = BTreeMap::new();
     for (arch, count) in views.iter().flat_map(|view| &view.catalogues).flat_map(|it| it.package_counts_by_arch()) {
@@ -140,7 +140,8 @@ fn native_architectures<'v>(
         }
     }
     let mut popular_counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for (arch, _) in popular.iter().filter_map(|(name, _)| package_counts.get_key_value(name.rsplit_once(':')?.1)) {
+    let popular_arches = popular.iter().filter_map(|(name, _)| Some(name.rsplit_once(':')?.1));
+    for arch in popular_arches.filter(|arch| package_counts.contains_key(format.base_arch(arch))) {
         *popular_counts.entry(arch).or_default() += 1;
     }
     let Some(highest) = popular_counts.values().max().copied() else {

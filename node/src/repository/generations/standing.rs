@@ -41,7 +41,9 @@ impl MetadataGenerations {
                 return Some(Standing::Unknown);
             }
             let mut indexes = later().flat_map(|generation| generation.parsed_indexes.values());
-            indexes.any(|index| index.package_counts_by_arch().contains_key(arch)).then_some(Standing::Replaced)
+            indexes
+                .any(|index| index.package_counts_by_arch().contains_key(index.metadata_format().base_arch(arch)))
+                .then_some(Standing::Replaced)
         })
     }
 

@@ -563,6 +563,31 @@ fn package_is_replaced_only_if_later_metadata_lacks_it_and_no_unparsed_index_can
 }
 
 #[test]
+fn package_of_an_architecture_variant_is_replaced_by_the_index_of_that_variant() {
+    let packages = format!(
+        "Package: a\nVersion: 2\nArchitecture: amd64\nFilename: pool/main/a_2_amd64v3.deb\nSize: 1\nSHA256: {:064x}\n\n",
+        2
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let plain_index = format!(" {} 9 main/binary-amd64/Packages\n", sha256(b"unused").hex());
+    let release = build_release_file(1, &packages).replace("binary-amd64", "binary-amd64v3") + &plain_index;
+    for (path, text) in [("InRelease", &release), ("main/binary-amd64v3/Packages", &packages)] {
+        let url = parse_url(&RELEASE_URL.replace("InRelease", path));
+        let digest = sha256(text.as_bytes());
+        let object = *blake3::hash(text.as_bytes()).as_bytes();
+        let job = generations.parse_job_for_cached_metadata(&url, object, Some(&digest));
+        job.unwrap().run(text.as_bytes(), Timestamp(1)).unwrap();
+    }
+    for (file, expected) in
+        [("a_2_amd64v3", Standing::Listed), ("a_1_amd64v3", Standing::Replaced), ("a_1_amd64", Standing::Unknown)]
+    {
+        let url = parse_url(&format!("http://a.example.org/d/pool/main/{file}.deb"));
+        assert_eq!(generations.standing_of_package(&url, Some(&sha256(b"a")), Timestamp(0)), expected, "{file}");
+    }
+}
+
+#[test]
 fn index_is_replaced_once_no_retained_generation_lists_it() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
