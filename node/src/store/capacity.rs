@@ -541,7 +541,13 @@ impl Store {
 
     /// Returns whether a disk problem currently prevents the store from caching new content.
     pub fn has_disk_problem(&self) -> bool {
-        self.lock_disk_problem().is_some()
+        self.disk_problem().is_some()
+    }
+
+    /// Returns the disk problem of this store, or else that of its private store, which is on the same disk.
+    pub(super) fn disk_problem(&self) -> Option<String> {
+        let own = self.lock_disk_problem().clone();
+        own.or_else(|| self.0.private_store.get()?.disk_problem())
     }
 
     pub(super) fn lock_disk_problem(&self) -> MutexGuard<'_, Option<String>> {

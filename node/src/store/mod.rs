@@ -335,10 +335,7 @@ impl Store {
             evictions: self.0.evictions.load(Ordering::Relaxed),
             evicted_bytes: self.0.evicted_bytes.load(Ordering::Relaxed),
             evicted_in_use_bytes: self.0.evicted_in_use_bytes.load(Ordering::Relaxed),
-            degraded: self
-                .lock_disk_problem()
-                .clone()
-                .or_else(|| self.is_index_lost().then(|| INDEX_REBUILD_MESSAGE.to_owned())),
+            degraded: self.disk_problem().or_else(|| self.is_index_lost().then(|| INDEX_REBUILD_MESSAGE.to_owned())),
         }
     }
 

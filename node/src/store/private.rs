@@ -48,6 +48,7 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use crate::fault::Fault;
     use crate::store::tests::{cache_content, open_store_in, wait_until_indexed};
 
     #[tokio::test]
@@ -61,5 +62,17 @@ mod tests {
         assert!(store.lookup(entry.key).await.unwrap().is_none());
         assert!(store.usage().objects == 0 && store.usage().bytes >= 100_000);
         assert_eq!(private.usage().limit_bytes, store.usage().limit_bytes / 2);
+    }
+
+    #[tokio::test]
+    async fn main_store_reports_the_disk_problem_of_its_private_store() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        let private = store.open_private_store().unwrap();
+        private.record_write_result(Some(&Fault::from_disk_error("a file", &std::io::ErrorKind::StorageFull.into())));
+        assert!(store.has_disk_problem() && store.usage().degraded.is_some());
+
+        private.resume_caching_if_disk_recovered();
+        assert!(!store.has_disk_problem() && store.usage().degraded.is_none());
     }
 }
