@@ -90,7 +90,7 @@ fn closed_port_problem(node: &str, address: &str) -> Problem {
     let summary = format!("{node} accepts no TCP connections at {address}");
     let advice = format!("Open TCP port {} in the firewall of {node}, for clients and other nodes", port_of(address));
     Problem::new(ProblemKind::Address, node, summary, &advice)
-        .with_effect("Clients use the other nodes")
+        .with_effect("Clients cannot use this node")
         .with_hint("Open that port in the node's firewall")
 }
 
