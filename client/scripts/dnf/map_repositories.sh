@@ -12,6 +12,9 @@ is_service='' may_use_logins='' repository_count=0
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
 NODE_DOWNLOADS=15
+# The number of mirrors whose `live` entries come before the mirrors themselves. If the node loses power during a
+# command, dnf waits for a timeout at each of these entries. Those of later mirrors serve machines without internet access.
+LEADING_MIRRORS_MAX=2
 
 # Parses the settings, and runs COMMAND at the end of each section.
 # Reads $sections. Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
@@ -128,17 +131,24 @@ map_with_login() {
 # mirror, as without a node, and not the old copy.
 # Sets $entries, separated by spaces, $kept_url, and $why if it fails.
 translate_mirrors() { # MIRROR…
-  entries=''
+  entries='' late_entries='' live_count=0
   for_each_entry add_entry "$@" && entries="${entries# } $last_mirror"
 }
 
-# Appends to $entries. Sets $last_mirror, $kept_url.
+# Appends to $entries. Sets $late_entries, $live_count, $last_mirror, $kept_url.
 add_entry() { # KIND URL
   repeated=$2
   case $1 in
-    live) repeat_for_connections "$2" && last_mirror=$2 ;;
+    live)
+      last_mirror=$2
+      if [ $((live_count += 1)) -gt $LEADING_MIRRORS_MAX ] && node_has_live_urls; then
+        late_entries="$late_entries $2"
+        return
+      fi
+      repeat_for_connections "$2"
+      ;;
     direct) last_mirror=$2 ;;
-    kept) kept_url=$2 ;;
+    kept) kept_url=$2 entries=$entries$late_entries ;;
   esac
   entries="$entries $repeated"
 }

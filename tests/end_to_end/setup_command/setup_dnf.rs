@@ -382,6 +382,20 @@ fn dnf_follows_its_mirror_list_through_the_node_and_gets_an_old_copy_in_an_outag
     }
 }
 
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf_reaches_its_mirrors_after_the_entries_of_two_and_keeps_the_others_for_later() {
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    let list: String = (1..=8).map(|number| lab.origin.url(&format!("/m{number}\n"))).collect();
+    lab.origin.put("/list", Page::new(list.into_bytes()));
+    lab.client.sh(&format!("printf '[lab]\\nmirrorlist={}' >/etc/yum.repos.d/lab.repo", lab.origin.url("/list")));
+    let copy = lab.client.sh("dnf --releasever=1 makecache >&2 || :; grep -v '^#' /var/cache/dnf/imirror-*.list");
+
+    let first_mirror = copy.lines().position(|line| !line.contains("/-/")).unwrap();
+    let last_live = copy.lines().position(|line| line.contains("/-/live/") && line.contains("/m8")).unwrap();
+    assert!(first_mirror == 10 && last_live > first_mirror, "{copy}");
+}
+
 /// The plugin's name sorts after imirror's, so its `config` hook runs later.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
