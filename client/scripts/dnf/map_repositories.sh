@@ -368,8 +368,10 @@ link_cache_directory() {
   find_url_hash "${url:-${entries%% *}}" && directory=$id-$url_hash
   [ -d "$cachedir/$original_directory" ] || mkdir -p "$cachedir/$original_directory" || return 0
   [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
-  if [ "$stage" != packages ] && [ -z "${IMIRROR_CHECK:-}" ] && node_has_live_urls; then
-    printf '%s\n' "$node $run_id $original_directory"
+  if [ "$stage" != packages ] && [ -z "${IMIRROR_CHECK:-}" ]; then
+    # An earlier node does not report its old copies, so any metadata may be one.
+    node_has_live_urls || set -- -
+    printf '%s\n' "$node ${1:-$run_id} $original_directory"
   fi >"$cachedir/imirror-$id"
 } 2>/dev/null
 
