@@ -5,17 +5,18 @@
 # It records the real path but searches for the path with the symbolic link that `dnf-repositories` has created.
 downloads=$2/temporary_files.toml
 
-# Runs COMMAND for each file from `link_cache_directory` whose run has not been examined.
+# Runs COMMAND for each file from `link_cache_directory` that is not empty.
 # Sets $file, $node, $run, $directory.
 for_each_run() { # CACHE COMMAND
   for file in "$1"/imirror-*; do
     case $file in *.list | *.list.* | *.solv | *.solvx) continue ;; esac
-    if [ -f "$file" ] && read -r node run directory <"$file" && [ "${run:--}" != - ]; then "$2"; fi
+    if [ -f "$file" ] && read -r node run directory <"$file"; then "$2"; fi
   done
 }
 
 # Reads $node, $run. Sets $report_urls, and $empty_reports to the statuses of as many empty reports.
 add_report_url() {
+  [ "${run:--}" != - ] || return 0
   report_urls=${report_urls}http://$node/-/run/$run$newline empty_reports=${empty_reports}204
 }
 
@@ -23,6 +24,7 @@ add_report_url() {
 # expires the metadata.
 # Reads $statuses, $empty_reports and the variables of `for_each_run`.
 examine_run() {
+  [ "${run:--}" != - ] || return 0
   if [ "$statuses" = "$empty_reports" ] || { copies=$(print_old_copies "$run") && [ -z "$copies" ]; }; then
     true >"$file"
   else
@@ -30,6 +32,12 @@ examine_run() {
     [ -z "$copies" ] || print_stale_warning "repository ${file##*/imirror-}" >&3
   fi
 }
+
+# Makes the metadata of a run look expired. A user's dnf5 starts from root's metadata, and does not read root's files.
+# Reads the variables of `for_each_run`.
+age_metadata() {
+  touch -c -d '1 month ago' "${file%/*}/$directory"/repodata/*primary*
+} 2>/dev/null
 
 # Examines the runs of all repositories. One process normally shows that all their reports are empty.
 # Sets the variables of `for_each_run`.
@@ -41,7 +49,10 @@ report_old_copies() { # CACHE
   for_each_run "$1" examine_run
 } 3>&2 2>/dev/null
 
-[ "$1" != --after-loading ] || report_old_copies "$2"
+if [ "$1" = --after-loading ]; then
+  report_old_copies "$2"
+  for_each_run "$2" age_metadata
+fi
 case $1 in
   --restore-lists | --after-loading)
     # dnf saves each mirror list with the metadata, and prints package URLs with the first mirror of the saved list.

@@ -375,6 +375,9 @@ fn dnf_follows_its_mirror_list_through_the_node_and_gets_an_old_copy_in_an_outag
         let output = lab.client.sh("dnf --releasever=1 --setopt=skip_if_unavailable=0 makecache --refresh 2>&1");
         assert_eq!(output.matches("Updates may be missing").count(), 1, "{system:?}: {output}");
 
+        let recent_indexes = lab.client.sh("find /var/cache/*dnf*/lab-*/ -name '*primary*' -mtime -7");
+        assert_eq!(recent_indexes, "", "{system:?}: a user would trust the old copy");
+
         lab.origin.set_down(false);
         let list_requests = lab.origin.requests("/list").len();
         lab.client.sh("dnf --releasever=1 repoquery");
