@@ -17,7 +17,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::content::Url;
+use crate::content::{Digest, Url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
@@ -163,13 +163,23 @@ impl MirrorListRefresher {
     /// Refreshes a mirror list unless it was downloaded within `REPOMD_DIGESTS_AGE_MAX`. If its server is silent
     /// for `REPOMD_DIGESTS_REFRESH_TIMEOUT`, the caller continues with the previous list.
     pub async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
+        self.refresh_for_client(repo, None).await;
+    }
+
+    /// Like [`Self::refresh_if_stale`], but sooner if the list lacks the version of `repomd.xml` that a client has `stated`.
+    pub async fn refresh_for_client(self: &Arc<Self>, repo: &Arc<KnownRepository>, stated: Option<&Digest>) {
         if repo.mirror_list_url().is_some_and(|list| self.host_health.known_outage_error(list).is_none()) {
-            // After an outage, the previous metalink would hide the updates that were published in the meantime.
-            let has_failed = repo.attempts.try_lock().is_ok_and(|attempts| attempts.failures > 0);
-            let min_interval = if has_failed { FIRST_LIST_FETCH_RETRY_DELAY } else { REPOMD_DIGESTS_AGE_MAX };
-            let refresh = self.refresh_with_timeout(repo, min_interval, FIRST_LIST_FETCH_TIMEOUT);
+            let refresh = self.refresh_with_timeout(repo, age_max(repo, stated), FIRST_LIST_FETCH_TIMEOUT);
             self.requester.unless_silent_for(REPOMD_DIGESTS_REFRESH_TIMEOUT, refresh).await;
         }
+    }
+
+    /// Returns whether [`Self::refresh_for_client`] would now start a download from a working server.
+    pub fn would_download(&self, repo: &KnownRepository, stated: &Digest) -> bool {
+        let age_max = age_max(repo, Some(stated));
+        let is_due =
+            |attempts: &MirrorListFetchAttempts| attempts.last.is_none_or(|at| self.clock.now().since(at) >= age_max);
+        self.refresh_failure(repo).is_none() && repo.attempts.try_lock().is_ok_and(|attempts| is_due(&attempts))
     }
 
     /// Returns why the repository's mirror list may be outdated: its last refresh has failed, or its server is down.
@@ -287,6 +297,14 @@ impl MirrorListRefresher {
             tracing::warn!(%error, "cannot save the mirror list to disk; the node must download it again after a restart");
         }
     }
+}
+
+/// Returns how long the last attempt to download the list of `repo` counts for a client that may have `stated` a version.
+fn age_max(repo: &KnownRepository, stated: Option<&Digest>) -> Duration {
+    // After an outage, the previous metalink would hide the updates that were published in the meantime.
+    let has_failed = repo.attempts.try_lock().is_ok_and(|attempts| attempts.failures > 0);
+    let is_in_doubt = has_failed || stated.is_some_and(|digest| repo.metalink_lacks(digest));
+    if is_in_doubt { FIRST_LIST_FETCH_RETRY_DELAY } else { REPOMD_DIGESTS_AGE_MAX }
 }
 
 /// Returns the file name for a saved mirror list. It is derived from the URL rather than from the repository name,

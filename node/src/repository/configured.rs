@@ -11,9 +11,9 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Mutex;
 
 use super::ResolvedUrl;
-use super::metalink::{self, MirrorList};
+use super::metalink::{self, MirrorList, RepomdVersions};
 use crate::config::Repo;
-use crate::content::Url;
+use crate::content::{Digest, Url};
 use crate::family::{UrlClassification, cache_key_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
@@ -74,7 +74,7 @@ struct MirrorListState {
     /// The error from the last failed attempt to fetch the mirror list.
     error: Option<Fault>,
     /// The versions of `repomd.xml` that the metalink lists as valid.
-    repomd: Option<Arc<metalink::RepomdVersions>>,
+    repomd: Option<Arc<RepomdVersions>>,
 }
 
 impl KnownRepository {
@@ -128,8 +128,15 @@ impl KnownRepository {
     }
 
     /// Returns the versions of `repomd.xml` that the most recent metalink lists as valid.
-    pub fn repomd_versions_from_metalink(&self) -> Option<Arc<metalink::RepomdVersions>> {
+    pub fn repomd_versions_from_metalink(&self) -> Option<Arc<RepomdVersions>> {
         self.read_mirror_state(|mirrors| mirrors.repomd.clone())
+    }
+
+    /// Returns whether the repository has a metalink, and that lists no `repomd.xml` with this digest.
+    pub fn metalink_lacks(&self, digest: &Digest) -> bool {
+        let lacks_digest =
+            |versions: &RepomdVersions| versions.digests_and_sizes().all(|(listed, _)| listed != *digest);
+        self.repomd_versions_from_metalink().is_some_and(|versions| lacks_digest(&versions))
     }
 
     /// Replaces the mirrors with those in `list`. An empty list is ignored.

@@ -29,6 +29,8 @@ const WITHHELD_METADATA_MESSAGE: &str = "The mirror is failing, and the cached c
 const WITHHELD_VERSION_LIST_MESSAGE: &str = "Upstream is failing, and a deployment that reads the cached list of \
     versions could erase newer versions. To serve that list, set `read_only = true` for the repository in `[repos]`.";
 
+const UNCONFIRMED_METALINK_MESSAGE: &str = "the node cannot get the version that the client's metalink names";
+
 /// How long a request waits for its response before the uplink is probed in parallel. pacman gives up after ten seconds,
 /// which is too short to wait for a peer, the mirror and the probes one after another.
 const WAIT_BEFORE_PROBING: Duration = Duration::from_secs(6);
@@ -108,6 +110,9 @@ impl ClientService {
             never = probe_if_late => match never {},
         };
 
+        if self.may_hide_stated_version(&request, &response) {
+            return ProxyResponse::from_reason(StatusCode::BAD_GATEWAY, UNCONFIRMED_METALINK_MESSAGE);
+        }
         if !is_unconfirmed(&request, &response) {
             if let Some(run) = run
                 && self.is_update_held_back(&request, &response, started_at)
@@ -130,6 +135,14 @@ impl ClientService {
         };
         tracing::info!(url = %request.url, "{message}");
         ProxyResponse::text(StatusCode::BAD_GATEWAY, format!("Bad Gateway\n\n{message}\n"), Outcome::Error)
+    }
+
+    /// Returns whether the node could not look for the version that the client's own metalink names. dnf would accept an
+    /// older one as an alternate, and not try its mirrors.
+    fn may_hide_stated_version(&self, request: &ClientRequest, response: &ProxyResponse) -> bool {
+        let repo = self.repos.find_by_repomd_url(&request.key);
+        let Some((digest, repo)) = request.stated_digest.as_ref().zip(repo) else { return false };
+        response.delivers_file() && (response.outcome == Outcome::Stale || repo.metalink_lacks(digest))
     }
 
     /// Returns whether `response` is the previous version, because the mirror lacks a file that its update lists.

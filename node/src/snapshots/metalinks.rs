@@ -27,10 +27,12 @@ impl RepositorySnapshots {
         let stated = ExpectedChecksum { digest: fetch.stated_digest.clone()?, size: None };
         let (lists, repo) = self.mirror_list_of(&fetch.url)?;
         let newest = fetch.clone().with_checksum(&stated);
-        let is_in_site = self.is_on_peer(&newest) || self.find_newest_cached(fetch, &[stated]).await.is_some();
-        let needs_search = !is_in_site && repo.repomd_versions_from_metalink().is_some();
+        let needs_search = repo.repomd_versions_from_metalink().is_some()
+            && lists.would_download(&repo, &stated.digest)
+            && !self.is_on_peer(&newest)
+            && self.find_newest_cached(fetch, std::slice::from_ref(&stated)).await.is_none();
         let search = needs_search.then(|| self.begin_search(&newest));
-        fetch.requester.run_local_task(lists.refresh_if_stale(&repo)).await;
+        fetch.requester.run_local_task(lists.refresh_for_client(&repo, Some(&stated.digest))).await;
         search
     }
 

@@ -243,7 +243,7 @@ impl MetalinkFixture {
         let node = Node::start(&[mirror.address()], "");
         let mut lab = Self { mirror, node, first: Vec::new() };
         lab.first = lab.publish(1);
-        assert_eq!(lab.get_repomd(Some(b"false")), lab.first);
+        assert_eq!(lab.get_repomd(None).body, lab.first);
 
         lab.node.stop();
         let mut backdate = std::process::Command::new("find");
@@ -261,9 +261,9 @@ impl MetalinkFixture {
         repomd
     }
 
-    fn get_repomd(&self, stated: Option<&[u8]>) -> Vec<u8> {
+    fn get_repomd(&self, stated: Option<&[u8]>) -> Response {
         let stated = stated.map(|content| format!("&imirror-repomd={}", sha256_hex(content))).unwrap_or_default();
-        self.node.get(&format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?countme=0{stated}", self.mirror.address())).body
+        self.node.get(&format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?countme=0{stated}", self.mirror.address()))
     }
 }
 
@@ -272,32 +272,46 @@ fn digest_from_the_clients_metalink_selects_repomd_for_that_client_alone() {
     let lab = MetalinkFixture::new();
     let second = lab.publish(2);
     let before = lab.mirror.requests("/metalink").len();
-    assert_eq!(lab.get_repomd(Some(&lab.first)), lab.first);
+    assert_eq!(lab.get_repomd(Some(&lab.first)).body, lab.first);
     assert_eq!(lab.mirror.requests("/metalink").len(), before);
-    assert_eq!(lab.get_repomd(None), second);
+    assert_eq!(lab.get_repomd(None).body, second);
 }
 
 #[test]
 fn stated_version_that_the_site_lacks_is_requested_together_with_the_metalink() {
-    for is_true in [true, false] {
+    let lab = MetalinkFixture::new();
+    let second = lab.publish(2);
+    lab.mirror.put("/metalink", lab.mirror.page("/metalink").with_misbehaviour(Misbehaviour::NoResponse));
+    std::thread::scope(|scope| {
+        let response = scope.spawn(|| lab.get_repomd(Some(&second)));
+        lab.node.wait_for(|| ["/metalink", REPOMD_PATH].map(|path| lab.mirror.requests(path).len()) == [2, 2]);
+        lab.mirror.release_stalled_responses();
+        assert_eq!(response.join().unwrap().body, second);
+    });
+    assert_eq!(lab.mirror.requests(REPOMD_PATH).len(), 2);
+}
+
+#[test]
+fn client_is_left_to_its_mirrors_if_the_nodes_metalink_lacks_its_stated_version() {
+    for misbehaviour in [Misbehaviour::None, Misbehaviour::FailsForNodes] {
         let lab = MetalinkFixture::new();
+        let earlier_metalink = lab.mirror.page("/metalink");
         let second = lab.publish(2);
-        lab.mirror.put("/metalink", lab.mirror.page("/metalink").with_misbehaviour(Misbehaviour::NoResponse));
-        std::thread::scope(|scope| {
-            let response = scope.spawn(|| lab.get_repomd(Some(if is_true { &second } else { b"false" })));
-            lab.node.wait_for(|| ["/metalink", REPOMD_PATH].map(|path| lab.mirror.requests(path).len()) == [2, 2]);
-            lab.mirror.release_stalled_responses();
-            assert_eq!(response.join().unwrap(), second, "{is_true}");
-        });
-        assert_eq!(lab.mirror.requests(REPOMD_PATH).len(), 2, "{is_true}");
+        lab.mirror.put("/metalink", earlier_metalink.with_misbehaviour(misbehaviour));
+        assert_eq!(lab.get_repomd(Some(&second)).status, 502);
+        assert_eq!(lab.get_repomd(None).body, lab.first);
     }
 }
 
 #[test]
-fn stated_version_that_the_nodes_metalink_does_not_list_is_never_served() {
+fn stated_version_is_served_soon_after_the_node_has_downloaded_an_earlier_metalink() {
     let lab = MetalinkFixture::new();
-    let forged = repomd_xml(Some(2), "repodata/primary.xml", b"index").into_bytes();
-    lab.mirror.put(REPOMD_PATH, Page::new(forged.clone()));
-    assert_eq!(lab.get_repomd(Some(&forged)), lab.first);
-    assert_eq!(lab.get_repomd(None), lab.first);
+    assert_eq!(lab.get_repomd(None).body, lab.first);
+    let second = lab.publish(2);
+    lab.node.wait_for(|| {
+        let response = lab.get_repomd(Some(&second));
+        assert!(response.status == 502 || response.body == second);
+        response.status == 200
+    });
+    assert_eq!(lab.mirror.requests(REPOMD_PATH).len(), 2);
 }
