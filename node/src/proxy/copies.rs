@@ -66,7 +66,8 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         let response = self.look_up_and_serve(request, needed).await?;
         let is_confirmed = response.delivers_file() && response.outcome != Outcome::Stale;
-        let is_shared = (is_confirmed || response.status == StatusCode::NOT_FOUND) && !request.requester.has_begun();
+        let is_shared =
+            (is_confirmed || response.status == StatusCode::NOT_FOUND) && !request.requester.has_asked_upstream();
         if is_shared && let Some(needed) = needed.confirmed_after(self.0.clock.now()) {
             drop(response);
             return self.look_up_and_serve(request, &needed).await;

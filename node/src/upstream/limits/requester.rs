@@ -76,6 +76,7 @@ pub(in crate::upstream) struct WorkLinks {
 #[derive(Default)]
 struct WorkProgress {
     has_begun: bool,
+    has_asked_upstream: bool,
     unanswered: usize,
     /// When `unanswered` last rose from zero.
     asked_at: Option<Instant>,
@@ -126,6 +127,7 @@ impl WorkProgress {
             self.asked_at = Some(Instant::now());
         }
         *count(self) = count(self).saturating_add_signed(change);
+        self.has_asked_upstream |= self.unanswered > 0;
         self.earlier_queue_time = self.queue_time();
         self.queued_since = self.are_all_queued().then(Instant::now);
     }
@@ -408,9 +410,9 @@ impl<A> Requester<A> {
         task.await
     }
 
-    /// Returns whether a request of this requester's own has reached the limiter of an upstream server.
-    pub fn has_begun(&self) -> bool {
-        self.work.progress.borrow().has_begun
+    /// Returns whether this requester has made an upstream request of its own.
+    pub fn has_asked_upstream(&self) -> bool {
+        self.work.progress.borrow().has_asked_upstream
     }
 
     /// Waits until the first request has reached the limiter of an upstream server.
