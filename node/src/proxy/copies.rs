@@ -40,7 +40,7 @@ impl Proxy {
         let is_package_signature = signed_package(&request.key).is_some();
         let result = if is_package_signature && !needed.directives.only_if_cached {
             Box::pin(self.fetch_signature_or_substitute(request, needed)).await
-        } else if request.is_sent_ahead {
+        } else if request.needs_new_confirmation {
             Box::pin(self.serve_after_new_confirmation(request, needed)).await
         } else {
             self.look_up_and_serve(request, needed).await

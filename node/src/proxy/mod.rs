@@ -106,9 +106,8 @@ pub struct ClientRequest {
     pub client: Option<ClientConnection>,
     /// The digest that the client expects of a package or of `repomd.xml`, if it has stated one.
     pub stated_digest: Option<Digest>,
-    /// Whether the response will stand for a later request, so that only a confirmation counts which the node has
-    /// requested after this request arrived.
-    pub is_sent_ahead: bool,
+    /// Whether a confirmation counts only if it is requested after this request has arrived.
+    pub needs_new_confirmation: bool,
     /// Attributes the resulting upstream requests to this client.
     pub requester: Requester,
 }

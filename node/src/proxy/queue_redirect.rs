@@ -82,7 +82,7 @@ mod tests {
                 line: None,
                 client: None,
                 stated_digest: None,
-                is_sent_ahead: false,
+                needs_new_confirmation: false,
                 requester: Requester::for_tests(),
             };
             assert_eq!(location_for_dnf(&request).as_ref().map(|it| it.to_str().unwrap()), expected, "{agent} {path}");

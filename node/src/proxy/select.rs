@@ -297,7 +297,7 @@ mod tests {
             line: None,
             client: None,
             stated_digest: None,
-            is_sent_ahead: false,
+            needs_new_confirmation: false,
             requester: Requester::for_tests(),
         };
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/x-deb"))]);

@@ -99,7 +99,7 @@ impl ProxyWithUpstream {
             line: None,
             client: None,
             stated_digest: None,
-            is_sent_ahead: false,
+            needs_new_confirmation: false,
             requester: Requester::for_tests(),
         }
     }

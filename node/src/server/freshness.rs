@@ -73,7 +73,7 @@ impl ClientService {
             line: None,
             client: None,
             stated_digest: None,
-            is_sent_ahead: false,
+            needs_new_confirmation: false,
             requester,
         };
         let started_at = self.clock.now();

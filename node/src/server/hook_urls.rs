@@ -92,7 +92,7 @@ impl ClientService {
                 let admitted = self.admit_client_request(request, file.upstream_url(), file, recorder);
                 // The package manager's own request is the one that counts as traffic.
                 recorder.set_own_page("/-/early/".into());
-                let request = ClientRequest { is_sent_ahead: true, ..admitted?.0 };
+                let request = ClientRequest { needs_new_confirmation: true, ..admitted?.0 };
                 return Ok(Box::pin(self.serve_early_request(request, &url, run)).await);
             }
             HookTarget::Expecting { url, digest } => {
@@ -116,7 +116,11 @@ impl ClientService {
             return Ok(response.or_redirect_to_upstream(&url));
         }
         Ok(match self.admit_client_request(request, file.upstream_url(), file, recorder) {
-            Ok((request, _)) => Box::pin(self.serve_live_metadata(&request, &url, run)).await,
+            Ok((request, _)) => {
+                let needs_new_confirmation = root::locate_top_level_metadata(&url).is_some();
+                let request = ClientRequest { needs_new_confirmation, ..request };
+                Box::pin(self.serve_live_metadata(&request, &url, run)).await
+            }
             Err(refusal) => self.record_and_report_fault(&refusal, recorder).into_redirect_to(&url),
         })
     }

@@ -578,7 +578,7 @@ impl ClientService {
             line,
             client,
             stated_digest,
-            is_sent_ahead: false,
+            needs_new_confirmation: false,
             requester,
         };
         recorder.mirror_list_host = request.mirror_list_host();

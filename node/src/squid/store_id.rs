@@ -44,7 +44,7 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, routes: &Routes, repos: &Know
         line: None,
         client: None,
         stated_digest: None,
-        is_sent_ahead: false,
+        needs_new_confirmation: false,
         requester: Requester::for_all_clients(&admitted),
     };
     let proxy = proxy.clone();

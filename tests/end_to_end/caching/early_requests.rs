@@ -78,7 +78,7 @@ fn confirmation_from_before_a_command_never_counts_for_it() {
 }
 
 #[test]
-fn early_requests_do_not_rely_on_a_running_confirmation_but_share_the_next() {
+fn hooks_do_not_rely_on_a_running_confirmation_but_share_the_next() {
     let lab = Fixture::new();
     lab.mirror.put(DATABASE_PATH, lab.mirror.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
     let lab = &lab;
@@ -86,17 +86,19 @@ fn early_requests_do_not_rely_on_a_running_confirmation_but_share_the_next() {
         scope.spawn(|| lab.get("live", DATABASE_PATH));
         lab.node.wait_for(|| lab.mirror.requests(DATABASE_PATH).len() == 2);
         let update = lab.publish(2);
-        for run in 1..=3 {
+        for run in 1..=2 {
             scope.spawn(move || lab.get(&format!("early/command-{run}"), DATABASE_PATH));
         }
+        let ordinary = scope.spawn(|| lab.get("live", DATABASE_PATH));
         let metrics = || String::from_utf8(lab.node.get("/-/metrics").body).unwrap();
         lab.node.wait_for(|| metrics().contains("\nimirror_revalidations_total 4\n"));
         lab.mirror.release_stalled_responses();
+        assert_eq!(ordinary.join().unwrap().body, update);
         update
     });
 
     let requests = lab.mirror.requests(DATABASE_PATH).len();
-    for run in 1..=3 {
+    for run in 1..=2 {
         assert_eq!(lab.get(&format!("live/command-{run}"), DATABASE_PATH).body, update);
     }
     assert_eq!(lab.mirror.requests(DATABASE_PATH).len(), requests);

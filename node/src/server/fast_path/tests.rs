@@ -186,7 +186,7 @@ impl TestNode {
             line,
             client: None,
             stated_digest: None,
-            is_sent_ahead: false,
+            needs_new_confirmation: false,
             requester: Requester::for_tests(),
         };
         assert_eq!(self.service.proxy.handle(request, None).await.status, 200);
