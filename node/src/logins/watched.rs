@@ -48,6 +48,10 @@ impl WatchedLogin {
 
     /// Waits until this login may use another connection.
     pub(super) async fn reserve_connection(&self) -> Result<OwnedSemaphorePermit, Fault> {
+        if let Ok(permit) = self.connections.clone().try_acquire_owned() {
+            return Ok(permit);
+        }
+        tracing::debug!(login = self.name, "a request waits for one of the login's connections");
         self.connections.clone().acquire_owned().await.map_err(|_| Fault::internal("the login's queue is closed"))
     }
 

@@ -168,6 +168,7 @@ fn date_without_entity_tag_revalidates_only_a_package() {
 fn login_uses_at_most_connections_per_host() {
     let room = Room::open_with(Proof::Token, |settings, _| {
         Node::new(reserve_loopback_port(), &["127.0.0.0/8"], &format!("connections_per_host = 1\n{settings}"))
+            .with_env_var("IMIRROR_LOG", "debug")
     });
     let other = "/content/pool/other_1.0_amd64.deb";
     room.vendor.put(other, Page::new(package(2)));
@@ -175,7 +176,7 @@ fn login_uses_at_most_connections_per_host() {
     let _first = room.begin_download();
     let mut second = connect(&room.node, MEMBER);
     second.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", room.vendor.private_path(other), room.node.address()));
-    std::thread::sleep(std::time::Duration::from_millis(300));
+    room.node.wait_for_log("a request waits for one of the login's connections");
     assert!(room.vendor.requests(other).is_empty());
 
     room.vendor.origin.release_stalled_responses();
