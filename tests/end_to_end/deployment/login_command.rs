@@ -111,7 +111,8 @@ fn each_recipe_adds_renews_and_removes_a_login_of_the_service() {
         server.assert_refused(&recipe, "the vendor refuses the login");
         let pid = server.service_pid();
         server.subscribe(&renewed);
-        machine.shell(&recipe);
+        let renewal = machine.shell(&recipe);
+        assert!(output.contains("Saved the login") && renewal.contains("Replaced the login"), "{output}{renewal}");
         assert_eq!((server.download_status().as_str(), server.service_pid()), ("200", pid), "{heading}");
         assert_eq!(server.vendor.download_count(PACKAGE_PATH), 1, "{heading}");
 

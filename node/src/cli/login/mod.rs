@@ -107,10 +107,11 @@ fn add(arguments: &AddArgs, loaded: &LoadedConfig, flags: CommandLineOverrides) 
 
     let section = format_section(name, clients, &login);
     let needs_restart = fs::read_to_string(&paths.section).ok().as_ref() != Some(&section);
+    let action = if paths.section.exists() { "Replaced" } else { "Saved" };
     paths.write(&section, &urls, is_service)?;
 
     let mut report = format!(
-        "{tested}Saved the login {name} in {}.\nEvery machine in {} can now download everything that this login can \
+        "{tested}{action} the login {name} in {}.\nEvery machine in {} can now download everything that this login can \
          below its URLs, even without a subscription.\n",
         paths.section.display(),
         clients.join(", ")
