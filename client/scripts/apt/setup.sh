@@ -119,6 +119,10 @@ apt_report_source() { # URL MESSAGE
     note "The mirror ${host##*@} does not work, so apt uses the next one in its list."
   elif ! apt_node_stores "$1"; then
     report_uncached_repository "$source_name" "$why"
+  elif apt_is_own_login_refused "$1" "$2"; then
+    leave "[$source_name]: the vendor refuses this machine's own login. Check this machine's subscription" \
+      'No subscription'
+    record_verdict upstream "$source_name"
   elif [ "${2%% *}" = only ]; then
     leave "[$source_name]: $2. Its packages come from a node and are verified by their digests." 'Partly cached'
     record_verdict cached "$source_name"
@@ -186,6 +190,20 @@ apt_with_node_login() { # RELEASE_URL
     done 2>/dev/null | sort -n | sed -n '1s/^[^ ]* //p') 2>/dev/null
   at=${sample:-$1} && at=http://$node/-/private/${at#https://}
   request_with_node_login "$at"
+}
+
+# Succeeds if a source uses the node's login, and the vendor responds to this machine's own with 401. The metadata can be
+# public, so the request is for the directory of the packages. A valid login may get 403 or 404 for that.
+# Reads $work.
+apt_is_own_login_refused() { # RELEASE_URL MESSAGE
+  case $2 in *'with the login of this machine') ;; *) return 1 ;; esac
+  case $1 in */dists/*) set -- "${1%/dists/*}/pool/" ;; esac
+  remove "$work/apt/lists/partial/sample"
+  case $(timeout 10 /usr/lib/apt/apt-helper -c "$work/apt/conf" download-file "$1" "$work/apt/lists/partial/sample" \
+    </dev/null 2>&1) in
+    *' 401  '*) ;;
+    *) return 1 ;;
+  esac
 }
 
 # Succeeds if the node supports /by-digest/. Such a node rejects a request without a digest with an error that contains

@@ -123,9 +123,9 @@ fn check_room(family: &'static str, proof: Proof) {
     let status = |machine: &ClientMachine| machine.sh(&format!("{SETUP} --status"));
     assert!(status(&machines[0]).contains(&format!("{family}: cached by")), "{}", status(&machines[0]));
 
+    room.vendor.revoke("desk2");
+    assert!(status(&machines[2]).contains("Check this machine's subscription"), "{}", status(&machines[2]));
     if family != "apt" {
-        room.vendor.revoke("desk2");
-        assert!(status(&machines[2]).contains("Check this machine's subscription"), "{}", status(&machines[2]));
         machines[2].sh(&format!("! sh -ec \"{}\"", room.download_script()));
     }
     if family == "zypper" {
