@@ -1,5 +1,6 @@
 //! The subcommands `imirror client choose`, `probe`, `relay` and `pin`.
 
+use std::env;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -17,6 +18,10 @@ const EXIT_NO_NODE: u8 = 3;
 const EXIT_UPSTREAM_IS_NEARER: u8 = 4;
 const EXIT_ERROR_RESPONSE: u8 = 5;
 const EXIT_SECOND_PATH_FAILED: u8 = 6;
+
+/// If this variable is set, `choose` appends ` no-logins` to a node without a login for this machine. It is not an
+/// option, because a hook can run an earlier binary, which would reject that.
+const REPORT_LOGINS_VARIABLE: &str = "IMIRROR_REPORT_LOGINS";
 
 /// The subcommands that choose the node to download through (`choose`), test it (`probe`), watch downloads from it
 /// (`relay`), and record which cluster of nodes this machine trusts (`pin`).
@@ -108,7 +113,8 @@ impl NodeCommand {
                 if explain {
                     writeln!(io::stdout(), "{}", choice.explanation.join("\n"))?;
                 } else if let Some(node) = choice.node() {
-                    writeln!(io::stdout(), "{node}")?;
+                    let is_reported = choice.lacks_logins && env::var_os(REPORT_LOGINS_VARIABLE).is_some();
+                    writeln!(io::stdout(), "{node}{}", if is_reported { " no-logins" } else { "" })?;
                 }
                 Ok(match choice.route {
                     DownloadRoute::Node(_) => ExitCode::SUCCESS,

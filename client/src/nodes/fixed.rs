@@ -39,7 +39,7 @@ pub(super) fn choose_first_responding_node(
         ),
     };
     let details = probes.all.iter().map(|probe| probe.describe_outcome(chosen.is_some(), |()| "responded".to_owned()));
-    NodeChoice { route, explanation: [reason].into_iter().chain(details).collect() }
+    NodeChoice { route, lacks_logins: false, explanation: [reason].into_iter().chain(details).collect() }
 }
 
 /// Checks that the response comes from an imirror node. The body is checked too, because on another network the address

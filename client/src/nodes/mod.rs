@@ -70,6 +70,8 @@ pub enum DownloadRoute {
 #[derive(Debug, Clone)]
 pub struct NodeChoice {
     pub route: DownloadRoute,
+    /// Whether the chosen node's signed list shows that this machine may use none of that node's logins.
+    pub lacks_logins: bool,
     /// Lines of text for the user: why a node is used or the cache is bypassed, and then the result for each address
     /// that was contacted.
     pub explanation: Vec<String>,
@@ -90,6 +92,7 @@ impl NodeChoice {
 pub fn choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> NodeChoice {
     try_choose_node(source, query).unwrap_or_else(|error| NodeChoice {
         route: DownloadRoute::NoNode,
+        lacks_logins: false,
         explanation: vec![format!("Downloads bypass the cache: {error:#}")],
     })
 }

@@ -210,7 +210,9 @@ fn decide_and_explain_route(
     };
     let has_chosen_node = matches!(route, DownloadRoute::Node(_));
     let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(has_chosen_node, describe));
-    NodeChoice { route, explanation: [reason].into_iter().chain(details).collect() }
+    // A node that is too old to sign its own list has no logins either.
+    let lacks_logins = chosen.is_some_and(|it| !it.list.logins || it.list.signer != it.node.id);
+    NodeChoice { route, lacks_logins, explanation: [reason].into_iter().chain(details).collect() }
 }
 
 /// Returns the name of `node` for the user. A node of an earlier version lists itself with its ID in place of its name,

@@ -46,14 +46,19 @@ impl ClientService {
         response.headers.insert("cache-status", self.hops.cache_status(response.outcome));
         response
     }
+}
 
-    /// Responds to `/-/live/`. Hooks request that anyway, so they learn of logins without a further request.
-    pub(super) fn announce_logins(&self, headers: &HeaderMap, client: &ClientConnectionState) -> ProxyResponse {
-        if !self.logins.has_login_for(client.address, headers) {
-            return ProxyResponse::text(StatusCode::OK, "", Outcome::Own);
-        }
-        let mut response = ProxyResponse::text(StatusCode::OK, "logins\n", Outcome::Own);
-        response.headers.insert("imirror-logins", HeaderValue::from_static("1"));
-        response
+/// Responds to `/-/live/`. Shell hooks read the body, and the apt transport reads the header.
+pub(super) fn respond_to_live_url_check(may_use_login: bool) -> ProxyResponse {
+    if may_use_login {
+        with_logins_header(ProxyResponse::text(StatusCode::OK, "logins\n", Outcome::Own))
+    } else {
+        ProxyResponse::text(StatusCode::OK, "", Outcome::Own)
     }
+}
+
+/// Announces that the client may use a login, in a response that hooks request anyway.
+pub(super) fn with_logins_header(mut response: ProxyResponse) -> ProxyResponse {
+    response.headers.insert("imirror-logins", HeaderValue::from_static("1"));
+    response
 }

@@ -16,6 +16,7 @@ use super::lists::{self, NodeListKind, NodeListRequester};
 use super::locations::translate_location;
 use super::meter::{RequestTarget, ResponseRecorder};
 use super::npm_paths::parse_npm_target;
+use super::private_route::{respond_to_live_url_check, with_logins_header};
 use super::redirected::IntendedServer;
 use super::upload::MinimumRateRequestBody;
 use crate::content::Url;
@@ -270,13 +271,15 @@ impl ClientService {
         client: &ClientConnectionState,
     ) -> Result<ProxyResponse, Fault> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-        let requester = NodeListRequester { address: client.address, local: client.local, host };
+        let may_use_login = self.logins.has_login_for(client.address, headers);
+        let requester = NodeListRequester { address: client.address, local: client.local, host, may_use_login };
         let own_address = requester.node_address_used_by_client();
         if let Some(list) = NodeListKind::from_target(target) {
             if let Some(setup) = list.infer_node_discovery_method(headers) {
                 self.telemetry.record_node_discovery_method(self.clock.now(), client.address, setup);
             }
-            return lists::serve_node_list(list, &requester, self).await.map(into_proxy_response);
+            let response = into_proxy_response(lists::serve_node_list(list, &requester, self).await?);
+            return Ok(if may_use_login { with_logins_header(response) } else { response });
         }
         Ok(into_proxy_response(match target.endpoint {
             Endpoint::Events => {
@@ -330,7 +333,7 @@ impl ClientService {
             }
             Endpoint::LiveUrlCheck => {
                 self.telemetry.record_hook(self.clock.now(), client.address, false);
-                return Ok(self.announce_logins(headers, client));
+                return Ok(respond_to_live_url_check(may_use_login));
             }
             Endpoint::RunReport => {
                 let run = parse_run(target.subpath());

@@ -57,6 +57,9 @@ pub struct NodeList {
     /// The ID of the machine that last identified itself from that address, or an empty string. Nodes of earlier
     /// versions omit this field.
     pub machine: Option<String>,
+    /// Whether the signer has a login that this client may use. The field is omitted if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub logins: bool,
     /// The nodes that are up, ordered by ID.
     pub nodes: Vec<ListedNode>,
 }
@@ -207,7 +210,15 @@ mod tests {
             ListedNode { id: "a".into(), name: "one".into(), address, zone: "z".into(), weight: 1000, signs: true };
         let key = signing_key_from_seed(seed).public_key();
         let client = "192.0.2.9".parse().unwrap();
-        NodeList { nonce: "n-1".into(), key, signer: "a".into(), client, machine: None, nodes: vec![node; nodes] }
+        NodeList {
+            nonce: "n-1".into(),
+            key,
+            signer: "a".into(),
+            client,
+            machine: None,
+            logins: false,
+            nodes: vec![node; nodes],
+        }
     }
 
     #[test]

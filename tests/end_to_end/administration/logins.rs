@@ -288,6 +288,11 @@ fn only_direct_requests_from_the_named_networks_use_a_login() {
         (Some("1"), &b"logins\n"[..])
     );
     assert_eq!((announcement(GUEST).header("imirror-logins"), announcement(GUEST).body.len()), (None, 0));
+    for (client, is_announced) in [(MEMBER, true), (GUEST, false)] {
+        let [list, probe] = ["/-/nodes?nonce=1", "/-/proxy.pac"].map(|path| request(node, client, "GET", path, &[]));
+        assert_eq!(String::from_utf8_lossy(&list.body).contains("\"logins\""), is_announced);
+        assert_eq!(probe.header("imirror-logins").is_some(), is_announced);
+    }
 }
 
 #[test]

@@ -41,6 +41,7 @@ fn signed_node_list_body(address: SocketAddr, target: &str) -> String {
         signer: "a".into(),
         client: address.ip(),
         machine: Some(String::new()),
+        logins: false,
         nodes: vec![node],
     };
     list.sign(&signing_key_from_seed(1), None)

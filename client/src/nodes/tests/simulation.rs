@@ -113,6 +113,7 @@ impl SimulatedNetwork {
             signer: server.address.to_string(),
             client,
             machine: None,
+            logins: false,
             nodes: members.map(entry).collect(),
         };
         let signing_key =

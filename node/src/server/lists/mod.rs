@@ -52,6 +52,8 @@ pub(super) struct NodeListRequester<'a> {
     pub(super) local: Option<SocketAddr>,
     /// The `Host` header.
     pub(super) host: Option<&'a str>,
+    /// Whether the client may use one of this node's logins.
+    pub(super) may_use_login: bool,
 }
 
 impl<'a> NodeListKind<'a> {

@@ -52,7 +52,9 @@ pub(super) fn render_signed_node_list(
     let client = requester.address;
     let nodes = node_list_entries(site, requester.local, client);
     let machine = Some(machine_id.unwrap_or_default());
-    let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, machine, nodes };
+    let logins = requester.may_use_login;
+    let list =
+        NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, machine, logins, nodes };
     Ok(list.sign(&keys.current, request.key.and_then(|key| keys.find_former_signing_key(key))))
 }
 

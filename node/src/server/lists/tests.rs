@@ -70,7 +70,8 @@ fn metalink_for_a_directory_describes_its_repomd() {
 fn requested_node_address_comes_from_a_valid_host_header_or_the_local_address() {
     let local = Some("[::ffff:192.0.2.1]:3142".parse().unwrap());
     let name = |host, local| {
-        NodeListRequester { address: "192.0.2.9".parse().unwrap(), local, host }.node_address_used_by_client()
+        NodeListRequester { address: "192.0.2.9".parse().unwrap(), local, host, may_use_login: false }
+            .node_address_used_by_client()
     };
     for (host, expected) in [
         (Some("lab1:3142"), "lab1:3142"),
@@ -92,7 +93,8 @@ fn only_a_host_header_without_a_port_has_other_possible_ports() {
         ("lab1", Some(80), &[3142]),
         ("lab1:8080", None, &[]),
     ] {
-        let requester = NodeListRequester { address: "192.0.2.9".parse().unwrap(), local, host: Some(host) };
+        let requester =
+            NodeListRequester { address: "192.0.2.9".parse().unwrap(), local, host: Some(host), may_use_login: false };
         assert_eq!(requester.other_possible_ports(public_port), expected, "{host}");
     }
 }
