@@ -66,6 +66,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
         sources!(
             "shared/files.sh",
             "shared/logins.sh",
+            "shared/login_checks.sh",
             "dnf/command_line.sh",
             "dnf/url_hashes.sh",
             "dnf/network_use.sh",
@@ -96,6 +97,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
             "shared/files.sh",
             "shared/wrapper.sh",
             "shared/logins.sh",
+            "shared/login_checks.sh",
             "zypper/run_directory.sh",
             "zypper/proxy.sh",
             "zypper/logins.sh",

@@ -29,7 +29,12 @@ sub node_has_live_urls {
 }
 
 # Returns whether this machine may use one of the node's logins.
-sub node_has_logins { return node_has_live_urls() =~ /^Imirror-Logins: 1/im }
+sub node_has_logins { return !$lacks_logins{$node} && announces_logins(node_has_live_urls()) }
+
+sub announces_logins {
+  my ($response) = @_;
+  return scalar $response =~ /^Imirror-Logins: 1/im;
+}
 
 sub new_run_id { return sprintf '%08x%08x', rand 2**32, rand 2**32 }
 

@@ -21,8 +21,12 @@ sub choose_node {
   if (-e "$HERE/site") {
     my ($scheme, $server) = $uri =~ m{\A(https?)://(?:[^/]*@)?([^/?]+)};
     my @options = $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK} ? ('--server', "$scheme://$server") : ();
+    local $ENV{IMIRROR_REPORT_LOGINS} = 1;
     my $output = run_probe(sub { exec "$HERE/imirror", qw(client choose), @options }, $CHOOSE_TIMEOUT);
-    return $1 if $? == 0 && $output =~ /\A([\w.:\[\]-]+:\d+)\n\z/a;
+    if ($? == 0 && $output =~ /\A([\w.:\[\]-]+:\d+)( no-logins)?\n\z/a) {
+      $lacks_logins{$1} = $2;
+      return $1;
+    }
     # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
     # addresses may now belong to other machines.
     return if $? == 3 << 8 || $? == 4 << 8;
@@ -34,10 +38,13 @@ sub choose_node {
 sub choose_listed_node {
   return if !eval { require Socket } || has_no_node_notice();
   my $chosen;
-  my @probes = map { my $address = $_; start_probe(sub { responds_as_node($address) && $address }) } @listed_nodes;
-  for my $probe (@probes) {
+  my @probes = map { my $address = $_; start_probe(sub { responds_as_node($address) }) } @listed_nodes;
+  for my $address (@listed_nodes) {
+    my $probe = shift @probes;
     kill KILL => $probe->{pid} if defined $chosen;
-    $chosen //= finish_probe($probe) || undef;
+    my $response = !defined $chosen && finish_probe($probe) or next;
+    $chosen = $address;
+    $lacks_logins{$address} = !announces_logins($response);
   }
   post_no_node_notice() if !defined $chosen;
   return $chosen;

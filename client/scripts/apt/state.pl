@@ -62,6 +62,9 @@ my %requests;
 # The URLs that have failed on the node, and that apt will request again.
 my %has_failed_on_node;
 
+# The nodes whose response to `choose_node` has shown that they have no login for this machine.
+my %lacks_logins;
+
 # Whether the node's login has failed with a timeout, which each further file would repeat.
 my $has_node_login_timed_out;
 

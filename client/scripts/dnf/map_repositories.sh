@@ -7,7 +7,7 @@
 
 set -f
 basearch='' releasever='' cachedir='' system_cachedir='' reposdir='' optional_metadata_types='' sets_no_proxy=''
-is_service='' may_use_logins='' repository_count=0
+is_service='' may_use_logins='' repository_count=0 postponed_ids=''
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
@@ -54,6 +54,20 @@ parse_sections() { # COMMAND LINE…
     esac
   done
   [ -z "$id" ] || "$section_command"
+}
+
+# Prints the planned setting changes for all repositories. A private repository that has not contacted a node gets a
+# second turn if a later repository has chosen one.
+# Reads $postponed_ids, $has_chosen_node.
+plan_repositories() {
+  for_each_section plan_repository
+  [ -z "$postponed_ids" ] || [ -z "$has_chosen_node" ] || for_each_section plan_postponed_repository
+  wait
+}
+
+# Reads $id, $postponed_ids.
+plan_postponed_repository() {
+  case "$postponed_ids " in *" $id "*) plan_repository ;; esac
 }
 
 # Prints the planned setting changes for one repository. The work for a cacheable repository runs in the
@@ -335,21 +349,23 @@ choose_node() {
   dnf_reaches_node || return
   # shellcheck disable=SC2086
   node_resolves_alike $list $upstream_urls || return
-  # The background processes inherit these results. One request is enough if a later repository has a certificate.
-  case $may_use_logins$sections in yes*sslclientcert=/* | yes*'sslclientcert = /'*) node_has_logins ;; esac
+  # The background processes inherit these results. Without the binary, one request yields both.
+  [ -n "$is_binary_working" ] || node_has_logins
   node_has_live_urls || :
 }
 
 # Like `choose_node`, for a private repository. Fails unless the node has logins. dnf sends `username` and a plugin's
 # headers to every base URL, but not a client certificate or the secrets in another URL. Only the hooks inside dnf pass
 # `may_use_logins`, because the others put the URLs on a command line, or keep them for days.
-# Reads the variables of `for_each_section` and `may_use_node`. Sets $node, $public_url, and $why if the node has logins.
+# Reads the variables of `for_each_section` and `may_use_node`. Sets $node, $public_url, $postponed_ids, and $why if the
+# node has logins.
 choose_node_with_login() {
   [ -n "$may_use_logins" ] && [ -z "$has_credentials$list" ] || return
   is_cacheable_without_login "$upstream_urls" "$is_signed" || return
+  [ -n "$has_chosen_node" ] || start_login_check || { postponed_ids="$postponed_ids $id" && return 1; }
   set -- "$why"
   if [ -n "$proxy" ]; then require_node; else require_node "$public_url"; fi || { why=$1 && return 1; }
-  node_has_logins || return
+  check_for_logins || return
   if [ -z "$sets_no_proxy" ] && is_node_proxied; then
     why="the proxy ${effective_proxy##*@} cannot use the node's login. Add ${node%:*} to no_proxy"
     return 1
@@ -384,4 +400,4 @@ is_download_due "${1:-}" "$stage" || exit 3
 choose_run_id
 bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")
-split_lines "$(for_each_section plan_repository; wait)" apply_plan
+split_lines "$(plan_repositories)" apply_plan

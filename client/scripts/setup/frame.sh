@@ -342,6 +342,7 @@ remove_state() {
   dnf_remove_results
   zypper_remove_results
   [ -n "$root" ] || remove "$RUN/state.json"
+  [ -n "$root" ] || remove "$RUN/no-logins"
   # Under systemd, keep $RUN: a service such as PackageKit may still be reading the configuration copies there. The
   # directory disappears at the next boot.
   [ -n "$root" ] || [ -d /run/systemd/system ] || rm -rf "$RUN"

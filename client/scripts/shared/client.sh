@@ -208,6 +208,7 @@ is_node_proxy_up() {
 # repository that the package manager reaches without a proxy. If that repository's server is much nearer than any node,
 # no node is used.
 # Reads $HERE, $IMIRROR_CHECK and the proxy variables. Sets $is_binary_working, and $node, which is empty if it fails.
+# Sets $login_node for `node_has_logins` if the node's list shows that it has no login for this machine.
 find_node() { # [URL]
   is_binary_working=''
   if [ -e "$HERE/site" ]; then
@@ -216,10 +217,14 @@ find_node() { # [URL]
       *) set -- ;;
     esac
     # `imirror client choose` has its own timeout, so this timeout only guards against a damaged binary.
-    node=$(exec timeout 5 "$HERE/imirror" client choose "$@" </dev/null)
-    case $?:$node in
+    node=$(export IMIRROR_REPORT_LOGINS=1 && exec timeout 5 "$HERE/imirror" client choose "$@" </dev/null)
+    case $?:${node% no-logins} in
       0:*[!]A-Za-z0-9._:[-]*) ;;
-      0:?*:[0-9]*) is_binary_working=yes && return 0 ;;
+      0:?*:[0-9]*)
+        case $node in *' no-logins') node=${node% *} && login_node=-$node ;; esac
+        is_binary_working=yes
+        return 0
+        ;;
       # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
       # addresses may now belong to other machines.
       [34]:) return 1 ;;

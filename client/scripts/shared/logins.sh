@@ -3,7 +3,6 @@
 # a URL without secrets, and is used only while this machine's own login gets the same metadata from the vendor.
 
 METADATA_BYTES_MAX=1048576
-login_node=''
 
 # Succeeds if a URL would be cacheable without its login.
 # Reads the variables of `is_cacheable`. Sets $public_url to the URL without its user name, password and query.
@@ -12,16 +11,6 @@ is_cacheable_without_login() { # URL IS_SIGNED
   case $1 in *[[:space:]\"\\#]* | https://*[/?]*@*) return 1 ;; https://?*/*) ;; *) return 1 ;; esac
   public_url=${1#https://} && public_url=${public_url#*@} && public_url=https://${public_url%%\?*}
   (is_cacheable "$public_url" "$2")
-}
-
-# Succeeds if this machine may use one of the node's logins. The same response serves `node_has_live_urls`.
-# Reads $node. Sets $login_node and $examined_node, which cache the results.
-node_has_logins() {
-  if [ "${login_node#?}" != "$node" ]; then
-    if features=$(exec_get 2 "http://$node/-/live/"); then examined_node=+$node; else examined_node=-$node; fi
-    if [ "$features" = logins ]; then login_node=+$node; else login_node=-$node; fi
-  fi
-  [ "$login_node" = "+$node" ]
 }
 
 # Succeeds if the node's login gets the same repomd.xml as this machine's own. The node comes first, so that the vendor

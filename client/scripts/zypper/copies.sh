@@ -58,7 +58,9 @@ split_key_and_value() {
 copy_settings() {
   selected=$newline excluded=''
   read_settings
-  list_repositories && select_repositories && [ "$selected" != "$newline" ] || return
+  list_repositories && select_repositories || return
+  ! update_logins_marker || select_repositories
+  [ "$selected" != "$newline" ] || return
   # With --root, libzypp reads the repositories under that root, but most settings from the host. Older libzypp versions
   # need the directories of the copies to exist both on the host and under that root.
   # shellcheck disable=SC2174 # Only the directories of this run are private.

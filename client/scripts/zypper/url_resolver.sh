@@ -190,6 +190,7 @@ case $ZYPP_CONF in
 esac
 if [ -n "$mirror_number" ] || ! load_node; then node=''; fi
 has_chosen_node=yes
+[ ! -e "$work/examined-node" ] || read -r examined_node <"$work/examined-node"
 if [ -z "$node$mirror_number" ] || ! load_result; then
   results=''
   use_zypper_proxy

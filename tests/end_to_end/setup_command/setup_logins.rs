@@ -4,6 +4,7 @@ use std::fs;
 
 use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine, SETUP};
 use imirror_tests::node::Node;
+use imirror_tests::origin::Origin;
 use imirror_tests::relay::RecordingRelay;
 use imirror_tests::repositories::{create_rpm_repository, signed_deb_repository};
 use imirror_tests::sha256_hex;
@@ -17,6 +18,10 @@ const DNF_SCRIPT: &str =
 const ZYPPER_SCRIPT: &str =
     "rm -rf /var/cache/zypp; zypper -n --gpg-auto-import-keys install --download-only imirror-hello
     find /var/cache -name 'imirror-hello*.rpm' -exec sha256sum {} +";
+
+/// No machine of the tests is in this network.
+const OTHER_NETWORK: &str = "192.0.2.0/24";
+const AGE_LOGIN_CHECK_SCRIPT: &str = "touch -c -d '61 minutes ago' /run/imirror-client/no-logins";
 
 /// A vendor with one package, and a node. Clients reach the node through a relay that records their requests.
 struct Room {
@@ -45,6 +50,10 @@ impl Room {
 
     /// Returns a machine with the subscription `name`, which has been set up.
     fn add_machine(&self, system: ClientDistribution, name: &str) -> ClientMachine {
+        self.add_machine_with_options(system, name, &format!("--no-binary --node {}", self.relay.address()))
+    }
+
+    fn add_machine_with_options(&self, system: ClientDistribution, name: &str, options: &str) -> ClientMachine {
         let account = self.vendor.issue(name);
         let (url, base) = (&account.url, self.vendor.url("/content"));
         let mut certificate_settings = String::new();
@@ -65,10 +74,9 @@ impl Room {
              echo '[paid]\nbaseurl={url}\nrepo_gpgcheck=1\ngpgcheck=0\ngpgkey=file:///key.gpg\nskip_if_unavailable=0
 {certificate_settings}' >/etc/yum.repos.d/paid.repo
              echo '[paid]\nenabled=1\ntype=rpm-md\nbaseurl={url}\nrepo_gpgcheck=1\npkg_gpgcheck=0' >/etc/zypp/repos.d/paid.repo
-             curl -fsS http://{}/-/setup | sh -s -- --no-binary --node {} --family {}",
+             curl -fsS http://{}/-/setup | sh -s -- {options} --family {}",
             account.secret,
             self.node.address(),
-            self.relay.address(),
             self.family
         ));
         machine
@@ -86,6 +94,38 @@ impl Room {
     fn assert_downloads(&self, machine: &ClientMachine) {
         let output = machine.sh(self.download_script());
         assert!(output.contains(&self.package_digest), "{output}");
+    }
+
+    /// Restarts the node with its login for the network `clients` instead of [`OTHER_NETWORK`].
+    fn give_login_to(&mut self, clients: &str) {
+        self.node.stop();
+        let file = self.node.dir().join("imirror.toml");
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace(OTHER_NETWORK, clients)).unwrap();
+        self.node.run();
+    }
+
+    /// Downloads the package, and returns how often the machine has meanwhile chosen a node and requested `/-/live/`.
+    fn count_checks_during_download(&self, machine: &ClientMachine) -> [usize; 2] {
+        let count = || {
+            // The log is complete once it has a later request.
+            let log = || fs::read_to_string(self.node.dir().join("state/access.log")).unwrap();
+            let marker = format!("/-/marker-{}", log().len());
+            self.node.get(&marker);
+            self.node.wait_for(|| log().contains(&marker));
+            let log = log();
+            [log.matches("/-/nodes").count() + log.matches("/-/proxy.pac").count(), log.matches("/-/live/ ").count()]
+        };
+        let before = count();
+        self.assert_downloads(machine);
+        let after = count();
+        [after[0] - before[0], after[1] - before[1]]
+    }
+
+    /// Returns whether the vendor sends the package to the node, for a machine's download.
+    fn is_node_login_used(&self, machine: &ClientMachine) -> bool {
+        self.assert_downloads(machine);
+        let last_request = self.vendor.requests(&self.package_path).pop().unwrap();
+        self.vendor.account_of(&last_request).as_deref() == Some("site")
     }
 
     fn requests_to_node(&self) -> String {
@@ -180,12 +220,75 @@ fn dnf_uses_the_node_with_a_password_in_the_url_but_not_with_its_username_settin
 #[ignore = "needs root and tests/install-dependencies"]
 fn machine_outside_the_networks_of_all_logins_requests_no_private_file_from_the_node() {
     for (family, proof) in [("apt", Proof::Password), ("dnf", Proof::Certificate), ("zypper", Proof::Token)] {
-        let room = Room::start(family, proof, "192.0.2.0/24");
+        let room = Room::start(family, proof, OTHER_NETWORK);
         let machine = room.add_machine(ClientDistribution::Stable, "desk");
         room.assert_downloads(&machine);
         assert!(machine.sh(&format!("{SETUP} --status --strict")).contains("never sent to a node"), "{family}");
         assert!(!room.requests_to_node().contains("/content"), "{family}: {}", room.requests_to_node());
         assert!(!machine.path("/var/cache/zypp/imirror-logins").exists());
         room.assert_no_secret_was_sent();
+    }
+}
+
+/// Returns a machine that follows the signed node list, and one with a fixed list and no binary.
+fn add_machines_of_both_kinds(room: &Room) -> [ClientMachine; 2] {
+    [
+        room.add_machine_with_options(ClientDistribution::Stable, "desk0", ""),
+        room.add_machine(ClientDistribution::Today, "desk1"),
+    ]
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_learns_of_logins_while_it_chooses_the_node() {
+    let mut room = Room::start("apt", Proof::Password, OTHER_NETWORK);
+    let machines = add_machines_of_both_kinds(&room);
+    for machine in &machines {
+        assert_eq!(room.count_checks_during_download(machine)[1], 0);
+    }
+    room.give_login_to("127.0.0.0/8");
+    assert!(machines.iter().all(|machine| room.is_node_login_used(machine)));
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn machine_with_only_private_rpm_repositories_checks_for_logins_once_an_hour_and_for_its_status() {
+    for (family, proof) in [("dnf", Proof::Certificate), ("zypper", Proof::Token)] {
+        let mut room = Room::start(family, proof, OTHER_NETWORK);
+        let machines = add_machines_of_both_kinds(&room);
+        for (machine, due_requests) in machines.iter().zip([[1, 0], [1, 1]]) {
+            assert_eq!(room.count_checks_during_download(machine), [0, 0], "{family}");
+            machine.sh(AGE_LOGIN_CHECK_SCRIPT);
+            assert_eq!(room.count_checks_during_download(machine), due_requests, "{family}");
+            assert_eq!(room.count_checks_during_download(machine), [0, 0], "{family}");
+        }
+
+        room.give_login_to("127.0.0.0/8");
+        machines[0].sh(AGE_LOGIN_CHECK_SCRIPT);
+        machines[1].sh(&format!("{SETUP} --status"));
+        assert!(machines.iter().all(|machine| room.is_node_login_used(machine)), "{family}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn machine_with_a_public_rpm_repository_learns_of_logins_at_once_without_a_further_request() {
+    for (family, proof, directory) in
+        [("dnf", Proof::Certificate, "/etc/yum.repos.d"), ("zypper", Proof::Token, "/etc/zypp/repos.d")]
+    {
+        let mut room = Room::start(family, proof, OTHER_NETWORK);
+        let public = Origin::start();
+        public.serve_directory(&room.tree.path().join("repo"));
+        let machines = add_machines_of_both_kinds(&room);
+        for machine in &machines {
+            // This repository comes after the private one, and its package is not chosen.
+            machine.sh(&format!(
+                "echo '[public]\nenabled=1\nautorefresh=1\npriority=150\nbaseurl={}\ngpgcheck=0' >{directory}/public.repo",
+                public.url("/")
+            ));
+            assert_eq!(room.count_checks_during_download(machine), [1, 1], "{family}");
+        }
+        room.give_login_to("127.0.0.0/8");
+        assert!(machines.iter().all(|machine| room.is_node_login_used(machine)), "{family}");
     }
 }
