@@ -10,6 +10,8 @@
 //! 3. At most two attempts are open, and a third replaces the younger. The pauses between their starts grow.
 //! 4. From its response on, the younger attempt wins by getting ahead by a part of the missing bytes, and loses when the
 //!    older has advanced by that much. A first byte proves nothing, because a scanner sends single bytes while it works.
+//!    A lead can be a mere burst, so the clients of a cancelled older attempt get a *rematch* if the winner is slow.
+//!    The result of a rematch is final.
 //! 5. A client whose own attempt is unanswered does not take the response to a later one. An error ends only its attempt.
 //!    While an older one is open, the error counts only for the client whose URL was requested, as it would without a node.
 //!    That client waits for the older attempt. If that is unanswered and nobody else waits, a last attempt replaces it.
@@ -120,12 +122,16 @@ struct Attempt {
     position: Option<u64>,
     /// The front when the response began, and the lead in bytes that decides the race against the older attempt.
     race: Option<(u64, u64)>,
+    /// Whether the attempt replaces one that a younger attempt has displaced.
+    is_rematch: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClientState {
     Joined,
     Sharing(AttemptId),
+    /// The node has cancelled the client's attempt in favour of a younger one.
+    Displaced,
     Tried,
     Failed,
 }
@@ -155,7 +161,7 @@ impl Attempts {
     /// Records a request that [`Self::decide`] has not ordered, while no attempt is open. Such a request begins or resumes
     /// the download. A resumption counts for one client that has had an attempt before, as its own retry would.
     pub fn begin(&mut self, id: AttemptId) {
-        self.open.push(Attempt { id, client: None, position: None, race: None });
+        self.open.push(Attempt { id, client: None, position: None, race: None, is_rematch: false });
         if let Some(state) = self.clients.values_mut().find(|state| **state != ClientState::Joined) {
             *state = ClientState::Sharing(id);
         }
@@ -215,7 +221,7 @@ impl Attempts {
         self.update_clients(clients);
         self.measure(now, progress);
         if let Some(loser) = self.loser_of_race(progress) {
-            self.end(loser, false);
+            self.cancel_loser(loser);
             return Some(AttemptDecision::Cancel(loser));
         }
 
@@ -223,7 +229,9 @@ impl Attempts {
         let is_abandoned = self.open.first().is_some_and(|oldest| oldest.position.is_none())
             && !self.clients.values().any(|it| matches!(it, ClientState::Sharing(_)));
         let needs_attempt = |client: &&WaitingClient| match self.clients.get(&client.id) {
-            Some(ClientState::Joined) => has_all_failed || client.is_overdue && (progress.is_silent || self.is_slow),
+            Some(ClientState::Joined | ClientState::Displaced) => {
+                has_all_failed || client.is_overdue && (progress.is_silent || self.is_slow)
+            }
             Some(ClientState::Tried) => has_all_failed || client.is_overdue && progress.is_silent,
             Some(ClientState::Failed) => is_abandoned && progress.is_silent,
             _ => false,
@@ -240,12 +248,24 @@ impl Attempts {
         if let Some(replaced) = replaces {
             self.end(replaced, false);
         }
-        self.open.push(Attempt { id: next_id, client: Some(client), position: None, race: None });
-        for state in self.clients.values_mut().filter(|it| matches!(it, ClientState::Joined | ClientState::Tried)) {
+        let is_rematch = self.clients.values().any(|it| *it == ClientState::Displaced);
+        self.open.push(Attempt { id: next_id, client: Some(client), position: None, race: None, is_rematch });
+        for state in self.clients.values_mut().filter(|it| !matches!(it, ClientState::Sharing(_) | ClientState::Failed))
+        {
             *state = ClientState::Sharing(next_id);
         }
         self.clients.insert(client, ClientState::Sharing(next_id));
         Some(AttemptDecision::Start { client, replaces })
+    }
+
+    /// Ends the attempt that has lost its race.
+    fn cancel_loser(&mut self, loser: AttemptId) {
+        if self.open.last().is_some_and(|younger| younger.id != loser && !younger.is_rematch) {
+            for state in self.clients.values_mut().filter(|it| **it == ClientState::Sharing(loser)) {
+                *state = ClientState::Displaced;
+            }
+        }
+        self.end(loser, false);
     }
 
     /// Adds the clients that have arrived, and forgets those that have left. Their attempts stay open.
@@ -369,6 +389,42 @@ mod tests {
             decisions.extend(attempts.decide(at(second), &[0, 1, 2].map(client), progress, 1));
         }
         assert_eq!(decisions, vec![Start { client: 1, replaces: None }, Cancel(1)]);
+    }
+
+    /// Returns the decisions for a file of 8,000 bytes. The first attempt receives 400 bytes per second. Each later one
+    /// gets a burst of 500 bytes, and then has `later_rate`.
+    fn decisions_with_bursts(later_rate: u64, client_count_at: impl Fn(u64) -> u64) -> Vec<AttemptDecision> {
+        let mut attempts = begun();
+        let mut decisions = Vec::new();
+        let mut positions = vec![0];
+        for second in 0.. {
+            let front = positions.iter().copied().max().unwrap();
+            let Some(remaining) = 8000_u64.checked_sub(front) else { break };
+            let clients: Vec<_> = (0..client_count_at(second)).map(client).collect();
+            let progress = Progress { front: Some(front), remaining_bytes: Some(remaining), ..Progress::default() };
+            let decision = attempts.decide(at(second), &clients, progress, positions.len() as u64);
+            if let Some(Start { .. }) = decision {
+                positions.push(front + 500);
+            }
+            decisions.extend(decision);
+            for id in attempts.open().collect::<Vec<_>>() {
+                let position = &mut positions[usize::try_from(id).unwrap()];
+                *position += if id == 0 { 400 } else { later_rate };
+                attempts.record_position(id, *position);
+            }
+        }
+        decisions
+    }
+
+    #[test]
+    fn client_that_a_burst_has_displaced_gets_one_rematch_if_the_winner_is_slow() {
+        let start = |client| Start { client, replaces: None };
+        assert_eq!(decisions_with_bursts(2000, |_| 2), [start(1), Cancel(0)]);
+        assert_eq!(decisions_with_bursts(50, |_| 2), [start(1), Cancel(0), start(0), Cancel(1)]);
+
+        // The burst of a later client's attempt does not decide the rest of the file either.
+        let decisions = decisions_with_bursts(50, |second| if second < 30 { 2 } else { 3 });
+        assert_eq!(decisions[4..], [start(2), Cancel(2), start(0), Cancel(3)]);
     }
 
     #[test]
