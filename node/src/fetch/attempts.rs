@@ -167,11 +167,19 @@ impl AttemptRunner {
 
             let ended = self.running.remove(index);
             self.update_waiters();
-            if !outcome.is_error_of_one_request() {
+            let has_digest = self.first_job.request.needed.expected.digest().is_some();
+            let is_missing_at_one_server = index > 0 && has_digest && outcome.is_not_found();
+            if !is_missing_at_one_server && !outcome.is_error_of_one_request() {
                 return self.finish(&ended, index, outcome);
             }
             let takes_error = |waiter: &mut Waiter| {
-                self.attempts.verdict(waiter.requester.id(), ended.id, true) == AttemptVerdict::Take
+                let client = waiter.requester.id();
+                let verdict = if is_missing_at_one_server {
+                    self.attempts.verdict_on_missing_file(client, ended.id)
+                } else {
+                    self.attempts.verdict(client, ended.id, true)
+                };
+                verdict == AttemptVerdict::Take
             };
             let failed: Vec<_> = self.waiters.extract_if(.., takes_error).collect();
             self.attempts.end(ended.id, true);

@@ -106,6 +106,11 @@ impl FetchOutcome {
         }
     }
 
+    /// Returns whether the outcome is a 404 or a 410.
+    pub(super) fn is_not_found(&self) -> bool {
+        matches!(self, Self::SmallResponse(response) if matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE))
+    }
+
     /// Returns whether the outcome is an upstream response that reaches the client as the server sent it.
     pub(super) fn is_forwarded_response(&self) -> bool {
         matches!(self, Self::SmallResponse(_) | Self::Unshared(..))

@@ -15,6 +15,7 @@
 //! 5. A client whose own attempt is unanswered does not take the response to a later one. An error ends only its attempt.
 //!    While an older one is open, the error counts only for the client whose URL was requested, as it would without a node.
 //!    That client waits for the older attempt. If that is unanswered and nobody else waits, a last attempt replaces it.
+//!    If the error is that a file with a digest is missing, that client gets it at once instead.
 //!
 //! [`Attempts::decide`] applies these rules both before the response and within its body.
 
@@ -207,6 +208,13 @@ impl Attempts {
             (Some(ClientState::Failed), true) if !has_older_attempt => AttemptVerdict::Take,
             (_, true) => AttemptVerdict::Wait,
         }
+    }
+
+    /// Like [`Self::verdict`], if a server lacks a file that has a digest, while an older attempt is open. Another server
+    /// behind the same name may have the file, so only the client whose URL was requested takes that result.
+    pub fn verdict_on_missing_file(&self, client: u64, id: AttemptId) -> AttemptVerdict {
+        let is_requester = self.open.iter().any(|attempt| attempt.id == id && attempt.client == Some(client));
+        if is_requester { AttemptVerdict::Take } else { AttemptVerdict::Wait }
     }
 
     /// Returns the next decision, if one is due. A new attempt gets the number `next_id`. Call this several times a second
@@ -460,6 +468,7 @@ mod tests {
         assert_eq!(verdicts(&attempts, 1, false), [WaitFor(0), Take, Take]);
         assert_eq!(verdicts(&attempts, 0, true), [Take, Wait, Wait]);
         assert_eq!(verdicts(&attempts, 1, true), [Wait, Wait, Wait]);
+        assert_eq!([0, 1, 2].map(|it| attempts.verdict_on_missing_file(it, 1)), [Wait, Take, Wait]);
 
         attempts.end(1, true);
         assert_eq!(verdicts(&attempts, 0, true), [Take, Take, Wait]);

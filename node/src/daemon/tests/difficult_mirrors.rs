@@ -59,6 +59,11 @@ pub(super) fn arrange(cell: &mut Scenario, client: Client, situation: &str, coun
             allow_failure_of(&mut cell.clients[..1]);
             cell.copies_max = Some(1.01);
         }
+        "server_without_file" => {
+            cell.break_mirror(Own, MirrorFault::Late(SECOND * 6), next);
+            cell.break_mirror(Own, MirrorFault::NotFound, next);
+            allow_failure_of(&mut cell.clients[1..2]);
+        }
         "error_after_loss" => {
             cell.break_mirror(Own, MirrorFault::NoHeaders, next);
             cell.break_mirror(Own, MirrorFault::GatewayTimeout(Duration::ZERO), next);

@@ -14,7 +14,7 @@ use super::uplink::LinkSpeed;
 pub(super) const SINGLE_CLIENTS: &[&str] = &[
     "connection/no_headers,no_body,half_body,trickle/release,update,index,package,unlisted/url/server",
     "own_connection/no_headers,later,late_error/update/proxy/server",
-    "connection/no_headers/missing,head/url/server",
+    "connection/no_headers/missing,deleted,head/url/server",
     "connection/late,closed,trickle/large/proxy/server",
     "bare_connection/no_headers,no_body/package,unlisted/url/server",
     "bare_connection/half_body,closed,trickle/package/url/server",
@@ -72,7 +72,7 @@ pub(super) const DIFFICULT_MIRRORS: &[&str] = &[
     "lagging_server/one,two/update,package/url/server",
     "lagging_server_after_pause,thin_uplink/one,two/package/url/server",
     "failing_server/two,six/package,update/url/server",
-    "error_after_loss/six/package/url/server",
+    "error_after_loss,server_without_file/six/package/url/server",
     "lost_twice/six/package/url/server",
     "redirector/two,six/package,unlisted/url/server,2_servers",
     "redirector_with_stall,redirector_with_break,stall_with_other_dates/two/package/url/server",
