@@ -284,8 +284,8 @@ impl Fetcher {
         }
     }
 
-    /// Awaits the `outcome` of `joined`, a fetch from another client's mirror. If that fetch fails or misses the deadline,
-    /// asks the mirror of `fetch`.
+    /// Awaits the `outcome` of `joined`, a fetch from another client's mirror. If that fetch is already silent, fails or
+    /// misses the deadline, asks the mirror of `fetch`.
     async fn await_other_mirror(
         self: &Arc<Self>,
         fetch: &FetchRequest,
@@ -299,6 +299,11 @@ impl Fetcher {
 
         let mut usable = pin!(outcome.map(|outcome| Some(outcome).filter(is_valid_for_all_servers)).fuse());
         let overdue = async {
+            // A client that fails over from the joined mirror has already waited for this silence.
+            fetch.requester.wait_until_due().await;
+            if joined.requester.is_silent() {
+                return;
+            }
             fetch.requester.wait_until_deadline().await;
             // If the fetch is waiting for a peer, the head of the chain makes the second attempt for all nodes first.
             let _ = timeout(timeouts::NEW_CONNECTION, joined.requester.wait_until_begun()).await;

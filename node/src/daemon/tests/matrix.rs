@@ -22,6 +22,7 @@ pub(super) const SINGLE_CLIENTS: &[&str] = &[
     "other_mirror/no_headers/index,package,deleted/proxy/server",
     "other_mirror/wrong_bytes/index,unlisted/proxy/server",
     "other_mirror/no_headers,half_body/update,package,unlisted/member/server",
+    "failover/no_headers/package/proxy,member/server",
     "idle_mirror/no_connection/package,missing,deleted/proxy/server",
     "first_upstream/no_connection,half_body,trickle/update,package,unlisted/member/server",
     "first_upstream/no_headers/missing,head/member/server",
@@ -113,6 +114,7 @@ fn scenario(name: &str) -> Scenario {
         "own_connection" => lost_revalidation,
         "other_mirror" => faulty_other_mirror,
         "other_mirror_on_both_nodes" => faulty_other_mirror_on_both_nodes,
+        "failover" => long_silent_other_mirror,
         "idle_mirror" => faulty_idle_mirror,
         "first_upstream" => faulty_first_upstream,
         "own_mirror" => slow_own_mirror,
@@ -187,6 +189,15 @@ fn faulty_other_mirror_on_both_nodes(cell: &mut Scenario, client: Client, fault:
     faulty_other_mirror(cell, client, fault);
     cell.clients.insert(1, Client { starts_at: client.starts_at / 2, ..client.predecessor(0, Other) });
     cell.added_duration_max = Duration::from_secs(4);
+}
+
+/// The client arrives when a fetch from another mirror has long been silent, and so has the node's own try at the client's
+/// mirror. The client waits for no further deadline.
+fn long_silent_other_mirror(cell: &mut Scenario, client: Client, fault: &str) {
+    cell.break_mirror(Other, parse_mirror_fault(fault), Scope::Every(client.file));
+    cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Next(client.file));
+    cell.clients = vec![client.predecessor(0, Other), Client { starts_at: Duration::from_secs(15), ..client }];
+    cell.added_duration_max = Duration::from_secs(1);
 }
 
 /// The node knows a faulty mirror from a client that needs only the index.
