@@ -267,12 +267,18 @@ impl AttemptRunner {
     }
 
     /// Ends the shared fetch with the `outcome` of `winner`, which had this `index` among the running attempts. An older
-    /// attempt continues for its own clients alone.
+    /// attempt continues for its own clients alone. So does a younger one if the outcome cannot be shared.
     fn finish(mut self, winner: &RunningAttempt, index: usize, outcome: FetchOutcome) -> FetchOutcome {
         let request = &self.first_job.request;
         let Some(other) = self.running.pop() else { return outcome };
         if index == 0 {
             other.client.join_as_client(&winner.requester, Standing::Tried);
+            let is_its_client = |waiter: &Waiter| waiter.job.is_some() && waiter.requester.id() == other.client.id();
+            if matches!(outcome, FetchOutcome::Unshared(..))
+                && let Some(waiter) = self.waiters.into_iter().find(is_its_client)
+            {
+                let _ = waiter.own_outcome.send(other.outcome);
+            }
             return outcome;
         }
 

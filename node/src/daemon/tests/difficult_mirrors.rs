@@ -44,6 +44,7 @@ pub(super) fn arrange(cell: &mut Scenario, client: Client, situation: &str, coun
             cell.break_mirror(Own, MirrorFault::Queue(SECOND), Scope::Everything);
             cell.clients = clients_of_different_packages(client);
         }
+        "uncacheable" => cell.break_mirror(Own, MirrorFault::LateAndPrivate(SECOND * 6), every),
         "thin_uplink" => stretch_download(cell, client.file, 30),
         "lagging_server" | "lagging_server_after_pause" => {
             let delay = SECOND * 9 / 2;

@@ -69,6 +69,7 @@ pub(super) const DIFFICULT_MIRRORS: &[&str] = &[
     "scanner,scanner_with_keep_alive,limit,busy_notice/one,two/package,unlisted/url/server",
     "scanner/one/package/url/workstation_and_server",
     "scanner/six/package/url/server,3_servers,5_workstations",
+    "uncacheable/two/package/url/server",
     "queue/one/package/url/server,2_servers",
     "lagging_server/one,two/update,package/url/server",
     "lagging_server_after_pause,thin_uplink/one,two/package/url/server",

@@ -53,6 +53,8 @@ pub(super) enum MirrorFault {
     NoConnection,
     NoHeaders,
     Late(Duration),
+    /// Like `Late`, and the response forbids caching.
+    LateAndPrivate(Duration),
     /// The body stops at this percentage of the file, and the connection stays open.
     StallAt(usize),
     /// The connection is closed at this percentage of the file.
@@ -190,7 +192,9 @@ impl Mirror {
 
         match fault {
             Some(MirrorFault::NoConnection | MirrorFault::NoHeaders) => pending().await,
-            Some(MirrorFault::Late(delay) | MirrorFault::GatewayTimeout(delay)) => sleep(delay).await,
+            Some(
+                MirrorFault::Late(delay) | MirrorFault::LateAndPrivate(delay) | MirrorFault::GatewayTimeout(delay),
+            ) => sleep(delay).await,
             Some(MirrorFault::OneAtATime(_)) if slot.is_some() => sleep(Duration::from_secs(4)).await,
             Some(MirrorFault::Queue(time)) => {
                 let _slot = self.slot.lock().await;
@@ -288,6 +292,9 @@ impl Mirror {
         let mut headers = String::new();
         if self.features.has_validators {
             headers += &format!("ETag: {tag}\r\nLast-Modified: {date}\r\n");
+        }
+        if let Some(MirrorFault::LateAndPrivate(_)) = fault {
+            headers += "Cache-Control: private, no-store\r\n";
         }
         if self.features.has_ranges {
             headers += "Accept-Ranges: bytes\r\n";
