@@ -107,6 +107,7 @@ impl BenchNode {
         let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         let client_request = ClientRequest {
             stated_digest: None,
+            needs_new_confirmation: false,
             requester: self.routes.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
@@ -203,6 +204,7 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
         let url = url(size);
         let client_request = ClientRequest {
             stated_digest: None,
+            needs_new_confirmation: false,
             requester: node.routes.requester_for_node(&url, &url),
             method,
             key: cache_key_url(&url),
