@@ -16,6 +16,7 @@ use crate::os::clock::Clock;
 use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, Route};
 use crate::upstream::{
     Credentials, HttpTransport, ListenAddress, Request, Requester, UpstreamComponents, UpstreamResponse,
+    is_refusal_of_required_file,
 };
 
 const REDIRECT_BODY_BYTES_MAX: usize = 16 * 1024;
@@ -91,7 +92,10 @@ impl VendorRequest {
                 Ok(response)
             }
             (404 | 410, _) => Err(Fault::from_http_status(host, status, &HeaderMap::new())),
-            (401 | 403, Some(scope)) => {
+            // Some vendors respond with 403 for a missing file, such as an optional signature.
+            (401 | 403, Some(scope))
+                if status == StatusCode::UNAUTHORIZED || is_refusal_of_required_file(url, status) =>
+            {
                 // A valid login also gets 403, for a repository that the subscription does not include.
                 let refused = if status == StatusCode::FORBIDDEN { "one repository" } else { "the login" };
                 let reason = format!("{host} refuses {refused} with {status} (line {} of `url_file`)", scope.line);

@@ -40,7 +40,7 @@ pub use credentials::Credentials;
 pub use headers::{
     identify_client, original_parallelism, package_manager_user_agent, run_of_request, run_of_user_agent,
 };
-pub use host_health::HostHealth;
+pub use host_health::{HostHealth, is_refusal_of_required_file};
 pub use http_versions::exchange::RequestBody;
 pub use http_versions::http2::unless_starved;
 pub use imirror_common::headers::strip_hop_by_hop;

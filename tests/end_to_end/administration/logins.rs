@@ -204,6 +204,15 @@ fn successive_ranges_share_one_download() {
 }
 
 #[test]
+fn refusal_of_an_optional_file_raises_no_alarm() {
+    let room = Room::open(Proof::Token);
+    let path = "/content/repodata/repomd.xml.asc";
+    room.vendor.put(path, Page::new(Vec::new()).with_status(403));
+    assert_eq!((room.get(path).status, room.problems().as_str()), (502, ""));
+    assert_eq!(room.vendor.requests(path).len(), 1);
+}
+
+#[test]
 fn only_a_tls_alert_for_a_certificate_counts_as_a_refusal_without_a_status() {
     const BAD_CERTIFICATE_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 42];
     for proof in [Proof::Certificate, Proof::Token] {

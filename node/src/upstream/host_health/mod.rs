@@ -28,9 +28,8 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::rules::access::{AccessRequest, Admitted};
 use crate::telemetry::status::{MirrorWeakness, WeakMirror};
-use outages::{
-    HONOURED_RETRY_AFTER_MAX, PublicServers, is_overload_status, is_refusal_of_required_file, parse_retry_after,
-};
+pub use outages::is_refusal_of_required_file;
+use outages::{HONOURED_RETRY_AFTER_MAX, PublicServers, is_overload_status, parse_retry_after};
 use records::{HEALTH_RECORD_TTL, HealthRecordKey, HealthRecordScope, HealthRecords, ServerHealth};
 use repository_pauses::RepositoryPauses;
 use weaknesses::MirrorRecords;

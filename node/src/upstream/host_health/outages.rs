@@ -41,7 +41,7 @@ impl PublicServers {
 
 /// Returns whether a mirror lacks or refuses a package or top-level metadata. Clients also request signatures and
 /// indexes that a working mirror does not have.
-pub(super) fn is_refusal_of_required_file(url: &Url, status: StatusCode) -> bool {
+pub fn is_refusal_of_required_file(url: &Url, status: StatusCode) -> bool {
     if !matches!(status.as_u16(), 401 | 403 | 404 | 410) {
         return false;
     }
