@@ -38,6 +38,10 @@ use imirror_common::privacy::redact_login;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+// This parser is public only for its fuzz target.
+#[doc(hidden)]
+pub use self::login::input::convert_to_url_file;
+
 use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, OutputFormat, SiteCommand};
 use crate::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
 use crate::daemon;

@@ -17,7 +17,7 @@ struct Entry {
 ///
 /// # Errors
 /// Returns a message that never quotes the input.
-pub(super) fn convert_to_url_file(input: &str) -> Result<String, String> {
+pub fn convert_to_url_file(input: &str) -> Result<String, String> {
     // Some Windows editors begin a file with a byte order mark, and the input can be several files.
     let lines = (1..).zip(input.lines().map(|line| line.trim_start_matches('\u{feff}').trim()));
     let lines: Vec<(usize, &str)> = lines.filter(|(_, text)| !text.is_empty() && !text.starts_with('#')).collect();

@@ -2,7 +2,7 @@
 //! `conf.d/login-NAME.toml`, and its URLs with their secrets in `logins/NAME`.
 
 mod checks;
-mod input;
+pub(super) mod input;
 
 use std::fs;
 use std::io::{self, IsTerminal, Read};
