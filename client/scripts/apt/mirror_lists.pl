@@ -2,11 +2,18 @@
 # --- Mirror lists. For a `mirror:` source, apt's own method redirects each request to a list of URLs, which apt tries
 # one at a time. This program also runs around that method, and tells the transports what a URL's place in the list
 # requires. The mark has the form of a user name, which apt does not print, and which the transport removes.
-#   imirror-node      only the node is tried, because the same URL follows without the mark
+#   imirror-also-HEX  the first mirror for any other file. HEX encodes the mirrors that the node tries next
 #   imirror-last-HEX  the last mirror for top-level metadata. HEX encodes the directories whose old copy may follow
+#
+# A file must not return to a mirror that it has left. apt 2.6 hangs if a request that it has never retried joins a
+# queue in which all others wait for a retry.
 
 # The number of mirrors that are tried through the node first. shared/mirrors.sh has the same limit.
 my $LIVE_ENTRIES_MAX = 8;
+
+# The search for each file under several mirrors on the node, keyed by the URL that apt has requested. A search has the
+# `untried` URLs, the `current` one, and the `failure` of apt's own URL as arguments for `fall_back`.
+my %searches;
 
 # Relays messages between apt and its `mirror` method.
 sub filter_mirror_method {
@@ -33,15 +40,16 @@ sub translate_mirrors {
   my ($alternatives) = $message =~ /^Alternate-URIs: (.*(?:\n .*)*)/m;
   my @urls = (field($message, 'New-URI'), split /\n /, $alternatives // q{});
   my @first = @urls > $LIVE_ENTRIES_MAX ? @urls[0 .. $LIVE_ENTRIES_MAX - 1] : @urls;
+  my @markable = grep { can_carry_mark($_) } @first;
 
   if ($urls[0] =~ m{/(?:In)?Release\z}) {
-    my @markable = grep { can_carry_mark($_) } @first;
     my $directories = join "\n", map { directory_of($_) } @markable;
     # Only a marked URL leads to the old copy, so a list that ends with a login or another scheme repeats a mirror.
     push @urls, $markable[0] if @markable && !can_carry_mark($urls[-1]);
     $urls[-1] = with_mark($urls[-1], 'last-' . unpack 'H*', $directories);
-  } elsif (@urls > 1 && $urls[0] !~ /[.]gpg\z/) {
-    splice @urls, 0, scalar @first, map({ with_mark($_, 'node') } @first), grep { can_carry_mark($_) } @first;
+  } elsif (@markable > 1 && $urls[0] !~ /[.]gpg\z/) {
+    my ($index) = grep { $urls[$_] eq $markable[0] } keys @urls;
+    $urls[$index] = with_mark($markable[0], 'also-' . unpack 'H*', join "\n", @markable[1 .. $#markable]);
   }
   my $list = 'New-URI: ' . shift(@urls) . "\n" . (@urls ? 'Alternate-URIs: ' . join("\n ", @urls) . "\n" : q{});
   return $message =~ s/^(?:New-URI|Alternate-URIs): .*\n(?: .*\n)*//gmr . $list;
@@ -61,13 +69,35 @@ sub with_mark {
 # Returns a request with its mark moved from the URL to a header, which apt's transports ignore.
 sub without_mark {
   my ($request) = @_;
-  return $request =~ s{^(URI: \w+://)imirror-(node|last-[0-9a-f]*)\@(.*)}{$1$3\nImirror-Mark: $2}mr;
+  return $request =~ s{^(URI: \w+://)imirror-((?:also|last)-[0-9a-f]*)\@(.*)}{$1$3\nImirror-Mark: $2}mr;
 }
 
-# Returns whether a failure on the node sends apt to its next mirror. Only a checksum makes mirrors equivalent.
-sub is_only_for_node {
+# Requests a file from the node under the next of its mirrors, without involving apt. Returns false if no mirror is
+# left. Only a checksum makes mirrors equivalent.
+sub request_from_next_mirror {
   my ($request) = @_;
-  return field($request, 'Imirror-Mark') eq 'node' && $request =~ /^Expected-SHA/m;
+  my ($others) = field($request, 'Imirror-Mark') =~ /\Aalso-(.*)/;
+  return 0 if !$others || $request !~ /^Expected-SHA/m;
+  my $uri = field($request, 'URI');
+  my $search = $searches{$uri} //= {untried => [$uri, split /\n/, pack 'H*', $others]};
+  while ($search->{current} = shift @{$search->{untried}}) {
+    my ($node_url) = locate_on_node($search->{current}, $request);
+    next if !$node_url || $pending{$node_url};
+    debug("$uri: trying $search->{current} on $node") if $search->{current} ne $uri;
+    request_from_node($node_url, $request);
+    return 1;
+  }
+  return 0;
+}
+
+# Continues after a failure on the node. If no mirror is left, only the failure of apt's own URL counts.
+sub try_next_mirror {
+  my @failure = @_;
+  my $request = $failure[1];
+  my $uri = field($request, 'URI');
+  my $search = $searches{$uri} // {};
+  $search->{failure} = \@failure if ($search->{current} // $uri) eq $uri;
+  return request_from_next_mirror($request) || fall_back(@{$search->{failure} // \@failure});
 }
 
 # Returns the directories whose old copy apt may get after this request has failed: none while it has another mirror.

@@ -101,7 +101,9 @@ sub start_request {
   return reply(held_error($request)) if held_error($request);
   my $uri = field($request, 'URI');
   my ($node_url, $why) = locate_on_node($uri, $request);
-  return request_from_node($node_url, $request) if $node_url;
+  return if $node_url && request_from_next_mirror($request);
+  return request_from_node($node_url, $request) if $node_url && !$pending{$node_url};
+  $why //= 'the node is already sending it for another source';
   debug("$uri: $why");
   return queue_message(upstream(), $request);
 }
@@ -152,28 +154,30 @@ sub handle_node_message {
 
 sub handle_node_failure {
   my ($node_url, $request, $response, $why) = @_;
-  my ($uri, $reason) = (field($request, 'URI'), field($response, 'FailReason'));
-  my $hides_error = is_only_for_node($request) || is_hidden_error($uri, $node_url, $response);
-  return reply($response) if !is_only_for_node($request) && !can_reach_upstream($uri) && !$hides_error;
-
-  debug("$uri: $node: $why");
+  my $reason = field($response, 'FailReason');
   $has_node_login_timed_out = 1 if $node_url =~ m{/-/private/} && $reason =~ /\A(?:HttpError504|Timeout)/;
   unlink field($response, 'Filename') if $response =~ /\A201/;
-  if (is_only_for_node($request)) {
-    discard_unverified_part($node_url, $request);
-    $has_failed_on_node{$uri} = 1;
-    reply("400 URI Failure\nURI: $uri\nMessage: imirror: $node: $why\n");
-  } else {
-    $node_errors{$uri} = $response if $response =~ /\A400/ && !$hides_error;
-    # apt retries a failed request three times, and each retry would wait for the node's timeout again.
-    $has_failed_on_node{$uri} = 1
-      if $reason =~ /\A(?:HttpError504|Timeout)/ && !can_reach_upstream($uri) && !is_top_level_metadata($request);
-    retry_upstream($node_url, $request);
-  }
+  discard_unverified_part($node_url, $request);
+  try_next_mirror($node_url, $request, $response, $why);
 
   # If the node is down, stop using it now. Otherwise each pending request would time out in turn.
   return if $reason !~ /\A(?:Connection|Timeout|ResolveFailure|TmpResolve)/ || is_node_up();
   return abandon_node($why);
+}
+
+# Sends a request that has failed on the node upstream. If upstream is unreachable, apt may get the node's error instead.
+sub fall_back {
+  my ($node_url, $request, $response, $why) = @_;
+  my ($uri, $reason) = (field($request, 'URI'), field($response, 'FailReason'));
+  my $hides_error = is_hidden_error($uri, $node_url, $response);
+  return reply($response) if !can_reach_upstream($uri) && !$hides_error;
+
+  debug("$uri: $node: $why");
+  $node_errors{$uri} = $response if $response =~ /\A400/ && !$hides_error;
+  # apt retries a failed request three times, and each retry would wait for the node's timeout again.
+  $has_failed_on_node{$uri} = 1
+    if $reason =~ /\A(?:HttpError504|Timeout)/ && !can_reach_upstream($uri) && !is_top_level_metadata($request);
+  return retry_upstream($node_url, $request);
 }
 
 # Returns whether apt must never see this failure of the node, even if upstream is unreachable. Older nodes reject all
@@ -225,6 +229,7 @@ sub replace_node {
   my @requests = delete @pending{sort keys %pending};
   $node = $next;
   %index_sources = ();
+  %searches = ();
   receive_message(start_node_transport()) // die "$TRANSPORTS/http did not start\n";
   queue_message($node_transport, node_configuration($first_uri));
   start_request($_) for @requests;

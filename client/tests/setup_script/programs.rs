@@ -152,7 +152,7 @@ const APT_PEERS_PERL: &str = r#"
     sub step {
       my %peers = (apt => $apt, node => $node_transport, upstream => $upstream_transport);
       for my $name (sort keys %peers) {
-        my $output = $peers{$name}{output} =~ s/\b[0-9a-f]{16}\b/RUN/gr =~ s/last-\w+/last/gr;
+        my $output = $peers{$name}{output} =~ s/\b[0-9a-f]{16}\b/RUN/gr =~ s/(?:also|last)\K-\w+//gr;
         print "$name $1 $2\n" while $output =~ /^(\d+).*\nURI: (.*)/gm;
         $peers{$name}{output} = '';
       }
@@ -201,20 +201,24 @@ fn apt_list_that_ends_with_a_login_or_a_directory_still_leads_to_the_old_copy() 
     }
 }
 
+/// apt must not return to an earlier mirror, so its list keeps its length, and its only errors are the mirrors' own.
 #[test]
 fn apt_seeks_a_package_on_the_node_under_all_mirrors_before_it_uses_one_directly() {
     let code = r#"
         for my $url (translated('a.deb')) {
           handle_apt_message("600 URI Acquire\nURI: $url\nExpected-SHA256: 00\n");
           step();
-          from_node('400') if %pending;
+          from_node('400') while %pending;
+          handle_upstream_message("400 URI Failure\nURI: " . $url =~ s/imirror.*@//r . "\nFailReason: HttpError404\n");
+          step();
         }"#;
     let expected = "node 600 http://node:1/a.example.org/a.deb
-apt 400 http://imirror-node@a.example.org/a.deb
 node 600 http://node:1/b.example.org/a.deb
-apt 400 http://imirror-node@b.example.org/a.deb
 upstream 600 http://a.example.org/a.deb
+apt 400 http://imirror-also@a.example.org/a.deb
+node 600 http://node:1/b.example.org/a.deb
 upstream 600 http://b.example.org/a.deb
+apt 400 http://b.example.org/a.deb
 ";
     let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
     assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), expected);
@@ -223,7 +227,7 @@ upstream 600 http://b.example.org/a.deb
 #[test]
 fn apt_gets_a_response_for_each_mark_of_a_url_and_other_transports_get_no_mark() {
     let code = r#"
-        handle_apt_message("600 URI Acquire\nURI: http://${_}a.example.org/a.deb\n") for 'imirror-node@', '';
+        handle_apt_message("600 URI Acquire\nURI: http://${_}a.example.org/a.deb\n") for 'imirror-also-00@', '';
         from_node('201') while %pending;
         $setting{'dir::bin::methods::http'} = '/usr/lib/apt/methods/other';
         print "@{[translated('a.deb'), translated('Release')]}" =~ /@/ ? 'marked' : 'unmarked';"#;

@@ -15,7 +15,7 @@ use imirror_tests::client_machine::{ClientDistribution, ClientMachine};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::signing_key::SigningKey;
 
-use mirrors::{Mirror, Publisher, REPOSITORIES, State};
+use mirrors::{Mirror, Publisher, REPOSITORIES, State, package_names};
 use tools::{Run, Tool};
 
 const QUICK_CELLS: [&str; 4] = [
@@ -296,6 +296,29 @@ fn check_matrix(name: &'static str, system: ClientDistribution) {
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_gets_its_direct_result_or_the_latest_copy() {
     check_matrix("apt", ClientDistribution::Stable);
+}
+
+/// The cells run without retries. apt 2.6 hangs if a package returns to a mirror for which others await a retry.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_with_its_default_retries_ends_when_the_node_gets_no_package() {
+    let world = World::new(Tool { name: "apt", system: ClientDistribution::Stable });
+    let machine = world.set_up_machine(Route::Hook);
+    let _node = world.start_node();
+    // apt has one queue for each host name, so the mirrors need different names.
+    machine.sh("sed -i '2s/127.0.0.1/localhost/' /etc/apt/*.mirrors");
+    machine.sh("sed -i '/^Acquire::Retries/d' /etc/apt/apt.conf.d/*; apt-get update");
+    let names: Vec<_> = REPOSITORIES.into_iter().flat_map(package_names).collect();
+    let download = format!("apt-get -y --download-only install {} 2>&1", names.join(" "));
+
+    world.set_states([State::Dead; 2]);
+    let output = machine.sh(&format!("! {download}"));
+    assert_eq!(output.matches("E: Failed to fetch").count(), names.len(), "{output}");
+    assert!(!output.contains("imirror: ") && !output.contains("Gateway"), "{output}");
+
+    world.set_states([State::Dead, State::Shuns]);
+    let output = machine.sh(&download);
+    assert_eq!(world.mirrors[1].take_direct_downloads(), names.len(), "{output}");
 }
 
 #[test]
