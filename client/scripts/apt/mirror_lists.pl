@@ -15,6 +15,9 @@ my $LIVE_ENTRIES_MAX = 8;
 # `untried` URLs, the `current` one, and the `failure` of apt's own URL as arguments for `fall_back`.
 my %searches;
 
+# The servers for which the node has timed out. Later searches try them last.
+my %is_silent_server;
+
 # Relays messages between apt and its `mirror` method.
 sub filter_mirror_method {
   $upstream_transport = start_transport($apt_scheme);
@@ -80,7 +83,9 @@ sub request_from_next_mirror {
   return 0 if !$others || $request !~ /^Expected-SHA/m;
   my $uri = field($request, 'URI');
   my $search = $searches{$uri} //= {untried => [$uri, split /\n/, pack 'H*', $others]};
-  while ($search->{current} = shift @{$search->{untried}}) {
+  my $untried = $search->{untried};
+  @{$untried} = ((grep { !is_silent($_) } @{$untried}), grep { is_silent($_) } @{$untried});
+  while ($search->{current} = shift @{$untried}) {
     my ($node_url) = locate_on_node($search->{current}, $request);
     next if !$node_url || $pending{$node_url};
     debug("$uri: trying $search->{current} on $node") if $search->{current} ne $uri;
@@ -98,6 +103,23 @@ sub try_next_mirror {
   my $search = $searches{$uri} // {};
   $search->{failure} = \@failure if ($search->{current} // $uri) eq $uri;
   return request_from_next_mirror($request) || fall_back(@{$search->{failure} // \@failure});
+}
+
+sub server_of { return shift =~ s{\A\w+://[^/]*\K.*}{}r }
+
+sub is_silent { return $is_silent_server{server_of(shift)} }
+
+# Records that the node has timed out for a request's current mirror. The node responds in order, so each pending
+# request for that mirror could cost the same timeout again. These searches therefore start over on a new connection.
+sub avoid_silent_mirror {
+  my ($request) = @_;
+  my $url = ($searches{field($request, 'URI')} // {})->{current} or return;
+  return if $is_silent_server{server_of($url)}++;
+  my @running = grep { $_ && $_->{current} } map { $searches{field($_, 'URI')} } values %pending;
+  return if @running < keys %pending || !grep { is_silent($_->{current}) } @running;
+  unshift @{$_->{untried}}, $_->{current} for @running;
+  stop_node_transport();
+  return repeat_pending_requests($node);
 }
 
 # Returns the directories whose old copy apt may get after this request has failed: none while it has another mirror.

@@ -158,6 +158,7 @@ sub handle_node_failure {
   $has_node_login_timed_out = 1 if $node_url =~ m{/-/private/} && $reason =~ /\A(?:HttpError504|Timeout)/;
   unlink field($response, 'Filename') if $response =~ /\A201/;
   discard_unverified_part($node_url, $request);
+  avoid_silent_mirror($request) if $reason eq 'HttpError504';
   try_next_mirror($node_url, $request, $response, $why);
 
   # If the node is down, stop using it now. Otherwise each pending request would time out in turn.
@@ -225,11 +226,17 @@ sub replace_node {
   stop_node_transport();
   my $next = $node_changes_left-- > 0 && choose_next_node() or return abandon_node($why);
   debug("Continuing with $next: $why");
+  %index_sources = ();
+  %searches = ();
+  return repeat_pending_requests($next);
+}
+
+# Starts a new transport for a node, and sends it the pending requests of the stopped transport.
+sub repeat_pending_requests {
+  my ($next) = @_;
   discard_unverified_part($_, $pending{$_}) for keys %pending;
   my @requests = delete @pending{sort keys %pending};
   $node = $next;
-  %index_sources = ();
-  %searches = ();
   receive_message(start_node_transport()) // die "$TRANSPORTS/http did not start\n";
   queue_message($node_transport, node_configuration($first_uri));
   start_request($_) for @requests;

@@ -225,6 +225,33 @@ apt 400 http://b.example.org/a.deb
 }
 
 #[test]
+fn apt_tries_a_mirror_last_once_the_node_has_timed_out_for_it() {
+    let code = r#"
+        no warnings 'redefine';
+        *stop_transport = sub { print "stop\n" };
+        *start_transport = sub { +{output => '', input => "100 Capabilities\n\n"} };
+        $first_uri = 'http://a.example.org/1.deb';
+        sub request { handle_apt_message("600 URI Acquire\nURI: " . (translated(@_))[0] . "\nExpected-SHA256: 00\n") }
+        sub fail { handle_node_message("400 URI Failure\nURI: http://node:1/$_[0]\nFailReason: HttpError$_[1]\n") }
+        request($_) for qw(1.deb 2.deb);
+        step();
+        fail('a.example.org/1.deb', 504);
+        request('3.deb');
+        fail('b.example.org/3.deb', 404);
+        step();"#;
+    let expected = "node 600 http://node:1/a.example.org/1.deb
+node 600 http://node:1/a.example.org/2.deb
+stop
+node 600 http://node:1/b.example.org/2.deb
+node 600 http://node:1/b.example.org/1.deb
+node 600 http://node:1/b.example.org/3.deb
+node 600 http://node:1/a.example.org/3.deb
+";
+    let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
+    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), expected);
+}
+
+#[test]
 fn apt_gets_a_response_for_each_mark_of_a_url_and_other_transports_get_no_mark() {
     let code = r#"
         handle_apt_message("600 URI Acquire\nURI: http://${_}a.example.org/a.deb\n") for 'imirror-also-00@', '';
