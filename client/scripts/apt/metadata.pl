@@ -94,7 +94,8 @@ sub handle_metadata {
 }
 
 # Requests the node's old copy of top-level metadata that has failed on its last mirror, and holds the error back.
-# Returns false if that is not possible.
+# Returns false if that is not possible. This cannot wait for apt's retries: apt 2.6 hangs if it queues one source's
+# indexes while another source on the same host waits for a retry.
 sub request_old_copy {
   my ($request, $error) = @_;
   my $uri = field($request, 'URI');
