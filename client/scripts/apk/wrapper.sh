@@ -5,11 +5,10 @@
 # runs without the wrapper.
 
 # Parses apk's options to find the subcommand and the files that apk will read.
-# Sets $command, $is_signed, $is_offline, $is_uncached, $forces_refresh, $root, $arch, $repositories_file, $cache.
+# Sets $command, $is_signed, $is_offline, $is_uncached, $root, $arch, $repositories_file, $cache.
 parse_options() { # ARGUMENT…
-  command='' is_signed=yes is_offline='' is_uncached='' forces_refresh='' root='' arch='' repositories_file='' cache=''
+  command='' is_signed=yes is_offline='' is_uncached='' root='' arch='' repositories_file='' cache=''
   while [ $# -gt 0 ]; do
-    case $1 in update | -U* | -[!-]*U* | --update* | --force-r* | --cache-max-age*) forces_refresh=yes ;; esac
     case $1 in
       --) break ;;
       # apk accepts abbreviated option names.
@@ -139,30 +138,12 @@ map_repository() { # URL [COMPONENT…]
   # The URL of an index can also stand for its repository.
   base=${1%/}
   [ "$first_index" != "$base" ] || base=${base%/*}
-  may_request_from_node "$base" || return
-  # apk follows the node's redirects without its proxy, so it then depends on the probe.
-  if [ -z "${http_proxy:-}${HTTP_PROXY:-}${https_proxy:-}${HTTPS_PROXY:-}" ] && has_recent_index "$first_index"; then
-    live_at_node "$base" && working_kind=live working_url=$at
-  else
-    find_working_entry "${first_index#"$base"/}" "$base"
-  fi || return
+  may_request_from_node "$base" && find_working_entry "${first_index#"$base"/}" "$base" || return
   [ "$working_kind" != direct ] || return
   [ "$working_kind" != kept ] || stale_warnings=$stale_warnings$(print_stale_warning "$1")$newline
   at=$working_url${1#"$base"}
   add_indexes "$@"
 }
-
-# Succeeds if apk is going to use its cached copy of an index without a request, as it does for four hours. A probe would
-# then be the only thing that waits for upstream. If apk does request the index, it still gets the current one.
-# Reads $cache_directory, $is_uncached, $forces_refresh, $IMIRROR_CHECK.
-has_recent_index() { # URL
-  [ -z "$is_uncached$forces_refresh${IMIRROR_CHECK:-}" ] || return
-  for sum in sha1sum sha256sum; do
-    name_index $sum "$1"
-    [ -z "$(find "$cache_directory/$name" -mmin -240)" ] || return 0
-  done
-  return 1
-} 2>/dev/null
 
 # Substitutes each ${NAME} in TEXT, and stops at an unknown name.
 # Reads $variables. Sets $expanded.

@@ -624,23 +624,6 @@ fn apk_gets_an_uncached_package_while_only_the_index_fails() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn apk_wrapper_sends_no_probe_while_apk_has_a_recent_index() {
-    let lab = WrapperFixture::new(apk_repository);
-    let (client, _) = apk_client(&lab);
-    client.sh("apk update; apk add second");
-    let before = lab.origin.requests(APK_INDEX_PATH).len();
-    client.sh("apk add second");
-    assert_eq!(lab.origin.requests(APK_INDEX_PATH).len(), before);
-    for command in ["apk add -U second", "HTTPS_PROXY=http://127.0.0.1:1 apk add second"] {
-        let before = lab.origin.requests(APK_INDEX_PATH).len();
-        client.sh(command);
-        assert!(lab.origin.requests(APK_INDEX_PATH).len() > before, "{command}");
-    }
-    assert_eq!(lab.package_download_counts(), (0, 1));
-}
-
-#[test]
-#[ignore = "needs root and tests/install-dependencies"]
 fn apk_falls_back_when_upstream_refuses_the_node() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
