@@ -12,9 +12,9 @@ is_service='' may_use_logins='' repository_count=0 postponed_ids=''
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
 NODE_DOWNLOADS=15
-# The number of mirrors whose `live` entries come before the mirrors themselves. If the node loses power during a
-# command, dnf waits for a timeout at each of these entries. Those of later mirrors serve machines without internet access.
-LEADING_MIRRORS_MAX=2
+# The number of mirrors whose entries on the node are repeated for those downloads. If the node loses power during a
+# command, dnf waits for a timeout at each entry.
+REPEATED_MIRRORS_MAX=2
 
 # Parses the settings, and runs COMMAND at the end of each section.
 # Reads $sections. Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
@@ -145,24 +145,20 @@ map_with_login() {
 # mirror, as without a node, and not the old copy.
 # Sets $entries, separated by spaces, $kept_url, and $why if it fails.
 translate_mirrors() { # MIRROR…
-  entries='' late_entries='' live_count=0
+  entries='' live_count=0
   for_each_entry add_entry "$@" && entries="${entries# } $last_mirror"
 }
 
-# Appends to $entries. Sets $late_entries, $live_count, $last_mirror, $kept_url.
+# Appends to $entries. Sets $live_count, $last_mirror, $kept_url.
 add_entry() { # KIND URL
   repeated=$2
   case $1 in
     live)
       last_mirror=$2
-      if [ $((live_count += 1)) -gt $LEADING_MIRRORS_MAX ] && node_has_live_urls; then
-        late_entries="$late_entries $2"
-        return
-      fi
-      repeat_for_connections "$2"
+      [ $((live_count += 1)) -gt $REPEATED_MIRRORS_MAX ] || repeat_for_connections "$2"
       ;;
     direct) last_mirror=$2 ;;
-    kept) kept_url=$2 entries=$entries$late_entries ;;
+    kept) kept_url=$2 ;;
   esac
   entries="$entries $repeated"
 }

@@ -387,7 +387,7 @@ fn dnf_follows_its_mirror_list_through_the_node_and_gets_an_old_copy_in_an_outag
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn dnf_reaches_its_mirrors_after_the_entries_of_two_and_keeps_the_others_for_later() {
+fn dnf_gets_an_entry_on_the_node_for_each_mirror_and_spare_entries_for_two() {
     let lab = DnfFixture::new(ClientDistribution::Stable);
     let list: String = (1..=8).map(|number| lab.origin.url(&format!("/m{number}\n"))).collect();
     lab.origin.put("/list", Page::new(list.into_bytes()));
@@ -396,7 +396,7 @@ fn dnf_reaches_its_mirrors_after_the_entries_of_two_and_keeps_the_others_for_lat
 
     let first_mirror = copy.lines().position(|line| !line.contains("/-/")).unwrap();
     let last_live = copy.lines().position(|line| line.contains("/-/live/") && line.contains("/m8")).unwrap();
-    assert!(first_mirror == 10 && last_live > first_mirror, "{copy}");
+    assert!((last_live, first_mirror) == (15, 16), "{copy}");
 }
 
 /// The plugin's name sorts after imirror's, so its `config` hook runs later.
