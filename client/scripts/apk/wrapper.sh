@@ -286,11 +286,10 @@ run_with_node() { # ARGUMENT…
 # Reads $status, $is_interrupted, $command, $node, $stale_warnings. Sets $why.
 needs_second_run() {
   [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] || return
-  if [ -n "$stale_warnings" ]; then
-    why="apk has failed with the old copies from $node"
-  else
-    ! is_node "$node" && why="$node has stopped responding"
-  fi
+  case ${stale_warnings:+old}:$command in
+    old:add | old:upgrade | old:fetch | old:cache) why="apk has failed with the old copies from $node" ;;
+    *) ! is_node "$node" && why="$node has stopped responding" ;;
+  esac
 }
 
 user_agent=libfetch/2.0
