@@ -141,7 +141,8 @@ print_section() {
     else
       printf '%s' "$proxy_setting"
       save_further_urls
-      printf '%s\t%s\n' "$url" "$root/var/cache/zypp/raw/$alias/$REPOMD" >>"$work/own-metadata"
+      find_own_metadata "$alias"
+      printf '%s\t%s\n' "$url" "$own_metadata/$REPOMD" >>"$work/own-metadata"
       # If the vendor refuses a token, an old libzypp takes a `plugin:` URL for an empty directory despite its type.
       case $has_type:${query%%=*}:$url in
         yes:url:*\?*) if is_known_rpm_md; then print_base_urls; fi ;;
@@ -177,7 +178,14 @@ disable_dead_proxy() {
 # `plugin:` URL as a plain directory of packages.
 # Reads $alias, $root, $query.
 is_known_rpm_md() {
-  [ -e "$root/var/cache/zypp/raw/$alias/repodata/repomd.xml" ] || resolves_to_node
+  find_own_metadata "$alias"
+  [ -e "$own_metadata/$REPOMD" ] || resolves_to_node
+}
+
+# Reads $root. Sets $own_metadata to the directory in which libzypp caches a repository's metadata.
+find_own_metadata() { # ALIAS
+  replace_all "$1" / _
+  own_metadata=$root/var/cache/zypp/raw/$replaced
 }
 
 # Runs imirror's URL resolver plugin for the current repository, as libzypp would. Succeeds if the result is a URL on
