@@ -27,8 +27,8 @@ check_for_logins() {
   return 1
 } 2>/dev/null
 
-# Succeeds if a node may be contacted only to check for logins. The interval then begins again, even if no node
-# responds. A user who cannot record that leaves the check to root.
+# Succeeds if a node may be contacted only to check for logins. An interval that has ended then begins again, even if
+# no node responds. A user who cannot record that leaves the check to root.
 # Reads $RUN, $IMIRROR_CHECK. Sets the variables of `read_age`.
 start_login_check() {
   [ -z "${IMIRROR_CHECK:-}" ] && [ -e "$RUN/no-logins" ] || return 0
