@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use http::HeaderMap;
-use http::header::{IF_RANGE, RANGE};
+use http::header::RANGE;
 
 use super::conditional::if_range_allows_range;
 use super::cross_server::{self, UnverifiedDownload};
@@ -63,8 +63,6 @@ pub struct ReaderProtections {
     /// Whether that part may stop before the end of the file. The response could then be complete before the digest has
     /// exposed a mixture of two versions, so the client waits for the verification if a mixture is possible.
     pub may_skip_end: bool,
-    /// Whether the client has stated with `If-Range` that it has other parts of the download's version.
-    pub has_other_parts: bool,
 }
 
 /// Returns what `reader` gets from `download`. Returns `None` if the reader must wait until the download has been
@@ -92,9 +90,7 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     let reads_only_part =
         total.is_some() && reader.range_request.is_some_and(|request| if_range_allows_range(request, &head.headers));
     let may_skip_end = reads_only_part && !reader.range_request.is_some_and(requests_rest_of_file);
-    let has_other_parts = reads_only_part && reader.range_request.is_some_and(|request| request.contains_key(IF_RANGE));
-    let protections =
-        ReaderProtections { has_other_mirror, falls_back, holds_back, reads_only_part, may_skip_end, has_other_parts };
+    let protections = ReaderProtections { has_other_mirror, falls_back, holds_back, reads_only_part, may_skip_end };
     Some(ReadPermission { head, total, protections })
 }
 

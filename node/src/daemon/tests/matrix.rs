@@ -31,7 +31,6 @@ pub(super) const SINGLE_CLIENTS: &[&str] = &[
     "own_mirror/late/update/member/server",
     "index/no_headers,trickle/package/url/server",
     "resumption/trickle,wrong_bytes/large/url,proxy/server",
-    "closed_range/trickle/large/url,proxy/server",
 ];
 
 pub(super) const PEERS: &[&str] = &[
@@ -121,7 +120,6 @@ fn scenario(name: &str) -> Scenario {
         "own_mirror" => slow_own_mirror,
         "index" => faulty_index,
         "resumption" => resuming_client,
-        "closed_range" => closed_range_from_other_server,
         "relay" => faulty_relay,
         "lagging_relay" => lagging_relay,
         "holder" => faulty_holder,
@@ -244,15 +242,6 @@ fn resuming_client(cell: &mut Scenario, client: Client, fault: &str) {
         cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Every(client.file));
         cell.clients = vec![resuming];
     }
-}
-
-/// The client requests a part near the end of a file. The download meets the fault, and all later requests reach a server
-/// with its own validators.
-fn closed_range_from_other_server(cell: &mut Scenario, client: Client, fault: &str) {
-    let length = cell.repository.content(client.file, Version::Old).unwrap().len();
-    cell.break_mirror(Own, parse_mirror_fault(fault), Scope::Next(client.file));
-    cell.break_mirror(Own, MirrorFault::OtherValidators, Scope::Every(client.file));
-    cell.clients = vec![Client { resumes_at: Some(length - 20_000), stops_at: Some(length - 10_000), ..client }];
 }
 
 /// A peer's link fails while that peer relays its download.

@@ -46,8 +46,6 @@ pub(super) struct VersionCheck {
     pub(super) total: Option<u64>,
     /// Whether the digest, if there is one, will be checked. Otherwise the validators must identify the version.
     pub(super) relies_on_digest: bool,
-    /// Whether the right length is enough for a file with a digest, because the response will be its client's only source.
-    pub(super) accepts_other_validators: bool,
     /// Whether an older response from the same mirror is still open. A digest would expose another version only after it
     /// had spoiled that response.
     pub(super) is_challenger: bool,
@@ -268,16 +266,8 @@ impl Download {
         let response = self.engine.upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
         let status = response.status;
         let headers = &response.headers;
-        let locate = |version| {
-            resume::locate_response_body_in_file(version, &range_request, url.host(), status, headers, is_same_server)
-        };
-        let position = match locate(version) {
-            Err(fault) if check.accepts_other_validators => {
-                let with_digest = FileVersion { digest: self.content_version().digest, ..version };
-                locate(with_digest).ok().filter(|position| position.total.is_some()).ok_or(fault)?
-            }
-            result => result?,
-        };
+        let position =
+            resume::locate_response_body_in_file(version, &range_request, url.host(), status, headers, is_same_server)?;
         let theirs = FileVersion { headers, ..version };
         // The first bytes of two versions are often equal, so the date must decide until the overlap is complete.
         let is_same_host = is_same_server && response.url.host() == &*self.source_host();

@@ -47,7 +47,7 @@ pub struct DownloadReader {
     read_version: ReadVersion,
 }
 
-/// The version of the bytes that a reader's client has.
+/// The version of the bytes that a reader has returned.
 enum ReadVersion {
     Nothing,
     /// The version that the download's headers describe.
@@ -104,7 +104,7 @@ impl DownloadReader {
             held_back_until,
             urls_for_partial_read,
             may_skip_end: protections.may_skip_end,
-            read_version: if protections.has_other_parts { ReadVersion::Confirmed } else { ReadVersion::Nothing },
+            read_version: ReadVersion::Nothing,
         }
     }
 
@@ -141,11 +141,7 @@ impl DownloadReader {
         }
         let urls = self.urls_for_partial_read.as_deref().unwrap_or_default();
         let fault = Fault::internal("the download could not be verified, and upstream did not send the range");
-        let mut stream = if self.may_skip_end && matches!(self.read_version, ReadVersion::Nothing) {
-            UncachedStream::for_first_bytes(&self.download, urls, range.start, fault).await?
-        } else {
-            UncachedStream::from_fallback_urls(&self.download, urls, range.start, fault).await?
-        };
+        let mut stream = UncachedStream::from_fallback_urls(&self.download, urls, range.start, fault).await?;
         // A digest check would include the download's own bytes before the range, which may be wrong.
         stream.skip_digest_check();
         self.continue_with(stream, range).await

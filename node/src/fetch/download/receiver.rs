@@ -62,8 +62,6 @@ pub(super) struct Receiver {
     undecided_attempts: Vec<TransferId>,
     /// See [`VersionCheck::relies_on_digest`].
     relies_on_digest: bool,
-    /// See [`VersionCheck::accepts_other_validators`].
-    pub(super) accepts_other_validators: bool,
     /// The file's length, once it is known.
     length: Option<u64>,
     timer: Pin<Box<Sleep>>,
@@ -162,7 +160,6 @@ impl Receiver {
             undecided_attempts: Vec::new(),
             options: TransferOptions { total, counts_bytes: true, measures_uplink },
             relies_on_digest: true,
-            accepts_other_validators: false,
             length: total,
             timer: Box::pin(sleep_until(Instant::now())),
             delivered_at: None,
@@ -356,7 +353,6 @@ impl Receiver {
         let check = VersionCheck {
             total: self.options.total,
             relies_on_digest: self.relies_on_digest,
-            accepts_other_validators: self.accepts_other_validators,
             is_challenger: self.scheduler.is_challenger(id),
         };
         let request = async move {

@@ -83,22 +83,6 @@ impl UncachedStream {
             .await
     }
 
-    /// Like [`Self::from_fallback_urls`], for a client that has no bytes yet. The first response can have other validators
-    /// than the download, so the caller must not combine its bytes with any others.
-    pub(super) async fn for_first_bytes(
-        download: &Arc<Download>,
-        urls: &[Url],
-        from: u64,
-        fault: Fault,
-    ) -> Result<Self, Fault> {
-        let sources = Sources::for_stream_from_mirrors(urls.to_vec(), has_digest(download));
-        let mut stream = Self::new(download, sources, from, None);
-        stream.receiver.accepts_other_validators = true;
-        let mut stream = stream.start(fault).await?;
-        stream.receiver.accepts_other_validators = false;
-        Ok(stream)
-    }
-
     fn new(download: &Arc<Download>, sources: Sources, position: u64, response: Option<OpenResponse>) -> Self {
         Self {
             total: download.trusted_total_len(),
