@@ -168,13 +168,13 @@ impl AttemptRunner {
             let ended = self.running.remove(index);
             self.update_waiters();
             let has_digest = self.first_job.request.needed.expected.digest().is_some();
-            let is_missing_at_one_server = index > 0 && has_digest && outcome.is_not_found();
+            let is_missing_at_one_server = has_digest && outcome.is_not_found() && !self.running.is_empty();
             if !is_missing_at_one_server && !outcome.is_error_of_one_request() {
                 return self.finish(&ended, index, outcome);
             }
             let takes_error = |waiter: &mut Waiter| {
                 let client = waiter.requester.id();
-                let verdict = if is_missing_at_one_server {
+                let verdict = if is_missing_at_one_server && index > 0 {
                     self.attempts.verdict_on_missing_file(client, ended.id)
                 } else {
                     self.attempts.verdict(client, ended.id, true)

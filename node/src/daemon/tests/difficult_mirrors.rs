@@ -62,8 +62,13 @@ pub(super) fn arrange(cell: &mut Scenario, client: Client, situation: &str, coun
         }
         "server_without_file" => {
             cell.break_mirror(Own, MirrorFault::Late(SECOND * 6), next);
-            cell.break_mirror(Own, MirrorFault::NotFound, next);
+            cell.break_mirror(Own, MirrorFault::NotFound(Duration::ZERO), next);
             allow_failure_of(&mut cell.clients[1..2]);
+        }
+        "slow_server_without_file" => {
+            cell.break_mirror(Own, MirrorFault::NotFound(SECOND * 5), next);
+            cell.break_mirror(Own, MirrorFault::Late(SECOND * 4), next);
+            allow_failure_of(&mut cell.clients[..1]);
         }
         "error_after_loss" => {
             cell.break_mirror(Own, MirrorFault::NoHeaders, next);

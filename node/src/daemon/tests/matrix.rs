@@ -73,7 +73,7 @@ pub(super) const DIFFICULT_MIRRORS: &[&str] = &[
     "lagging_server/one,two/update,package/url/server",
     "lagging_server_after_pause,thin_uplink/one,two/package/url/server",
     "failing_server/two,six/package,update/url/server",
-    "error_after_loss,server_without_file/six/package/url/server",
+    "error_after_loss,server_without_file,slow_server_without_file/six/package/url/server",
     "lost_twice/six/package/url/server",
     "redirector/two,six/package,unlisted/url/server,2_servers",
     "redirector_with_stall,redirector_with_break,stall_with_other_dates/two/package/url/server",

@@ -78,8 +78,8 @@ pub(super) enum MirrorFault {
     GatewayTimeout(Duration),
     /// A load balancer chooses a server that has missed the last update, and has another build of each package.
     Lagging,
-    /// A load balancer chooses a server that lacks the file.
-    NotFound,
+    /// A load balancer chooses a server that lacks the file, and responds after this time.
+    NotFound(Duration),
     /// A load balancer chooses a server that has the same file with another date and another tag.
     OtherValidators,
     /// The response is a redirect to this mirror. Its URL works only once.
@@ -176,7 +176,7 @@ impl Mirror {
         let response = match fault {
             _ if is_spent => Response::notice(403),
             Some(MirrorFault::GatewayTimeout(_)) => Response::notice(504),
-            Some(MirrorFault::NotFound) => Response::notice(404),
+            Some(MirrorFault::NotFound(_)) => Response::notice(404),
             Some(MirrorFault::OneAtATime(status)) if slot.is_none() => Response::notice(status),
             Some(MirrorFault::Redirect(target)) => {
                 let ticket = self.traffic.lock().get(&file).map_or(0, |traffic| traffic.requests);
@@ -193,7 +193,10 @@ impl Mirror {
         match fault {
             Some(MirrorFault::NoConnection | MirrorFault::NoHeaders) => pending().await,
             Some(
-                MirrorFault::Late(delay) | MirrorFault::LateAndPrivate(delay) | MirrorFault::GatewayTimeout(delay),
+                MirrorFault::Late(delay)
+                | MirrorFault::LateAndPrivate(delay)
+                | MirrorFault::GatewayTimeout(delay)
+                | MirrorFault::NotFound(delay),
             ) => sleep(delay).await,
             Some(MirrorFault::OneAtATime(_)) if slot.is_some() => sleep(Duration::from_secs(4)).await,
             Some(MirrorFault::Queue(time)) => {
