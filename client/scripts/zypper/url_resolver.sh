@@ -109,7 +109,7 @@ add_upstream_url() {
 has_newer_metadata_than() { # TEXT
   kept_time=$(printf '%s\n' "$1" | print_latest_timestamp)
   [ -n "$kept_time" ] && while IFS=$tab read -r known own_file; do
-    [ "$known" = "$url$list" ] && [ -r "$own_file" ] || continue
+    if [ "$known" != "$url$list" ] || [ ! -r "$own_file" ]; then continue; fi
     own_time=$(print_latest_timestamp <"$own_file")
     [ "${own_time:-0}" -le "$kept_time" ] || return 0
   done <"$work/own-metadata"
