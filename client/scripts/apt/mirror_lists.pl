@@ -15,7 +15,7 @@ my $LIVE_ENTRIES_MAX = 8;
 # `untried` URLs, the `current` one, and the `failure` of apt's own URL as arguments for `fall_back`.
 my %searches;
 
-# The servers for which the node has timed out. Later searches try them last.
+# The servers for which the node has timed out. Later searches skip them, or try them last if apt has named them.
 my %is_silent_server;
 
 # Relays messages between apt and its `mirror` method.
@@ -84,7 +84,7 @@ sub request_from_next_mirror {
   my $uri = field($request, 'URI');
   my $search = $searches{$uri} //= {untried => [$uri, split /\n/, pack 'H*', $others]};
   my $untried = $search->{untried};
-  @{$untried} = ((grep { !is_silent($_) } @{$untried}), grep { is_silent($_) } @{$untried});
+  @{$untried} = ((grep { !is_silent($_) } @{$untried}), grep { is_silent($_) && $_ eq $uri } @{$untried});
   while ($search->{current} = shift @{$untried}) {
     my ($node_url) = locate_on_node($search->{current}, $request);
     next if !$node_url || $pending{$node_url};

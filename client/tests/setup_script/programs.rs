@@ -252,6 +252,18 @@ node 600 http://node:1/a.example.org/3.deb
 }
 
 #[test]
+fn apt_skips_a_later_mirror_once_the_node_has_timed_out_for_it() {
+    let code = r#"
+        $is_silent_server{'http://b.example.org'} = 1;
+        handle_apt_message("600 URI Acquire\nURI: " . (translated('a.deb'))[0] . "\nExpected-SHA256: 00\n");
+        step();
+        from_node('400');"#;
+    let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
+    let expected = "node 600 http://node:1/a.example.org/a.deb\nupstream 600 http://a.example.org/a.deb\n";
+    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), expected);
+}
+
+#[test]
 fn apt_gets_a_response_for_each_mark_of_a_url_and_other_transports_get_no_mark() {
     let code = r#"
         handle_apt_message("600 URI Acquire\nURI: http://${_}a.example.org/a.deb\n") for 'imirror-also-00@', '';
