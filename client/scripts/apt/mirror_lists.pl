@@ -99,10 +99,15 @@ sub request_from_next_mirror {
 sub try_next_mirror {
   my @failure = @_;
   my $request = $failure[1];
-  my $uri = field($request, 'URI');
-  my $search = $searches{$uri} // {};
-  $search->{failure} = \@failure if ($search->{current} // $uri) eq $uri;
+  my $search = $searches{field($request, 'URI')} // {};
+  $search->{failure} = \@failure if !is_from_other_mirror($request);
   return request_from_next_mirror($request) || fall_back(@{$search->{failure} // \@failure});
+}
+
+# Returns whether the node was last asked for this file under another mirror than apt's.
+sub is_from_other_mirror {
+  my $uri = field(shift, 'URI');
+  return (($searches{$uri} // {})->{current} // $uri) ne $uri;
 }
 
 sub server_of { return shift =~ s{\A\w+://[^/]*\K.*}{}r }

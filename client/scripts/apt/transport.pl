@@ -210,10 +210,12 @@ sub retry_upstream {
   return held_error($request) ? reply(held_error($request)) : queue_message(upstream(), $request);
 }
 
-# Deletes a partial file that was requested from the node by digest, so that no other download resumes from its bytes.
+# Deletes a partial file that was requested from the node by digest or under another mirror, so that no other download
+# resumes from its bytes.
 sub discard_unverified_part {
   my ($node_url, $request) = @_;
-  unlink field($request, 'Filename') if delete $has_started{$node_url} && relies_on_digest($node_url);
+  return if !delete $has_started{$node_url};
+  unlink field($request, 'Filename') if relies_on_digest($node_url) || is_from_other_mirror($request);
   return;
 }
 

@@ -264,6 +264,23 @@ fn apt_skips_a_later_mirror_once_the_node_has_timed_out_for_it() {
 }
 
 #[test]
+fn apt_resumes_no_partial_file_from_another_mirror() {
+    let code = r#"
+        no warnings 'redefine';
+        *step = sub { };
+        my $file = 'FILE';
+        handle_apt_message("600 URI Acquire\nURI: " . (translated('a.deb'))[0] . "\nFilename: $file\nExpected-SHA256: 00\n");
+        for my $mirror (qw(own other)) {
+          from_node($_) for '200', '400';
+          print -e $file ? 'kept ' : 'deleted';
+        }"#;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let code = code.replace("FILE", file.path().to_str().unwrap());
+    let script = apt_transport_with_main(&[APT_PEERS_PERL, &code].concat());
+    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), "kept deleted");
+}
+
+#[test]
 fn apt_gets_a_response_for_each_mark_of_a_url_and_other_transports_get_no_mark() {
     let code = r#"
         handle_apt_message("600 URI Acquire\nURI: http://${_}a.example.org/a.deb\n") for 'imirror-also-00@', '';
