@@ -117,6 +117,7 @@ has_newer_metadata_than() { # TEXT
 }
 
 # Prints the latest time in the repomd.xml on standard input.
+# Uses no variables.
 print_latest_timestamp() {
   tr '<' '\n' | sed -n 's/^timestamp>\([0-9]\{1,18\}\).*/\1/p' | sort -n | tail -n 1
 }
