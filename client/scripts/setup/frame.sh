@@ -341,11 +341,20 @@ remove_state() {
   [ ! -e "$root$STATE" ] || rm -rf "$root$STATE"
   dnf_remove_results
   zypper_remove_results
-  [ -n "$root" ] || remove "$RUN/state.json"
-  [ -n "$root" ] || remove "$RUN/no-logins"
-  # Under systemd, keep $RUN: a service such as PackageKit may still be reading the configuration copies there. The
-  # directory disappears at the next boot.
-  [ -n "$root" ] || [ -d /run/systemd/system ] || rm -rf "$RUN"
+  [ -z "$root" ] && [ -d "$RUN" ] || return 0
+  if [ -d /run/systemd/system ]; then
+    # A service such as PackageKit may still be reading the configuration copies in the subdirectories. They disappear
+    # at the next boot.
+    each "$RUN" '*' remove_plain_file
+    rmdir "$RUN" 2>/dev/null || :
+  else
+    rm -rf "$RUN"
+  fi
+}
+
+# Uses no variables.
+remove_plain_file() { # PATH
+  [ ! -f "$1" ] || remove "$1"
 }
 
 # --- The installed copy of this script, which provides --status and --undo even when no node is reachable

@@ -224,7 +224,10 @@ fn undo_removes_the_node_from_the_dnf_cache_and_keeps_the_metadata() {
         assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1"));
         let traces = "find /var/cache/*dnf* -maxdepth 1 -name 'imirror-*' -o -type l";
         assert_ne!(lab.client.sh(traces), "", "{system:?}");
+        // The setup leaves more in /run if systemd is running.
+        lab.client.sh("ls /run/imirror-client/dnf-hashes; mkdir -p /run/systemd/system");
         lab.client.sh("/usr/local/sbin/imirror-setup --undo; ls /var/cache/*dnf*/lab1-*/repodata/repomd.xml");
+        lab.client.sh("test ! -e /run/imirror-client");
         assert_eq!(lab.client.sh(traces), "", "{system:?}");
     }
 }
