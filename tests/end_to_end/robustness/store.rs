@@ -187,7 +187,8 @@ fn large_packages_in_quick_succession_keep_the_cache_within_its_size() {
         let response = node.get(&origin.url(&format!("/p{mib}_1.deb")));
         assert!(response.complete && response.body.len() == usize::from(mib) << 20);
     }
-    node.stop();
-    let stored: u64 = node.cached_object_paths().iter().map(|path| path.metadata().unwrap().len()).sum();
-    assert!((1..=30 << 20).contains(&stored), "{stored}");
+    // A package can be evicted only once it is in the index, so the cache may briefly hold the last two.
+    let stored =
+        || -> u64 { node.cached_object_paths().iter().flat_map(|path| path.metadata()).map(|it| it.len()).sum() };
+    node.wait_for(|| (1..=30 << 20).contains(&stored()));
 }
