@@ -76,6 +76,7 @@ sub start_node_transport {
 sub stop_node_transport {
   stop_transport($node_transport) if $node_transport;
   undef $node_transport;
+  discard_unverified_part($_, $pending{$_}) for keys %pending;
   return;
 }
 
@@ -236,7 +237,6 @@ sub replace_node {
 # Starts a new transport for a node, and sends it the pending requests of the stopped transport.
 sub repeat_pending_requests {
   my ($next) = @_;
-  discard_unverified_part($_, $pending{$_}) for keys %pending;
   my @requests = delete @pending{sort keys %pending};
   $node = $next;
   receive_message(start_node_transport()) // die "$TRANSPORTS/http did not start\n";

@@ -281,6 +281,23 @@ fn apt_resumes_no_partial_file_from_another_mirror() {
 }
 
 #[test]
+fn apt_resumes_no_partial_file_from_another_mirror_on_the_next_node() {
+    let code = r#"
+        no warnings 'redefine';
+        (*step, *stop_transport, *choose_next_node) = (sub { }, sub { }, sub { 'node:2' });
+        *start_transport = sub { +{output => '', input => "100 Capabilities\n\n"} };
+        ($first_uri, $has_live_urls{'node:2'}) = ('http://a.example.org/a.deb', 1);
+        handle_apt_message("600 URI Acquire\nURI: " . (translated('a.deb'))[0] . "\nFilename: FILE\nExpected-SHA256: 00\n");
+        from_node($_) for '400', '200';
+        replace_node('it has stopped');
+        print $node, -e 'FILE' ? ' kept' : ' deleted';"#;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let code = code.replace("FILE", file.path().to_str().unwrap());
+    let script = apt_transport_with_main(&[APT_PEERS_PERL, &code].concat());
+    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), "node:2 deleted");
+}
+
+#[test]
 fn apt_gets_a_response_for_each_mark_of_a_url_and_other_transports_get_no_mark() {
     let code = r#"
         handle_apt_message("600 URI Acquire\nURI: http://${_}a.example.org/a.deb\n") for 'imirror-also-00@', '';
