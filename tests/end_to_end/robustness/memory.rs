@@ -58,6 +58,10 @@ fn memory_does_not_grow_with_the_number_of_objects() {
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
         assert!(client.read_response(false).unwrap().body == body, "{path}");
         origin.remove(&path);
+        // On a stalled disk, each unfinished commit would occupy a thread and its memory.
+        if i % 10 == 0 {
+            node.wait_for(|| node.cached_object_paths().len() > i);
+        }
         assert_memory_bounded(&node);
     }
 }
