@@ -50,10 +50,11 @@ fn memory_does_not_grow_with_the_number_of_objects() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     // These objects are too large for the memory cache.
-    let body = pseudo_random_bytes(1, 300_000);
+    let mut body = pseudo_random_bytes(1, 300_000);
     let mut client = Connection::open(&node.address());
     for i in 0..OBJECT_COUNT {
         let path = format!("/p{i}_1.deb");
+        body[..size_of::<usize>()].copy_from_slice(&i.to_le_bytes());
         origin.put(&path, Page::new(body.clone()));
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
         assert!(client.read_response(false).unwrap().body == body, "{path}");
