@@ -65,7 +65,7 @@ my %has_failed_on_node;
 # The nodes whose response to `choose_node` has shown that they have no login for this machine.
 my %lacks_logins;
 
-# Whether the node's login has failed with a timeout, which each further file would repeat.
+# Whether a request for a private file has timed out on the node. Each further one would wait as long.
 my $has_node_login_timed_out;
 
 # The node's error responses for requests that are being retried upstream, keyed by the original URL.

@@ -7,7 +7,7 @@ METADATA_BYTES_MAX=1048576
 # Succeeds if a URL would be cacheable without its login.
 # Reads the variables of `is_cacheable`. Sets $public_url to the URL without its user name, password and query.
 is_cacheable_without_login() { # URL IS_SIGNED
-  # A password with `/` or `?` would be mistaken for the host.
+  # If a password contains `/` or `?`, the text before that character would be mistaken for the host.
   case $1 in *[[:space:]\"\\#]* | https://*[/?]*@*) return 1 ;; https://?*/*) ;; *) return 1 ;; esac
   public_url=${1#https://} && public_url=${public_url#*@} && public_url=https://${public_url%%\?*}
   (is_cacheable "$public_url" "$2")

@@ -36,7 +36,7 @@ const SITE_TEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// traffic of an idle site.
 const TESTED_SERVERS_MAX: usize = 4;
 
-/// All servers test the same missing ones.
+/// The largest number of missing servers whose last addresses are tested. Every server tests the same ones.
 const TESTED_MISSING_SERVERS_MAX: usize = 8;
 
 const ADDRESSES_PER_NAME_MAX: usize = 8;

@@ -81,7 +81,7 @@ fn base_url_of_repository(url: &str) -> String {
     if query.is_empty() { format!("{login}{location}") } else { format!("{login}{location}?{query}") }
 }
 
-/// Returns the `machine` entries for HTTPS. An entry can span several lines.
+/// Returns the `machine` entries of apt's `auth.conf` that apply to HTTPS. An entry can span several lines.
 fn read_auth_conf(lines: &[(usize, &str)]) -> Vec<Entry> {
     // Each machine has its line, its location, and its user and password.
     let mut machines: Vec<(usize, &str, [&str; 2])> = Vec::new();
