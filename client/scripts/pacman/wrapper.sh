@@ -134,11 +134,13 @@ add_setting() {
 }
 
 # Appends the translated servers of the repository that has just ended, after its `#+` or `#-` comment.
-# Reads $section, $level, $default_level, $IMIRROR_CHECK. Sets $settings, $is_signed, $repository_name, $node and
-# $unsigned_servers, and clears $servers.
+# Reads $section, $level, $default_level, $IMIRROR_CHECK. Sets $settings, $is_signed, $repository_name, $node,
+# $names_run and $unsigned_servers, and clears $servers.
 add_servers() {
   [ -n "$servers" ] || return 0
-  is_signed=yes repository_name=$section server_lines='' file_url=''
+  is_signed=yes repository_name=$section server_lines='' file_url='' names_run=''
+  # With the run in the URL, the node requests the database's signature as soon as it has served the database.
+  ! will_request_database_signature "${level:-$default_level}" || names_run=yes
   requires_signatures "${level:-$default_level}" || is_signed='' unsigned_servers=$unsigned_servers$servers
   if split_lines "$servers" for_each_entry add_server; then
     [ -z "${IMIRROR_CHECK:-}" ] || split_lines "$servers" find_url_to_check "$section.db"
@@ -149,13 +151,14 @@ add_servers() {
   servers=''
 }
 
-port_spellings=' ' next_zeros=''
+port_spellings=' ' next_zeros='' names_run=''
 # Appends a `Server` line. pacman skips a HOST:PORT after three errors, so that one mirror's errors would end the use of
 # the node for all. The node's port is therefore spelled with another number of zeros for each mirror.
-# Reads $node, $mirror, $position. Sets $server_lines, $port_spellings, $next_zeros, $has_direct_server.
+# Reads $node, $mirror, $position, $names_run. Sets $server_lines, $port_spellings, $next_zeros, $has_direct_server.
 add_server() { # KIND URL
   case $1:$2 in
     live:* | kept:*)
+      if [ -n "$names_run" ]; then name_run_in live "$2" && set -- "$1" "$url_with_run"; fi
       server_of "$mirror"
       [ "$1" = live ] || server=kept position=0
       case $port_spellings in
@@ -175,6 +178,18 @@ add_server() { # KIND URL
 # Uses no variables.
 requires_signatures() { # SIGLEVEL
   case $1 in *PackageRequired*PackageTrustedOnly* | *DatabaseRequired*DatabaseTrustedOnly*) ;; *) return 1 ;; esac
+}
+
+# Succeeds if this command requests a signature after each database with this SigLevel, beside other downloads. Before
+# version 6, which has introduced `ParallelDownloads`, pacman requests the signature only for a changed database.
+# Reads $flags, $original_settings.
+will_request_database_signature() { # SIGLEVEL
+  case $flags:$1 in *y*:*DatabaseOptional* | *y*:*DatabaseRequired*) ;; *) return 1 ;; esac
+  case $original_settings in
+    *"${newline}XferCommand = "* | *"${newline}ParallelDownloads = 1$newline"*) return 1 ;;
+    *"${newline}ParallelDownloads = "*) return 0 ;;
+  esac
+  return 1
 }
 
 # Runs pacman with the generated configuration. `--config` is dropped, because that file has already been read.

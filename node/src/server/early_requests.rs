@@ -8,6 +8,9 @@
 //! A mirror may refuse requests only because they arrive together, which the package manager alone would not have caused.
 //! A prompt refusal that overlaps with an early request from the same address to the same host is therefore not final.
 //! The node sends the request again when the package manager needs it, and after those early requests have ended.
+//!
+//! pacman requests a database's signature once the database has arrived, but often notices that only when another
+//! download ends. Its hook therefore lets the node send that request at the moment at which it serves the database.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,11 +28,12 @@ use super::client::ClientService;
 use super::hook_urls::{MirrorAttempt, top_level_metadata_for_optional_file};
 use super::stale_metadata::is_unconfirmed;
 use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, classify_url};
+use crate::family::{ContentClass, Family, classify_url};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::proxy::hook_target::HookRun;
 use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent};
+use crate::repository::signature::MetadataSignature;
 use crate::rules::carries_credentials;
 use crate::rules::packages::RequestDirectives;
 use crate::telemetry::Outcome;
@@ -72,7 +76,7 @@ struct Entry<T> {
     requested_at: Timestamp,
     /// `None` once the package manager has sent its own request.
     response: Option<oneshot::Receiver<T>>,
-    /// For an early request, the mirror's host and the time at which the request has ended.
+    /// For a request that a hook has sent, the mirror's host and the time at which the request has ended.
     early: Option<(Box<str>, watch::Receiver<Option<Timestamp>>)>,
 }
 
@@ -85,14 +89,15 @@ impl<T> Default for EarlyRequests<T> {
 impl<T: Send + 'static> EarlyRequests<T> {
     /// Registers an early request, and returns where to set its response aside. Returns `None` if the run has already
     /// requested the file, because the response could then only take the place of a retry, or if the table is full.
-    fn begin(&self, key: EarlyKey, host: &str, now: Timestamp) -> Option<Registration<T>> {
+    /// `host` is `None` for a request that overlaps with no more others than the package manager's own would.
+    fn begin(&self, key: EarlyKey, host: Option<&str>, now: Timestamp) -> Option<Registration<T>> {
         let mut entries = self.0.lock();
         if entries.contains_key(&key) {
             return None;
         }
         let (sender, receiver) = oneshot::channel();
         let (ended_at, end) = watch::channel(None);
-        let entry = Entry { requested_at: now, response: Some(receiver), early: Some((host.into(), end)) };
+        let entry = Entry { requested_at: now, response: Some(receiver), early: host.map(|host| (host.into(), end)) };
         self.insert(&mut entries, key, entry).then_some(Registration { response: sender, ended_at })
     }
 
@@ -173,8 +178,10 @@ pub(super) fn can_be_requested_early(url: &Url) -> bool {
 
 /// Returns whether the response to a request with the headers `early` is also right for one with the headers `own`.
 fn is_equivalent(early: &HeaderMap, own: &HeaderMap) -> bool {
-    let conditions = [IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_NONE_MATCH, IF_MATCH, RANGE];
-    let has_same_conditions = conditions.iter().all(|name| early.get_all(name) == own.get_all(name));
+    let is_same = |name| early.get_all(&name) == own.get_all(&name);
+    // The whole file is also a valid response to `If-Modified-Since`, which pacman 6.0 sends for a signature that it has.
+    let has_same_conditions = [IF_UNMODIFIED_SINCE, IF_NONE_MATCH, IF_MATCH, RANGE].into_iter().all(is_same)
+        && (is_same(IF_MODIFIED_SINCE) || !early.contains_key(IF_MODIFIED_SINCE));
     let has_credentials = early.keys().chain(own.keys()).any(carries_credentials);
     let early = RequestDirectives::from_headers(early);
     let own = RequestDirectives::from_headers(own);
@@ -187,7 +194,11 @@ impl ClientService {
     pub(super) async fn serve_early_request(&self, request: ClientRequest, url: &Url, run: HookRun) -> ProxyResponse {
         let client = request.client.filter(|_| request.method == Method::GET);
         let begin = |method| {
-            self.early_requests.begin((client?.address(), run, url.key_hash(), method), url.host(), self.clock.now())
+            self.early_requests.begin(
+                (client?.address(), run, url.key_hash(), method),
+                Some(url.host()),
+                self.clock.now(),
+            )
         };
         let (Some(client), Some(Registration { response: sender, ended_at })) = (client, begin(Method::GET)) else {
             let text = "The request is not a GET, the run has already requested the file, or there are too many early requests.\n";
@@ -204,13 +215,7 @@ impl ClientService {
             let _ = sender.send(EarlyResponse::Refused(attempt.period));
             return ProxyResponse::text(StatusCode::SERVICE_UNAVAILABLE, "", Outcome::Own);
         }
-        let mut response = self.confirmed_or_redirect(&request, url, Some(run), attempt).await;
-        if response.status == StatusCode::OK && is_unread(&response) {
-            // After an error, the response is still unread, and is dropped below.
-            let _ = self.proxy.buffer_body(&mut response, BUFFERED_BYTES_MAX).await;
-        } else if response.status == StatusCode::NOT_MODIFIED {
-            response.content = ResponseContent::Empty;
-        }
+        let response = self.prepare_early_response(&request, url, run, attempt).await;
         ended_at.send_replace(Some(self.clock.now()));
         let status = if response.delivers_file() { StatusCode::OK } else { StatusCode::FAILED_DEPENDENCY };
         if response.delivers_file() {
@@ -223,14 +228,62 @@ impl ClientService {
             let head = with_content(&response, ResponseContent::Empty);
             let _ = head_sender.send(EarlyResponse::Usable(request.clone().into(), head));
         }
-        // An unread response would occupy a connection to the mirror, which the command may need for another file.
-        if !is_unread(&response) {
-            if let Some(download) = response.content.download() {
-                download.keep_running();
-            }
-            let _ = sender.send(EarlyResponse::Usable(request.into(), response));
-        }
+        set_aside(sender, request, response);
         ProxyResponse::text(status, "", Outcome::Own)
+    }
+
+    /// Starts pacman's next request, if `response` is the whole database at `url`. pacman's hook names its run in that
+    /// URL only if pacman will request the signature.
+    pub(super) fn request_database_signature_early(
+        self: &Arc<Self>,
+        database: &ClientRequest,
+        url: &Url,
+        run: HookRun,
+        response: &ProxyResponse,
+    ) {
+        let is_complete = response.delivers_file() && !is_unread(response) && response.content.download().is_none();
+        if !is_complete || database.method != Method::GET || classify_url(url).family != Some(Family::Arch) {
+            return;
+        }
+        let Some(MetadataSignature::Detached(url)) = MetadataSignature::for_metadata_url(url) else { return };
+        let Some(address) = database.client.map(|client| client.address()) else { return };
+        let file = self.file_on_mirror(url.clone());
+        let Ok(admitted) = self.admit(address, &Method::GET, &file) else { return };
+        let key = (address, run, url.key_hash(), Method::GET);
+        let Some(registration) = self.early_requests.begin(key, None, self.clock.now()) else { return };
+
+        let request = ClientRequest {
+            url: file.upstream_url(),
+            key: file.resolved.key,
+            sources: file.resolved.sources,
+            needs_new_confirmation: false,
+            requester: database.requester.to_next_request(admitted),
+            ..database.as_unconditional_get()
+        };
+        let service = self.clone();
+        tasks::spawn("request a database's signature early", async move {
+            let _presence = request.requester.presence();
+            let attempt = service.ask_mirror(&request).await;
+            let response = service.prepare_early_response(&request, &url, run, attempt).await;
+            set_aside(registration.response, request, response);
+        });
+    }
+
+    /// Returns the response after `attempt`. It has no open connection to the mirror, unless its body is large or damaged.
+    async fn prepare_early_response(
+        &self,
+        request: &ClientRequest,
+        url: &Url,
+        run: HookRun,
+        attempt: MirrorAttempt,
+    ) -> ProxyResponse {
+        let mut response = self.confirmed_or_redirect(request, url, Some(run), attempt).await;
+        if response.status == StatusCode::OK && is_unread(&response) {
+            let _ = self.proxy.buffer_body(&mut response, BUFFERED_BYTES_MAX).await;
+        } else if response.status == StatusCode::NOT_MODIFIED {
+            response.content = ResponseContent::Empty;
+        }
+        response
     }
 
     /// Serves the package manager's own request for the file at `url`, which is not a package.
@@ -328,6 +381,18 @@ impl ClientService {
     }
 }
 
+/// Keeps `response` for the package manager. An unread response is dropped instead, because it would occupy a connection
+/// to the mirror, which the command may need for another file.
+fn set_aside(sender: oneshot::Sender<EarlyResponse>, request: ClientRequest, response: ProxyResponse) {
+    if is_unread(&response) {
+        return;
+    }
+    if let Some(download) = response.content.download() {
+        download.keep_running();
+    }
+    let _ = sender.send(EarlyResponse::Usable(request.into(), response));
+}
+
 fn is_unread(response: &ProxyResponse) -> bool {
     matches!(response.content, ResponseContent::Streamed(..) | ResponseContent::PassedThrough(_))
 }
@@ -351,7 +416,7 @@ mod tests {
 
     fn table_with_one_response() -> EarlyRequests<()> {
         let table = EarlyRequests::default();
-        table.begin(key(1, 1, "a"), "host", Timestamp(0)).unwrap().response.send(()).unwrap();
+        table.begin(key(1, 1, "a"), Some("host"), Timestamp(0)).unwrap().response.send(()).unwrap();
         table
     }
 
@@ -369,7 +434,7 @@ mod tests {
     async fn early_request_that_comes_late_is_refused() {
         let table = EarlyRequests::<()>::default();
         assert!(table.take(key(1, 1, "a"), Timestamp(0)).is_none());
-        assert!(table.begin(key(1, 1, "a"), "host", Timestamp(1)).is_none());
+        assert!(table.begin(key(1, 1, "a"), Some("host"), Timestamp(1)).is_none());
     }
 
     #[tokio::test(start_paused = true)]
@@ -384,7 +449,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn early_requests_are_limited_for_each_address_and_in_total() {
         let table = EarlyRequests::<()>::default();
-        let fill = |machine| (0..300).filter_map(|id| table.begin(key(machine, id, "a"), "host", Timestamp(0))).count();
+        let fill =
+            |machine| (0..300).filter_map(|id| table.begin(key(machine, id, "a"), Some("host"), Timestamp(0))).count();
         assert_eq!([1, 2].map(fill), [ENTRIES_PER_ADDRESS_MAX; 2]);
         assert_eq!((3..12).map(fill).sum::<usize>(), ENTRIES_MAX - 2 * ENTRIES_PER_ADDRESS_MAX);
     }
@@ -400,6 +466,7 @@ mod tests {
             ("if-modified-since: a", "if-modified-since: a", true),
             ("if-modified-since: a", "if-modified-since: b", false),
             ("if-modified-since: a", "", false),
+            ("", "if-modified-since: a", true),
             ("", "range: bytes=1-", false),
             ("cache-control: max-age=0", "", true),
             ("", "cache-control: max-age=0", false),

@@ -119,13 +119,17 @@ impl ClientService {
             Ok((request, _)) => {
                 let needs_new_confirmation = root::locate_top_level_metadata(&url).is_some();
                 let request = ClientRequest { needs_new_confirmation, ..request };
-                Box::pin(self.serve_live_metadata(&request, &url, run)).await
+                let response = Box::pin(self.serve_live_metadata(&request, &url, run)).await;
+                if let Some(run) = run {
+                    recorder.client().service.request_database_signature_early(&request, &url, run, &response);
+                }
+                response
             }
             Err(refusal) => self.record_and_report_fault(&refusal, recorder).into_redirect_to(&url),
         })
     }
 
-    fn file_on_mirror(&self, url: Url) -> NamedFile {
+    pub(super) fn file_on_mirror(&self, url: Url) -> NamedFile {
         NamedFile { route: Route::MirrorUrl, resolved: self.repos.resolve(&url), named: url }
     }
 

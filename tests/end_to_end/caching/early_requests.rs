@@ -116,6 +116,28 @@ fn early_download_of_an_update_reaches_the_run_that_its_user_agent_names() {
 }
 
 #[test]
+fn signature_is_requested_as_soon_as_a_run_has_its_database() {
+    const SIGNATURE_PATH: &str = "/core/core.db.sig";
+    for status in [404, 403] {
+        let lab = Fixture::new();
+        lab.mirror.put(SIGNATURE_PATH, Page::new(Vec::new()).with_status(status));
+        let requests = || lab.mirror.requests(SIGNATURE_PATH).len();
+        let before = requests();
+        assert_eq!(lab.get("live/command-1", DATABASE_PATH).status, 200);
+        lab.node.wait_for(|| requests() == before + 1);
+        assert_eq!((lab.get("live/command-1", SIGNATURE_PATH).status, requests()), (status, before + 1));
+    }
+}
+
+#[test]
+fn signature_is_not_requested_for_a_missing_database() {
+    let lab = Fixture::new();
+    assert_eq!(lab.get("live/command-1", "/gone/gone.db").status, 302);
+    // The node would refuse this request with 409 if it had sent its own.
+    assert_eq!(lab.get("early/command-1", "/gone/gone.db.sig").status, 424);
+}
+
+#[test]
 fn early_304_never_reaches_a_client_without_that_version() {
     let lab = Fixture::new();
     let url = format!("/-/early/command-1/{}{DATABASE_PATH}", lab.mirror.address());

@@ -442,6 +442,29 @@ fn pacman_uses_the_node_and_falls_back_when_it_dies() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn node_requests_a_database_signature_early_only_if_pacman_needs_it() {
+    for system in ClientDistribution::BOTH {
+        let lab = WrapperFixture::with_distribution(system, signed_pacman_repository);
+        let (client, _) = pacman_client(&lab, PACMAN_SETTINGS);
+        client.sh("pacman -Sy");
+        for (downloads, level, is_early, signatures) in [
+            (5, "DatabaseRequired", true, 1),
+            (1, "DatabaseRequired", false, 1),
+            (5, "Required DatabaseNever", false, 0),
+        ] {
+            let before = lab.origin.requests("/lab.db.sig").len();
+            let output = client.sh(&format!(
+                "sed 's/^SigLevel.*/SigLevel = {level}\\nParallelDownloads = {downloads}/' /etc/pacman.conf >/tmp/own.conf
+                pacman -Sy --config /tmp/own.conf --debug 2>&1"
+            ));
+            assert_eq!(output.contains("/-/live/command-"), is_early, "{downloads} {level}: {output}");
+            assert_eq!(lab.origin.requests("/lab.db.sig").len() - before, signatures, "{downloads} {level}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pacman_bypasses_the_cache_for_unsigned_https_repositories() {
     for system in ClientDistribution::BOTH {
         let lab = WrapperFixture::with_distribution(system, signed_pacman_repository);

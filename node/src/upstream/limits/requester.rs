@@ -218,6 +218,13 @@ impl Requester {
         requester.with_admission(self.admission.clone())
     }
 
+    /// Creates a requester for the same client's next request, which has been `admitted`.
+    #[must_use]
+    pub fn to_next_request(&self, admitted: Admitted) -> Self {
+        let waiter = self.interest.lock().waiter;
+        UnadmittedRequester::new(waiter, PlaceInOrder::default()).admitted_as(admitted)
+    }
+
     /// Creates a requester for another request of the same client, whose deadline has already passed.
     #[must_use]
     pub fn to_retry(&self) -> Self {
