@@ -140,7 +140,7 @@ add_servers() {
   [ -n "$servers" ] || return 0
   is_signed=yes repository_name=$section server_lines='' file_url='' names_run=''
   # With the run in the URL, the node requests the database's signature as soon as it has served the database.
-  ! will_request_database_signature "${level:-$default_level}" || names_run=yes
+  ! needs_early_signature "${level:-$default_level}" || names_run=yes
   requires_signatures "${level:-$default_level}" || is_signed='' unsigned_servers=$unsigned_servers$servers
   if split_lines "$servers" for_each_entry add_server; then
     [ -z "${IMIRROR_CHECK:-}" ] || split_lines "$servers" find_url_to_check "$section.db"
@@ -180,11 +180,12 @@ requires_signatures() { # SIGLEVEL
   case $1 in *PackageRequired*PackageTrustedOnly* | *DatabaseRequired*DatabaseTrustedOnly*) ;; *) return 1 ;; esac
 }
 
-# Succeeds if this command requests a signature after each database with this SigLevel, beside other downloads. Before
-# version 6, which has introduced `ParallelDownloads`, pacman requests the signature only for a changed database.
+# Succeeds if pacman is certain to request the signature of a database with this SigLevel, and may do so late. Only
+# parallel downloads delay that request, and `XferCommand` has none. pacman 5 lacks `ParallelDownloads`, and requests the
+# signature only for a changed database.
 # Reads $flags, $original_settings.
-will_request_database_signature() { # SIGLEVEL
-  case $flags:$1 in *y*:*DatabaseOptional* | *y*:*DatabaseRequired*) ;; *) return 1 ;; esac
+needs_early_signature() { # SIGLEVEL
+  case $flags:$1 in *F*:*) return 1 ;; *y*:*DatabaseOptional* | *y*:*DatabaseRequired*) ;; *) return 1 ;; esac
   case $original_settings in
     *"${newline}XferCommand = "* | *"${newline}ParallelDownloads = 1$newline"*) return 1 ;;
     *"${newline}ParallelDownloads = "*) return 0 ;;

@@ -89,7 +89,9 @@ impl<T> Default for EarlyRequests<T> {
 impl<T: Send + 'static> EarlyRequests<T> {
     /// Registers an early request, and returns where to set its response aside. Returns `None` if the run has already
     /// requested the file, because the response could then only take the place of a retry, or if the table is full.
-    /// `host` is `None` for a request that overlaps with no more others than the package manager's own would.
+    ///
+    /// `host` is the mirror of a hook's request. It is `None` for a signature that the node requests in pacman's place.
+    /// That request adds no concurrency, so a refusal that overlaps with it is not repeated.
     fn begin(&self, key: EarlyKey, host: Option<&str>, now: Timestamp) -> Option<Registration<T>> {
         let mut entries = self.0.lock();
         if entries.contains_key(&key) {
@@ -142,8 +144,13 @@ impl<T: Send + 'static> EarlyRequests<T> {
             return None;
         };
         // The timer that removes the entry stops while the machine sleeps.
+        let is_current = now.since(entry.requested_at) < LIFETIME;
         let response = entry.response.take();
-        if now.since(entry.requested_at) < LIFETIME { response } else { None }
+        // pacman can run twice under one number, and must then get a new signature with each database.
+        if response.is_some() && entry.early.is_none() {
+            entries.remove(&key);
+        }
+        response.filter(|_| is_current)
     }
 
     /// Sets a response aside again, for the rest of its lifetime.
@@ -179,7 +186,7 @@ pub(super) fn can_be_requested_early(url: &Url) -> bool {
 /// Returns whether the response to a request with the headers `early` is also right for one with the headers `own`.
 fn is_equivalent(early: &HeaderMap, own: &HeaderMap) -> bool {
     let is_same = |name| early.get_all(&name) == own.get_all(&name);
-    // The whole file is also a valid response to `If-Modified-Since`, which pacman 6.0 sends for a signature that it has.
+    // Any client must accept the whole file in response to `If-Modified-Since`. pacman 6.0 sends that for a signature.
     let has_same_conditions = [IF_UNMODIFIED_SINCE, IF_NONE_MATCH, IF_MATCH, RANGE].into_iter().all(is_same)
         && (is_same(IF_MODIFIED_SINCE) || !early.contains_key(IF_MODIFIED_SINCE));
     let has_credentials = early.keys().chain(own.keys()).any(carries_credentials);
@@ -232,8 +239,8 @@ impl ClientService {
         ProxyResponse::text(status, "", Outcome::Own)
     }
 
-    /// Starts pacman's next request, if `response` is the whole database at `url`. pacman's hook names its run in that
-    /// URL only if pacman will request the signature.
+    /// Requests the signature of the pacman database at `url`, if `response` delivers or confirms a cached copy of that
+    /// database. pacman's hook names its `run` in a live URL only if pacman will request the signature.
     pub(super) fn request_database_signature_early(
         self: &Arc<Self>,
         database: &ClientRequest,
@@ -269,7 +276,7 @@ impl ClientService {
         });
     }
 
-    /// Returns the response after `attempt`. It has no open connection to the mirror, unless its body is large or damaged.
+    /// Returns the response after `attempt`. A small uncached body is read into memory, so that it can be set aside.
     async fn prepare_early_response(
         &self,
         request: &ClientRequest,
@@ -279,6 +286,7 @@ impl ClientService {
     ) -> ProxyResponse {
         let mut response = self.confirmed_or_redirect(request, url, Some(run), attempt).await;
         if response.status == StatusCode::OK && is_unread(&response) {
+            // After an error, the response is still unread, and `set_aside` drops it.
             let _ = self.proxy.buffer_body(&mut response, BUFFERED_BYTES_MAX).await;
         } else if response.status == StatusCode::NOT_MODIFIED {
             response.content = ResponseContent::Empty;
