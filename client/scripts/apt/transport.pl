@@ -73,6 +73,7 @@ sub start_node_transport {
   return $node_transport = start_transport('http');
 }
 
+# Stops the node's transport, and deletes the partial files from which no other download may resume.
 sub stop_node_transport {
   stop_transport($node_transport) if $node_transport;
   undef $node_transport;
