@@ -139,7 +139,7 @@ add_setting() {
 add_servers() {
   [ -n "$servers" ] || return 0
   is_signed=yes repository_name=$section server_lines='' file_url='' names_run=''
-  # With the run in the URL, the node requests the database's signature as soon as it has served the database.
+  # If the URL contains the run ID, the node requests the signature as soon as it has served the database.
   ! needs_early_signature "${level:-$default_level}" || names_run=yes
   requires_signatures "${level:-$default_level}" || is_signed='' unsigned_servers=$unsigned_servers$servers
   if split_lines "$servers" for_each_entry add_server; then

@@ -91,7 +91,7 @@ impl<T: Send + 'static> EarlyRequests<T> {
     /// requested the file, because the response could then only take the place of a retry, or if the table is full.
     ///
     /// `host` is the mirror of a hook's request. It is `None` for a signature that the node requests in pacman's place.
-    /// That request adds no concurrency, so a refusal that overlaps with it is not repeated.
+    /// pacman would have sent that request too, so it cannot cause the mirror to refuse other requests.
     fn begin(&self, key: EarlyKey, host: Option<&str>, now: Timestamp) -> Option<Registration<T>> {
         let mut entries = self.0.lock();
         if entries.contains_key(&key) {
@@ -146,11 +146,12 @@ impl<T: Send + 'static> EarlyRequests<T> {
         // The timer that removes the entry stops while the machine sleeps.
         let is_current = now.since(entry.requested_at) < LIFETIME;
         let response = entry.response.take();
-        // pacman can run twice under one number, and must then get a new signature with each database.
-        if response.is_some() && entry.early.is_none() {
+        // The hook can start pacman twice with the same run ID, and each database then needs a new signature.
+        let is_signature_for_pacman = response.is_some() && entry.early.is_none();
+        if is_signature_for_pacman {
             entries.remove(&key);
         }
-        response.filter(|_| is_current)
+        if is_current { response } else { None }
     }
 
     /// Sets a response aside again, for the rest of its lifetime.
@@ -276,7 +277,7 @@ impl ClientService {
         });
     }
 
-    /// Returns the response after `attempt`. A small uncached body is read into memory, so that it can be set aside.
+    /// Builds the client's response from `attempt`. A small uncached body is read into memory, so that it can be kept.
     async fn prepare_early_response(
         &self,
         request: &ClientRequest,

@@ -122,7 +122,7 @@ fn signature_is_requested_as_soon_as_a_run_has_its_database() {
         let lab = Fixture::new();
         lab.mirror.put(SIGNATURE_PATH, Page::new(Vec::new()).with_status(status));
         let requests = || lab.mirror.requests(SIGNATURE_PATH).len();
-        // The hook can run pacman twice under one number.
+        // The hook can start pacman twice with the same run ID.
         for _ in 0..2 {
             let before = requests();
             assert_eq!(lab.get("live/command-1", DATABASE_PATH).status, 200);
