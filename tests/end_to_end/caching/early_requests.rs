@@ -90,8 +90,13 @@ fn hooks_do_not_rely_on_a_running_confirmation_but_share_the_next() {
             scope.spawn(move || lab.get(&format!("early/command-{run}"), DATABASE_PATH));
         }
         let ordinary = scope.spawn(|| lab.get("live", DATABASE_PATH));
-        let metrics = || String::from_utf8(lab.node.get("/-/metrics").body).unwrap();
-        lab.node.wait_for(|| metrics().contains("\nimirror_revalidations_total 4\n"));
+        let revalidations = || {
+            let metrics = String::from_utf8(lab.node.get("/-/metrics").body).unwrap();
+            let count = metrics.lines().find_map(|line| line.strip_prefix("imirror_revalidations_total "));
+            count.unwrap().parse::<u64>().unwrap()
+        };
+        // A waiting request can count again, so the count can pass 4 between two checks.
+        lab.node.wait_for(|| revalidations() >= 4);
         lab.mirror.release_stalled_responses();
         assert_eq!(ordinary.join().unwrap().body, update);
         update
