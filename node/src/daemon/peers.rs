@@ -15,7 +15,7 @@ use crate::cluster::description::is_shared_with_peers;
 use crate::cluster::links::PeerStream;
 use crate::cluster::queries::PeerQuery;
 use crate::cluster::site::{LoadAndCacheUsage, PeerPurgeRequest, SiteCallbacks};
-use crate::content::KeyHash;
+use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fetch::{PeerFetcher, Purger};
 use crate::os::clock::Timestamp;
@@ -197,10 +197,14 @@ impl StoreObserver for StoreWatcher {
         self.site.is_own_copy_redundant(key)
     }
 
+    fn is_listed(&self, package: &Url) -> bool {
+        self.generations.is_listed_in_retained_metadata(package)
+    }
+
     fn standing(&self, entry: &CacheEntry, used_at: Timestamp) -> Standing {
         let CacheEntry { url, class, digest, size, stored_at, .. } = entry;
         match class {
-            ContentClass::Package => self.generations.standing_of_package(url, digest.as_ref(), used_at),
+            ContentClass::Package => self.generations.standing_of_package(url, entry.was_listed(), used_at),
             ContentClass::ImmutableMetadata | ContentClass::MutableMetadata => {
                 self.generations.standing_of_index(url, digest.as_ref(), *size, *stored_at)
             }

@@ -118,7 +118,7 @@ impl FileSearch {
             let superseded =
                 status::ChecksumInRepositoryMetadata { root: String::new(), generation, digest: None, verified: None };
             let entry = entry?;
-            let standing = self.generations.standing_of_package(url, entry.digest.as_ref(), entry.last_used_at());
+            let standing = self.generations.standing_of_package(url, entry.was_listed(), entry.last_used_at());
             return (standing == Standing::Replaced).then_some(superseded);
         };
         let digest = listed.checksum.map(|checksum| checksum.digest);

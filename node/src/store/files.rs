@@ -167,8 +167,7 @@ impl CacheFiles {
     /// Writes a copy of an index entry to a temporary file. The copy is stored next to its object so that a lost index
     /// can be rebuilt.
     pub(super) fn write_temporary_entry_file(&self, entry: &CacheEntry) -> io::Result<ReplacementFile> {
-        let bytes = postcard::to_allocvec(&EntryOnDisk::from(entry)).map_err(io::Error::other)?;
-        self.write_temporary_file(&with_checksum(&bytes))
+        self.write_temporary_file(&EntryOnDisk::from(entry).encode()?)
     }
 
     /// Calls `visit` with the path of every `.entry` file (a copy of an index entry), and returns the number of such
@@ -226,8 +225,7 @@ impl CacheFiles {
     /// Fails if the file cannot be read at the moment, in which case the entry may still be valid.
     pub(super) fn read_entry_file(&self, path: &Path, now: Timestamp) -> io::Result<Option<CacheEntry>> {
         let read = || {
-            let bytes = fs::read(path)?;
-            let entry = verify_checksum(&bytes).and_then(|bytes| postcard::from_bytes::<EntryOnDisk>(bytes).ok());
+            let entry = EntryOnDisk::decode(&fs::read(path)?);
             let Some(entry) = entry.and_then(|entry| entry.into_entry(now)) else { return Ok(None) };
             let len = fs::metadata(self.object_path(&entry.object))?.len();
             Ok(Some(entry).filter(|it| len == it.size && self.entry_file_path(&it.object, &it.key) == path))

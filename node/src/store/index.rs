@@ -21,7 +21,6 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 
 use super::ObjectId;
-use super::files::{verify_checksum, with_checksum};
 use super::filter::BloomFilter;
 use super::object::{CacheEntry, EntryOnDisk};
 use crate::content::KeyHash;
@@ -498,17 +497,12 @@ fn to_i64(bytes: u64) -> i64 {
 }
 
 fn encode_entry(entry: &CacheEntry) -> Result<Vec<u8>, redb::Error> {
-    let entry = postcard::to_allocvec(&EntryOnDisk::from(entry));
-    entry.map(|entry| with_checksum(&entry)).map_err(|e| redb::Error::Io(io::Error::other(e)))
+    EntryOnDisk::from(entry).encode().map_err(redb::Error::Io)
 }
 
-/// Parses a serialised index entry and verifies the checksum that follows it, if there is one. Earlier versions of
-/// imirror write no checksum, and ignore the extra bytes when they read an entry.
+/// Parses a serialised index entry and verifies the checksum that follows it, if there is one.
 fn parse_entry(key: &KeyHash, bytes: &[u8]) -> Result<EntryOnDisk, redb::Error> {
-    let parsed = postcard::take_from_bytes::<EntryOnDisk>(bytes).ok();
-    let is_valid = |(entry, rest): &(EntryOnDisk, &[u8])| {
-        entry.key == *key && (rest.is_empty() || verify_checksum(bytes).is_some())
-    };
-    let parsed = parsed.filter(is_valid).map(|(entry, _)| entry);
+    let parsed = EntryOnDisk::decode(bytes).or_else(|| EntryOnDisk::decode_without_checksum(bytes));
+    let parsed = parsed.filter(|entry| entry.key == *key);
     parsed.ok_or_else(|| redb::Error::Corrupted("an index entry cannot be parsed or has a wrong checksum".into()))
 }

@@ -163,6 +163,7 @@ impl Store {
                 updated.confirmed_at = AtomicU64::new(entry.revalidated_at().0);
                 updated.stored_at = entry.stored_at;
                 updated.uses = AtomicU64::new(entry.use_count());
+                updated.was_listed = entry.was_listed().into();
                 let entry_guard = self.lock_entry_changes();
                 if self.key_refers_to_object(&entry_guard, &entry.key, &entry.object).unwrap_or(false) {
                     self.0.hot.remove(&entry.key);

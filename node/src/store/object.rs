@@ -1,12 +1,13 @@
 //! Stored objects and their entries in the index.
 
-use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::{fmt, io};
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use imirror_common::by_digest::DigestRequest;
 use serde::{Deserialize, Serialize};
 
+use super::files::{verify_checksum, with_checksum};
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
@@ -85,6 +86,7 @@ pub struct CacheEntry {
     pub(super) confirmed_at: AtomicU64,
     pub(super) used_at: AtomicU64,
     pub(super) uses: AtomicU64,
+    pub(super) was_listed: AtomicBool,
 }
 
 impl CacheEntry {
@@ -101,6 +103,7 @@ impl CacheEntry {
             confirmed_at: AtomicU64::new(now.0),
             used_at: AtomicU64::new(now.0),
             uses: AtomicU64::new(1),
+            was_listed: AtomicBool::new(false),
         }
     }
 
@@ -133,19 +136,26 @@ impl CacheEntry {
         self.uses.load(Ordering::Relaxed)
     }
 
+    /// Returns whether one of this node's package indexes has listed the URL when the file was stored or used. A digest
+    /// does not show that, because it can also come from a peer or a client.
+    pub fn was_listed(&self) -> bool {
+        self.was_listed.load(Ordering::Relaxed)
+    }
+
     pub(super) fn record_use(&self, now: Timestamp) {
         self.used_at.store(now.0, Ordering::Relaxed);
         self.uses.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Updates this entry's timestamps and use count from `other`, another copy of the same index entry, wherever
-    /// `other` has the higher value.
+    /// Updates this entry's timestamps, use count and [`Self::was_listed`] from `other`, another copy of the same index
+    /// entry, wherever `other` has the higher value.
     pub(super) fn merge_hit_stats(&self, other: &Self) {
         let newest =
             |mine: &AtomicU64, theirs: &AtomicU64| mine.fetch_max(theirs.load(Ordering::Relaxed), Ordering::Relaxed);
         newest(&self.confirmed_at, &other.confirmed_at);
         newest(&self.used_at, &other.used_at);
         newest(&self.uses, &other.uses);
+        self.was_listed.fetch_or(other.was_listed(), Ordering::Relaxed);
     }
 }
 
@@ -158,8 +168,11 @@ fn entry_disk_usage(url: &str, header_lengths: impl Iterator<Item = usize>) -> u
     (length + length.next_multiple_of(FILE_SYSTEM_BLOCK_BYTES)) as u64
 }
 
-/// The on-disk format of an index entry, version 1. Adding a field requires a new format version. `BorrowedEntry` in
-/// `summaries.rs` reads the same format and must be kept in step.
+/// The on-disk format of an index entry, version 1. `BorrowedEntry` in `summaries.rs` reads the same format and must be
+/// kept in step.
+///
+/// The serialised fields are followed by one byte for `was_listed`, and by a checksum of all preceding bytes. Releases up
+/// to 0.14.0 write no such byte, and ignore it. The earliest ones also write no checksum in the index.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EntryOnDisk {
     pub(super) url: String,
@@ -175,6 +188,8 @@ pub(super) struct EntryOnDisk {
     confirmed_at: Timestamp,
     used_at: Timestamp,
     uses: u64,
+    #[serde(skip)]
+    was_listed: bool,
 }
 
 impl From<&CacheEntry> for EntryOnDisk {
@@ -193,11 +208,34 @@ impl From<&CacheEntry> for EntryOnDisk {
             confirmed_at: entry.revalidated_at(),
             used_at: entry.last_used_at(),
             uses: entry.use_count(),
+            was_listed: entry.was_listed(),
         }
     }
 }
 
 impl EntryOnDisk {
+    /// Returns the bytes for the index and for an `.entry` file.
+    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(with_checksum(&postcard::to_allocvec(&(self, self.was_listed)).map_err(io::Error::other)?))
+    }
+
+    /// Reverses [`Self::encode`]. Returns `None` if the bytes are damaged or have no checksum.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (entry, rest) = postcard::take_from_bytes::<Self>(verify_checksum(bytes)?).ok()?;
+        Some(entry.with_listing(rest.first()))
+    }
+
+    /// Decodes an entry that one of the earliest releases has written to the index.
+    pub(super) fn decode_without_checksum(bytes: &[u8]) -> Option<Self> {
+        let (entry, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        rest.is_empty().then(|| entry.with_listing(None))
+    }
+
+    /// Sets `was_listed` from its stored byte. In an entry without that byte, a digest is the only sign of a listing.
+    fn with_listing(self, byte: Option<&u8>) -> Self {
+        Self { was_listed: byte.map_or(self.digest.is_some(), |byte| *byte != 0), ..self }
+    }
+
     /// See [`CacheEntry::entry_disk_usage`].
     pub(super) fn entry_disk_usage(&self) -> u64 {
         entry_disk_usage(&self.url, self.fields.iter().map(|(name, value)| name.len() + value.len()))
@@ -220,6 +258,7 @@ impl EntryOnDisk {
             confirmed_at: AtomicU64::new(confirmed_at.0),
             used_at: AtomicU64::new(self.used_at.0),
             uses: AtomicU64::new(self.uses),
+            was_listed: AtomicBool::new(self.was_listed),
         })
     }
 }
@@ -247,7 +286,29 @@ pub(super) fn decode_status_and_headers(status: u16, headers: &[(String, Vec<u8>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::content::Algorithm;
     use crate::store::DiskUsageCategory;
+    use crate::store::tests::example_metadata;
+
+    #[test]
+    fn listing_is_stored_in_a_byte_that_earlier_releases_ignore_and_omit() {
+        let listed = Digest::new(Algorithm::Sha256, &[1; 32]);
+        for (digest, was_listed) in [(None, false), (None, true), (listed.clone(), false), (listed, true)] {
+            let has_digest = digest.is_some();
+            let metadata = NewObjectMetadata { digest, ..example_metadata("http://example.org/a.deb", None) };
+            let entry = CacheEntry::new(&metadata, ObjectId([0; 32]), 1, Timestamp(0));
+            entry.was_listed.store(was_listed, Ordering::Relaxed);
+            let on_disk = EntryOnDisk::from(&entry);
+            let bytes = on_disk.encode().unwrap();
+            assert_eq!(EntryOnDisk::decode(&bytes).unwrap().was_listed, was_listed);
+            assert!(EntryOnDisk::decode_without_checksum(&bytes).is_none());
+
+            let earlier = postcard::to_allocvec(&on_disk).unwrap();
+            assert!(verify_checksum(&bytes).unwrap().starts_with(&earlier));
+            assert_eq!(EntryOnDisk::decode(&with_checksum(&earlier)).unwrap().was_listed, has_digest);
+            assert_eq!(EntryOnDisk::decode_without_checksum(&earlier).unwrap().was_listed, has_digest);
+        }
+    }
 
     #[test]
     fn snap_is_stored_and_counted_as_earlier_releases_expect() {

@@ -120,14 +120,16 @@ impl Store {
     /// minute, so a crash loses at most a minute of these statistics.
     pub(super) fn write_hit_stats(&self) {
         let now = self.0.clock.now();
-        let unwritten: Vec<_> = {
+        let used = {
             let mut unwritten = self.lock_unwritten_hit_stats();
-            let all = unwritten.values().cloned().map(IndexChange::Touch).collect();
+            let all: Vec<_> = unwritten.values().cloned().collect();
             // Keep recently used entries queued, so that their statistics are written next time too. To avoid taking a
             // lock, `record_repeated_hit` assumes that an entry used within the last interval is still queued.
             unwritten.retain(|_, entry| now.since(entry.last_used_at()) <= HIT_STATS_WRITE_INTERVAL);
             all
         };
+        used.iter().for_each(|entry| self.record_listing(entry));
+        let unwritten: Vec<_> = used.into_iter().map(IndexChange::Touch).collect();
         for batch in unwritten.chunks(INDEX_CHANGES_PER_BATCH_MAX) {
             self.write_index_batch(batch);
         }

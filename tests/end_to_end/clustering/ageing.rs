@@ -146,6 +146,34 @@ fn package_counts_as_replaced_only_if_an_index_has_listed_it_and_nobody_has_requ
 }
 
 #[test]
+fn copy_from_a_peer_counts_as_replaced_only_if_an_index_of_the_same_node_has_listed_it() {
+    let origin = Origin::start();
+    let site = start_site(2, &origin);
+    let (leaving, peer) = (&site[0], &site[1]);
+    let [unlisted, listed] = [("unlisted", &b"!<arch>\na"[..]), ("listed", b"!<arch>\nb")];
+    let urls = [unlisted, listed].map(|(name, _)| origin.url(&pool_path(name)));
+    publish_deb_repository(&origin, 1, &[unlisted, listed]);
+    fetch_metadata(leaving, &origin);
+    urls.iter().for_each(|url| assert_eq!(leaving.get(url).status, 200));
+
+    // The peer sees only an index without `unlisted`, as if that package belonged to another suite.
+    publish_deb_repository(&origin, 2, &[listed]);
+    fetch_metadata(leaving, &origin);
+    fetch_metadata(peer, &origin);
+    peer.wait_for(|| has_parsed_index(peer));
+    succeed(leaving, &["drain"]);
+    assert!(urls.iter().all(|url| look_up(peer, url)["stored"].is_object()));
+
+    for day in 3..7 {
+        publish_deb_repository(&origin, day, &[(&format!("day{day}"), b"!<arch>\nc")]);
+        fetch_metadata(peer, &origin);
+    }
+    let is_replaced = |url| look_up(peer, url)["said"]["generation"] == "superseded";
+    peer.wait_for(|| is_replaced(&urls[1]));
+    assert!(!is_replaced(&urls[0]));
+}
+
+#[test]
 fn known_server_is_dialled_until_it_is_removed() {
     let mut site = start_site(2, &Origin::start());
     site.iter_mut().for_each(Node::stop);

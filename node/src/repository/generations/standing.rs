@@ -22,14 +22,14 @@ pub enum Standing {
 }
 
 impl MetadataGenerations {
-    /// Returns the standing of the package that was cached from `url`, and last requested at `used_at`. A cached
-    /// package has a `digest` once an index has listed it.
-    pub fn standing_of_package(&self, url: &Url, digest: Option<&Digest>, used_at: Timestamp) -> Standing {
+    /// Returns the standing of the package that was cached from `url`, and last requested at `used_at`. `was_listed`
+    /// says whether one of this node's indexes has ever listed it.
+    pub fn standing_of_package(&self, url: &Url, was_listed: bool, used_at: Timestamp) -> Standing {
         // The URL of an imported package does not show which repository lists it.
         if url.as_str().starts_with(IMPORTED_PACKAGES_BASE) || self.is_listed_in_retained_metadata(url) {
             return Standing::Listed;
         }
-        if digest.is_none() {
+        if !was_listed {
             return Standing::Unknown;
         }
         let name = package_name_with_arch(url).unwrap_or_default();

@@ -538,13 +538,12 @@ fn package_is_replaced_only_if_later_metadata_lacks_it_and_no_unparsed_index_can
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     publish_version(&generations, 2);
-    let digest = sha256(b"a");
     let standing = |path: &str, used_at| {
         let url = parse_url(&format!("http://a.example.org/d/pool/{path}.deb"));
-        generations.standing_of_package(&url, Some(&digest), Timestamp(used_at))
+        generations.standing_of_package(&url, true, Timestamp(used_at))
     };
     let imported = parse_url("http://imported.invalid/pool/a_2_amd64.deb");
-    assert_eq!(generations.standing_of_package(&imported, None, Timestamp(0)), Standing::Listed);
+    assert_eq!(generations.standing_of_package(&imported, false, Timestamp(0)), Standing::Listed);
     assert_eq!(standing("main/a_2_amd64", 0), Standing::Listed);
     assert_eq!(standing("main/a_1_amd64", 0), Standing::Replaced);
     for (path, used_at) in [("main/a_3_amd64", 2), ("main/a_1_arm64", 0), ("contrib/b_1_amd64", 0), ("b_1_amd64", 0)] {
@@ -583,7 +582,7 @@ fn package_of_an_architecture_variant_is_replaced_by_the_index_of_that_variant()
         [("a_2_amd64v3", Standing::Listed), ("a_1_amd64v3", Standing::Replaced), ("a_1_amd64", Standing::Unknown)]
     {
         let url = parse_url(&format!("http://a.example.org/d/pool/main/{file}.deb"));
-        assert_eq!(generations.standing_of_package(&url, Some(&sha256(b"a")), Timestamp(0)), expected, "{file}");
+        assert_eq!(generations.standing_of_package(&url, true, Timestamp(0)), expected, "{file}");
     }
 }
 
