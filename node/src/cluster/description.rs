@@ -59,9 +59,14 @@ pub fn encode_object_metadata(
 }
 
 /// Decodes the metadata that a peer sent for the object with the cache key `key`. Returns `None` if the metadata is
-/// invalid or belongs to another key. An unknown content class becomes `ContentClass::Other`, and a digest with an
-/// unknown algorithm is dropped.
+/// invalid or belongs to another key.
 pub fn decode_object_metadata(key: &KeyHash, description: &ObjectDescription) -> Option<ObjectMetadata> {
+    decode_description(description).filter(|metadata| is_key_of(key, &metadata.url, metadata.digest.as_ref()))
+}
+
+/// Like [`decode_object_metadata`], without the check of the key. An unknown content class becomes
+/// `ContentClass::Other`, and a digest with an unknown algorithm is dropped.
+pub(super) fn decode_description(description: &ObjectDescription) -> Option<ObjectMetadata> {
     let url = Url::parse(std::str::from_utf8(&description.name).ok()?).ok()?;
     let mut headers = HeaderMap::with_capacity(description.headers.len());
     for header in description.headers.iter() {
@@ -77,7 +82,7 @@ pub fn decode_object_metadata(key: &KeyHash, description: &ObjectDescription) ->
             None => None,
         },
     };
-    is_key_of(key, &url, digest.as_ref()).then_some(ObjectMetadata { url, head, class, digest })
+    Some(ObjectMetadata { url, head, class, digest })
 }
 
 /// Returns whether `entry` is offered to peers. That applies to packages and repository metadata, except under the keys

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use imirror_protocol::download::timeouts;
 use imirror_protocol::transfer::{
-    CompleteObjectInfo, DelegatedDownload, PartialObjectInfo, RequestedByteRange, RequestedPart,
+    CompleteObjectInfo, DelegatedDownload, ObjectDescription, PartialObjectInfo, RequestedByteRange, RequestedPart,
 };
 use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
 use tokio::time::{Instant, timeout};
 
-use super::description::{ObjectMetadata, decode_object_metadata};
+use super::description::{ObjectMetadata, decode_description, decode_object_metadata};
 use super::links::PeerStream;
 use super::site::Site;
 use super::transfer::{
@@ -125,9 +125,8 @@ impl Site {
         } else {
             vec![RequestedByteRange { start: range.start, end: range.end }]
         };
-        let request =
-            ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation: None };
-        self.start_peer_download(peer, request, range, first_byte_timeout, timeouts::STALLED_RELAY).await
+        let request = ObjectRequest { spans, ..request_for_content(key, known_content) };
+        self.start_peer_download(peer, request, Some(key), range, first_byte_timeout, timeouts::STALLED_RELAY).await
     }
 
     /// Requests the whole object for `key` from `peer`. With a `delegation`, the peer downloads the object if it does not
@@ -140,21 +139,31 @@ impl Site {
         first_byte_timeout: Duration,
         wait_max: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
-        let known_content = KnownContentHashes::Nothing;
-        let spans = Vec::new();
-        let request = ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation };
-        self.start_peer_download(peer, request, 0..u64::MAX, first_byte_timeout, wait_max).await
+        let request = ObjectRequest { delegation, ..request_for_content(key, KnownContentHashes::Nothing) };
+        self.start_peer_download(peer, request, Some(key), 0..u64::MAX, first_byte_timeout, wait_max).await
     }
 
+    /// Requests the object for a `key` that nodes derive for their own use, such as that of a signature. The response
+    /// cannot be checked against such a key, so the caller must check its URL.
+    pub async fn request_derived_object_from_peer(
+        &self,
+        peer: NodeId,
+        key: &KeyHash,
+    ) -> Option<(PeerDownload, PeerObjectInfo)> {
+        let request = request_for_content(key, KnownContentHashes::Nothing);
+        self.start_peer_download(peer, request, None, 0..u64::MAX, timeouts::PEER_RESPONSE, timeouts::DEADLINE).await
+    }
+
+    /// Sends `request`, whose response must describe an object with `key` if that is given.
     async fn start_peer_download(
         &self,
         peer: NodeId,
         request: ObjectRequest,
+        key: Option<&KeyHash>,
         range: Range<u64>,
         first_byte_timeout: Duration,
         wait_max: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
-        let key = &KeyHash(request.key.0);
         let (mut tracked_request, response) = self.send_request(peer, request, first_byte_timeout, wait_max).await?;
         let (peer_transfer, info) = match response {
             PeerResponse::Finished(complete) => {
@@ -185,21 +194,16 @@ impl Site {
         key: &KeyHash,
         first_byte_timeout: Duration,
     ) -> Option<PeerObjectInfo> {
-        let request = ObjectRequest {
-            key: Key(key.0),
-            known_content: KnownContentHashes::Nothing,
-            want: RequestedPart::Head,
-            spans: Vec::new(),
-            delegation: None,
-        };
+        let request =
+            ObjectRequest { want: RequestedPart::Head, ..request_for_content(key, KnownContentHashes::Nothing) };
         let (mut tracked_request, response) =
             self.send_request(peer, request, first_byte_timeout, timeouts::STALLED_RELAY).await?;
         let info = match response {
             PeerResponse::Head(finished) => {
-                describe_complete_object(key, &finished, tracked_request.requested_at.elapsed())
+                describe_complete_object(Some(key), &finished, tracked_request.requested_at.elapsed())
             }
             PeerResponse::PartialHead(partial) => {
-                describe_partial_object(key, &partial, tracked_request.requested_at.elapsed())
+                describe_partial_object(Some(key), &partial, tracked_request.requested_at.elapsed())
             }
             _ => {
                 tracked_request.outcome = Some(PeerRequestOutcome::NotHere);
@@ -321,14 +325,22 @@ impl PeerDownload {
     }
 }
 
+fn request_for_content(key: &KeyHash, known_content: KnownContentHashes) -> ObjectRequest {
+    ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans: Vec::new(), delegation: None }
+}
+
+fn decode_for_key(key: Option<&KeyHash>, description: &ObjectDescription) -> Option<ObjectMetadata> {
+    key.map_or_else(|| decode_description(description), |key| decode_object_metadata(key, description))
+}
+
 fn describe_complete_object(
-    key: &KeyHash,
+    key: Option<&KeyHash>,
     finished: &CompleteObjectInfo,
     response_time: Duration,
 ) -> Option<PeerObjectInfo> {
     let transit_time = response_time.saturating_sub(Duration::from_millis(finished.lookup_time.0));
     Some(PeerObjectInfo {
-        metadata: decode_object_metadata(key, &finished.description)?,
+        metadata: decode_for_key(key, &finished.description)?,
         total: Some(finished.size),
         object: Some(ObjectId(finished.object)),
         confirmed_age: Duration::from_millis(finished.confirmed_age).saturating_add(transit_time),
@@ -336,11 +348,11 @@ fn describe_complete_object(
 }
 
 fn describe_partial_object(
-    key: &KeyHash,
+    key: Option<&KeyHash>,
     partial: &PartialObjectInfo,
     response_time: Duration,
 ) -> Option<PeerObjectInfo> {
-    let metadata = decode_object_metadata(key, &partial.description)?;
+    let metadata = decode_for_key(key, &partial.description)?;
     let confirmed_age = match partial.confirmed_age.0 {
         // The content is arriving from upstream.
         0 => Duration::ZERO,

@@ -20,17 +20,22 @@ use super::start::DownloadStarter;
 use super::stored::StoredCopies;
 use super::{
     ActiveDownloads, ChecksumMismatches, Destination, Download, DownloadParameters, FetchRequest, NodeHandles, Sources,
+    copy_into_cache,
 };
+use crate::cluster::description::ObjectMetadata;
 use crate::cluster::site::Site;
 use crate::cluster::source::{PeerDownload, PeerObjectInfo};
 use crate::cluster::transfer::KnownContentHashes;
-use crate::content::{KeyHash, Url};
+use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::{ExpectedContent, classify_url};
 use crate::os::clock::{Clock, Timestamp};
 use crate::repository::{ExpectedChecksum, KnownRepositories, ListedFile, ResolvedUrl};
 use crate::rules::FetchPurpose;
 use crate::rules::copies::judge;
-use crate::store::{Blob, ObjectId, Store, WritePurpose};
+use crate::store::{Blob, CacheEntry, NewObjectMetadata, ObjectId, Store, WritePurpose};
+
+/// The largest signature that is copied from a peer, in bytes. Real ones have a few kilobytes at most.
+const SIGNATURE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Checks the peers' offers, and starts downloads from them.
 pub(crate) struct PeerFetcher {
@@ -164,6 +169,33 @@ impl PeerFetcher {
             Ok(download) => download.wait_until_stored().await.is_some(),
             Err(_) => false,
         }
+    }
+
+    /// Copies the signature that `peer` has cached under `key`, if it is that of `url`. The key names the signed metadata.
+    pub(crate) async fn copy_signature_from_peer(
+        &self,
+        url: &Url,
+        key: KeyHash,
+        peer: NodeId,
+    ) -> Option<Arc<CacheEntry>> {
+        let (mut body, offer) = self.site.request_derived_object_from_peer(peer, &key).await?;
+        let ObjectMetadata { url: their_url, head, class, .. } = offer.metadata;
+        let is_small = offer.total.is_some_and(|bytes| bytes <= SIGNATURE_BYTES_MAX);
+        // Another server can publish the same metadata with any signature.
+        if !is_small
+            || !is_same_origin(&their_url, url)
+            || self.purger.is_peer_copy_purged(url, key, &their_url, offer.confirmed_age)
+        {
+            return None;
+        }
+
+        let mut signature = Vec::new();
+        while let Some(chunk) = body.next_chunk().await.ok()? {
+            signature.extend_from_slice(&chunk);
+        }
+        let confirmed_at = Some(self.clock.now().earlier_by(offer.confirmed_age));
+        let metadata = NewObjectMetadata::new(url.clone(), key, class, head, offer.total);
+        copy_into_cache(&self.store, NewObjectMetadata { confirmed_at, ..metadata }, signature.into()).await.ok()
     }
 
     /// Starts a download from `candidate`, without revalidating the peer's copy with upstream.

@@ -66,7 +66,8 @@ impl RepositorySnapshots {
                 MetadataSource::Mirror(mirror) => self.fetch_signature(fetch, mirror, top_level).await?,
                 // Copy the signature that the peer has cached for this version.
                 MetadataSource::Peer(peer) => {
-                    self.0.peers.replicate_from_peer(signature_cache_key_for_entry(top_level), *peer).await;
+                    let key = signature_cache_key_for_entry(top_level);
+                    self.0.peers.copy_signature_from_peer(&signature_url, key, *peer).await;
                     None
                 }
             };

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::http::{Connection, Response};
-use imirror_tests::metadata::repomd_xml;
+use imirror_tests::metadata::{publish_arch_repository, repomd_xml};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::signing_key::SigningKey;
@@ -359,6 +359,44 @@ fn missing_keyring_is_reported() {
     let check = node.doctor();
     let text = String::from_utf8_lossy(&check.stdout).into_owned();
     assert!(text.contains("/nonexistent/keys.gpg"), "{text}");
+}
+
+#[test]
+fn node_that_takes_new_metadata_from_a_peer_copies_its_signature_and_does_not_blame_the_peer() {
+    let origin = Origin::start();
+    let [database, signature] = ["/core/core.db", "/core/core.db.sig"];
+    let publish = |day| {
+        publish_arch_repository(&origin, day, &[day]);
+        publish_file(&origin, signature, day, format!("of {day}"));
+    };
+    let site = start_site_with_config(2, &origin, "");
+    publish(1);
+    for node in &site {
+        get(node, &origin, database);
+        node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
+        assert_eq!(get(node, &origin, signature).body, b"of 1");
+    }
+
+    // Both nodes revalidate at once, so only one of them contacts upstream.
+    publish(2);
+    origin.put(database, origin.page(database).with_misbehaviour(Misbehaviour::NoResponse));
+    let revalidations = |node: &Node| {
+        let metrics = String::from_utf8(node.get("/-/metrics").body).unwrap();
+        metrics.lines().find(|line| line.starts_with("imirror_revalidations_total")).unwrap().to_owned()
+    };
+    std::thread::scope(|scope| {
+        for node in &site {
+            let before = revalidations(node);
+            scope.spawn(|| assert_eq!(get(node, &origin, database).body, published_body(&origin, database)));
+            node.wait_for(|| revalidations(node) != before);
+        }
+        origin.release_stalled_responses();
+    });
+    origin.set_down(true);
+    for node in &site {
+        assert_eq!(get(node, &origin, signature).body, b"of 2");
+        assert!(!node.log().contains("violated the protocol"), "{}", node.log());
+    }
 }
 
 #[test]
