@@ -16,6 +16,7 @@ mod metalinks;
 mod missing_files;
 mod package_signatures;
 mod patches;
+mod peer_versions;
 mod rechecks;
 mod restart;
 mod signatures;
