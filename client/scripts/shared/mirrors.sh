@@ -121,9 +121,7 @@ try_entry() { # KIND URL
     :direct) if has_time_for $UPSTREAM_TIMEOUT && mirror_serves "$2"; then working_kind=direct working_url=$2; fi ;;
     :kept)
       url_of_file "$2" "$metadata_path"
-      # The node can need some seconds for a peer's later copy.
-      if has_time_for $UPSTREAM_TIMEOUT; then kept_timeout=$UPSTREAM_TIMEOUT; else kept_timeout=2; fi
-      if request "$kept_timeout" "$file_url"; then working_kind=kept working_url=$2; fi
+      if request 2 "$file_url"; then working_kind=kept working_url=$2; fi
       ;;
   esac
 }

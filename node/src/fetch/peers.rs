@@ -1,6 +1,6 @@
 //! Requests files from peers, and never from a mirror.
 //!
-//! The site can have several versions of a file that can change. While upstream fails, a client needs the version with
+//! The site can have several copies of a build file that can change. While upstream fails, a build needs the version with
 //! which it has last run, whichever node it used then. That is the copy that upstream has confirmed last.
 
 use std::sync::Arc;
@@ -32,7 +32,6 @@ use crate::os::clock::{Clock, Timestamp};
 use crate::repository::{ExpectedChecksum, KnownRepositories, ListedFile, ResolvedUrl};
 use crate::rules::FetchPurpose;
 use crate::rules::copies::judge;
-use crate::rules::version::VersionOrder;
 use crate::store::{Blob, CacheEntry, NewObjectMetadata, ObjectId, Store, WritePurpose};
 
 /// The largest signature that is copied from a peer, in bytes. Real ones have a few kilobytes at most.
@@ -172,7 +171,8 @@ impl PeerFetcher {
         }
     }
 
-    /// Copies the signature that `peer` has cached under `key`, if it is that of `url`. The key names the signed metadata.
+    /// Copies the signature that `peer` has cached under `key`, which names the signed metadata. The peer must have
+    /// obtained the signature from the server of `url`.
     pub(crate) async fn copy_signature_from_peer(
         &self,
         url: &Url,
@@ -275,13 +275,13 @@ impl PeerFetcher {
         Some(accepted)
     }
 
-    /// Starts to download a later version of a build file than `fetch.cached`, if a peer has one.
+    /// Starts to download a later version than `fetch.cached`, if a peer has one.
     pub(super) fn fetch_later_version_from_peers<'a>(
         &'a self,
         fetch: &'a FetchRequest,
     ) -> BoxFuture<'a, Option<Arc<Download>>> {
         async move {
-            let cached = fetch.cached.as_ref().filter(|_| fetch.is_for_build_tool)?;
+            let cached = fetch.cached.as_ref()?;
             let (holder, _) = self.find_later_version(fetch, cached.object, cached.revalidated_at()).await?;
             let response = self.request_file_from_peer(fetch, &holder).await?;
             let started =
@@ -290,35 +290,6 @@ impl PeerFetcher {
             started.or_else(|| find_download_to_join(&self.downloads, fetch))
         }
         .boxed()
-    }
-
-    /// Copies a later version than `cached` from a peer to `key`, so that `cached` stays in service. Returns that peer and
-    /// the copy. The download continues if the caller stops waiting, and the next call uses its result.
-    pub(crate) async fn stage_later_version(
-        &self,
-        fetch: &FetchRequest,
-        cached: &CacheEntry,
-        key: KeyHash,
-    ) -> Option<(NodeId, Arc<CacheEntry>)> {
-        let (holder, offer) = self.find_later_version(fetch, cached.object, cached.revalidated_at()).await?;
-        if cached.version_identifiers().compare(offer.facts().version, false) == VersionOrder::Older {
-            return None;
-        }
-        let is_offered = |entry: &Arc<CacheEntry>| Some(entry.object) == offer.object;
-        if let Some(staged) = self.store.lookup(key).await.ok()?.filter(is_offered) {
-            return Some((holder.peer, staged));
-        }
-
-        let response = self.request_file_from_peer(fetch, &holder).await?;
-        let download = self.downloads.find_joinable(&key).or_else(|| {
-            let sources = self.starter.sources_for(fetch);
-            let mut parameters = self.starter.peer_download_parameters(fetch, &sources, &holder, response);
-            parameters.metadata.key = key;
-            parameters.options.on_complete = None;
-            self.starter.start_download(parameters).ok().or_else(|| self.downloads.find_joinable(&key))
-        })?;
-        download.keep_running();
-        Some((holder.peer, download.wait_until_stored().await.filter(is_offered)?))
     }
 
     /// Requests the file from `candidate`. If another peer has a later version, that peer becomes the candidate.
@@ -340,14 +311,13 @@ impl PeerFetcher {
         .boxed()
     }
 
-    /// Returns the peer with a later version of a build file than `offer`. No version is later than an arriving one.
+    /// Returns the peer with a later version than `offer`. No version is later than one that is still arriving.
     async fn find_later_offer(
         &self,
         fetch: &FetchRequest,
         offer: &AcceptedOffer,
     ) -> Option<(PeerCandidate, AcceptedOffer)> {
-        let object = offer.object.filter(|_| fetch.is_for_build_tool)?;
-        self.find_later_version(fetch, object, offer.confirmed_at).boxed().await
+        self.find_later_version(fetch, offer.object?, offer.confirmed_at).boxed().await
     }
 
     /// Returns the peer whose copy was confirmed last, if that was after `confirmed_at` and the copy is not `object`.
@@ -357,7 +327,7 @@ impl PeerFetcher {
         object: ObjectId,
         mut confirmed_at: Timestamp,
     ) -> Option<(PeerCandidate, AcceptedOffer)> {
-        if !fetch.plan.trusts_peers() || !fetch.needed.expected.may_change() {
+        if !fetch.is_for_build_tool || !fetch.plan.trusts_peers() || !fetch.needed.expected.may_change() {
             return None;
         }
 

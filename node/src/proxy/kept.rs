@@ -27,7 +27,7 @@ impl Proxy {
     /// Serves the best of `candidates`, which request the same file from different mirrors. Among equals, that is the
     /// first. Returns `None` if the site has no copy.
     pub(crate) async fn serve_latest_kept_copy(&self, candidates: Vec<ClientRequest>) -> Option<ProxyResponse> {
-        let dates = join_all(candidates.iter().map(|request| self.date_of_latest_metadata(request))).await;
+        let dates = join_all(candidates.iter().map(|request| self.date_of_kept_metadata(request))).await;
         let mut candidates: Vec<_> = candidates.into_iter().zip(dates).collect();
         candidates.sort_by_key(|(_, date)| Reverse(*date));
 
@@ -51,20 +51,6 @@ impl Proxy {
             response.outcome = Outcome::Stale;
         }
         response.delivers_file().then_some(response)
-    }
-
-    /// Like [`Self::date_of_kept_metadata`], but a request for top-level metadata first brings this node's copy up to date
-    /// from its peers. Any other file must match the metadata that the client has already received.
-    async fn date_of_latest_metadata(&self, request: &ClientRequest) -> Option<SystemTime> {
-        // This also caches the first copy, which becomes the fallback if the site lacks the indexes of a later one.
-        let date = self.date_of_kept_metadata(request).await;
-        if root::locate_top_level_metadata(&request.key).is_none() {
-            return date;
-        }
-        let expected = classify_url(&request.key).expected_content();
-        let needed = self.0.planner.requirement_for(&request.key, expected, RequestDirectives::ONLY_IF_CACHED);
-        let adoption = self.0.snapshots.adopt_later_version_from_peers(self.fetch_for(request, &needed));
-        if Box::pin(adoption).await { self.date_of_kept_metadata(request).await } else { date }
     }
 
     /// Returns the date of the site's copy of the top-level metadata to which the requested file belongs. A peer's copy

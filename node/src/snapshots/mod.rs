@@ -16,7 +16,6 @@ mod metalinks;
 mod missing_files;
 mod package_signatures;
 mod patches;
-mod peer_versions;
 mod rechecks;
 mod restart;
 mod signatures;

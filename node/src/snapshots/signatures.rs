@@ -94,13 +94,6 @@ impl RepositorySnapshots {
         }
     }
 
-    /// Returns whether the served version of the metadata at `url` has a cached signature, and `next` has none.
-    pub(super) async fn would_lose_signature(&self, url: &Url, next: &CacheEntry) -> bool {
-        let Some(MetadataSignature::Detached(url)) = MetadataSignature::for_metadata_url(url) else { return false };
-        self.0.store.lookup(url.key_hash()).await.is_ok_and(|served| served.is_some())
-            && self.cached_signature(&next.object.0, &url).await.is_none()
-    }
-
     /// Returns the signature at `url` that is known to belong to the metadata `object`.
     async fn cached_signature(&self, object: &ContentId, url: &Url) -> Option<Arc<CacheEntry>> {
         let cached = self.0.store.lookup(signature_cache_key(object)).await.unwrap_or_default();

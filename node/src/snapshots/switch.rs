@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use imirror_protocol::download::timeouts;
-use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
 use super::RepositorySnapshots;
@@ -209,10 +208,17 @@ impl RepositorySnapshots {
         let url = &fetch.url;
         let generations = &self.0.generations;
         self.fetch_and_verify_signature(fetch, from, entry).await?;
-        let listing = self.read_listing(url, entry).await?;
+        let location = root::locate_top_level_metadata(url)
+            .ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
+        let blob = self.0.store.open_blob(entry).await?;
+        let parsed = tasks::run_blocking("read top-level metadata", move || {
+            root::parse_top_level_metadata(location.kind, &root::read_top_level_metadata(blob.reader())?)
+        });
+        let listing = parsed.await.ok().and_then(Result::ok);
 
         // Several mirrors can deliver updates at once, and an older one must not replace a newer one.
-        let _switching = self.lock_switch(url).await;
+        let Ok(lock) = self.0.switch_locks.get_or_insert_with(&url.key_hash(), || Ok::<_, Infallible>(Arc::default()));
+        let _switching = lock.lock().await;
         if let Some(served) = self.find_concurrent_switch(fetch, from, entry, listing.as_ref()).await {
             return Ok(FetchOutcome::Replaced(served));
         }
@@ -236,47 +242,18 @@ impl RepositorySnapshots {
             }
         }
 
+        self.activate_signature(url, entry).await;
+        // The checksums in the new metadata must be known before any client receives it.
+        self.0.copies.parse_metadata_if_new(url, entry).await;
         let removed_error =
             || Fault::internal("the new top-level metadata was removed from the cache during the update");
-        let linked = self.serve_from_now_on(url, entry).await.ok_or_else(removed_error)?;
+        let linked =
+            self.0.store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(removed_error)?;
         if matches!(from, MetadataSource::Mirror(_)) {
             // A hook queries the freshness next, which should not cost another upstream request.
             self.0.store.mark_revalidated(&linked, None);
         }
         Ok(FetchOutcome::Replaced(linked))
-    }
-
-    /// Parses `entry`, which is a version of the top-level metadata at `url`. Returns `None` if that is not possible.
-    ///
-    /// # Errors
-    /// Fails if `url` is not top-level metadata, or if the file cannot be opened.
-    pub(super) async fn read_listing(
-        &self,
-        url: &Url,
-        entry: &Arc<CacheEntry>,
-    ) -> Result<Option<MetadataListing>, Fault> {
-        let location = root::locate_top_level_metadata(url)
-            .ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
-        let blob = self.0.store.open_blob(entry).await?;
-        let parsed = tasks::run_blocking("read top-level metadata", move || {
-            root::parse_top_level_metadata(location.kind, &root::read_top_level_metadata(blob.reader())?)
-        });
-        Ok(parsed.await.ok().and_then(Result::ok))
-    }
-
-    /// Takes the lock under which the served version of the top-level metadata at `url` is compared and replaced.
-    pub(super) async fn lock_switch(&self, url: &Url) -> OwnedMutexGuard<()> {
-        let Ok(lock) = self.0.switch_locks.get_or_insert_with(&url.key_hash(), || Ok::<_, Infallible>(Arc::default()));
-        lock.lock_owned().await
-    }
-
-    /// Makes `entry` the served version of the top-level metadata at `url`. Returns its entry under that URL, or `None` if
-    /// it is no longer cached. The caller must hold [`Self::lock_switch`].
-    pub(super) async fn serve_from_now_on(&self, url: &Url, entry: &Arc<CacheEntry>) -> Option<Arc<CacheEntry>> {
-        self.activate_signature(url, entry).await;
-        // The checksums in the new metadata must be known before any client receives it.
-        self.0.copies.parse_metadata_if_new(url, entry).await;
-        self.0.store.add_key_for_object(entry, url.key_hash(), url.clone()).await
     }
 
     /// Returns the version to which another mirror's fetch has switched during `fetch`, unless `entry` is newer.

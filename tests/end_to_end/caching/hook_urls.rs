@@ -175,52 +175,6 @@ fn kept_url_serves_the_sites_copies_with_the_publishers_latest_date_without_upst
     assert_eq!(count_requests(), before);
 }
 
-/// Lets the first node of a site request `paths` on day 1, and the second node `later_paths` on day 2. Then asserts that
-/// the first node's kept URLs serve the files of `expected_day`, and that they are still unconfirmed.
-#[track_caller]
-fn assert_kept_day(publish: fn(&Origin, u8), paths: [&str; 2], later_paths: &[&str], expected_day: u8) {
-    let mirrors = [Origin::start()];
-    let mirror = &mirrors[0];
-    let site = start_site_for_origins(2, &["127.0.0.1"]);
-    for (node, day, paths) in [(0, 1, &paths[..]), (1, 2, later_paths)] {
-        publish(mirror, day);
-        paths.iter().for_each(|path| assert_eq!(get_live(&site[node], mirror, path).status, 200));
-        // Gossip keeps its order, so the peer knows of all these files once it knows of a later one.
-        let marker = pool_path(&format!("day{day}"));
-        mirror.put(&marker, Page::new(b"!<arch>\n".to_vec()));
-        assert_eq!(get_live(&site[node], mirror, &marker).status, 200);
-        let peer = &site[1 - node];
-        peer.wait_for(|| peer.get(&kept_path(&mirrors, &marker)).status == 200);
-    }
-
-    mirror.set_down(true);
-    publish(mirror, expected_day);
-    for path in paths {
-        assert_eq!(site[0].get(&kept_path(&mirrors, path)).body, *mirror.page(path).body, "{path}");
-    }
-    assert_redirects_to(&get_live(&site[0], mirror, paths[0]), &mirror.url(paths[0]));
-}
-
-#[test]
-fn kept_url_serves_a_peers_later_version_only_if_the_site_has_its_indexes() {
-    let publish = |mirror: &Origin, day| publish_deb_repository(mirror, day, &[("a", &[day])]);
-    let paths = [RELEASE_PATH, PACKAGES_PATH];
-    assert_kept_day(publish, paths, &paths, 2);
-    assert_kept_day(publish, paths, &[RELEASE_PATH], 1);
-}
-
-#[test]
-fn kept_url_serves_a_peers_later_version_only_if_that_loses_no_signature() {
-    const SIGNATURE_PATH: &str = "/core/core.db.sig";
-    let publish = |mirror: &Origin, day| {
-        publish_arch_repository(mirror, day, &[day]);
-        mirror.put(SIGNATURE_PATH, Page::new(vec![day; 100]));
-    };
-    let paths = [DATABASE_PATH, SIGNATURE_PATH];
-    assert_kept_day(publish, paths, &paths, 2);
-    assert_kept_day(publish, paths, &[DATABASE_PATH], 1);
-}
-
 #[test]
 fn access_rules_apply_to_each_listed_mirror() {
     let mirrors = ["127.0.0.2:0", "127.0.0.1:0"].map(|it| Origin::start_on(std::net::TcpListener::bind(it).unwrap()));
