@@ -130,7 +130,7 @@ add_repository() {
 
 stale_warnings=''
 # Succeeds if a repository can be fetched through a node, and then lists its indexes in the generated repository list.
-# Reads $is_signed, $kind, $entry_finder. Sets $repositories, $stale_warnings, $at, $node, and $why if it fails.
+# Reads $is_signed, $kind. Sets $repositories, $stale_warnings, $at, $node, and $why if it fails.
 map_repository() { # URL [COMPONENT…]
   other_repositories=$repositories at=$1
   add_indexes "$@"
@@ -138,7 +138,7 @@ map_repository() { # URL [COMPONENT…]
   # The URL of an index can also stand for its repository.
   base=${1%/}
   [ "$first_index" != "$base" ] || base=${base%/*}
-  may_request_from_node "$base" && "$entry_finder" "${first_index#"$base"/}" "$base" || return
+  may_request_from_node "$base" && find_working_entry "${first_index#"$base"/}" "$base" || return
   [ "$working_kind" != direct ] || return
   [ "$working_kind" != kept ] || stale_warnings=$stale_warnings$(print_stale_warning "$1")$newline
   at=$working_url${1#"$base"}
@@ -195,84 +195,6 @@ map_extra_repository() { # URL
   map_repository "$1" || at=$1
 }
 
-# Runs COMMAND with apk's arguments, in which the repositories are mapped to the node. `--repositories-file` is left out,
-# because the generated list replaces that file.
-# Reads and sets the variables of `map_extra_repository`.
-with_mapped_arguments() { # COMMAND ARGUMENT…
-  next_command=$1 previous=''
-  shift
-  for word; do
-    shift
-    case $previous:$word in
-      --:*) set -- "$@" "$word" && continue ;;
-      --repositories-file:*) word='' ;;
-      --repository:* | -X:*) map_extra_repository "$word" && set -- "$@" "$at" ;;
-      *:--repositories-file | *:--repositories-file=*) ;;
-      *:--repository=*) map_extra_repository "${word#*=}" && set -- "$@" "--repository=$at" ;;
-      *:-X?*) map_extra_repository "${word#-X}" && set -- "$@" "-X$at" ;;
-      *) set -- "$@" "$word" ;;
-    esac
-    previous=$word
-  done
-  "$next_command" "$@"
-}
-
-# --- The repositories are probed together, because each probe waits for its timeouts while the uplink drops packets
-
-# The number of simultaneous probes. Any further repositories are probed one at a time.
-PROBES_MAX=8
-
-# Probes the repositories in apk's lists and arguments, and then generates the repository list.
-# Sets $entry_finder, $probe_results, and the variables of `generate_repositories`.
-probe_and_generate_repositories() { # ARGUMENT…
-  entry_finder=plan_probe planned_probes=$newline probe_count=0 probe_results=''
-  generate_repositories
-  with_mapped_arguments : "$@"
-  if [ $probe_count != 0 ]; then
-    # The probes are subshells, which would each repeat these two steps.
-    choose_run_id
-    node_has_live_urls
-    probe_results=$newline$(for_each_line "$planned_probes" start_probe && wait)
-  fi
-  entry_finder=use_probe_result
-  generate_repositories
-} 2>/dev/null
-
-# Takes the place of `find_working_entry` before the probes have run, and always fails.
-# Sets $planned_probes, $probe_count.
-plan_probe() { # PATH URL
-  case $planned_probes in *"$newline$2 $1$newline"*) return 1 ;; esac
-  [ $((probe_count += 1)) -gt $PROBES_MAX ] || planned_probes="$planned_probes$2 $1$newline"
-  return 1
-}
-
-# Probes the repository in the background, and prints `URL PATH KIND SERVER WORKING_URL REASON`.
-# Reads $line, which is `URL PATH`.
-start_probe() {
-  {
-    find_working_entry "${line#* }" "${line%% *}" >/dev/null
-    server_of "${line%% *}"
-    printf '%s\n' "$line ${working_kind:-none} $server ${working_url:-none} $why"
-  } &
-}
-
-# Like `find_working_entry`, but uses the result of the repository's probe. If the same server has treated another
-# probe better, it may have refused or queued this one because of the others, so the probe is repeated alone.
-# Reads $probe_results. Sets $working_kind, $working_url, $why.
-use_probe_result() { # PATH URL
-  result=${probe_results#*"$newline$2 $1 "}
-  [ "$result" != "$probe_results" ] || { find_working_entry "$@"; return; }
-  result=${result%%"$newline"*}
-  working_kind=${result%% *} result=${result#* }
-  server=${result%% *} result=${result#* }
-  working_url=${result%% *} why=${result#* }
-  case $working_kind:$probe_results in
-    live:*) ;;
-    *" live $server "* | kept:*" direct $server "* | none:*" direct $server "*) find_working_entry "$@" ;;
-    none:*) return 1 ;;
-  esac
-}
-
 # --- apk names a cached index after a digest of its URL: SHA-256 in apk 3, SHA-1 in earlier versions
 
 # Succeeds if apk uses no cached indexes, or if this process can give them their names for the node. BusyBox's `test -w`
@@ -327,9 +249,23 @@ restore_indexes() {
 
 # --- Running apk
 
-# Runs apk with the generated repository list. Fails without running apk if no repository uses the node.
+# Runs apk with the repositories redirected to the node. Fails without running apk if no repository uses the node.
 # Reads $repositories. Sets $status, $is_interrupted.
 run_with_node() { # ARGUMENT…
+  previous=''
+  for word; do
+    shift
+    case $previous:$word in
+      --:*) set -- "$@" "$word" && continue ;;
+      --repositories-file:*) word='' ;;
+      --repository:* | -X:*) map_extra_repository "$word" && set -- "$@" "$at" ;;
+      *:--repositories-file | *:--repositories-file=*) ;;
+      *:--repository=*) map_extra_repository "${word#*=}" && set -- "$@" "--repository=$at" ;;
+      *:-X?*) map_extra_repository "${word#-X}" && set -- "$@" "-X$at" ;;
+      *) set -- "$@" "$word" ;;
+    esac
+    previous=$word
+  done
   case $newline$repositories in *"$newline#+ "*) ;; *) return 1 ;; esac
   # In a build step, a file in /tmp would add that directory to the layer.
   list=$({ mktemp "$RUN/apk.XXXXXX" || mktemp; } 2>/dev/null) || return
@@ -362,14 +298,14 @@ if [ "$1" = --imirror ]; then
   # The `--imirror` report works even if apk is not installed.
   for file in /usr/bin/apk /usr/sbin/apk /sbin/apk; do [ ! -x $file ] || is_wrapper $file || program=$file; done
   unset_node_proxy
-  parse_arguments "$@" && probe_and_generate_repositories && printf %s "$repositories"
+  parse_arguments "$@" && generate_repositories && printf %s "$repositories"
   exit 0
 fi
 find_program apk
 if parse_arguments "$@" && may_download && can_rename_indexes; then
   unset_node_proxy
-  probe_and_generate_repositories "$@"
-  if with_mapped_arguments run_with_node "$@"; then
+  generate_repositories
+  if run_with_node "$@"; then
     needs_second_run || exit "$status"
     printf 'imirror: %s. Running apk again without the cache.\n' "$why" >&2
   fi

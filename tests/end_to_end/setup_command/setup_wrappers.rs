@@ -647,41 +647,6 @@ fn apk_gets_an_uncached_package_while_only_the_index_fails() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn apk_probes_its_repositories_together() {
-    let lab = WrapperFixture::new(apk_repository);
-    let (client, _) = apk_client(&lab);
-    let paths = ["listed", "extra"].map(|name| format!("/{name}/x86_64/APKINDEX.tar.gz"));
-    for path in &paths {
-        lab.origin.put(path, lab.origin.page(APK_INDEX_PATH).with_misbehaviour(Misbehaviour::NoResponse));
-    }
-    let base = lab.origin.url("");
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            lab.node.wait_for(|| paths.iter().all(|path| !lab.origin.requests(path).is_empty()));
-            lab.origin.release_stalled_responses();
-        });
-        client.sh(&format!("echo {base}/listed >/etc/apk/repositories; apk update -X {base}/extra"));
-    });
-    let mut requests = paths.iter().flat_map(|path| lab.origin.requests(path));
-    assert!(requests.all(|seen| seen.headers.contains_key("via")), "a probe has waited for its timeout");
-}
-
-#[test]
-#[ignore = "needs root and tests/install-dependencies"]
-fn apk_repeats_a_failed_probe_only_if_the_same_server_has_served_another() {
-    let lab = WrapperFixture::new(apk_repository);
-    let (client, _) = apk_client(&lab);
-    let count_direct_probes = |names: [&str; 2]| {
-        let list = names.map(|name| lab.origin.url(&format!("/v3.20/{name}"))).join(" ");
-        client.sh(&format!("printf '%s\\n' {list} >/etc/apk/repositories; apk --imirror"));
-        let requests = lab.origin.requests(&format!("/v3.20/{}/x86_64/APKINDEX.tar.gz", names[1]));
-        requests.iter().filter(|seen| !seen.headers.contains_key("via")).count()
-    };
-    assert_eq!([["main", "missing"], ["absent", "deleted"]].map(count_direct_probes), [2, 1]);
-}
-
-#[test]
-#[ignore = "needs root and tests/install-dependencies"]
 fn apk_falls_back_when_upstream_refuses_the_node() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
