@@ -201,6 +201,8 @@ impl StoredCopies {
             match parsed.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
                     self.store.set_bytes_used_by_other_modules(self.generations.disk_usage_bytes());
+                    let store = self.store.clone();
+                    tasks::run_blocking("record listed packages", move || store.record_new_listings());
                     for index in listed {
                         let expected = classify_url(&index.url).expected_content().with_checksum(&index.checksum);
                         let Some(entry) = self.find_cached_entry(&index.url, &expected).await else {

@@ -10,7 +10,6 @@ use super::hot::HotObject;
 use super::index::{IndexChange, UnreferencedFiles};
 use super::{Blob, CacheEntry, ObjectId, Store, StoreInner, files};
 use crate::content::{KeyHash, Url};
-use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::repository::Standing;
@@ -51,14 +50,6 @@ impl Store {
     /// [`Self::report_all_entries_to_observer`] to report the existing index entries to it.
     pub fn set_observer(&self, observer: Arc<dyn StoreObserver>) {
         let _ = self.0.observer.set(observer);
-    }
-
-    /// Records in a new or used entry that a package index lists its URL. See [`CacheEntry::was_listed`].
-    pub(super) fn record_listing(&self, entry: &CacheEntry) {
-        let is_listed = || self.0.observer.get().is_some_and(|observer| observer.is_listed(&entry.url));
-        if entry.class == ContentClass::Package && !entry.was_listed() && is_listed() {
-            entry.was_listed.store(true, Ordering::Relaxed);
-        }
     }
 
     /// Makes an index change visible to lookups before it is written to disk. The caller must hold the lock from

@@ -44,6 +44,7 @@ mod index;
 mod large;
 mod lazy_file;
 mod leftovers;
+mod listings;
 mod location;
 mod lookup;
 mod names;
@@ -129,6 +130,7 @@ struct StoreInner {
     index: Index,
     hot: quick_cache::sync::Cache<KeyHash, Arc<HotObject>, HotObjectMemoryWeighter>,
     unwritten_hit_stats: Mutex<HashMap<KeyHash, Arc<CacheEntry>>>,
+    unlisted: listings::UnlistedPackages,
     /// The queue of changes for the index writer thread. It is unbounded because a sender may hold a lock that the
     /// writer thread needs.
     changes: Mutex<Option<Sender<IndexChange>>>,
@@ -264,6 +266,7 @@ impl Store {
             index,
             hot: quick_cache::sync::Cache::with_weighter(4096, memory_size, HotObjectMemoryWeighter { open_file }),
             unwritten_hit_stats: Mutex::default(),
+            unlisted: listings::UnlistedPackages::default(),
             changes: Mutex::new(Some(changes)),
             writer: Mutex::default(),
             scrubber: Mutex::default(),

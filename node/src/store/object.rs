@@ -136,7 +136,7 @@ impl CacheEntry {
         self.uses.load(Ordering::Relaxed)
     }
 
-    /// Returns whether one of this node's package indexes has listed the URL when the file was stored or used. A digest
+    /// Returns whether one of this node's package indexes is known to have listed the URL (`listings.rs`). A digest
     /// does not show that, because it can also come from a peer or a client.
     pub fn was_listed(&self) -> bool {
         self.was_listed.load(Ordering::Relaxed)
@@ -222,17 +222,17 @@ impl EntryOnDisk {
     /// Reverses [`Self::encode`]. Returns `None` if the bytes are damaged or have no checksum.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (entry, rest) = postcard::take_from_bytes::<Self>(verify_checksum(bytes)?).ok()?;
-        Some(entry.with_listing(rest.first()))
+        Some(entry.with_was_listed(rest.first()))
     }
 
     /// Decodes an entry that one of the earliest releases has written to the index.
     pub(super) fn decode_without_checksum(bytes: &[u8]) -> Option<Self> {
         let (entry, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
-        rest.is_empty().then(|| entry.with_listing(None))
+        rest.is_empty().then(|| entry.with_was_listed(None))
     }
 
     /// Sets `was_listed` from its stored byte. In an entry without that byte, a digest is the only sign of a listing.
-    fn with_listing(self, byte: Option<&u8>) -> Self {
+    fn with_was_listed(self, byte: Option<&u8>) -> Self {
         Self { was_listed: byte.map_or(self.digest.is_some(), |byte| *byte != 0), ..self }
     }
 

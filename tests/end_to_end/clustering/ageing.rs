@@ -150,13 +150,14 @@ fn copy_from_a_peer_counts_as_replaced_only_if_an_index_of_the_same_node_has_lis
     let origin = Origin::start();
     let site = start_site(2, &origin);
     let (leaving, peer) = (&site[0], &site[1]);
-    let [unlisted, listed] = [("unlisted", &b"!<arch>\na"[..]), ("listed", b"!<arch>\nb")];
-    let urls = [unlisted, listed].map(|(name, _)| origin.url(&pool_path(name)));
-    publish_deb_repository(&origin, 1, &[unlisted, listed]);
+    let packages = [("unlisted", &b"!<arch>\na"[..]), ("listed", b"!<arch>\nb"), ("later", b"!<arch>\nc")];
+    let [_, listed, later] = packages;
+    let urls = packages.map(|(name, _)| origin.url(&pool_path(name)));
+    publish_deb_repository(&origin, 1, &packages);
     fetch_metadata(leaving, &origin);
     urls.iter().for_each(|url| assert_eq!(leaving.get(url).status, 200));
 
-    // The peer sees only an index without `unlisted`, as if that package belonged to another suite.
+    // The peer sees no index with `unlisted`, as if that package belonged to another suite.
     publish_deb_repository(&origin, 2, &[listed]);
     fetch_metadata(leaving, &origin);
     fetch_metadata(peer, &origin);
@@ -164,13 +165,17 @@ fn copy_from_a_peer_counts_as_replaced_only_if_an_index_of_the_same_node_has_lis
     succeed(leaving, &["drain"]);
     assert!(urls.iter().all(|url| look_up(peer, url)["stored"].is_object()));
 
-    for day in 3..7 {
-        publish_deb_repository(&origin, day, &[(&format!("day{day}"), b"!<arch>\nc")]);
+    // This index arrives after its package.
+    publish_deb_repository(&origin, 3, &[later]);
+    fetch_metadata(peer, &origin);
+    peer.wait_for(|| look_up(peer, &urls[2])["said"]["generation"] == "current");
+
+    for day in 4..8 {
+        publish_deb_repository(&origin, day, &[(&format!("day{day}"), b"!<arch>\nd")]);
         fetch_metadata(peer, &origin);
     }
-    let is_replaced = |url| look_up(peer, url)["said"]["generation"] == "superseded";
-    peer.wait_for(|| is_replaced(&urls[1]));
-    assert!(!is_replaced(&urls[0]));
+    let are_replaced = || urls.each_ref().map(|url| look_up(peer, url)["said"]["generation"] == "superseded");
+    peer.wait_for(|| are_replaced() == [false, true, true]);
 }
 
 #[test]

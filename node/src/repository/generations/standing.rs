@@ -23,7 +23,7 @@ pub enum Standing {
 
 impl MetadataGenerations {
     /// Returns the standing of the package that was cached from `url`, and last requested at `used_at`. `was_listed`
-    /// says whether one of this node's indexes has ever listed it.
+    /// says whether one of this node's indexes is known to have listed it.
     pub fn standing_of_package(&self, url: &Url, was_listed: bool, used_at: Timestamp) -> Standing {
         // The URL of an imported package does not show which repository lists it.
         if url.as_str().starts_with(IMPORTED_PACKAGES_BASE) || self.is_listed_in_retained_metadata(url) {

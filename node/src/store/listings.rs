@@ -1,0 +1,68 @@
+//! Records which cached packages one of this node's package indexes has listed. Only those can count as replaced.
+//!
+//! A copy from a peer can arrive before the index that lists it. The store therefore remembers the latest such copies,
+//! and checks them again after each new index.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+
+use super::index::IndexChange;
+use super::{CacheEntry, Store};
+use crate::content::{KeyHash, Url};
+use crate::family::{ContentClass, classify_url};
+
+/// Maximum number of packages that wait for an index to list them. They take about 3 MiB.
+const UNLISTED_PACKAGES_MAX: usize = 16_384;
+
+/// The keys and URLs of the packages that wait for an index to list them, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct UnlistedPackages(Mutex<VecDeque<(KeyHash, Url)>>);
+
+impl Store {
+    /// Sets [`CacheEntry::was_listed`] if `entry` is a package that an index lists now.
+    pub(super) fn record_listing(&self, entry: &CacheEntry) {
+        if entry.class == ContentClass::Package && !entry.was_listed() && self.is_listed(&entry.url) {
+            entry.was_listed.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Like [`Self::record_listing`] for a new entry, which waits for an index if its digest has come from elsewhere.
+    pub(super) fn record_or_await_listing(&self, entry: &CacheEntry) {
+        self.record_listing(entry);
+        let has_indexes = || classify_url(&entry.url).family.is_some_and(|family| family.metadata_format().is_some());
+        if entry.class == ContentClass::Package && !entry.was_listed() && entry.digest.is_some() && has_indexes() {
+            let mut unlisted = self.0.unlisted.0.lock();
+            if unlisted.len() == UNLISTED_PACKAGES_MAX {
+                unlisted.pop_front();
+            }
+            unlisted.push_back((entry.key, entry.url.clone()));
+        }
+    }
+
+    /// Checks the packages that wait for an index. Call this after an index has been parsed. Blocks on the disk.
+    pub fn record_new_listings(&self) {
+        let unlisted = self.0.unlisted.0.lock().clone();
+        let mut recorded = HashSet::new();
+        for (key, url) in unlisted.into_iter().filter(|(_, url)| self.is_listed(url)) {
+            self.wait_for_index_writer();
+            let entry_guard = self.lock_entry_changes();
+            // A key without an entry keeps waiting, because its download may be about to be committed.
+            let Some(entry) = self.0.index.look_up(&key).ok().flatten().filter(|entry| entry.url == url) else {
+                continue;
+            };
+            entry.was_listed.store(true, Ordering::Relaxed);
+            if let Some(hot) = self.0.hot.peek(&key) {
+                hot.entry.was_listed.store(true, Ordering::Relaxed);
+            }
+            self.queue_index_change(&entry_guard, IndexChange::Touch(entry));
+            recorded.insert(key);
+        }
+        self.0.unlisted.0.lock().retain(|(key, _)| !recorded.contains(key));
+    }
+
+    fn is_listed(&self, package: &Url) -> bool {
+        self.0.observer.get().is_some_and(|observer| observer.is_listed(package))
+    }
+}
