@@ -86,8 +86,8 @@ print_stale_warning() { # NAME
 
 # --- zypper and apk cannot fail over, so their hooks try the entries for them. The setup's test does the same.
 
-# Timeouts in seconds. The node redirects a request for a silent mirror within $NODE_TIMEOUT. libzypp gives a plugin 30
-# seconds, so no request may end later than $SEARCH_TIMEOUT after the search has begun.
+# Timeouts in seconds. The node normally redirects a request for a silent mirror within $NODE_TIMEOUT. libzypp gives a
+# plugin 30 seconds, so no request that waits for a mirror may end later than $SEARCH_TIMEOUT after the search has begun.
 NODE_TIMEOUT=10 UPSTREAM_TIMEOUT=5 SEARCH_TIMEOUT=26
 
 # Finds the first entry that serves the top-level metadata file PATH, and fails if there is none.
@@ -167,7 +167,7 @@ mirror_serves() { # MIRROR
     # BusyBox's wget cannot open a tunnel, so its failure would prove nothing.
     return 0
   else
-    run_wget $UPSTREAM_TIMEOUT -q --spider -U "$@" </dev/null 2>/dev/null
+    run_wget $UPSTREAM_TIMEOUT -q --spider -U "$@" </dev/null >/dev/null 2>&1
   fi
 }
 

@@ -645,6 +645,23 @@ fn apk_gets_an_uncached_package_while_only_the_index_fails() {
     assert!(output.contains("Updates may be missing") && output.contains("Installing second"), "{output}");
 }
 
+/// Alpine's wget leaves a helper process at a silent HTTPS mirror, and that process keeps wget's output open.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apk_wrapper_does_not_wait_for_a_redirect_that_busybox_wget_follows() {
+    const WGET_SCRIPT: &str = r#"#!/bin/sh
+        case $* in */-/live/*APKINDEX*) ;; *--spider*) exit 0 ;; *) exec busybox wget "$@" ;; esac
+        trap '' TERM; read -r _ </helper & trap - TERM
+        printf '  HTTP/1.1 302 Found\n  Location: https://example.org/\n' >&2
+        wait"#;
+    let lab = WrapperFixture::new(apk_repository);
+    let (client, _) = apk_client(&lab);
+    std::fs::write(client.path("/wget"), WGET_SCRIPT).unwrap();
+    let output = client.sh("rm -f /usr/bin/curl /usr/bin/wget; install /wget /usr/bin; mkfifo /helper
+        apk --imirror; echo >/helper");
+    assert!(output.contains("status 302") && !output.contains("#+ "), "{output}");
+}
+
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn apk_falls_back_when_upstream_refuses_the_node() {
