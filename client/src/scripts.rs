@@ -57,6 +57,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
             "apt/nodes.pl",
             "apt/processes.pl",
             "apt/metadata.pl",
+            "apt/retries.pl",
             "apt/mirror_lists.pl",
             "apt/transport.pl"
         ),

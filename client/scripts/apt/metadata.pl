@@ -93,22 +93,30 @@ sub handle_metadata {
   return reply("103 Redirect\nURI: $uri\nNew-URI: $target\n");
 }
 
-# Requests the node's old copy of top-level metadata that has failed on its last mirror, and holds the error back.
-# Returns false if that is not possible. This cannot wait for apt's retries: apt 2.6 hangs if it queues one source's
-# indexes while another source on the same host waits for a retry.
-sub request_old_copy {
-  my ($request, $error) = @_;
+# Returns the URL of the node's old copy of top-level metadata, or undef unless apt has tried its last mirror.
+sub url_of_old_copy {
+  my ($request) = @_;
   my $uri = field($request, 'URI');
-  return 0 if !is_top_level_metadata($request) || delete $held_errors{$uri};
   my $name = substr $uri, length directory_of($uri);
   my @node_urls = grep { defined } map { (route_request("$_$name", $request))[0] } mirrors_of_old_copy($request);
-  return 0 if !@node_urls;
+  return $node_urls[0] if !@node_urls || !node_has_live_urls();
 
   my $mirrors = join '/-or-', map { directory_of(path_on_node($_)) } @node_urls;
-  my $kept_url = "http://$node/-/kept/" . new_run_id() . "$mirrors/-file-$name";
-  $held_errors{$uri} = $error;
+  return "http://$node/-/kept/" . new_run_id() . "$mirrors/-file-$name";
+}
+
+# Returns false if there is certainly no old copy. An earlier node would contact upstream for the query.
+sub may_have_old_copy {
+  my $node_url = url_of_old_copy(shift) or return 0;
+  return !node_has_live_urls() || !is_missing_on_node($node_url);
+}
+
+# Requests the old copy, and returns false if that is not possible.
+sub request_old_copy {
+  my ($request) = @_;
+  my $node_url = url_of_old_copy($request) or return 0;
   unlink field($request, 'Filename');
-  request_from_node(node_has_live_urls() ? $kept_url : $node_urls[0], $request);
+  request_from_node($node_url, $request);
   return 1;
 }
 

@@ -99,11 +99,18 @@ sub is_refused_by_node {
   return query_node(path_on_node($node_url), qr{\AHTTP/1[.]\d 403.*^Proxy-Status: imirror;}ims);
 }
 
+# Returns whether the node responds to a HEAD request for this URL with a client error, such as 404.
+sub is_missing_on_node {
+  my $path = path_on_node(shift);
+  return run_probe(sub { response_matches($node, $path, qr/\A\S+ \d/, 'HEAD') }) =~ /\A\S+ 4/;
+}
+
 # Returns the start of the response to a request as soon as it matches the pattern, or else nothing.
 sub response_matches {
-  my ($address, $path, $pattern) = @_;
+  my ($address, $path, $pattern, $method) = @_;
   my $socket = connect_to($address) or return;
-  syswrite $socket, "GET $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: $APT_USER_AGENT\r\n\r\n";
+  $method //= 'GET';
+  syswrite $socket, "$method $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: $APT_USER_AGENT\r\n\r\n";
   my $response = q{};
   while (length $response < 65_536 && sysread $socket, $response, 4096, length $response) {
     return $response if $response =~ $pattern;

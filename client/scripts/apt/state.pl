@@ -59,6 +59,10 @@ my %has_started;
 # each value is a list, of which only the first is being handled.
 my %requests;
 
+# The failed requests for top-level metadata whose `error` apt has not received, keyed by their URL. Each has its
+# `request`, and the time when its retry is `due`. Without that time, it waits for its old copy.
+my %postponed;
+
 # The URLs that have failed on the node, and that apt will request again.
 my %has_failed_on_node;
 

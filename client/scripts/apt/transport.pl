@@ -52,6 +52,7 @@ sub relay_messages {
     while ($upstream_transport && defined(my $message = take_message($upstream_transport))) {
       handle_upstream_message($message);
     }
+    resume_postponed_requests();
     for my $peer (flush_and_wait()) {
       next if read_input($peer);
       return if !$node_transport || $peer != $node_transport;
@@ -101,6 +102,7 @@ sub handle_apt_message {
 sub start_request {
   my ($request) = @_;
   return reply(held_error($request)) if held_error($request);
+  record_attempt($request);
   my $uri = field($request, 'URI');
   my ($node_url, $why) = locate_on_node($uri, $request);
   return if $node_url && request_from_next_mirror($request);
@@ -117,12 +119,12 @@ sub request_from_node {
   return queue_message($node_transport, with_uri($request, $node_url) =~ s/^Proxy:.*\n//mr);
 }
 
-# Sends apt a message, with the URL as apt has requested it. The node's old copy can still take the place of an error.
+# Sends apt a message, with the URL as apt has requested it. A retry or an old copy can still replace an error.
 sub reply {
   my ($message) = @_;
   my $uri = field($message, 'URI');
   my $waiting = $requests{$uri} or return queue_message($apt, $message);
-  return if $message =~ /\A400/ && request_old_copy(without_mark($waiting->[0]), $message);
+  return if $message =~ /\A400/ && postpone_error(without_mark($waiting->[0]), $message);
   queue_message($apt, with_uri($message, field($waiting->[0], 'URI')));
   return if $message !~ /\A(?:103|201|400)/;
   shift @{$waiting};

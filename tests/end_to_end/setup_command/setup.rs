@@ -2,6 +2,9 @@
 //! download, apt falls back to upstream without the node, and `--undo` removes every change.
 
 use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 
 use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine};
 use imirror_tests::machine::LOCAL_BINARY;
@@ -227,6 +230,63 @@ fn apt_tries_a_silent_mirror_itself_and_then_uses_the_stale_metadata() {
     let output = lab.client.sh("apt-get -o Acquire::http::Timeout=8 update 2>&1; apt-cache show imirror-hello");
     assert!(output.contains("Updates may be missing"), "{output}");
     assert!(lab.origin.requests(path).iter().any(|seen| !seen.headers.contains_key("via")));
+}
+
+fn busy_page() -> Page {
+    Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(503))
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_gets_the_old_copy_only_after_as_many_attempts_as_it_makes_directly() {
+    let path = "/dists/stable/InRelease";
+    for system in ClientDistribution::BOTH {
+        let lab = AptFixture::with_distribution(system);
+        let release = lab.origin.page(path);
+        let failures_left = Arc::new(AtomicUsize::new(0));
+        let left = failures_left.clone();
+        lab.client.sh("apt-get update");
+        // The node always fails, so that only apt's own requests count.
+        lab.origin.set_handler(move |request| {
+            let take_failure = || left.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_ok();
+            let fails = request.headers.contains_key("via") || take_failure();
+            if fails { busy_page() } else { release.clone() }
+        });
+        for (failures, is_old) in [(2, false), (3, true)] {
+            failures_left.store(failures, SeqCst);
+            let output = lab.client.sh("apt-get -o Acquire::Retries=2 update --error-on=any 2>&1");
+            let result = (output.contains("Updates may be missing"), failures_left.load(SeqCst));
+            assert_eq!(result, (is_old, 0), "{system:?}: {output}");
+        }
+    }
+}
+
+/// apt 2.6 hangs if it gets the old copies while it waits to retry the source that has none.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_ends_if_the_node_has_old_copies_of_only_some_sources_on_a_host() {
+    for system in ClientDistribution::BOTH {
+        let lab = AptFixture::with_distribution(system);
+        let write_sources = |directories: &[&str]| {
+            let source = |directory| format!("deb [signed-by=/key.gpg] {} stable main\n", lab.origin.url(directory));
+            let sources: String = directories.iter().copied().map(source).collect();
+            std::fs::write(lab.client.path("/etc/apt/sources.list"), sources).unwrap();
+        };
+        for path in ["/dists/stable/InRelease", PACKAGE_INDEX_PATH] {
+            ["/a", "/z"]
+                .iter()
+                .for_each(|directory| lab.origin.put(&format!("{directory}{path}"), lab.origin.page(path)));
+        }
+        write_sources(&["/a", "/z"]);
+        lab.client.sh("apt-get update --error-on=any; rm -r /var/lib/apt/lists");
+
+        lab.origin.set_handler(|_| busy_page());
+        write_sources(&["/a", "/new", "/z"]);
+        let output = lab.client.sh("apt-get update 2>&1; ls /var/lib/apt/lists");
+        let counts =
+            ["Updates may be missing", "Failed to fetch", "_Packages"].map(|text| output.matches(text).count());
+        assert_eq!(counts, [2, 1, 2], "{system:?}: {output}");
+    }
 }
 
 #[test]
