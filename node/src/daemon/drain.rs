@@ -22,7 +22,6 @@ use crate::cluster::description::is_shared_with_peers;
 use crate::cluster::queries::{PeerQuery, StatusReportResponse};
 use crate::cluster::site::Site;
 use crate::content::KeyHash;
-use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::fetch::ActiveDownloads;
 use crate::os::clock::Timestamp;
@@ -65,14 +64,12 @@ struct CachedKey {
     key: KeyHash,
     used_at: Timestamp,
     is_dead: bool,
-    is_package: bool,
 }
 
 impl CachedKey {
     fn new(entry: &CacheEntry, is_dead: bool) -> Self {
         let object = std::array::from_fn(|at| entry.object.0[at]);
-        let is_package = entry.class == ContentClass::Package;
-        Self { object, key: entry.key, used_at: entry.last_used_at(), is_dead, is_package }
+        Self { object, key: entry.key, used_at: entry.last_used_at(), is_dead }
     }
 }
 
@@ -308,12 +305,11 @@ impl Handovers {
     }
 }
 
-/// Groups `keys` by their objects. Metadata comes first, so that the peer knows which packages its repository lists. The
-/// most recently used objects follow.
+/// Groups `keys` by their objects. The most recently used objects come first.
 fn objects_by_priority(keys: &mut [CachedKey]) -> Vec<&[CachedKey]> {
     keys.sort_unstable_by_key(|key| key.object);
     let mut objects: Vec<_> = keys.chunk_by(|a, b| a.object == b.object).collect();
-    objects.sort_unstable_by_key(|keys| keys.iter().map(|key| (key.is_package, Reverse(key.used_at))).min());
+    objects.sort_unstable_by_key(|keys| keys.iter().map(|key| Reverse(key.used_at)).min());
     objects
 }
 
@@ -414,16 +410,15 @@ mod tests {
     }
 
     #[test]
-    fn metadata_and_then_recently_used_objects_go_first() {
+    fn recently_used_objects_go_first() {
         let key = |(object, used_at)| CachedKey {
             object: [object; 8],
             key: KeyHash([0; 16]),
             used_at: Timestamp(used_at),
             is_dead: false,
-            is_package: object != 4,
         };
-        let mut keys = [(3, 1), (1, 2), (4, 0), (2, 5), (3, 7)].map(key);
+        let mut keys = [(3, 1), (1, 2), (2, 5), (3, 7)].map(key);
         let order: Vec<_> = objects_by_priority(&mut keys).iter().map(|keys| (keys[0].object[0], keys.len())).collect();
-        assert_eq!(order, [(4, 1), (3, 2), (2, 1), (1, 1)]);
+        assert_eq!(order, [(3, 2), (2, 1), (1, 1)]);
     }
 }

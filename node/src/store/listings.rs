@@ -1,7 +1,7 @@
 //! Records which cached packages one of this node's package indexes has listed. Only those can count as replaced.
 //!
-//! A copy from a peer can arrive before the index that lists it. The store therefore remembers the latest such copies,
-//! and checks them again after each new index.
+//! A copy from a peer can arrive before the index that lists it. The store therefore queues the latest such copies in
+//! memory, and checks them again whenever metadata has been parsed.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -13,8 +13,9 @@ use super::{CacheEntry, Store};
 use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url};
 
-/// Maximum number of packages that wait for an index to list them. They take about 3 MiB.
-const UNLISTED_PACKAGES_MAX: usize = 16_384;
+/// Maximum number of keys that wait for an index to list their package. Most packages have two. A full queue takes about
+/// 3 MiB, and 0.4 s of CPU time for each check.
+const UNLISTED_KEYS_MAX: usize = 16_384;
 
 /// The keys and URLs of the packages that wait for an index to list them, oldest first.
 #[derive(Debug, Default)]
@@ -28,20 +29,20 @@ impl Store {
         }
     }
 
-    /// Like [`Self::record_listing`] for a new entry, which waits for an index if its digest has come from elsewhere.
-    pub(super) fn record_or_await_listing(&self, entry: &CacheEntry) {
+    /// Like [`Self::record_listing`] for a new entry. An unlisted package with a digest, such as a peer's, is queued.
+    pub(super) fn record_listing_or_queue(&self, entry: &CacheEntry) {
         self.record_listing(entry);
         let has_indexes = || classify_url(&entry.url).family.is_some_and(|family| family.metadata_format().is_some());
         if entry.class == ContentClass::Package && !entry.was_listed() && entry.digest.is_some() && has_indexes() {
             let mut unlisted = self.0.unlisted.0.lock();
-            if unlisted.len() == UNLISTED_PACKAGES_MAX {
+            if unlisted.len() == UNLISTED_KEYS_MAX {
                 unlisted.pop_front();
             }
             unlisted.push_back((entry.key, entry.url.clone()));
         }
     }
 
-    /// Checks the packages that wait for an index. Call this after an index has been parsed. Blocks on the disk.
+    /// Checks the queued packages. Call this after metadata has been parsed. Blocks on the disk.
     pub fn record_new_listings(&self) {
         let unlisted = self.0.unlisted.0.lock().clone();
         let mut recorded = HashSet::new();

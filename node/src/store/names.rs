@@ -77,7 +77,7 @@ impl Store {
         let key = metadata.key;
         let linked = Arc::new(CacheEntry::new(metadata, entry.object, entry.size, now));
         linked.confirmed_at.store(metadata.confirmed_at.unwrap_or(now).0, Ordering::Relaxed);
-        self.record_or_await_listing(&linked);
+        self.record_listing_or_queue(&linked);
         let files = &self.0.files;
         let path = files.entry_file_path(&entry.object, &key);
         let error = |e: std::io::Error| Fault::from_disk_error(path.display(), &e);
@@ -179,7 +179,7 @@ impl Store {
         );
         with_digest.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
         with_digest.merge_hit_stats(entry);
-        self.record_or_await_listing(&with_digest);
+        self.record_listing_or_queue(&with_digest);
         let with_digest = Arc::new(with_digest);
         let entry_guard = self.lock_entry_changes();
         if self.0.index.look_up(&entry.key)?.is_some_and(|current| current.object == entry.object) {

@@ -136,8 +136,8 @@ impl CacheEntry {
         self.uses.load(Ordering::Relaxed)
     }
 
-    /// Returns whether one of this node's package indexes is known to have listed the URL (`listings.rs`). A digest
-    /// does not show that, because it can also come from a peer or a client.
+    /// Returns whether one of this node's package indexes is known to have listed the URL. A digest does not show
+    /// that, because it can also come from a peer or a client. See `listings.rs`.
     pub fn was_listed(&self) -> bool {
         self.was_listed.load(Ordering::Relaxed)
     }

@@ -100,7 +100,7 @@ impl PartialObject {
         let path = files.object_path(&object);
         let error = |e: std::io::Error| Fault::from_disk_error(path.display(), &e);
         let entry = CacheEntry::new(&self.metadata, object, total, self.store.clock().now());
-        self.store.record_or_await_listing(&entry);
+        self.store.record_listing_or_queue(&entry);
         entry.confirmed_at.store(self.confirmed_at.0, Ordering::Relaxed);
         let entry = Arc::new(entry);
         let mapping = self.ensure_file()?.mapping.as_ref();
