@@ -118,28 +118,12 @@ print_response() { # SECONDS URL
   elif wget --version | grep -q Wget2; then
     # wget2 ignores -S if the file goes to standard output.
     run_wget "$1" -q --save-headers --content-on-error --max-redirect 0 -U "$user_agent" -O - "$2"
-  elif wget --version >/dev/null; then
-    run_wget "$1" -qS -U "$user_agent" -O - "$2" 2>&1
   else
-    sh -c 'echo $$ && exec timeout "$@"' sh "$1" wget -qS -U "$user_agent" -O - "$2" 2>&1 | stop_at_redirect
+    # With this header, the node omits the target of a redirect. BusyBox's wget would follow it to a mirror that may be
+    # silent, where its TLS helper outlives the timeout and keeps the output open.
+    run_wget "$1" -qS -U "$user_agent" --header 'Imirror-Probe: 1' -O - "$2" 2>&1
   fi
 } </dev/null 2>/dev/null
-
-# Copies the output of BusyBox's wget, whose process ID is the first line, and stops wget at a redirect. wget would
-# follow it to a mirror that may be silent, where its TLS helper outlives the timeout and keeps the output open.
-# Uses no variables.
-stop_at_redirect() {
-  read -r wget_pid || return
-  while IFS= read -r header; do
-    printf '%s\n' "$header"
-    case $header in
-      '  '[Ll]ocation:*) kill "$wget_pid"; return ;;
-      '  '*) ;;
-      *) exec cat ;;
-    esac
-  done
-  printf %s "$header"
-}
 
 # Reads $answer. Sets $code to its HTTP status.
 find_status() {

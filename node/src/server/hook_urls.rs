@@ -7,7 +7,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use http::header::CACHE_CONTROL;
+use http::header::{CACHE_CONTROL, LOCATION};
 use http::{HeaderValue, Method, Request, StatusCode};
 use hyper::body::Incoming;
 
@@ -69,6 +69,10 @@ pub(super) fn top_level_metadata_for_optional_file(file: &Url) -> Option<Url> {
     top_level.ok().filter(|url| root::locate_top_level_metadata(url).is_some())
 }
 
+/// The request header with which a hook asks for a redirect without `Location`. BusyBox's wget cannot be kept from
+/// following a redirect, and would send the mirror a request that the package manager does not need.
+const PROBE_HEADER: &str = "imirror-probe";
+
 impl ClientService {
     pub(super) async fn serve_hook_url(
         &self,
@@ -76,8 +80,30 @@ impl ClientService {
         target: HookTarget,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
+        let is_probe = request.headers_mut().remove(PROBE_HEADER).is_some();
+        let mut response = self.serve_hook_target(request, target, recorder).await?;
+        if is_probe {
+            response.headers.remove(LOCATION);
+        }
+        Ok(response)
+    }
+
+    async fn serve_hook_target(
+        &self,
+        mut request: Request<Option<Incoming>>,
+        target: HookTarget,
+        recorder: &mut ResponseRecorder,
+    ) -> Result<ProxyResponse, Fault> {
         let (url, run) = match target {
-            HookTarget::Kept { urls, run } => return self.serve_kept_copy(&request, &urls, run, recorder).await,
+            HookTarget::Kept { urls, run } => {
+                let mut response = self.serve_kept_copy(&request, &urls, run, recorder).await?;
+                // apt's hook only tests whether a copy exists, and may then reach its mirror after all.
+                if request.method() == Method::HEAD {
+                    recorder.set_own_page("/-/kept/".into());
+                    response.outcome = Outcome::Own;
+                }
+                return Ok(response);
+            }
             HookTarget::Spare(url) if root::locate_top_level_metadata(&url).is_some() => {
                 recorder.set_own_page("/-/live/spare/".into());
                 return Ok(ProxyResponse::text(StatusCode::NOT_FOUND, "This URL has no metadata.\n", Outcome::Own));

@@ -645,21 +645,24 @@ fn apk_gets_an_uncached_package_while_only_the_index_fails() {
     assert!(output.contains("Updates may be missing") && output.contains("Installing second"), "{output}");
 }
 
-/// Alpine's wget leaves a helper process at a silent HTTPS mirror, and that process keeps wget's output open.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn apk_wrapper_does_not_wait_for_a_redirect_that_busybox_wget_follows() {
-    const WGET_SCRIPT: &str = r#"#!/bin/sh
-        case $* in */-/live/*APKINDEX*) ;; *--spider*) exit 0 ;; *) exec busybox wget "$@" ;; esac
-        trap '' TERM; read -r _ </helper & trap - TERM
-        printf '  HTTP/1.1 302 Found\n  Location: https://example.org/\n' >&2
-        wait"#;
-    let lab = WrapperFixture::new(apk_repository);
+fn probe_with_busybox_wget_does_not_follow_the_nodes_redirect() {
+    let mut lab = WrapperFixture::new(apk_repository);
+    // Debian's BusyBox cannot reach the fixture's HTTPS mirror.
+    lab.origin = Origin::start();
+    lab.origin.serve_directory(&lab.tree.path().join("repo"));
+    lab.node = Node::start(&[lab.origin.address()], "");
     let (client, _) = apk_client(&lab);
-    std::fs::write(client.path("/wget"), WGET_SCRIPT).unwrap();
-    let output = client.sh("rm -f /usr/bin/curl /usr/bin/wget; install /wget /usr/bin; mkfifo /helper
-        apk --imirror; echo >/helper");
-    assert!(output.contains("status 302") && !output.contains("#+ "), "{output}");
+    lab.origin.put(APK_INDEX_PATH, lab.origin.page(APK_INDEX_PATH).with_misbehaviour(Misbehaviour::NotForNodes));
+    let before = lab.origin.requests(APK_INDEX_PATH).len();
+    let output = client.sh("rm /usr/bin/curl; ln -sf busybox /usr/bin/wget; apk --imirror");
+    assert!(output.contains("403") && !output.contains("#+ "), "{output}");
+
+    let requests = lab.origin.requests(APK_INDEX_PATH).split_off(before);
+    assert!(requests.iter().all(|seen| !seen.headers.contains_key("imirror-probe")));
+    let direct = requests.iter().filter(|seen| !seen.headers.contains_key("via"));
+    assert_eq!(direct.map(|seen| seen.headers["user-agent"].contains("imirror-run/")).collect::<Vec<_>>(), [true]);
 }
 
 #[test]
