@@ -93,7 +93,8 @@ sub handle_metadata {
   return reply("103 Redirect\nURI: $uri\nNew-URI: $target\n");
 }
 
-# Returns the URL of the node's old copy of top-level metadata, or undef unless apt has tried its last mirror.
+# Returns the URL of the node's old copy of top-level metadata. Returns undef if apt has another mirror to try, or if
+# the source bypasses the cache.
 sub url_of_old_copy {
   my ($request) = @_;
   my $uri = field($request, 'URI');
@@ -105,7 +106,8 @@ sub url_of_old_copy {
   return "http://$node/-/kept/" . new_run_id() . "$mirrors/-file-$name";
 }
 
-# Returns false if there is certainly no old copy. An earlier node would contact upstream for the query.
+# Returns false if there is certainly no old copy. A node up to 0.14.0 cannot be queried without contacting upstream, so
+# it is assumed to have one.
 sub may_have_old_copy {
   my $node_url = url_of_old_copy(shift) or return 0;
   return !node_has_live_urls() || !is_missing_on_node($node_url);

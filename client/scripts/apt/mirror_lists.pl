@@ -132,5 +132,7 @@ sub mirrors_of_old_copy {
   my ($request) = @_;
   my ($directories) = field($request, 'Imirror-Mark') =~ /\Alast-(.*)/;
   return split /\n/, pack 'H*', $directories if defined $directories;
-  return field($request, 'Target-Repo-URI') =~ /\Amirror[+:]/ ? () : directory_of(field($request, 'URI'));
+  return is_from_mirror_list($request) ? () : directory_of(field($request, 'URI'));
 }
+
+sub is_from_mirror_list { return field(shift, 'Target-Repo-URI') =~ /\Amirror[+:]/ }

@@ -1,8 +1,9 @@
 
-# --- Retries of top-level metadata. An old copy may follow only after the retries with which apt outlasts a brief
-# failure. This program makes those retries itself, because apt from 2.3.7 to 3.1.2 hangs if it queues one source's
-# indexes while another source on the same host waits for a retry. If apt is already retrying a source that has no old
-# copy, the other sources therefore get their errors too, and their old copies only in apt's last round.
+# --- Retries of top-level metadata. apt retries after a brief failure of its mirror, and an old copy must not prevent
+# that. This program makes those retries itself, because apt 2.3.7 to 3.1.2 hangs if it queues one source's indexes while
+# another source on the same host waits for a retry. If such an apt is retrying a source that has no old copy, the other
+# sources therefore get their errors too, and their old copies only in apt's last round. That is not possible for a
+# mirror list, whose requests apt counts across all mirrors and does not send together.
 
 # An attempt that has taken this many seconds has outlasted apt's default delays, and is not repeated. Each repetition
 # would wait for the same timeouts.
@@ -14,12 +15,12 @@ my $APT_TIMER_SLACK = 0.5;
 # For each URL of top-level metadata: when its attempt began, how often it has failed, and how often apt has seen that.
 my (%attempt_times, %failure_counts, %reported_counts);
 
-# The retries that apt has scheduled, keyed by their URL. Each has the time when it is `due`, and whether it `is_last`.
+# The retries that apt is expected to make, keyed by their URL. Each has the time when it is `due`, and `is_last`.
 my %apt_retries;
 
-my $apt_version;
+my ($first_failure_time, $apt_version);
 
-# Returns whether apt has at least this version, which is three numbers.
+# Returns whether apt has at least this version, which is three numbers. An unknown version counts as the newest.
 sub has_apt_version {
   my @wanted = @_;
   $apt_version //= run_probe(sub { exec '/usr/bin/apt-config', '--version' });
@@ -41,11 +42,11 @@ sub delays_retries {
 
 sub can_apt_hang { return retries_max() && delays_retries() && !has_apt_version(3, 1, 3) }
 
-# Returns the time of the retry that follows the failure with this number, which starts at 1.
-sub time_of_retry {
+# Returns the seconds that apt waits before the retry with this number, which starts at 1.
+sub delay_of_retry {
   my ($number) = @_;
   my ($delay, $limit) = (2**($number - 1), numeric_setting('acquire::retries::delay::maximum') // 30);
-  return uptime() + (!delays_retries() ? 0 : $delay < $limit ? $delay : $limit);
+  return !delays_retries() ? 0 : $delay < $limit ? $delay : $limit;
 }
 
 # Returns the seconds since this machine has started. Perl's own clock has no fractions.
@@ -70,20 +71,38 @@ sub record_attempt {
 # Returns whether an error is withheld from apt, because a retry or an old copy can still take its place.
 sub postpone_error {
   my ($request, $error) = @_;
-  return 0 if !is_top_level_metadata($request);
   my $uri = field($request, 'URI');
-  if (!delete $held_errors{$uri} && may_have_old_copy($request)) {
-    my $count = ++$failure_counts{$uri};
-    my $is_brief = is_transient($error) && uptime() - $attempt_times{$uri} < $BRIEF_FAILURE_MAX;
-    my $due = $is_brief && $count <= retries_max() ? time_of_retry($count) : undef;
-    $postponed{$uri} = {request => $request, error => $error, due => $due};
-    return 1;
-  }
-  return 0 if !is_transient($error) || !can_apt_hang();
+  return 0 if !is_top_level_metadata($request) || delete $held_errors{$uri} || !may_have_old_copy($request);
+  $postponed{$uri} = {request => $request, error => $error, due => scalar time_of_own_retry($request, $error)};
+  return 1;
+}
+
+# Counts a failure, and returns when this program retries, or undef. The delays begin with the host's first failure,
+# because apt can send its sources one at a time.
+sub time_of_own_retry {
+  my ($request, $error) = @_;
+  my $uri = field($request, 'URI');
+  my $count = ++$failure_counts{$uri};
+  return if !is_transient($error) || uptime() - $attempt_times{$uri} >= $BRIEF_FAILURE_MAX || $count > retries_max();
+  # apt spends its retries on the first of several mirrors. Without a known old copy, apt may have to retry itself.
+  my @mirrors = mirrors_of_old_copy($request);
+  return if @mirrors > 1 || !node_has_live_urls();
+  my $time = $first_failure_time //= uptime();
+  $time += delay_of_retry($_) for 1 .. $count;
+  return $time;
+}
+
+# Records the retry that apt will make after it has received this error, if that retry could make apt hang.
+sub expect_apt_retry {
+  my ($request, $error) = @_;
+  return if !is_top_level_metadata($request) || is_from_mirror_list($request);
+  return if !is_transient($error) || !can_apt_hang();
+  my $uri = field($request, 'URI');
   my $count = ++$reported_counts{$uri};
-  return 0 if $count > retries_max();
-  $apt_retries{$uri} = {due => time_of_retry($count) + $APT_TIMER_SLACK, is_last => $count == retries_max()};
-  return 0;
+  return if $count > retries_max();
+  my $due = uptime() + delay_of_retry($count) + $APT_TIMER_SLACK;
+  $apt_retries{$uri} = {due => $due, is_last => $count == retries_max()};
+  return;
 }
 
 # Continues each postponed request that need not wait any longer: with its error, a retry or the old copy.
@@ -105,8 +124,9 @@ sub resume_postponed_requests {
   return;
 }
 
-# Returns whether apt could be waiting for a retry when it queues the indexes of an old copy. A last retry does no harm
-# once it is due, because apt starts it when the old copy arrives.
+# Returns whether apt could be waiting for a retry when it queues the indexes of an old copy. A request that is
+# still running can cause such a retry too. A last retry does no harm once it is due, because apt starts it when the old
+# copy arrives.
 sub can_old_copy_cause_hang {
   return 0 if !can_apt_hang();
   return 1 if grep { uptime() < $_->{due} } values %apt_retries;

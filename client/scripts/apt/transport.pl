@@ -124,7 +124,11 @@ sub reply {
   my ($message) = @_;
   my $uri = field($message, 'URI');
   my $waiting = $requests{$uri} or return queue_message($apt, $message);
-  return if $message =~ /\A400/ && postpone_error(without_mark($waiting->[0]), $message);
+  if ($message =~ /\A400/) {
+    my $request = without_mark($waiting->[0]);
+    return if postpone_error($request, $message);
+    expect_apt_retry($request, $message);
+  }
   queue_message($apt, with_uri($message, field($waiting->[0], 'URI')));
   return if $message !~ /\A(?:103|201|400)/;
   shift @{$waiting};

@@ -176,6 +176,24 @@ fn kept_url_serves_the_sites_copies_with_the_publishers_latest_date_without_upst
 }
 
 #[test]
+fn head_request_for_a_kept_url_does_not_count_as_an_old_copy() {
+    let mirrors = [Origin::start()];
+    let node = Node::start(&[mirrors[0].address()], "");
+    publish_deb_repository(&mirrors[0], 1, &[]);
+    fetch_metadata(&node, &mirrors[0]);
+    for method in ["HEAD", "GET"] {
+        assert_eq!(node.request(method, &kept_path(&mirrors, RELEASE_PATH), &node.address(), &[]).status, 200);
+    }
+    let count_stale = || {
+        let metrics = String::from_utf8(node.get("/-/metrics").body).unwrap();
+        let lines = metrics.lines().filter(|line| line.starts_with("imirror_requests_total") && line.contains("stale"));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>()
+    };
+    node.wait_for(|| count_stale() > 0);
+    assert_eq!(count_stale(), 1);
+}
+
+#[test]
 fn access_rules_apply_to_each_listed_mirror() {
     let mirrors = ["127.0.0.2:0", "127.0.0.1:0"].map(|it| Origin::start_on(std::net::TcpListener::bind(it).unwrap()));
     let [forbidden, allowed] = &mirrors;

@@ -289,6 +289,26 @@ fn apt_ends_if_the_node_has_old_copies_of_only_some_sources_on_a_host() {
     }
 }
 
+/// apt retries only the first mirror of a list, so a later mirror's failure must not hold back another list's old copy.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_gets_the_old_copies_of_lists_that_share_a_mirror() {
+    let lab = AptFixture::new();
+    for path in ["/dists/stable/InRelease", PACKAGE_INDEX_PATH] {
+        lab.origin.put(&format!("/b{path}"), lab.origin.page(path));
+    }
+    let [dead, last] = [(); 2].map(|()| format!("http://{}", reserve_loopback_port()));
+    let base = lab.origin.url("");
+    lab.client.sh(&format!(
+        "printf '%s\\tpriority:%s\\n' {dead}/ 1 {base}/ 2 {last}/ 3 >/a; printf '%s\\tpriority:%s\\n' {dead}/b/ 1 {last}/b/ 2 {base}/b/ 3 >/b
+         printf 'deb [signed-by=/key.gpg] mirror+file:%s stable main\\n' /a /b >/etc/apt/sources.list
+         apt-get -o Acquire::Retries=0 update --error-on=any; rm -r /var/lib/apt/lists"
+    ));
+    lab.origin.set_handler(|_| busy_page());
+    let output = lab.client.sh("apt-get -o Acquire::Retries=2 update 2>&1");
+    assert_eq!(output.matches("Updates may be missing").count(), 2, "{output}");
+}
+
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_stays_with_the_mirror_to_which_its_release_file_is_redirected() {
