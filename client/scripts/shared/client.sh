@@ -119,9 +119,10 @@ print_response() { # SECONDS URL
     # wget2 ignores -S if the file goes to standard output.
     run_wget "$1" -q --save-headers --content-on-error --max-redirect 0 -U "$user_agent" -O - "$2"
   else
-    # With this header, the node omits the target of a redirect. BusyBox's wget would follow it to a mirror that may be
-    # silent, where its TLS helper outlives the timeout and keeps the output open.
-    run_wget "$1" -qS -U "$user_agent" --header 'Imirror-Probe: 1' -O - "$2" 2>&1
+    # With this header, a `live` URL omits the target of its redirect. BusyBox's wget would follow it to a mirror that may
+    # be silent, where its TLS helper outlives the timeout and keeps the output open. Other URLs could forward the header.
+    case $2 in */-/live/*) probe_header='Imirror-Probe: 1' ;; *) probe_header='' ;; esac
+    run_wget "$1" -qS -U "$user_agent" ${probe_header:+--header "$probe_header"} -O - "$2" 2>&1
   fi
 } </dev/null 2>/dev/null
 

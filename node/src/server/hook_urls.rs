@@ -69,8 +69,8 @@ pub(super) fn top_level_metadata_for_optional_file(file: &Url) -> Option<Url> {
     top_level.ok().filter(|url| root::locate_top_level_metadata(url).is_some())
 }
 
-/// The request header with which a hook asks for a redirect without `Location`. BusyBox's wget cannot be kept from
-/// following a redirect, and would send the mirror a request that the package manager does not need.
+/// The request header with which a hook asks for a redirect without `Location`. BusyBox's wget has no option to
+/// disable redirects, and would send the mirror a request that the package manager does not need.
 const PROBE_HEADER: &str = "imirror-probe";
 
 impl ClientService {
