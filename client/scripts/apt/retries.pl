@@ -2,8 +2,8 @@
 # --- Retries of top-level metadata. apt retries after a brief failure of its mirror, and an old copy must not prevent
 # that. This program makes those retries itself, because apt 2.3.7 to 3.1.2 hangs if it queues one source's indexes while
 # another source on the same host waits for a retry. If such an apt is retrying a source that has no old copy, the other
-# sources therefore get their errors too, and their old copies only in apt's last round. That is not possible for a
-# mirror list, whose requests apt counts across all mirrors and does not send together.
+# sources therefore get their errors too, and their old copies only in apt's last round. Sources with a mirror list
+# lack this protection, because apt counts their retries across all mirrors, and can send them one at a time.
 
 # An attempt that has taken this many seconds has outlasted apt's default delays, and is not repeated. Each repetition
 # would wait for the same timeouts.
@@ -84,7 +84,8 @@ sub time_of_own_retry {
   my $uri = field($request, 'URI');
   my $count = ++$failure_counts{$uri};
   return if !is_transient($error) || uptime() - $attempt_times{$uri} >= $BRIEF_FAILURE_MAX || $count > retries_max();
-  # apt spends its retries on the first of several mirrors. Without a known old copy, apt may have to retry itself.
+  # In an outage, apt has already spent its retries on the first of several mirrors. A node up to 0.14.0 may have no old
+  # copy, in which case apt would make all retries a second time.
   my @mirrors = mirrors_of_old_copy($request);
   return if @mirrors > 1 || !node_has_live_urls();
   my $time = $first_failure_time //= uptime();
