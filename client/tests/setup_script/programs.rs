@@ -142,14 +142,17 @@ fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(code), Stdio::null()), "1 2 Timeout");
 }
 
-/// Perl code that stands in for apt and both transports. `step` prints and clears the URL and the status of each message
-/// that the transport has queued, with the node's random run IDs as `RUN`.
+/// Perl code that stands in for apt, both transports and a node that has old copies. `step` ends a pass of the main loop.
+/// It prints and clears the URL and the status of each queued message, with the node's random run IDs as `RUN`.
 const APT_PEERS_PERL: &str = r#"
     ($node, $configuration, $has_live_urls{'node:1'}) = ('node:1', '', 1);
     ($apt, $node_transport, $upstream_transport) = map { new_peer() } 1 .. 3;
     $setting{'dir::bin::methods::http'} = "$HERE/apt/http";
     $is_server_reachable{"$_.example.org:80"} = 1 for qw(a b);
+    $apt_version = 'apt 2.6.1';
+    { no warnings 'redefine'; *is_missing_on_node = sub { 0 } }
     sub step {
+      resume_postponed_requests();
       my %peers = (apt => $apt, node => $node_transport, upstream => $upstream_transport);
       for my $name (sort keys %peers) {
         my $output = $peers{$name}{output} =~ s/\b[0-9a-f]{16}\b/RUN/gr =~ s/(?:also|last)\K-\w+//gr;
