@@ -236,7 +236,7 @@ impl ClientService {
             return Some(handling.await);
         }
         let limit = SILENCE_BEFORE_REDIRECT.max(self.silence.silence_limit_for(&request.key));
-        request.requester.unless_silent_for(limit, handling).await
+        request.requester.unless_all_attempts_are_silent_for(limit, handling).await
     }
 
     /// Serves the site's copy of one of `urls`, which name the same file on several mirrors.

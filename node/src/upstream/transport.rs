@@ -192,7 +192,7 @@ impl HttpTransport {
         if let NextHop::Direct(address) = hop {
             self.host_health.record_address_response(&request.host, address);
         }
-        request.requester.record_activity();
+        request.requester.record_response();
 
         let (parts, source) = response.into_parts();
         let mut headers = parts.headers;

@@ -102,7 +102,7 @@ impl Transfer {
         let count = bytes.len() as u64;
         let telemetry = &self.download.engine.telemetry;
         self.received += count;
-        self.download.options.requester.record_activity();
+        self.download.options.requester.record_response();
         if self.options.counts_bytes {
             match supplier.peer {
                 Some(_) => telemetry.count_bytes_from_peers(count),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -60,6 +60,8 @@ pub(in crate::upstream) struct UpstreamWork {
     progress: watch::Sender<WorkProgress>,
     /// The time of the last sign that upstream is working on the requests.
     active_at: Mutex<Option<Instant>>,
+    /// Whether this is a second attempt that has received nothing yet.
+    is_unanswered_second_attempt: AtomicBool,
     /// The upstream URLs that have responded with an older version than the cached one.
     older_sources: Mutex<BTreeSet<KeyHash>>,
     became_due: Notify,
@@ -215,6 +217,7 @@ impl Requester {
     #[must_use]
     pub fn to_second_attempt(&self) -> Self {
         let requester = UnadmittedRequester::for_client(ClientId::SecondAttempts, Parallelism::Unchanged);
+        requester.work.is_unanswered_second_attempt.store(true, Ordering::Relaxed);
         requester.with_admission(self.admission.clone())
     }
 
@@ -382,6 +385,26 @@ impl<A> Requester<A> {
     /// Awaits `work`. Returns `None` if upstream is silent for `limit`, or if the client is about to give up. Time in a
     /// queue or in a local task is not silence.
     pub async fn unless_silent_for<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        self.unless_works_are_silent_for(limit, work, |_| true).await
+    }
+
+    /// Like [`Self::unless_silent_for`], but a second attempt ends the silence only with its response. The arrival of
+    /// other clients therefore does not prolong the wait for a silent mirror.
+    pub async fn unless_all_attempts_are_silent_for<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let counts = |work: &UpstreamWork| !work.is_unanswered_second_attempt.load(Ordering::Relaxed);
+        self.unless_works_are_silent_for(limit, work, counts).await
+    }
+
+    async fn unless_works_are_silent_for<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+        counts: fn(&UpstreamWork) -> bool,
+    ) -> Option<T> {
         let mut work = pin!(work);
         let limit = limit.min(WAIT_WITH_FALLBACK_MAX);
         let mut deadline = Instant::now() + limit;
@@ -390,15 +413,28 @@ impl<A> Requester<A> {
             if let Ok(output) = timeout_at(deadline, &mut work).await {
                 return Some(output);
             }
-            let silent_since = self.interest.lock().works.iter().filter_map(|work| work.silent_since()).max();
+            let silent_since = self
+                .interest
+                .lock()
+                .works
+                .iter()
+                .filter(|work| counts(work))
+                .filter_map(|work| work.silent_since())
+                .max();
             deadline = silent_since.map_or(deadline, |since| latest.min(since + limit));
         }
         None
     }
 
-    /// Ends the current silence, for example because a connection has been established or bytes have arrived.
+    /// Ends the current silence, for example because a connection has been established.
     pub fn record_activity(&self) {
         *self.work.active_at.lock() = Some(Instant::now());
+    }
+
+    /// Ends the current silence, because a response's headers or a part of its body have arrived.
+    pub fn record_response(&self) {
+        self.record_activity();
+        self.work.is_unanswered_second_attempt.store(false, Ordering::Relaxed);
     }
 
     /// Records that `source` has responded with an older version than the cached one.

@@ -114,6 +114,31 @@ async fn host_is_not_silent_while_it_sends_another_response() {
     assert!(tokio::time::timeout(2 * limit, silence).await.is_ok());
 }
 
+#[tokio::test(start_paused = true)]
+async fn second_attempt_ends_the_silence_of_all_attempts_only_with_a_response() {
+    let limit = Duration::from_secs(8);
+    for (has_response, expected_seconds) in [(false, 8), (true, 11)] {
+        let client = Requester::for_tests();
+        let attempt = client.to_second_attempt();
+        let _unanswered = client.count_unanswered();
+        let began_at = tokio::time::Instant::now();
+        let work = async {
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            client.join(&attempt);
+            let _unanswered = attempt.count_unanswered();
+            drop(attempt.count_queued());
+            if has_response {
+                attempt.record_response()
+            } else {
+                attempt.record_activity()
+            }
+            std::future::pending::<()>().await;
+        };
+        assert!(client.unless_all_attempts_are_silent_for(limit, work).await.is_none());
+        assert_eq!(began_at.elapsed().as_secs(), expected_seconds);
+    }
+}
+
 #[tokio::test]
 async fn refusal_of_one_file_is_final_beside_a_download_and_teaches_no_limit() {
     const UNAVAILABLE: &str = "HTTP/1.1 503 Unavailable\r\nContent-Length: 0\r\n\r\n";
