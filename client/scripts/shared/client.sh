@@ -121,8 +121,8 @@ print_response() { # SECONDS URL
   else
     # With this header, a `live` URL omits the target of its redirect. BusyBox's wget would follow it to a mirror that may
     # be silent, where its TLS helper outlives the timeout and keeps the output open. Other URLs could forward the header.
-    case $2 in */-/live/*) probe_header='Imirror-Probe: 1' ;; *) probe_header='' ;; esac
-    run_wget "$1" -qS -U "$user_agent" ${probe_header:+--header "$probe_header"} -O - "$2" 2>&1
+    case ${2#http://*/} in -/live/*) probe_option='--header=Imirror-Probe: 1' ;; *) probe_option='' ;; esac
+    run_wget "$1" -qS -U "$user_agent" ${probe_option:+"$probe_option"} -O - "$2" 2>&1
   fi
 } </dev/null 2>/dev/null
 
