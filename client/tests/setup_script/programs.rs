@@ -174,7 +174,7 @@ fn apt_gets_an_old_copy_only_after_the_last_mirror_of_its_list() {
           handle_apt_message("600 URI Acquire\nURI: $url\nIndex-File: true\nTarget-Repo-URI: mirror+file:/list/\n");
           step();
           from_node('103');
-          handle_upstream_message("400 URI Failure\nURI: " . $url =~ s/imirror.*@//r . "\n");
+          handle_upstream_message("400 URI Failure\nURI: " . $url =~ s/imirror.*@//r . "\nFailReason: Timeout\n");
           step();
         }
         from_node('201');"#;
