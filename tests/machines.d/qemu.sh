@@ -68,8 +68,13 @@ power_on() { # MACHINE
 
 # Kills QEMU, so that the machine loses everything that it has not written to its disk.
 cut_power() { # MACHINE
-  ! is_running "$1" || kill -KILL "$(<"$1.pid")"
-  wait_until "$1 is off" is_off "$1"
+  local pid
+  if is_running "$1"; then
+    pid=$(<"$1.pid")
+    kill -KILL "$pid"
+    # `is_off` would succeed too early, because a dying process loses its command line before it unlocks the disk image.
+    wait_until "$1 is off" test ! -e "/proc/$pid"
+  fi
   [[ ! -e $1.ssh ]] || connect "$1" -O exit 2>/dev/null || true
 }
 
