@@ -16,6 +16,7 @@ use imirror::family::{cache_key_url, classify_url};
 use imirror::fetch::{FetchComponents, NodeHandles};
 use imirror::os::clock::Clock;
 use imirror::proxy::{ClientConnection, ClientRequest, Proxy, ProxyResponse, RequestLineRef, ResponseContent, range};
+use imirror::rules::ranges::{RequestedRanges, parse_range_header};
 use imirror::snapshots::RepositorySnapshots;
 use imirror::store::{self, CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use imirror::telemetry::{AccessLog, AccessRecord, Outcome, RequestedContentKind, Telemetry};
@@ -256,14 +257,14 @@ fn read_bytes_of_an_open_object(bencher: Bencher<'_, '_>, size: u64) {
 fn select_ranges(bencher: Bencher<'_, '_>, count: u64) {
     let specs: Vec<_> = (0..count).map(|i| format!("{}-{}", i * 4000, i * 4000 + 999)).collect();
     let header = format!("bytes={}", specs.join(","));
-    bencher.bench(|| match range::parse_range_header(black_box(&header), OBJECT_SIZES[2]) {
-        range::RequestedRanges::Several(ranges) => {
+    bencher.bench(|| match parse_range_header(black_box(&header), OBJECT_SIZES[2]) {
+        RequestedRanges::Several(ranges) => {
             range::multipart_body(&ranges, OBJECT_SIZES[2], Some("application/zip"), b"seed")
                 .unwrap()
                 .1
                 .remaining_bytes()
         }
-        range::RequestedRanges::One(range) => Some(range.end - range.start),
+        RequestedRanges::One(range) => Some(range.end - range.start),
         other => panic!("{other:?}"),
     });
 }

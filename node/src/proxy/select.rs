@@ -14,6 +14,7 @@ use crate::fault::Fault;
 use crate::fetch::{AcceptedOffer, Download, OpenedDownload};
 use crate::rules::conditional::{self, PreconditionResult};
 use crate::rules::copies::{Permit, Requirement, UpstreamResult, after_revalidation, judge};
+use crate::rules::ranges::{RequestedRanges, requested_ranges};
 use crate::rules::reading::ReaderDescription;
 use crate::rules::resume::ContentRange;
 use crate::rules::{self, cross_server};
@@ -228,14 +229,9 @@ fn select_parts(
     }
     // Ranges apply only to a GET whose response would otherwise be 200 (RFC 9110, section 14.2).
     let allows_ranges = method == Method::GET && head.status == StatusCode::OK;
-    let range = if allows_ranges { request.get(RANGE).and_then(|v| v.to_str().ok()) } else { None };
-    let requested = match (range, total) {
-        (Some(range), Some(total)) if conditional::if_range_allows_range(request, &head.headers) => {
-            range::parse_range_header(range, total)
-        }
-        _ => range::RequestedRanges::Whole,
-    };
-    if requested != range::RequestedRanges::Whole {
+    let requested =
+        if allows_ranges { requested_ranges(request, &head.headers, total) } else { RequestedRanges::Whole };
+    if requested != RequestedRanges::Whole {
         // Upstream may have sent a `Content-Range` for the whole content.
         headers.remove(CONTENT_RANGE);
     }
@@ -247,14 +243,14 @@ fn select_parts(
         (head.status, RemainingBodySegments::whole(total))
     };
     let (status, segments) = match requested {
-        range::RequestedRanges::Whole => whole(&mut headers),
-        range::RequestedRanges::One(range) => {
+        RequestedRanges::Whole => whole(&mut headers),
+        RequestedRanges::One(range) => {
             set_content_length(&mut headers, Some(range.end - range.start));
             let sent = ContentRange { first: range.start, last: range.end.saturating_sub(1), total };
             headers.insert(CONTENT_RANGE, sent.to_header_value());
             (StatusCode::PARTIAL_CONTENT, RemainingBodySegments::range(range))
         }
-        range::RequestedRanges::Several(ranges) => {
+        RequestedRanges::Several(ranges) => {
             let content_type = headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
             match range::multipart_body(&ranges, known_total, content_type.as_deref(), boundary_seed.as_bytes()) {
                 Some((content_type, parts)) => {
@@ -268,7 +264,7 @@ fn select_parts(
                 None => whole(&mut headers),
             }
         }
-        range::RequestedRanges::Unsatisfiable => {
+        RequestedRanges::Unsatisfiable => {
             let value = HeaderValue::try_from(format!("bytes */{known_total}"));
             headers.extend(value.ok().map(|value| (CONTENT_RANGE, value)));
             set_content_length(&mut headers, Some(0));

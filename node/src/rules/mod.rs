@@ -17,7 +17,7 @@
 //! 3. `variant` determines the cache key.
 //! 4. `reuse` decides whether the cached response can be served.
 //! 5. `storing` decides whether a new response is cached.
-//! 6. `conditional` evaluates the client's preconditions.
+//! 6. `conditional` evaluates the client's preconditions, and `ranges` its `Range` header.
 //!
 //! In addition, [`FetchPlan`] states what a fetch is allowed to do, `version` compares versions of a file, `resume`
 //! continues interrupted downloads, and `cross_server` limits what clients share if they request the same digest from
@@ -39,6 +39,7 @@ pub mod listed_versions;
 pub mod packages;
 mod provenance;
 pub mod quirks;
+pub mod ranges;
 pub mod reading;
 pub mod resume;
 mod reuse;
