@@ -27,6 +27,7 @@ pub mod peer;
 mod pipeline;
 mod private_route;
 pub mod redirected;
+mod repeated_requests;
 mod routes;
 mod run_reports;
 mod stale_metadata;
