@@ -3,7 +3,7 @@
 # that. This program makes those retries itself, because apt 2.3.7 to 3.1.2 hangs if it queues one source's indexes while
 # another source on the same host waits for a retry. If such an apt is retrying a source that has no old copy, the other
 # sources therefore get their errors too, and their old copies only in apt's last round. Sources with a mirror list
-# lack this protection, because apt counts their retries across all mirrors, and can send them one at a time.
+# need a placeholder instead, because apt counts their retries across all mirrors, and can send them one at a time.
 
 # An attempt that has taken this many seconds has outlasted apt's default delays, and is not repeated. Each repetition
 # would wait for the same timeouts.
@@ -133,4 +133,48 @@ sub can_old_copy_cause_hang {
   return 1 if grep { uptime() < $_->{due} } values %apt_retries;
   my @running = grep { !$postponed{$_} && !$held_errors{$_} } keys %requests;
   return scalar grep { is_top_level_metadata($requests{$_}[0]) } @running;
+}
+
+# --- Placeholders. apt hangs only if a file joins a queue in which nothing is running. While a source with a mirror list
+# may be waiting for a retry, an auxiliary request for an empty file therefore runs in the same queue. When that request
+# ends, apt starts all files that are due. If apt makes no retry, the placeholder only delays this host by one second.
+
+my $placeholder_count = 0;
+
+# Makes apt queue a placeholder. This must precede the error, because apt accepts it only for an unfinished request.
+sub request_placeholder {
+  my ($request, $error) = @_;
+  return if !field($request, 'Index-File') || !is_from_mirror_list($request);
+  return if !is_transient($error) || !can_apt_hang();
+  my $uri = field($request, 'URI');
+  my $count = ++$reported_counts{$uri};
+  return if $count > retries_max();
+  my $url = server_of($uri) =~ s{//[^/]*@}{//}r . "/imirror-placeholder-$$-" . ++$placeholder_count;
+  $placeholders{$url} = {delay => delay_of_retry($count)};
+  return queue_message($apt,
+    "351 Aux Request\nURI: $uri\nAux-URI: $url\nAux-ShortDesc: Retry\nAux-Description: Waiting for a retry\n");
+}
+
+# Returns false unless apt's message concerns a placeholder. apt requests it after it has set the timer for the retry,
+# and sends the same message again when the placeholder has ended.
+sub handle_placeholder {
+  my ($message) = @_;
+  my $url = field($message, 'URI');
+  my $placeholder = $placeholders{$url} or return 0;
+  if (defined $placeholder->{file}) {
+    unlink delete($placeholders{$url})->{file};
+  } else {
+    @{$placeholder}{qw(file due)} = (field($message, 'Filename'), uptime() + $placeholder->{delay});
+  }
+  return 1;
+}
+
+sub end_due_placeholders {
+  for my $url (grep { defined $placeholders{$_}{due} && uptime() > $placeholders{$_}{due} } keys %placeholders) {
+    delete $placeholders{$url}{due};
+    my $path = $placeholders{$url}{file};
+    if (open my $file, '>', $path) { close $file or debug("$path: $!") }
+    queue_message($apt, "201 URI Done\nURI: $url\nFilename: $path\n");
+  }
+  return;
 }

@@ -63,6 +63,10 @@ my %requests;
 # `request`, and the time when its retry is `due`. Without that time, it waits for its old copy.
 my %postponed;
 
+# The requests that keep apt's queue running until a retry, keyed by their URL. Each has its `delay`, and once apt has
+# started it, its `file` and the time when it is `due`.
+my %placeholders;
+
 # The URLs that have failed on the node, and that apt will request again.
 my %has_failed_on_node;
 

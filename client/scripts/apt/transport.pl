@@ -18,7 +18,7 @@ sub main {
   start_node_transport();
   # apt's transports for HTTP and HTTPS are the same program, so the capabilities message of the HTTP transport is valid
   # for both schemes.
-  queue_message($apt, receive_message($node_transport) // exit 1);
+  queue_message($apt, (receive_message($node_transport) // exit 1) . "AuxRequests: true\n");
   flush_messages($apt);
   eval { start_session(); relay_messages(); 1 } or print {*STDERR} "imirror: the apt transport failed: $@";
   return end_session();
@@ -53,6 +53,7 @@ sub relay_messages {
       handle_upstream_message($message);
     }
     resume_postponed_requests();
+    end_due_placeholders();
     for my $peer (flush_and_wait()) {
       next if read_input($peer);
       return if !$node_transport || $peer != $node_transport;
@@ -94,6 +95,7 @@ sub upstream {
 sub handle_apt_message {
   my ($message) = @_;
   return queue_message(upstream(), $message) if $message !~ /\A600/;
+  return if handle_placeholder($message);
   my $request = without_mark($message);
   my $count = push @{$requests{field($request, 'URI')}}, $message;
   return $count > 1 || start_request($request);
@@ -128,6 +130,7 @@ sub reply {
     my $request = without_mark($waiting->[0]);
     return if postpone_error($request, $message);
     expect_apt_retry($request, $message);
+    request_placeholder($waiting->[0], $message);
   }
   queue_message($apt, with_uri($message, field($waiting->[0], 'URI')));
   return if $message !~ /\A(?:103|201|400)/;

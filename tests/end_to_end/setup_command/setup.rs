@@ -289,6 +289,27 @@ fn apt_ends_if_the_node_has_old_copies_of_only_some_sources_on_a_host() {
     }
 }
 
+/// Debian's cloud images have mirror lists with one entry. apt 2.6 sends their requests one at a time.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_ends_if_the_node_has_old_copies_of_only_some_mirror_lists() {
+    let lab = AptFixture::new();
+    for path in ["/dists/stable/InRelease", PACKAGE_INDEX_PATH] {
+        lab.origin.put(&format!("/a{path}"), lab.origin.page(path));
+    }
+    let base = lab.origin.url("");
+    lab.client.sh(&format!(
+        "for name in a new; do echo {base}/$name/ >/$name; done
+         echo 'deb [signed-by=/key.gpg] mirror+file:/a stable main' >/etc/apt/sources.list
+         apt-get update --error-on=any; rm -r /var/lib/apt/lists
+         echo 'deb [signed-by=/key.gpg] mirror+file:/new stable main' >>/etc/apt/sources.list"
+    ));
+    lab.origin.set_handler(|_| busy_page());
+    let output = lab.client.sh("timeout 60 apt-get update 2>&1; ls -R /var/lib/apt/lists");
+    let texts = ["Updates may be missing", "Failed to fetch", "_Packages", "placeholder"];
+    assert_eq!(texts.map(|text| output.matches(text).count()), [1, 1, 1, 0], "{output}");
+}
+
 /// apt retries only the first mirror of a list, so a later mirror's failure must not hold back another list's old copy.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
