@@ -23,7 +23,7 @@ use crate::repository::{ExpectedChecksum, root};
 use crate::rules::build_files::Form;
 use crate::rules::copies::Requirement;
 use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::reading::{ReaderDescription, Selection};
+use crate::rules::reading::ReaderDescription;
 use crate::rules::supplier::find_supplier;
 use crate::rules::version::has_reliable_etag;
 use crate::rules::{FetchConditions, FetchPlan, FileVersion};
@@ -116,7 +116,7 @@ impl FetchRequest {
             url: &self.url,
             sources: &self.sources,
             expected: &self.needed.expected,
-            selection: Selection::WholeFile,
+            range_request: None,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::{Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 
 use super::Proxy;
 use crate::family::VersionSelector;
@@ -12,7 +12,7 @@ use crate::fetch::{
     default_request_headers,
 };
 use crate::repository::ResolvedUrl;
-use crate::rules::reading::{ReaderDescription, Selection};
+use crate::rules::reading::ReaderDescription;
 use crate::rules::version::VersionOrder;
 use crate::rules::{FetchPurpose, FileVersion};
 use crate::store::CacheEntry;
@@ -98,6 +98,6 @@ impl Proxy {
 /// Opens `download` for a response that has already begun. Such a response reads only a part of the download, like a
 /// range request, and therefore needs a reliable length.
 fn open_replacement(download: &Arc<Download>, fetch: &FetchRequest) -> Option<DownloadReader> {
-    let opened = download.open(ReaderDescription { selection: Selection::RestOfResponse, ..fetch.as_reader() })?;
+    let opened = download.open(ReaderDescription { range_request: Some(&HeaderMap::new()), ..fetch.as_reader() })?;
     opened.total.map(|_| opened.reader)
 }

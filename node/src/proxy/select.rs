@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE};
+use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_protocol::NodeId;
 
@@ -15,7 +15,7 @@ use crate::fetch::{AcceptedOffer, Download, OpenedDownload};
 use crate::rules::conditional::{self, PreconditionResult};
 use crate::rules::copies::{Permit, Requirement, UpstreamResult, after_revalidation, judge};
 use crate::rules::ranges::{RequestedRanges, requested_ranges};
-use crate::rules::reading::{ReaderDescription, Selection};
+use crate::rules::reading::ReaderDescription;
 use crate::rules::resume::ContentRange;
 use crate::rules::{self, cross_server};
 use crate::snapshots::ServedMetadata;
@@ -71,8 +71,8 @@ impl ClientRequest {
 
     /// Describes this request's client as a reader of `expected`.
     pub(super) fn as_reader<'a>(&'a self, expected: &'a ExpectedContent) -> ReaderDescription<'a> {
-        let selection = Selection::Request(&self.headers);
-        ReaderDescription { url: &self.key, sources: &self.sources, expected, selection }
+        let range_request = self.headers.contains_key(RANGE).then_some(&self.headers);
+        ReaderDescription { url: &self.key, sources: &self.sources, expected, range_request }
     }
 }
 
@@ -276,8 +276,6 @@ fn select_parts(
 
 #[cfg(test)]
 mod tests {
-    use http::header::RANGE;
-
     use super::*;
     use crate::content::Url;
     use crate::upstream::Requester;

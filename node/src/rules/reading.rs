@@ -1,12 +1,12 @@
 //! Decides what a client may read from a running download, and how the client is protected from the download's sources.
 
 use std::borrow::Cow;
-use std::ops::Range;
 
 use http::HeaderMap;
+use http::header::RANGE;
 
+use super::conditional::if_range_allows_range;
 use super::cross_server::{self, UnverifiedDownload};
-use super::ranges::{RequestedRanges, requested_ranges};
 use super::{CachedResponseHead, Provenance};
 use crate::content::{Url, is_same_origin};
 use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
@@ -19,17 +19,8 @@ pub struct ReaderDescription<'a> {
     /// The upstream URLs that the request or the node's configuration names, in order of preference.
     pub sources: &'a [Url],
     pub expected: &'a ExpectedContent,
-    pub selection: Selection<'a>,
-}
-
-/// The bytes that a client reads.
-#[derive(Debug, Clone, Copy)]
-pub enum Selection<'a> {
-    WholeFile,
-    /// The bytes that a request with these headers selects.
-    Request(&'a HeaderMap),
-    /// The rest of a response that has already begun, which can be any part of the file.
-    RestOfResponse,
+    /// The request's headers if the client has requested byte ranges. Their `If-Range` decides whether it gets them.
+    pub range_request: Option<&'a HeaderMap>,
 }
 
 /// The state of a download when a client is about to read it.
@@ -66,44 +57,12 @@ pub struct ReaderProtections {
     pub falls_back: bool,
     /// Whether the reader briefly waits for the file to be verified, so that it can use upstream if the file is wrong.
     pub holds_back: bool,
-    /// Set if the client reads only a part of the file.
-    pub part: Option<Part>,
-}
-
-/// The part of a file from the first byte that a client's ranges select to the last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
-    pub start: u64,
-    /// The offset after the last byte.
-    pub end: u64,
-    /// Whether the client has requested several ranges, and may therefore need only a few of these bytes.
-    pub has_gaps: bool,
-    /// Whether the response may be complete without the end of the file, which is withheld until the digest matches. The
-    /// client then gets no unverified bytes if an untrusted peer has supplied any, or if the file may mix two versions.
+    /// Whether the client reads only a part of the file, which withholding the file's end does not protect. It gets no
+    /// unverified bytes at all once an untrusted peer has supplied any.
+    pub reads_only_part: bool,
+    /// Whether that part may stop before the end of the file. The response could then be complete before the digest has
+    /// exposed a mixture of two versions, so the client waits for the verification if a mixture is possible.
     pub may_skip_end: bool,
-}
-
-impl Part {
-    fn of(ranges: RequestedRanges, total: u64) -> Option<Self> {
-        match ranges {
-            RequestedRanges::One(Range { start, end }) => {
-                Some(Self { start, end, has_gaps: false, may_skip_end: end < total })
-            }
-            RequestedRanges::Several(ranges) => Some(Self {
-                start: ranges.iter().map(|range| range.start).min()?,
-                end: ranges.iter().map(|range| range.end).max()?,
-                has_gaps: true,
-                may_skip_end: true,
-            }),
-            RequestedRanges::Whole | RequestedRanges::Unsatisfiable => None,
-        }
-    }
-
-    /// Returns whether to request this part from the client's own mirror, instead of waiting for a download that lacks
-    /// `missing_bytes`. Such a request also transfers the gaps, which a direct client would not download.
-    pub const fn is_worth_own_request(self, missing_bytes: u64) -> bool {
-        !self.has_gaps || self.end - self.start < missing_bytes
-    }
 }
 
 /// Returns what `reader` gets from `download`. Returns `None` if the reader must wait until the download has been
@@ -127,13 +86,17 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     };
     let falls_back = own_url.is_some() && (has_other_mirror || has_foreign_source || holds_back);
 
-    let part = total.and_then(|total| match reader.selection {
-        Selection::WholeFile => None,
-        Selection::Request(request) => Part::of(requested_ranges(request, &head.headers, Some(total)), total),
-        Selection::RestOfResponse => Some(Part { start: 0, end: total, has_gaps: false, may_skip_end: true }),
-    });
-    let protections = ReaderProtections { has_other_mirror, falls_back, holds_back, part };
+    // The client gets the whole file instead of ranges if the length is unknown.
+    let reads_only_part =
+        total.is_some() && reader.range_request.is_some_and(|request| if_range_allows_range(request, &head.headers));
+    let may_skip_end = reads_only_part && !reader.range_request.is_some_and(requests_rest_of_file);
+    let protections = ReaderProtections { has_other_mirror, falls_back, holds_back, reads_only_part, may_skip_end };
     Some(ReadPermission { head, total, protections })
+}
+
+/// Returns whether `request` has a single range with an open end, as when a client resumes its download.
+fn requests_rest_of_file(request: &HeaderMap) -> bool {
+    request.get(RANGE).is_some_and(|range| range.as_bytes().ends_with(b"-") && !range.as_bytes().contains(&b','))
 }
 
 fn should_hold_back(provenance: &Provenance, expected: &ExpectedContent) -> bool {
@@ -159,12 +122,12 @@ mod tests {
             let checksum = ExpectedChecksum { digest: Digest::new(Algorithm::Sha256, &[1; 32]).unwrap(), size: None };
             ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Exact(checksum, origin) }
         });
-        let no_condition = header_map(&[("range", "bytes=2-5")]);
-        let old_version = header_map(&[("range", "bytes=2-5"), ("if-range", "\"old\"")]);
-        let apt = ReaderDescription { url: &own[0], sources: &own, expected: &listed, selection: Selection::WholeFile };
+        let no_condition = HeaderMap::new();
+        let old_version = header_map(&[("if-range", "\"old\"")]);
+        let apt = ReaderDescription { url: &own[0], sources: &own, expected: &listed, range_request: None };
         let by_digest = ReaderDescription { expected: &claimed, ..apt };
-        let ranges = ReaderDescription { selection: Selection::Request(&no_condition), ..apt };
-        let outdated_ranges = ReaderDescription { selection: Selection::Request(&old_version), ..apt };
+        let ranges = ReaderDescription { range_request: Some(&no_condition), ..apt };
+        let outdated_ranges = ReaderDescription { range_request: Some(&old_version), ..apt };
         let elsewhere = ReaderDescription { url: &other[0], sources: &other, ..apt };
 
         let head = CachedResponseHead { status: http::StatusCode::OK, headers: header_map(&[("etag", "\"new\"")]) };
@@ -197,29 +160,14 @@ mod tests {
             (outdated_ranges, untrusted, Some((false, true, true, false))),
         ] {
             let protections = permit_reading(reader, download).map(|it| it.protections);
-            let found = protections.map(|it| (it.has_other_mirror, it.falls_back, it.holds_back, it.part.is_some()));
+            let found = protections.map(|it| (it.has_other_mirror, it.falls_back, it.holds_back, it.reads_only_part));
             assert_eq!(found, expected, "{reader:?}, {download:?}");
         }
-        for (range, expected) in [
-            ("bytes=2-", (2..9, false, false)),
-            ("bytes=2-8", (2..9, false, false)),
-            ("bytes=2-7", (2..8, false, true)),
-            ("bytes=2-5,99-", (2..6, false, true)),
-            ("bytes=7-,2-3", (2..9, true, true)),
-        ] {
+        for (range, may_skip_end) in [("bytes=2-", false), ("bytes=2-5", true), ("bytes=2-5,99-", true)] {
             let request = header_map(&[("range", range)]);
-            let reader = ReaderDescription { selection: Selection::Request(&request), ..apt };
-            let part = permit_reading(reader, upstream).unwrap().protections.part.unwrap();
-            assert_eq!((part.start..part.end, part.has_gaps, part.may_skip_end), expected, "{range}");
+            let reader = ReaderDescription { range_request: Some(&request), ..apt };
+            assert_eq!(permit_reading(reader, upstream).unwrap().protections.may_skip_end, may_skip_end, "{range}");
         }
         assert_eq!([apt, elsewhere].map(|reader| permit_reading(reader, upstream).unwrap().head.headers.len()), [1, 0]);
-    }
-
-    #[test]
-    fn scattered_ranges_get_their_own_request_only_if_the_download_lacks_more_bytes() {
-        let one = Part::of(RequestedRanges::One(10..90), 100).unwrap();
-        let scattered = Part::of(RequestedRanges::Several(vec![10..11, 89..90]), 100).unwrap();
-        assert!(one.is_worth_own_request(1));
-        assert_eq!([80, 81].map(|missing| scattered.is_worth_own_request(missing)), [false, true]);
     }
 }

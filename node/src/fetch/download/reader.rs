@@ -16,7 +16,7 @@ use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
 use crate::content::{KeyHash, Url};
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
-use crate::rules::reading::{Part, ReaderProtections};
+use crate::rules::reading::ReaderProtections;
 use crate::store::run_blocking;
 use crate::upstream::Requester;
 
@@ -37,9 +37,13 @@ pub struct DownloadReader {
     withheld_bytes: u64,
     /// Until this time, the reader gets no bytes unless the download has ended.
     held_back_until: Option<Instant>,
-    /// Set if the client reads only a part of the file, together with the upstream URLs from the client's request.
-    part: Option<(Part, Vec<Url>)>,
-    /// What the client has got so far, if it [may skip the end](Part::may_skip_end).
+    /// Set if the client reads only a part of the file, which withholding the file's last bytes does not protect. The
+    /// value has the upstream URLs from the client's request.
+    urls_for_partial_read: Option<Vec<Url>>,
+    /// Whether the client's range may stop before the end of the file. Such a client waits for the digest check if the
+    /// mirror may have replaced the file.
+    may_skip_end: bool,
+    /// What such a client has got so far.
     read_version: ReadVersion,
 }
 
@@ -69,11 +73,13 @@ impl DownloadReader {
         download.had_readers.store(true, Ordering::Relaxed);
         // Wake the download, because some downloads pause while no client reads them.
         download.updates.notify_waiters();
-        let may_skip_end = protections.part.is_some_and(|part| part.may_skip_end);
         let response = download.unread_response.lock().take();
-        let response = response.filter(|it| !(may_skip_end && download.may_have_other_version(&it.supplier)));
+        let response =
+            response.filter(|it| !(protections.may_skip_end && download.may_have_other_version(&it.supplier)));
         let mut direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
-        if may_skip_end && let Some(stream) = &mut direct_stream {
+        if protections.may_skip_end
+            && let Some(stream) = &mut direct_stream
+        {
             stream.disregard_digest_for_resumption();
         }
 
@@ -86,6 +92,7 @@ impl DownloadReader {
             let age = download.engine.clock.now().since(download.started);
             Instant::now() + timeouts::DEADLINE.saturating_sub(age)
         });
+        let urls_for_partial_read = protections.reads_only_part.then(|| urls.to_vec());
         Self {
             download,
             direct_stream,
@@ -95,31 +102,27 @@ impl DownloadReader {
             accepts_mismatch: false,
             withheld_bytes: WITHHELD_TAIL_BYTES,
             held_back_until,
-            part: protections.part.map(|part| (part, urls.to_vec())),
+            urls_for_partial_read,
+            may_skip_end: protections.may_skip_end,
             read_version: ReadVersion::Nothing,
         }
     }
 
-    fn may_skip_end(&self) -> bool {
-        self.part.as_ref().is_some_and(|(part, _)| part.may_skip_end)
-    }
-
     fn must_withhold_all_bytes(&self) -> bool {
-        self.may_skip_end() && (self.download.has_unverified_peer_bytes() || self.download.may_mix_versions())
+        if self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes() {
+            return true;
+        }
+        self.may_skip_end && self.download.may_mix_versions()
     }
 
     /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server. A part
     /// of a long download waits only until the deadline, unless the client already has some of its bytes.
     async fn next_verified_chunk(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
-        let can_start_elsewhere = !matches!(self.read_version, ReadVersion::Confirmed);
-        let download = self.download.clone();
-        let stream = tokio::select! {
-            biased;
-            () = download.wait_for_completion() => None,
-            Some(stream) = self.open_part_after_deadline(&range), if can_start_elsewhere => Some(stream),
-        };
-        if let Some(stream) = stream {
-            return self.continue_with(stream, range).await;
+        let can_start_elsewhere = self.may_skip_end && !matches!(self.read_version, ReadVersion::Confirmed);
+        if can_start_elsewhere {
+            self.download.is_complete_by(Instant::now() + timeouts::DEADLINE).await;
+        } else {
+            self.download.wait_for_completion().await;
         }
         if self.download.committed_cache_entry().is_some() {
             let end = self.download.partial.end_of_received_data_at(range.start);
@@ -136,28 +139,16 @@ impl DownloadReader {
         {
             return Err(fault.clone());
         }
-        let stream = self.open_part(&range).await?;
+        let urls = self.urls_for_partial_read.as_deref().unwrap_or_default();
+        let fault = Fault::internal("the download could not be verified, and upstream did not send the range");
+        let mut stream = UncachedStream::from_fallback_urls(&self.download, urls, range.start, fault).await?;
+        // A digest check would include the download's own bytes before the range, which may be wrong.
+        stream.skip_digest_check();
         self.continue_with(stream, range).await
     }
 
-    /// Returns `None` if the download is the better source, or if the client's own server fails.
-    async fn open_part_after_deadline(&mut self, range: &Range<u64>) -> Option<UncachedStream> {
-        tokio::time::sleep(timeouts::DEADLINE).await;
-        let partial = &self.download.partial;
-        let missing_bytes = partial.total_length()?.saturating_sub(partial.received_byte_count());
-        self.part.as_ref().filter(|(part, _)| part.is_worth_own_request(missing_bytes))?;
-        self.open_part(range).await.ok()
-    }
-
-    /// Requests `range` and the rest of the client's part from the client's own server.
-    async fn open_part(&mut self, range: &Range<u64>) -> Result<UncachedStream, Fault> {
-        let fault = Fault::internal("the download could not be verified, and upstream did not send the range");
-        let Some((part, urls)) = &self.part else { return Err(fault) };
-        UncachedStream::for_range(&self.download, urls, range.start..part.end.max(range.end), fault).await
-    }
-
     async fn continue_with(&mut self, mut stream: UncachedStream, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        if self.may_skip_end() {
+        if self.may_skip_end {
             stream.disregard_digest_for_resumption();
         }
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
@@ -208,11 +199,11 @@ impl DownloadReader {
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn bytes_without_waiting(&self, range: Range<u64>) -> Option<Bytes> {
         let reads_only_file = self.direct_stream.is_none() && self.unverified_rests.is_empty();
-        if !reads_only_file || self.may_skip_end() || self.held_back_until.is_some() {
+        if !reads_only_file || self.may_skip_end || self.held_back_until.is_some() || self.must_withhold_all_bytes() {
             return None;
         }
         let end = self.download.readable_end_offset(range.start, self.withheld_bytes).min(range.end);
-        if end <= range.start {
+        if end <= range.start || self.must_withhold_all_bytes() {
             return None;
         }
         self.download.partial.try_read_bytes(range.start..end)
@@ -230,7 +221,7 @@ impl DownloadReader {
 
     async fn next_checked_chunk(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
         let chunk = self.next_chunk_with_fallback(range, needs_memory).await?;
-        if self.may_skip_end() && chunk.is_some() {
+        if self.may_skip_end && chunk.is_some() {
             self.check_version_of_latest_bytes()?;
         }
         Ok(chunk)
@@ -241,10 +232,7 @@ impl DownloadReader {
         range: Range<u64>,
         needs_memory: bool,
     ) -> Result<Option<Bytes>, Fault> {
-        // The verified file is faster than upstream, and fits the bytes of the same version that the client already has.
-        let can_use_file =
-            matches!(self.read_version, ReadVersion::Confirmed) && self.download.committed_cache_entry().is_some();
-        self.direct_stream.take_if(|stream| can_use_file || !stream.can_continue_at(range.start));
+        self.direct_stream.take_if(|stream| !stream.can_continue_at(range.start));
         if let Some(stream) = &mut self.direct_stream {
             return stream.next_chunk(range).await;
         }
@@ -315,7 +303,7 @@ impl DownloadReader {
     /// Returns whether the client has requested a range, and all received bytes are those of a direct request. Such a
     /// client does not wait for the digest check, which needs the bytes before its range too.
     fn reads_part_from_own_mirror(&self) -> bool {
-        self.part.as_ref().is_some_and(|(_, urls)| self.download.has_sole_supplier_among(urls))
+        self.urls_for_partial_read.as_ref().is_some_and(|urls| self.download.has_sole_supplier_among(urls))
     }
 
     /// Reads received bytes of the download's file. Its digest does not cover what the client has read from a rest, so
@@ -360,13 +348,6 @@ impl DownloadReader {
             if !rest.agrees_with(&self.download).await {
                 return Err(fault);
             }
-        }
-
-        // A client that has not received any bytes of its part need not share the fault of an untrusted peer.
-        let has_no_bytes = self.part.as_ref().is_some_and(|(part, _)| part.start == range.start);
-        if has_no_bytes && self.download.has_unverified_peer_bytes() {
-            let stream = self.open_part(&range).await?;
-            return self.continue_with(stream, range).await;
         }
 
         let download = &self.download;
@@ -418,10 +399,7 @@ fn find_next_bytes(
         });
     }
 
-    // A download from an untrusted peer would request the range from upstream, although that peer is about to send it.
-    if !download.has_unverified_peer_bytes() {
-        download.request_early(range.clone());
-    }
+    download.request_early(range.clone());
     other_mirrors.iter().find_map(|mirror| {
         let state = download.rests.lock().get(mirror).cloned()?;
         let RestState::Shared(rest) = state else { return Some(NextBytes::OwnStream) };

@@ -112,11 +112,11 @@ impl Receiver {
         receiver
     }
 
-    /// Creates the receiver for one client, which gets `range` of `download`. The range may extend beyond the file's end.
+    /// Creates the receiver for one client, which gets the content of `download` from offset `from` on.
     pub(super) fn for_stream(
         download: &Arc<Download>,
         sources: Sources,
-        range: Range<u64>,
+        from: u64,
         response: Option<OpenResponse>,
     ) -> Self {
         let search = SourceSearch::among_holders(Key(download.cache_key().0));
@@ -131,7 +131,7 @@ impl Receiver {
             properties(download, DownloadKind::Stream),
             search,
             source,
-            Some(range.start..range.end.min(total.unwrap_or(u64::MAX))),
+            Some(from..total.unwrap_or(u64::MAX)),
         );
         let mut receiver = Self::new(download, Arc::new(sources), scheduler, total, true);
         if let Some(response) = response {

@@ -49,7 +49,7 @@ pub(super) struct UncachedStream {
 impl UncachedStream {
     /// Creates a stream from the original response of `download`.
     pub(super) fn from_response(download: &Arc<Download>, response: OpenResponse) -> Self {
-        let mut stream = Self::new(download, sources_for_stream(download), 0..u64::MAX, Some(response));
+        let mut stream = Self::new(download, sources_for_stream(download), 0, Some(response));
         stream.set_verifier(StreamVerifier::new(download.object_metadata()));
         stream
     }
@@ -64,7 +64,7 @@ impl UncachedStream {
         from: u64,
         fault: Fault,
     ) -> Result<Self, Fault> {
-        Self::new(download, sources_for_stream(download), from..u64::MAX, None).start(fault).await
+        Self::new(download, sources_for_stream(download), from, None).start(fault).await
     }
 
     /// Creates an uncached stream that continues at offset `from` with the upstream URLs from the client's own request.
@@ -78,32 +78,16 @@ impl UncachedStream {
         from: u64,
         fault: Fault,
     ) -> Result<Self, Fault> {
-        Self::from_mirrors(download, urls, from..u64::MAX).start(fault).await
+        Self::new(download, Sources::for_stream_from_mirrors(urls.to_vec(), has_digest(download)), from, None)
+            .start(fault)
+            .await
     }
 
-    /// Like [`Self::from_fallback_urls`], but requests only `range`. There is no digest check, because it would include the
-    /// download's own bytes before the range, which may be wrong.
-    pub(super) async fn for_range(
-        download: &Arc<Download>,
-        urls: &[Url],
-        range: Range<u64>,
-        fault: Fault,
-    ) -> Result<Self, Fault> {
-        let mut stream = Self::from_mirrors(download, urls, range).start(fault).await?;
-        stream.skip_digest_check();
-        Ok(stream)
-    }
-
-    fn from_mirrors(download: &Arc<Download>, urls: &[Url], range: Range<u64>) -> Self {
-        Self::new(download, Sources::for_stream_from_mirrors(urls.to_vec(), has_digest(download)), range, None)
-    }
-
-    fn new(download: &Arc<Download>, sources: Sources, range: Range<u64>, response: Option<OpenResponse>) -> Self {
-        let position = range.start;
+    fn new(download: &Arc<Download>, sources: Sources, position: u64, response: Option<OpenResponse>) -> Self {
         Self {
             total: download.trusted_total_len(),
             download: download.clone(),
-            receiver: Receiver::for_stream(download, sources, range, response),
+            receiver: Receiver::for_stream(download, sources, position, response),
             supplier: None,
             has_one_supplier: position == 0,
             buffer: Bytes::new(),

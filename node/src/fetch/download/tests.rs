@@ -13,7 +13,7 @@ use crate::fetch::tests::handles_caching_in;
 use crate::fetch::{DownloadStarter, FetchComponents, NodeHandles};
 use crate::os::clock::Clock;
 use crate::os::test_process;
-use crate::rules::reading::{Part, ReaderProtections};
+use crate::rules::reading::ReaderProtections;
 use crate::store::{CachedResponseHead, DigestHasher, StoreObserver, WritePurpose};
 use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
 
@@ -240,12 +240,11 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
     let parameters =
         DownloadParameters::new(metadata, source, vec![url.clone()], HeaderMap::new(), Requester::for_tests());
     let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
-    let middle = TOTAL_BYTES / 4..TOTAL_BYTES * 3 / 4;
-    let part = Some(Part { start: middle.start, end: middle.end, has_gaps: false, may_skip_end: true });
-    let protections = ReaderProtections { part, ..ReaderProtections::default() };
+    let protections = ReaderProtections { reads_only_part: true, may_skip_end: true, ..ReaderProtections::default() };
     let mut reader = DownloadReader::new(download.clone(), protections, &[url]);
     wait_until(&download, || download.partial.received_byte_count() == TOTAL_BYTES / 2).await;
 
+    let middle = TOTAL_BYTES / 4..TOTAL_BYTES * 3 / 4;
     let mut received = Vec::new();
     let mut cut = Some(cut);
     loop {
