@@ -45,6 +45,12 @@ impl Proxy {
         } else {
             self.look_up_and_serve(request, needed).await
         };
+        let result = match result {
+            Ok(response) if response.is_withheld_range() => {
+                Ok(Box::pin(self.await_verification_or_forward(request, needed, response)).await)
+            }
+            result => result,
+        };
         let status = status_of(&result);
         if status == StatusCode::NOT_MODIFIED {
             self.0.snapshots.wait_for_arriving_top_level(&request.key).await;

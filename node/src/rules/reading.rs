@@ -7,6 +7,7 @@ use http::header::RANGE;
 
 use super::conditional::if_range_allows_range;
 use super::cross_server::{self, UnverifiedDownload};
+use super::ranges::{RequestedRanges, requested_ranges};
 use super::{CachedResponseHead, Provenance};
 use crate::content::{Url, is_same_origin};
 use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
@@ -30,6 +31,8 @@ pub struct DownloadFacts<'a> {
     pub head: &'a CachedResponseHead,
     /// The length in bytes, unless it is unknown or only an untrusted peer has stated it.
     pub trusted_total: Option<u64>,
+    /// The offset before which all bytes have arrived.
+    pub first_missing_offset: u64,
     /// Whether the download has a digest that only one sequence of bytes matches.
     pub has_exact_digest: bool,
     /// The upstream URLs that the download tries if its source fails.
@@ -87,11 +90,20 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     let falls_back = own_url.is_some() && (has_other_mirror || has_foreign_source || holds_back);
 
     // The client gets the whole file instead of ranges if the length is unknown.
-    let reads_only_part =
-        total.is_some() && reader.range_request.is_some_and(|request| if_range_allows_range(request, &head.headers));
+    let reads_only_part = total.is_some()
+        && reader.range_request.is_some_and(|request| {
+            if_range_allows_range(request, &head.headers) && !follows_download(request, &head.headers, download)
+        });
     let may_skip_end = reads_only_part && !reader.range_request.is_some_and(requests_rest_of_file);
     let protections = ReaderProtections { has_other_mirror, falls_back, holds_back, reads_only_part, may_skip_end };
     Some(ReadPermission { head, total, protections })
+}
+
+/// Returns whether `request` selects the rest of the file from an offset that the download has reached. Its client reads
+/// like one of the whole file, so the withheld end protects it, and keeps it waiting only briefly.
+fn follows_download(request: &HeaderMap, content: &HeaderMap, download: DownloadFacts<'_>) -> bool {
+    let RequestedRanges::One(range) = requested_ranges(request, content, download.trusted_total) else { return false };
+    range.start <= download.first_missing_offset && Some(range.end) == download.trusted_total
 }
 
 /// Returns whether `request` has a single range with an open end, as when a client resumes its download.
@@ -135,6 +147,7 @@ mod tests {
             unverified: UnverifiedDownload { url: &own[0], provenance, total: Some(9), has_failed_before: false },
             head: &head,
             trusted_total: Some(9),
+            first_missing_offset: 1,
             has_exact_digest: true,
             mirrors: &own,
             current_mirror: None,
@@ -163,10 +176,19 @@ mod tests {
             let found = protections.map(|it| (it.has_other_mirror, it.falls_back, it.holds_back, it.reads_only_part));
             assert_eq!(found, expected, "{reader:?}, {download:?}");
         }
-        for (range, may_skip_end) in [("bytes=2-", false), ("bytes=2-5", true), ("bytes=2-5,99-", true)] {
+        for (range, expected) in [
+            ("bytes=1-", (false, false)),
+            ("bytes=1-8", (false, false)),
+            ("bytes=1-7", (true, true)),
+            ("bytes=0-0,2-8", (true, true)),
+            ("bytes=2-", (true, false)),
+            ("bytes=2-8", (true, true)),
+            ("bytes=2-5,99-", (true, true)),
+        ] {
             let request = header_map(&[("range", range)]);
             let reader = ReaderDescription { range_request: Some(&request), ..apt };
-            assert_eq!(permit_reading(reader, upstream).unwrap().protections.may_skip_end, may_skip_end, "{range}");
+            let protections = permit_reading(reader, upstream).unwrap().protections;
+            assert_eq!((protections.reads_only_part, protections.may_skip_end), expected, "{range}");
         }
         assert_eq!([apt, elsewhere].map(|reader| permit_reading(reader, upstream).unwrap().head.headers.len()), [1, 0]);
     }

@@ -128,6 +128,53 @@ fn byte_range_of_a_forged_copy_is_never_served() {
     site[0].wait_for_log("does not match the digest");
 }
 
+/// Starts a workstation with a peer that needs twice the deadline to send `offered` as the package `hello`. Upstream has
+/// `genuine`. Both must have about 130,000 bytes.
+fn start_workstation_with_slow_peer(origin: &Origin, genuine: &[u8], offered: &[u8]) -> (Node, CorruptPeer) {
+    publish_deb_repository(origin, 3, &[("hello", genuine)]);
+    let node = start_site_with_roles(origin.address(), &["workstation"]).remove(0);
+    fetch_metadata(&node, origin);
+    let behaviour = PeerBehaviour { claimed_digest: sha256(genuine), trickles: true, ..PeerBehaviour::default() };
+    let peer = start_faulty_peer(&node, &origin.url(&pool_path("hello")), offered, behaviour);
+    (node, peer)
+}
+
+#[test]
+fn range_that_reaches_the_end_of_a_forged_copy_is_never_completed_with_it() {
+    let origin = Origin::start();
+    let [genuine, forged] = [1, 2].map(|seed| pseudo_random_bytes(seed, 130_000));
+    let (node, _liar) = start_workstation_with_slow_peer(&origin, &genuine, &forged);
+    let response = node.get_with_headers(&origin.url(&pool_path("hello")), &["Range: bytes=1000-129999"]);
+    assert!(!response.complete || response.body == genuine[1000..], "{}", node.log());
+    assert!(bytes_from_peers(&node) > 0);
+}
+
+#[test]
+fn ranges_of_a_slow_peers_copy_cause_no_request_for_the_whole_file() {
+    for ranges in ["0-999", "0-9,-10"] {
+        let origin = Origin::start();
+        let genuine = pseudo_random_bytes(1, 130_000);
+        let (node, _peer) = start_workstation_with_slow_peer(&origin, &genuine, &genuine);
+        let response = node.get_with_headers(&origin.url(&pool_path("hello")), &[&format!("Range: bytes={ranges}")]);
+        let has_first_range = response.body.windows(10).any(|bytes| bytes == &genuine[..10]);
+        assert!(response.complete && has_first_range, "{ranges}: {}", node.log());
+        for request in origin.requests(&pool_path("hello")) {
+            let range = request.headers.get("range").map(String::as_str);
+            assert!(!matches!(range, None | Some("bytes=0-" | "bytes=0-129999")), "{ranges} has caused {range:?}");
+        }
+    }
+}
+
+#[test]
+fn range_of_a_slow_peers_copy_is_served_while_upstream_is_down() {
+    let origin = Origin::start();
+    let genuine = pseudo_random_bytes(1, 130_000);
+    let (node, _peer) = start_workstation_with_slow_peer(&origin, &genuine, &genuine);
+    origin.set_down(true);
+    let response = node.get_with_headers(&origin.url(&pool_path("hello")), &["Range: bytes=1000-1999"]);
+    assert!(response.complete && response.body == genuine[1000..2000], "{}", node.log());
+}
+
 #[test]
 fn byte_range_of_a_damaged_file_is_not_replaced_with_forged_bytes() {
     let origin = Origin::start();

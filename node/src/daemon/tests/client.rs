@@ -112,7 +112,8 @@ async fn exchange(
 fn build_request(client: Client, host: &str, target: &str) -> Request<Empty<Bytes>> {
     let mut request = Request::builder().method(client.method).uri(target).header("host", host);
     if let Some(offset) = client.resumes_at {
-        request = request.header("range", format!("bytes={offset}-"));
+        let last = client.stops_at.map(|end| (end - 1).to_string()).unwrap_or_default();
+        request = request.header("range", format!("bytes={offset}-{last}"));
     }
     request.body(Empty::new()).unwrap()
 }

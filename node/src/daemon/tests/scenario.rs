@@ -112,6 +112,8 @@ pub(super) struct Client {
     pub(super) file: File,
     /// The offset at which the client resumes an earlier download.
     pub(super) resumes_at: Option<usize>,
+    /// The offset before which that range ends, unless it is open.
+    pub(super) stops_at: Option<usize>,
     pub(super) starts_at: Duration,
     pub(super) leaves_after: Duration,
     pub(super) expectation: Expectation,
@@ -126,6 +128,7 @@ impl Client {
             method: "GET",
             file,
             resumes_at: None,
+            stops_at: None,
             starts_at: Duration::from_secs(1),
             leaves_after: Duration::from_secs(120),
             expectation: Expectation::SameAsDirect,

@@ -75,7 +75,10 @@ fn has_wrong_content(scenario: &Scenario, client: &Client, reception: &Reception
         }
     }
     let offset = client.resumes_at.unwrap_or(0);
-    let content_of = |version| Some(scenario.repository.content(client.file, version)?.slice(offset..));
+    let content_of = |version| {
+        let content = scenario.repository.content(client.file, version)?;
+        Some(content.slice(offset..client.stops_at.unwrap_or(content.len())))
+    };
     let mut contents = versions.into_iter().filter_map(content_of);
     if reception.is_complete {
         !contents.any(|content| content == reception.body)

@@ -108,6 +108,11 @@ impl DownloadReader {
         }
     }
 
+    /// Returns whether the client's range may stop before the end of the file, and must wait for the verification.
+    pub(crate) fn is_withheld_range(&self) -> bool {
+        self.may_skip_end && self.must_withhold_all_bytes()
+    }
+
     fn must_withhold_all_bytes(&self) -> bool {
         if self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes() {
             return true;
