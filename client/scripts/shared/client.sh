@@ -111,19 +111,18 @@ request_with_node_login() { # URL
 # Reads $user_agent.
 print_response() { # SECONDS URL
   bypass_proxy "$2"
-  # With this header, a `live` URL never redirects to the node itself, and omits the target of any other redirect.
-  # BusyBox's wget would follow it to a mirror that may be silent, where its TLS helper outlives the timeout and keeps the
-  # output open. Other URLs could forward the header.
-  case ${2#http://*/} in -/live/*) probe_header='Imirror-Probe: 1' ;; *) probe_header='' ;; esac
   if command -v curl >/dev/null; then
-    exec_curl -i -m "$1" ${probe_header:+"-H$probe_header"} "$2"
+    exec_curl -i -m "$1" "$2"
   elif ! command -v wget >/dev/null; then
     print_headers_with_apt "$@"
   elif wget --version | grep -q Wget2; then
     # wget2 ignores -S if the file goes to standard output.
     run_wget "$1" -q --save-headers --content-on-error --max-redirect 0 -U "$user_agent" -O - "$2"
   else
-    run_wget "$1" -qS -U "$user_agent" ${probe_header:+"--header=$probe_header"} -O - "$2" 2>&1
+    # With this header, a `live` URL omits the target of its redirect. BusyBox's wget would follow it to a mirror that may
+    # be silent, where its TLS helper outlives the timeout and keeps the output open. Other URLs could forward the header.
+    case ${2#http://*/} in -/live/*) probe_option='--header=Imirror-Probe: 1' ;; *) probe_option='' ;; esac
+    run_wget "$1" -qS -U "$user_agent" ${probe_option:+"$probe_option"} -O - "$2" 2>&1
   fi
 } </dev/null 2>/dev/null
 

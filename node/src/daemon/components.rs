@@ -341,7 +341,6 @@ impl Components {
             clock: self.clock.clone(),
             run_reports: Default::default(),
             early_requests: Default::default(),
-            repeated_requests: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
             client_quota: Default::default(),

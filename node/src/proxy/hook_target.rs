@@ -1,7 +1,6 @@
 //! Parses the URLs with which a hook extends its package manager's list of mirrors:
 //!
-//! * `/-/live/MIRROR/PATH`, with an optional `run-RUN/`, `command-RUN/` or `spare/` before MIRROR. The node's own
-//!   redirect inserts `again-ID/` before all of these
+//! * `/-/live/MIRROR/PATH`, with an optional `run-RUN/`, `command-RUN/` or `spare/` before MIRROR
 //! * `/-/early/run-RUN/MIRROR/PATH`, or the same with `command-RUN`
 //! * `/-/expect/sha256:HEX/MIRROR/PATH`
 //! * `/-/kept/RUN/MIRROR/-or-/MIRROR/-file-/PATH`
@@ -69,14 +68,7 @@ pub fn parse_run(text: &str) -> Option<u64> {
     if is_valid { u64::from_str_radix(text, 16).ok() } else { None }
 }
 
-/// Splits `again-ID/REST`, to which the node redirects pacman while it is waiting. Any other text has no ID.
-pub fn split_repetition(text: &str) -> (Option<u64>, &str) {
-    let parts = text.strip_prefix("again-").and_then(|text| text.split_once('/'));
-    parts.and_then(|(id, rest)| Some((Some(parse_run(id)?), rest))).unwrap_or((None, text))
-}
-
 fn parse_live(text: &str) -> Result<HookTarget, Fault> {
-    let (_, text) = split_repetition(text);
     if let Some(rest) = text.strip_prefix("spare/") {
         return parse_url(rest).map(HookTarget::Spare);
     }
@@ -174,8 +166,6 @@ mod tests {
             ("/-/live/run-1f/HTTPS/example.org:8443/a", "live Some(31) https://example.org:8443/a"),
             ("/-/live/run-1.example.org/a", "live None http://run-1.example.org/a"),
             ("/-/live/spare/example.org/a", "spare http://example.org/a"),
-            ("/-/live/again-2a/command-1f/example.org/a", "live Some(31) http://example.org/a"),
-            ("/-/live/again-1.example.org/a", "live None http://again-1.example.org/a"),
             ("/-/live/mirror:80/a", "live None http://mirror/a"),
             (
                 "/-/kept/0a/example.org/d//-or-/HTTPS///b.example.org/-file-//x/-file-/y",

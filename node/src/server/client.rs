@@ -34,7 +34,6 @@ use super::meter::{RequestTarget, ResponseRecorder};
 use super::peeking_stream::RequestPeekingStream;
 use super::pipeline::RequestPipeline;
 use super::redirected::HostIsNodeCache;
-use super::repeated_requests::RepeatedRequests;
 use crate::cluster::site::Site;
 use crate::config;
 use crate::family::package_manager_for_user_agent;
@@ -139,7 +138,6 @@ pub struct ClientService {
     pub clock: Clock,
     pub run_reports: super::run_reports::RunReports,
     pub early_requests: EarlyRequests<EarlyResponse>,
-    pub repeated_requests: RepeatedRequests,
     pub hosts: HostIsNodeCache,
     pub read_ahead: ReadAheadLimiter,
     /// Each open CONNECT tunnel holds one permit.

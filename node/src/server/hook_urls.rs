@@ -69,8 +69,8 @@ pub(super) fn top_level_metadata_for_optional_file(file: &Url) -> Option<Url> {
     top_level.ok().filter(|url| root::locate_top_level_metadata(url).is_some())
 }
 
-/// The request header with which a hook says that it will follow no redirect. A redirect then has no `Location`, because
-/// BusyBox's wget would follow it anyway, and send the mirror a request that the package manager does not need.
+/// The request header with which a hook asks for a redirect without `Location`. BusyBox's wget has no option to
+/// disable redirects, and would send the mirror a request that the package manager does not need.
 const PROBE_HEADER: &str = "imirror-probe";
 
 impl ClientService {
@@ -81,7 +81,7 @@ impl ClientService {
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         let is_probe = request.headers_mut().remove(PROBE_HEADER).is_some();
-        let mut response = self.serve_hook_target(request, target, is_probe, recorder).await?;
+        let mut response = self.serve_hook_target(request, target, recorder).await?;
         if is_probe {
             response.headers.remove(LOCATION);
         }
@@ -92,7 +92,6 @@ impl ClientService {
         &self,
         mut request: Request<Option<Incoming>>,
         target: HookTarget,
-        is_probe: bool,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         let (url, run) = match target {
@@ -142,27 +141,18 @@ impl ClientService {
             let response = response.unwrap_or_else(|fault| self.record_and_report_fault(&fault, recorder));
             return Ok(response.or_redirect_to_upstream(&url));
         }
-        let live_target = request.uri().path_and_query().cloned();
-        let request = match self.admit_client_request(request, file.upstream_url(), file, recorder) {
-            Ok((request, _)) => request,
-            Err(refusal) => return Ok(self.record_and_report_fault(&refusal, recorder).into_redirect_to(&url)),
-        };
-        let is_top_level = root::locate_top_level_metadata(&url).is_some();
-        let is_database = is_top_level && classify_url(&url).family == Some(Family::Arch);
-        let has_pacmans_timeout = is_database && request.method == Method::GET && !is_probe;
-        let request = ClientRequest { needs_new_confirmation: is_top_level, ..request };
-
-        let service = recorder.client().service.clone();
-        let handling = Box::pin(async move {
-            let response = service.serve_live_metadata(&request, &url, run).await;
-            if let Some(run) = run {
-                service.request_database_signature_early(&request, &url, run, &response);
+        Ok(match self.admit_client_request(request, file.upstream_url(), file, recorder) {
+            Ok((request, _)) => {
+                let needs_new_confirmation = root::locate_top_level_metadata(&url).is_some();
+                let request = ClientRequest { needs_new_confirmation, ..request };
+                let response = Box::pin(self.serve_live_metadata(&request, &url, run)).await;
+                if let Some(run) = run {
+                    recorder.client().service.request_database_signature_early(&request, &url, run, &response);
+                }
+                response
             }
-            response
-        });
-        let Some(target) = live_target.filter(|_| has_pacmans_timeout) else { return Ok(handling.await) };
-        let client = recorder.client().address;
-        Ok(self.repeated_requests.respond_or_redirect(client, target.as_str(), &mut recorder.presence, handling).await)
+            Err(refusal) => self.record_and_report_fault(&refusal, recorder).into_redirect_to(&url),
+        })
     }
 
     pub(super) fn file_on_mirror(&self, url: Url) -> NamedFile {

@@ -27,7 +27,6 @@ pub mod peer;
 mod pipeline;
 mod private_route;
 pub mod redirected;
-mod repeated_requests;
 mod routes;
 mod run_reports;
 mod stale_metadata;

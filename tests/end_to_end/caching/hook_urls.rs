@@ -6,7 +6,6 @@ use imirror_tests::metadata::{
 };
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::pseudo_random_bytes;
 use imirror_tests::site::{start_site_for_origins, wait_until_all_know_object_count};
 
 const DATABASE_PATH: &str = "/core/core.db";
@@ -50,28 +49,6 @@ fn live_url_redirects_to_its_mirror_unless_that_confirms_the_metadata() {
         mirror.put(DATABASE_PATH, database.with_misbehaviour(failure));
         assert_redirects_to(&get_live(&node, &mirror, DATABASE_PATH), &mirror.url(DATABASE_PATH));
     }
-}
-
-#[test]
-fn pacman_is_kept_waiting_for_its_database_while_the_mirror_sends_another_file() {
-    let mirror = Origin::start();
-    let node = Node::start(&[mirror.address()], "");
-    publish_arch_repository(&mirror, 1, b"build");
-    let database = mirror.page(DATABASE_PATH);
-    mirror.put(DATABASE_PATH, database.clone().with_misbehaviour(Misbehaviour::NoResponse));
-    let package = pool_path("large");
-    mirror.put(&package, Page::new(pseudo_random_bytes(1, 300_000)).with_misbehaviour(Misbehaviour::TrickleFrom(0)));
-
-    let redirect = std::thread::scope(|scope| {
-        scope.spawn(|| get_live(&node, &mirror, &package));
-        node.wait_for(|| !mirror.requests(&package).is_empty());
-        let redirect = get_live(&node, &mirror, DATABASE_PATH);
-        mirror.release_stalled_responses();
-        redirect
-    });
-    assert_eq!(redirect.status, 307);
-    assert_eq!(node.get(redirect.header("location").unwrap()).body, *database.body);
-    assert_eq!(mirror.requests(DATABASE_PATH).len(), 1);
 }
 
 #[test]

@@ -126,7 +126,6 @@ impl TestNode {
             clock: clock.clone(),
             run_reports: Default::default(),
             early_requests: Default::default(),
-            repeated_requests: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
             client_quota: Default::default(),
