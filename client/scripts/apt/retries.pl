@@ -1,9 +1,11 @@
 
 # --- Retries of top-level metadata. apt retries after a brief failure of its mirror, and an old copy must not prevent
-# that. This program makes those retries itself, because apt 2.3.7 to 3.1.2 hangs if it queues one source's indexes while
-# another source on the same host waits for a retry. If such an apt is retrying a source that has no old copy, the other
-# sources therefore get their errors too, and their old copies only in apt's last round. Sources with a mirror list
-# need a placeholder instead, because apt counts their retries across all mirrors, and can send them one at a time.
+# that. This program makes those retries itself, because apt from 2.3.7 hangs if it queues one source's indexes while
+# another source on the same host waits for a retry. apt 3.0.3 and 3.1.3 have fixed that.
+#
+# If such an apt is retrying a source that has no old copy, the other sources therefore get their errors too, and their
+# old copies only in apt's last round. Sources with a mirror list need a placeholder instead, because apt counts their
+# retries across all mirrors, and can send them one at a time.
 
 # An attempt that has taken this many seconds has outlasted apt's default delays, and is not repeated. Each repetition
 # would wait for the same timeouts.
@@ -12,8 +14,11 @@ my $BRIEF_FAILURE_MAX = 7;
 # The seconds by which apt's timer for a retry can lag behind this program's.
 my $APT_TIMER_SLACK = 0.5;
 
-# For each URL of top-level metadata: when its attempt began, how often it has failed, and how often apt has seen that.
-my (%attempt_times, %failure_counts, %reported_counts);
+# For each URL of top-level metadata: when its attempt began, and how often it has failed.
+my (%attempt_times, %failure_counts);
+
+# For each URL, how many of its errors apt has seen that can make it hang.
+my %reported_counts;
 
 # The retries that apt is expected to make, keyed by their URL. Each has the time when it is `due`, and `is_last`.
 my %apt_retries;
@@ -40,7 +45,10 @@ sub delays_retries {
   return has_apt_version(2, 3, 7) && (!length $setting{$name} || is_enabled($name));
 }
 
-sub can_apt_hang { return retries_max() && delays_retries() && !has_apt_version(3, 1, 3) }
+sub can_apt_hang {
+  my $has_fix = has_apt_version(3, 1, 3) || has_apt_version(3, 0, 3) && !has_apt_version(3, 1, 0);
+  return retries_max() && delays_retries() && !$has_fix;
+}
 
 # Returns the seconds that apt waits before the retry with this number, which starts at 1.
 sub delay_of_retry {
@@ -135,44 +143,49 @@ sub can_old_copy_cause_hang {
   return scalar grep { is_top_level_metadata($requests{$_}[0]) } @running;
 }
 
-# --- Placeholders. apt hangs only if a file joins a queue in which nothing is running. While a source with a mirror list
-# may be waiting for a retry, an auxiliary request for an empty file therefore runs in the same queue. When that request
-# ends, apt starts all files that are due. If apt makes no retry, the placeholder only delays this host by one second.
+# --- Placeholders. apt hangs only if a file joins a queue in which nothing is running. While a mirror list or one of its
+# files may be waiting for a retry, an auxiliary request for an empty file therefore runs in the same queue. When that
+# request ends, apt starts all files that are due. If apt makes no retry, the placeholder only delays this host briefly.
 
 my $placeholder_count = 0;
 
 # Makes apt queue a placeholder. This must precede the error, because apt accepts it only for an unfinished request.
 sub request_placeholder {
   my ($request, $error) = @_;
-  return if !field($request, 'Index-File') || !is_from_mirror_list($request);
+  my $is_list = field($request, 'Filename') =~ m{/auxfiles/[^/]*\z};
+  return if !$is_list && !(field($request, 'Index-File') && is_from_mirror_list($request));
   return if !is_transient($error) || !can_apt_hang();
   my $uri = field($request, 'URI');
   my $count = ++$reported_counts{$uri};
   return if $count > retries_max();
-  my $url = server_of($uri) =~ s{//[^/]*@}{//}r . "/imirror-placeholder-$$-" . ++$placeholder_count;
-  $placeholders{$url} = {delay => delay_of_retry($count)};
+  my ($name, $delay) = ("imirror-placeholder-$$-" . ++$placeholder_count, delay_of_retry($count) + $APT_TIMER_SLACK);
+  $placeholders{$name} = {due => uptime() + $delay, latest => time + $delay + 1};
+  my $url = server_of($uri) =~ s{//[^/]*@}{//}r . "/$name";
   return queue_message($apt,
     "351 Aux Request\nURI: $uri\nAux-URI: $url\nAux-ShortDesc: Retry\nAux-Description: Waiting for a retry\n");
 }
 
-# Returns false unless apt's message concerns a placeholder. apt requests it after it has set the timer for the retry,
-# and sends the same message again when the placeholder has ended.
+# Returns false unless apt's message concerns a placeholder. apt's first message starts the placeholder. The second one
+# reports its end, and causes its file to be deleted.
 sub handle_placeholder {
   my ($message) = @_;
   my $url = field($message, 'URI');
-  my $placeholder = $placeholders{$url} or return 0;
+  # apt can respell the server in the URL, so only the name identifies a placeholder.
+  my $name = $url =~ s{.*/}{}r;
+  my $placeholder = $placeholders{$name} or return 0;
   if (defined $placeholder->{file}) {
-    unlink delete($placeholders{$url})->{file};
+    unlink delete($placeholders{$name})->{file};
   } else {
-    @{$placeholder}{qw(file due)} = (field($message, 'Filename'), uptime() + $placeholder->{delay});
+    @{$placeholder}{qw(running_url file)} = ($url, field($message, 'Filename'));
   }
   return 1;
 }
 
 sub end_due_placeholders {
-  for my $url (grep { defined $placeholders{$_}{due} && uptime() > $placeholders{$_}{due} } keys %placeholders) {
-    delete $placeholders{$url}{due};
-    my $path = $placeholders{$url}{file};
+  for my $placeholder (grep { $_->{running_url} } values %placeholders) {
+    # Some containers have a constant /proc/uptime.
+    next if uptime() < $placeholder->{due} && time < $placeholder->{latest};
+    my ($url, $path) = (delete $placeholder->{running_url}, $placeholder->{file});
     if (open my $file, '>', $path) { close $file or debug("$path: $!") }
     queue_message($apt, "201 URI Done\nURI: $url\nFilename: $path\n");
   }

@@ -63,8 +63,8 @@ my %requests;
 # `request`, and the time when its retry is `due`. Without that time, it waits for its old copy.
 my %postponed;
 
-# The requests that keep apt's queue running until a retry, keyed by their URL. Each has its `delay`, and once apt has
-# started it, its `file` and the time when it is `due`.
+# The requests that keep apt's queue running until a retry, keyed by their file name. Each is `due` at an uptime, and
+# at the `latest` at a time of day. Once apt has started it, it has a `file`, and until its end a `running_url`.
 my %placeholders;
 
 # The URLs that have failed on the node, and that apt will request again.
