@@ -6,9 +6,9 @@
 
 # Parses pacman's arguments. $flags holds the operation as short options; the letter `p` marks any command that the
 # wrapper must pass to pacman unchanged, such as one whose configuration file is missing or is a pipe.
-# Sets $flags, $config, $root, $arch, $noconfirm, $is_debugging, $has_targets.
+# Sets $flags, $config, $root, $arch, $noconfirm, $is_debugging, $has_targets, $disables_timeout.
 parse_arguments() { # ARGUMENT…
-  flags='' config='' root='' arch='' noconfirm='' is_debugging='' has_targets=''
+  flags='' config='' root='' arch='' noconfirm='' is_debugging='' has_targets='' disables_timeout=''
   while [ $# -gt 0 ]; do
     case $1 in
       --) has_targets=yes && break ;;
@@ -29,6 +29,7 @@ parse_arguments() { # ARGUMENT…
       --noconfirm) noconfirm=yes ;;
       --confirm) noconfirm='' ;;
       --debug*) is_debugging=yes ;;
+      --disable-d*) disables_timeout=yes ;;
       --*) ;;
       -*r*)
         root=${1#*r}
@@ -154,11 +155,15 @@ add_servers() {
 port_spellings=' ' next_zeros='' names_run=''
 # Appends a `Server` line. pacman skips a HOST:PORT after three errors, so that one mirror's errors would end the use of
 # the node for all. The node's port is therefore spelled with another number of zeros for each mirror.
-# Reads $node, $mirror, $position, $names_run. Sets $server_lines, $port_spellings, $next_zeros, $has_direct_server.
+# Reads $node, $mirror, $position, $names_run and the variables of `refreshes_without_timeout`.
+# Sets $server_lines, $port_spellings, $next_zeros, $has_direct_server.
 add_server() { # KIND URL
   case $1:$2 in
     live:* | kept:*)
       if [ -n "$names_run" ]; then name_run_in live "$2" && set -- "$1" "$url_with_run"; fi
+      case $2 in
+        "http://$node/-/live/"*) ! refreshes_without_timeout || set -- "$1" "http://$node/-/live/no-timeout/${2#*/-/live/}" ;;
+      esac
       server_of "$mirror"
       [ "$1" = live ] || server=kept position=0
       case $port_spellings in
@@ -172,6 +177,15 @@ add_server() { # KIND URL
     direct:*) [ "$position" -gt $LIVE_ENTRIES_MAX ] || has_direct_server=yes ;;
   esac
   server_lines="${server_lines}Server = $2$newline"
+}
+
+# Succeeds if pacman downloads databases, and waits for them longer than ten seconds. The node otherwise redirects pacman
+# to the mirror just before that timeout.
+# Reads $flags, $original_settings, $disables_timeout.
+refreshes_without_timeout() {
+  case $flags in *y*) ;; *) return 1 ;; esac
+  case $original_settings in *"${newline}XferCommand = "* | *"${newline}DisableDownloadTimeout$newline"*) return 0 ;; esac
+  [ -n "$disables_timeout" ]
 }
 
 # Succeeds if this SigLevel requires trusted signatures on the packages or on the database.

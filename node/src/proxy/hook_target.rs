@@ -1,6 +1,7 @@
 //! Parses the URLs with which a hook extends its package manager's list of mirrors:
 //!
-//! * `/-/live/MIRROR/PATH`, with an optional `run-RUN/`, `command-RUN/` or `spare/` before MIRROR
+//! * `/-/live/MIRROR/PATH`, with an optional `run-RUN/`, `command-RUN/` or `spare/` before MIRROR. `no-timeout/` can come
+//!   before the run
 //! * `/-/early/run-RUN/MIRROR/PATH`, or the same with `command-RUN`
 //! * `/-/expect/sha256:HEX/MIRROR/PATH`
 //! * `/-/kept/RUN/MIRROR/-or-/MIRROR/-file-/PATH`
@@ -27,25 +28,18 @@ pub enum HookTarget {
     Live {
         url: Url,
         run: Option<HookRun>,
+        /// False if the hook has stated that pacman's download timeout does not apply.
+        has_timeout: bool,
     },
     /// The hook's request for a live URL that the package manager is about to request.
-    Early {
-        url: Url,
-        run: HookRun,
-    },
+    Early { url: Url, run: HookRun },
     /// An ordinary request for a file, with the digest that the client expects.
-    Expecting {
-        url: Url,
-        digest: Digest,
-    },
+    Expecting { url: Url, digest: Digest },
     /// A repetition of a live URL, which only gives dnf more connections. It has no top-level metadata, so that dnf waits
     /// for a silent mirror only once.
     Spare(Url),
     /// `urls` has the file's URL on each mirror, and is never empty.
-    Kept {
-        urls: Vec<Url>,
-        run: u64,
-    },
+    Kept { urls: Vec<Url>, run: u64 },
 }
 
 impl HookTarget {
@@ -72,10 +66,9 @@ fn parse_live(text: &str) -> Result<HookTarget, Fault> {
     if let Some(rest) = text.strip_prefix("spare/") {
         return parse_url(rest).map(HookTarget::Spare);
     }
-    match split_run(text) {
-        Some((run, rest)) => Ok(HookTarget::Live { url: parse_url(rest)?, run: Some(run) }),
-        None => Ok(HookTarget::Live { url: parse_url(text)?, run: None }),
-    }
+    let (has_timeout, text) = text.strip_prefix("no-timeout/").map_or((true, text), |rest| (false, rest));
+    let (run, text) = split_run(text).map_or((None, text), |(run, rest)| (Some(run), rest));
+    Ok(HookTarget::Live { url: parse_url(text)?, run, has_timeout })
 }
 
 fn parse_early(text: &str) -> Result<HookTarget, Fault> {
@@ -146,7 +139,9 @@ mod tests {
 
     fn describe(target: &str) -> String {
         match HookTarget::parse(target) {
-            Some(Ok(HookTarget::Live { url, run })) => format!("live {:?} {url}", run.map(|run| run.id)),
+            Some(Ok(HookTarget::Live { url, run, has_timeout })) => {
+                format!("live {:?} {url}{}", run.map(|run| run.id), if has_timeout { "" } else { " without timeout" })
+            }
             Some(Ok(HookTarget::Early { url, run })) => format!("early {} {} {url}", run.id, run.accepts_held_update),
             Some(Ok(HookTarget::Expecting { url, digest })) => format!("expect {} {url}", &digest.hex()[..2]),
             Some(Ok(HookTarget::Kept { urls, run })) => {
@@ -166,6 +161,8 @@ mod tests {
             ("/-/live/run-1f/HTTPS/example.org:8443/a", "live Some(31) https://example.org:8443/a"),
             ("/-/live/run-1.example.org/a", "live None http://run-1.example.org/a"),
             ("/-/live/spare/example.org/a", "spare http://example.org/a"),
+            ("/-/live/no-timeout/example.org/a", "live None http://example.org/a without timeout"),
+            ("/-/live/no-timeout/command-1f/example.org/a", "live Some(31) http://example.org/a without timeout"),
             ("/-/live/mirror:80/a", "live None http://mirror/a"),
             (
                 "/-/kept/0a/example.org/d//-or-/HTTPS///b.example.org/-file-//x/-file-/y",

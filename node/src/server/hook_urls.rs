@@ -10,6 +10,7 @@ use std::time::Duration;
 use http::header::{CACHE_CONTROL, LOCATION};
 use http::{HeaderValue, Method, Request, StatusCode};
 use hyper::body::Incoming;
+use tokio::time::timeout;
 
 use super::admission::NamedFile;
 use super::client::ClientService;
@@ -32,6 +33,10 @@ use crate::telemetry::Outcome;
 /// seconds, and would then skip a mirror that is silent only for the node.
 const SILENCE_BEFORE_REDIRECT: Duration = Duration::from_secs(8);
 
+/// The longest wait for pacman's metadata. The node can need more than pacman's ten seconds although the mirror is not
+/// silent, because it first waits for a peer or for another client's request.
+const PACMAN_WAIT_MAX: Duration = Duration::from_secs(9);
+
 /// One attempt to get a file that is not a package from its mirror.
 pub(super) struct MirrorAttempt {
     /// The response, or the reason why there is none.
@@ -51,6 +56,11 @@ fn is_final_refusal(url: &Url, response: &ProxyResponse) -> bool {
     }
     let is_missing = matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
     is_missing && root::locate_top_level_metadata(url).is_none()
+}
+
+fn redirect_to_mirror(url: &Url, reason: &'static str) -> ProxyResponse {
+    tracing::debug!(%url, reason, "redirecting the client to its mirror");
+    ProxyResponse::from_reason(StatusCode::BAD_GATEWAY, reason).into_redirect_to(url)
 }
 
 /// The suffixes with which clients request the signature or the key of top-level metadata.
@@ -94,7 +104,7 @@ impl ClientService {
         target: HookTarget,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
-        let (url, run) = match target {
+        let (url, run, has_timeout) = match target {
             HookTarget::Kept { urls, run } => {
                 let mut response = self.serve_kept_copy(&request, &urls, run, recorder).await?;
                 // apt's hook only tests whether a copy exists, and may then reach its mirror after all.
@@ -108,8 +118,8 @@ impl ClientService {
                 recorder.set_own_page("/-/live/spare/".into());
                 return Ok(ProxyResponse::text(StatusCode::NOT_FOUND, "This URL has no metadata.\n", Outcome::Own));
             }
-            HookTarget::Spare(url) => (url, None),
-            HookTarget::Live { url, run } => (url, run),
+            HookTarget::Spare(url) => (url, None, true),
+            HookTarget::Live { url, run, has_timeout } => (url, run, has_timeout),
             HookTarget::Early { url, run } => {
                 if !can_be_requested_early(&url) {
                     return Err(Fault::bad_request("only a repository's metadata can be requested early"));
@@ -132,7 +142,8 @@ impl ClientService {
             request.extensions_mut().insert(run);
         }
         let file = self.file_on_mirror(url.clone());
-        if classify_url(&url).class == ContentClass::Package {
+        let classification = classify_url(&url);
+        if classification.class == ContentClass::Package {
             let response = self.serve_mirror_url(request, file, recorder).await;
             if signed_package(&url).is_none() {
                 return response;
@@ -145,7 +156,13 @@ impl ClientService {
             Ok((request, _)) => {
                 let needs_new_confirmation = root::locate_top_level_metadata(&url).is_some();
                 let request = ClientRequest { needs_new_confirmation, ..request };
-                let response = Box::pin(self.serve_live_metadata(&request, &url, run)).await;
+                let handling = Box::pin(self.serve_live_metadata(&request, &url, run));
+                let response = if has_timeout && classification.family == Some(Family::Arch) {
+                    let redirect = |_| redirect_to_mirror(&url, "the node has no response within pacman's timeout");
+                    timeout(PACMAN_WAIT_MAX, handling).await.unwrap_or_else(redirect)
+                } else {
+                    handling.await
+                };
                 if let Some(run) = run {
                     recorder.client().service.request_database_signature_early(&request, &url, run, &response);
                 }
@@ -177,10 +194,7 @@ impl ClientService {
         run: Option<HookRun>,
         attempt: MirrorAttempt,
     ) -> ProxyResponse {
-        let redirect = |reason| {
-            tracing::debug!(%url, reason, "redirecting the client to its mirror");
-            ProxyResponse::from_reason(StatusCode::BAD_GATEWAY, reason).into_redirect_to(url)
-        };
+        let redirect = |reason| redirect_to_mirror(url, reason);
         let started_at = *attempt.period.start();
         let response = match attempt.response {
             Ok(response) => response,

@@ -6,6 +6,7 @@ use imirror_tests::metadata::{
 };
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
 use imirror_tests::site::{start_site_for_origins, wait_until_all_know_object_count};
 
 const DATABASE_PATH: &str = "/core/core.db";
@@ -49,6 +50,30 @@ fn live_url_redirects_to_its_mirror_unless_that_confirms_the_metadata() {
         mirror.put(DATABASE_PATH, database.with_misbehaviour(failure));
         assert_redirects_to(&get_live(&node, &mirror, DATABASE_PATH), &mirror.url(DATABASE_PATH));
     }
+}
+
+#[test]
+fn pacman_is_redirected_while_the_mirror_sends_only_another_file_unless_it_has_no_timeout() {
+    let mirror = Origin::start();
+    let node = Node::start(&[mirror.address()], "");
+    let package = pool_path("large");
+    mirror.put(&package, Page::new(pseudo_random_bytes(1, 300_000)).with_misbehaviour(Misbehaviour::TrickleFrom(0)));
+    let silent = Page::new(b"signature".to_vec()).with_misbehaviour(Misbehaviour::NoResponse);
+    let paths = [DATABASE_PATH, "/core/core.db.sig", "/core/core.files"];
+    paths.into_iter().chain(["/extra/extra.db.sig"]).for_each(|path| mirror.put(path, silent.clone()));
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| get_live(&node, &mirror, &package));
+        node.wait_for(|| !mirror.requests(&package).is_empty());
+        let waiting = scope.spawn(|| node.get(&format!("/-/live/no-timeout/{}/extra/extra.db.sig", mirror.address())));
+        node.wait_for(|| !mirror.requests("/extra/extra.db.sig").is_empty());
+        let (node, mirror) = (&node, &mirror);
+        let get = |path| scope.spawn(move || get_live(node, mirror, path));
+        let responses = paths.map(get).map(|thread| thread.join().unwrap());
+        mirror.release_stalled_responses();
+        responses.iter().zip(paths).for_each(|(response, path)| assert_redirects_to(response, &mirror.url(path)));
+        assert_eq!(waiting.join().unwrap().body, b"signature");
+    });
 }
 
 #[test]

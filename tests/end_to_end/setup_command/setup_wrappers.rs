@@ -465,6 +465,22 @@ fn node_requests_a_database_signature_early_only_if_pacman_needs_it() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn pacman_tells_the_node_if_it_has_no_download_timeout() {
+    let lab = WrapperFixture::new(signed_pacman_repository);
+    let (client, _) = pacman_client(&lab, PACMAN_SETTINGS);
+    for (setting, option, has_timeout) in
+        [("", "", true), ("DisableDownloadTimeout", "", false), ("", "--disable-download-timeout", false)]
+    {
+        let output = client.sh(&format!(
+            "sed 's/^SigLevel.*/&\\n{setting}/' /etc/pacman.conf >/tmp/own.conf
+            pacman -Syy {option} --config /tmp/own.conf --debug 2>&1"
+        ));
+        assert_eq!(output.contains("/-/live/no-timeout/"), !has_timeout, "{setting}{option}: {output}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pacman_bypasses_the_cache_for_unsigned_https_repositories() {
     for system in ClientDistribution::BOTH {
         let lab = WrapperFixture::with_distribution(system, signed_pacman_repository);
