@@ -23,7 +23,7 @@ my %reported_counts;
 # The retries that apt is expected to make, keyed by their URL. Each has the time when it is `due`, and `is_last`.
 my %apt_retries;
 
-my ($first_failure_time, $apt_version);
+my ($has_top_level_metadata_failed, $first_failure_time, $apt_version);
 
 # Returns whether apt has at least this version, which is three numbers. An unknown version counts as the newest.
 sub has_apt_version {
@@ -80,7 +80,9 @@ sub record_attempt {
 sub postpone_error {
   my ($request, $error) = @_;
   my $uri = field($request, 'URI');
-  return 0 if !is_top_level_metadata($request) || delete $held_errors{$uri} || !may_have_old_copy($request);
+  return 0 if !is_top_level_metadata($request);
+  $has_top_level_metadata_failed = 1;
+  return 0 if delete $held_errors{$uri} || !may_have_old_copy($request);
   $postponed{$uri} = {request => $request, error => $error, due => scalar time_of_own_retry($request, $error)};
   return 1;
 }
@@ -149,17 +151,28 @@ sub can_old_copy_cause_hang {
 
 my $placeholder_count = 0;
 
+# The placeholder ends at this uptime, or at this time of day, because some containers have a constant /proc/uptime.
+my ($placeholder_end_uptime, $placeholder_end_time) = (0, 0);
+
 # Makes apt queue a placeholder. This must precede the error, because apt accepts it only for an unfinished request.
 sub request_placeholder {
   my ($request, $error) = @_;
   my $is_list = field($request, 'Filename') =~ m{/auxfiles/[^/]*\z};
-  return if !$is_list && !(field($request, 'Index-File') && is_from_mirror_list($request));
+  # Only a failure of top-level metadata leads to an old copy. Without one, placeholders would just delay the failover.
+  my $is_metadata = field($request, 'Index-File') && is_from_mirror_list($request);
+  return if !$is_list && !($is_metadata && $has_top_level_metadata_failed);
   return if !is_transient($error) || !can_apt_hang();
   my $uri = field($request, 'URI');
   my $count = ++$reported_counts{$uri};
   return if $count > retries_max();
-  my ($name, $delay) = ("imirror-placeholder-$$-" . ++$placeholder_count, delay_of_retry($count) + $APT_TIMER_SLACK);
-  $placeholders{$name} = {due => uptime() + $delay, latest => time + $delay + 1};
+  my $delay = delay_of_retry($count) + $APT_TIMER_SLACK;
+  my $end = uptime() + $delay;
+  ($placeholder_end_uptime, $placeholder_end_time) = ($end, time + $delay + 1) if $end >= $placeholder_end_uptime;
+  # One placeholder serves all retries, because each would take a place in apt's pipeline.
+  return if grep { !$_->{has_ended} } values %placeholders;
+
+  my $name = "imirror-placeholder-$$-" . ++$placeholder_count;
+  $placeholders{$name} = {};
   my $url = server_of($uri) =~ s{//[^/]*@}{//}r . "/$name";
   return queue_message($apt,
     "351 Aux Request\nURI: $uri\nAux-URI: $url\nAux-ShortDesc: Retry\nAux-Description: Waiting for a retry\n");
@@ -176,18 +189,16 @@ sub handle_placeholder {
   if (defined $placeholder->{file}) {
     unlink delete($placeholders{$name})->{file};
   } else {
-    @{$placeholder}{qw(running_url file)} = ($url, field($message, 'Filename'));
+    @{$placeholder}{qw(url file)} = ($url, field($message, 'Filename'));
   }
   return 1;
 }
 
-sub end_due_placeholders {
-  for my $placeholder (grep { $_->{running_url} } values %placeholders) {
-    # Some containers have a constant /proc/uptime.
-    next if uptime() < $placeholder->{due} && time < $placeholder->{latest};
-    my ($url, $path) = (delete $placeholder->{running_url}, $placeholder->{file});
-    if (open my $file, '>', $path) { close $file or debug("$path: $!") }
-    queue_message($apt, "201 URI Done\nURI: $url\nFilename: $path\n");
-  }
-  return;
+sub end_placeholder_if_due {
+  my ($placeholder) = grep { $_->{url} && !$_->{has_ended} } values %placeholders or return;
+  return if uptime() < $placeholder_end_uptime && time < $placeholder_end_time;
+  $placeholder->{has_ended} = 1;
+  my ($url, $path) = @{$placeholder}{qw(url file)};
+  if (open my $file, '>', $path) { close $file or debug("$path: $!") }
+  return queue_message($apt, "201 URI Done\nURI: $url\nFilename: $path\n");
 }

@@ -63,8 +63,8 @@ my %requests;
 # `request`, and the time when its retry is `due`. Without that time, it waits for its old copy.
 my %postponed;
 
-# The requests that keep apt's queue running until a retry, keyed by their file name. Each is `due` at an uptime, and
-# at the `latest` at a time of day. Once apt has started it, it has a `file`, and until its end a `running_url`.
+# The requests that keep apt's queue running until a retry, keyed by their file name. Once apt has started one, it has a
+# `url` and a `file`. It `has_ended` from this program's response until apt's confirmation.
 my %placeholders;
 
 # The URLs that have failed on the node, and that apt will request again.

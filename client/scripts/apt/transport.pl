@@ -53,7 +53,7 @@ sub relay_messages {
       handle_upstream_message($message);
     }
     resume_postponed_requests();
-    end_due_placeholders();
+    end_placeholder_if_due();
     for my $peer (flush_and_wait()) {
       next if read_input($peer);
       return if !$node_transport || $peer != $node_transport;
