@@ -47,7 +47,7 @@ impl Proxy {
         };
         let result = match result {
             Ok(response) if response.is_withheld_range() => {
-                Ok(Box::pin(self.await_verification_or_forward(request, needed, response)).await)
+                Box::pin(self.await_verification_or_forward(request, needed, response)).await
             }
             result => result,
         };

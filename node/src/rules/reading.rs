@@ -100,7 +100,7 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
 }
 
 /// Returns whether `request` selects the rest of the file from an offset that the download has reached. Its client reads
-/// like one of the whole file, so the withheld end protects it, and keeps it waiting only briefly.
+/// like a client of the whole file, and the withheld end of the file protects both in the same way.
 fn follows_download(request: &HeaderMap, content: &HeaderMap, download: DownloadFacts<'_>) -> bool {
     let RequestedRanges::One(range) = requested_ranges(request, content, download.trusted_total) else { return false };
     range.start <= download.first_missing_offset && Some(range.end) == download.trusted_total
