@@ -81,7 +81,7 @@ sub postpone_error {
   my ($request, $error) = @_;
   my $uri = field($request, 'URI');
   return 0 if !is_top_level_metadata($request);
-  $has_top_level_metadata_failed = 1;
+  $has_top_level_metadata_failed ||= is_transient($error);
   return 0 if delete $held_errors{$uri} || !may_have_old_copy($request);
   $postponed{$uri} = {request => $request, error => $error, due => scalar time_of_own_retry($request, $error)};
   return 1;
@@ -158,7 +158,7 @@ my ($placeholder_end_uptime, $placeholder_end_time) = (0, 0);
 sub request_placeholder {
   my ($request, $error) = @_;
   my $is_list = field($request, 'Filename') =~ m{/auxfiles/[^/]*\z};
-  # Only a failure of top-level metadata leads to an old copy. Without one, placeholders would just delay the failover.
+  # While the host serves its top-level metadata, no old copy is used, and placeholders would only delay the failover.
   my $is_metadata = field($request, 'Index-File') && is_from_mirror_list($request);
   return if !$is_list && !($is_metadata && $has_top_level_metadata_failed);
   return if !is_transient($error) || !can_apt_hang();
@@ -178,7 +178,7 @@ sub request_placeholder {
     "351 Aux Request\nURI: $uri\nAux-URI: $url\nAux-ShortDesc: Retry\nAux-Description: Waiting for a retry\n");
 }
 
-# Returns false unless apt's message concerns a placeholder. apt's first message starts the placeholder. The second one
+# Returns whether apt's message concerns a placeholder. apt's first message starts the placeholder. The second one
 # reports its end, and causes its file to be deleted.
 sub handle_placeholder {
   my ($message) = @_;
