@@ -155,14 +155,14 @@ add_servers() {
 port_spellings=' ' next_zeros='' names_run=''
 # Appends a `Server` line. pacman skips a HOST:PORT after three errors, so that one mirror's errors would end the use of
 # the node for all. The node's port is therefore spelled with another number of zeros for each mirror.
-# Reads $node, $mirror, $position, $names_run and the variables of `lacks_timeout`.
+# Reads $node, $mirror, $position, $names_run and the variables of `refreshes_without_timeout`.
 # Sets $server_lines, $port_spellings, $next_zeros, $has_direct_server.
 add_server() { # KIND URL
   case $1:$2 in
     live:* | kept:*)
       if [ -n "$names_run" ]; then name_run_in live "$2" && set -- "$1" "$url_with_run"; fi
       case $2 in
-        "http://$node/-/live/"*) ! lacks_timeout || set -- "$1" "http://$node/-/live/no-timeout/${2#*/-/live/}" ;;
+        "http://$node/-/live/"*) ! refreshes_without_timeout || set -- "$1" "http://$node/-/live/no-timeout/${2#*/-/live/}" ;;
       esac
       server_of "$mirror"
       [ "$1" = live ] || server=kept position=0
@@ -179,10 +179,11 @@ add_server() { # KIND URL
   server_lines="${server_lines}Server = $2$newline"
 }
 
-# Succeeds if pacman's download timeout of ten seconds does not apply. The node otherwise redirects a request for
-# metadata to the mirror just before that timeout.
-# Reads $original_settings, $disables_timeout.
-lacks_timeout() {
+# Succeeds if pacman downloads databases, and waits for them longer than ten seconds. The node otherwise redirects pacman
+# to the mirror just before that timeout.
+# Reads $flags, $original_settings, $disables_timeout.
+refreshes_without_timeout() {
+  case $flags in *y*) ;; *) return 1 ;; esac
   case $original_settings in *"${newline}XferCommand = "* | *"${newline}DisableDownloadTimeout$newline"*) return 0 ;; esac
   [ -n "$disables_timeout" ]
 }

@@ -477,9 +477,6 @@ fn pacman_tells_the_node_if_it_has_no_download_timeout() {
         ));
         assert_eq!(output.contains("/-/live/no-timeout/"), !has_timeout, "{setting}{option}: {output}");
     }
-    let for_service = client.sh("sed -i 's/^SigLevel.*/&\\nDisableDownloadTimeout/' /etc/pacman.conf
-        pacman --imirror=/tmp/service.conf; cat /tmp/service.conf");
-    assert!(for_service.contains("/-/live/no-timeout/"), "{for_service}");
 }
 
 #[test]
