@@ -81,7 +81,7 @@ sub postpone_error {
   my ($request, $error) = @_;
   my $uri = field($request, 'URI');
   return 0 if !is_top_level_metadata($request);
-  $has_top_level_metadata_failed ||= is_transient($error);
+  $has_top_level_metadata_failed ||= field($error, 'FailReason') ne 'HttpError404';
   return 0 if delete $held_errors{$uri} || !may_have_old_copy($request);
   $postponed{$uri} = {request => $request, error => $error, due => scalar time_of_own_retry($request, $error)};
   return 1;
