@@ -180,7 +180,7 @@ add_server() { # KIND URL
 }
 
 # Succeeds if pacman downloads databases, and waits for them longer than ten seconds. The node otherwise redirects pacman
-# to the mirror just before that timeout.
+# to the mirror just before that timeout. Services do not count, because PackageKit ignores `DisableDownloadTimeout`.
 # Reads $flags, $original_settings, $disables_timeout.
 refreshes_without_timeout() {
   case $flags in *y*) ;; *) return 1 ;; esac
