@@ -1,8 +1,9 @@
-//! Limits how long a range waits for the verification of a running download.
+//! Limits how long a closed range waits for the verification of a running download.
 //!
 //! Some ranges get no bytes that only the digest can vouch for (`rules/reading.rs`). If the verification is late, the
 //! client's own request goes to its mirror unchanged. That costs the uplink no more than a direct client would, even for
-//! the hundreds of ranges that dnf requests of a zchunk file.
+//! the hundreds of ranges that dnf requests of a zchunk file. A resumed download is not forwarded, because its clients
+//! would each take most of the file from upstream.
 
 use imirror_protocol::download::timeouts;
 use tokio::time::{Instant, sleep_until};
@@ -12,9 +13,9 @@ use crate::fault::Fault;
 use crate::rules::copies::Requirement;
 
 impl ProxyResponse {
-    /// Returns whether this is a range of which the client gets nothing until its download has been verified.
+    /// Returns whether this is a closed range of which the client gets nothing until its download has been verified.
     pub(super) fn is_withheld_range(&self) -> bool {
-        matches!(&self.content, ResponseContent::Partial(reader, ..) if reader.must_withhold_all_bytes())
+        matches!(&self.content, ResponseContent::Partial(reader, ..) if reader.is_withheld_range())
     }
 }
 

@@ -108,8 +108,12 @@ impl DownloadReader {
         }
     }
 
-    /// Returns whether the client's range must wait until the download has been verified.
-    pub(crate) fn must_withhold_all_bytes(&self) -> bool {
+    /// Returns whether the client's range has no open end, and must wait until the download has been verified.
+    pub(crate) fn is_withheld_range(&self) -> bool {
+        self.may_skip_end && self.must_withhold_all_bytes()
+    }
+
+    fn must_withhold_all_bytes(&self) -> bool {
         if self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes() {
             return true;
         }
