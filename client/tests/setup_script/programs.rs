@@ -170,6 +170,7 @@ const APT_PEERS_PERL: &str = r#"
 #[test]
 fn apt_gets_an_old_copy_only_after_the_last_mirror_of_its_list() {
     let code = r#"
+        $apt_version = 'apt 2.6.1';
         for my $url (translated('Release')) {
           handle_apt_message("600 URI Acquire\nURI: $url\nIndex-File: true\nTarget-Repo-URI: mirror+file:/list/\n");
           step();
@@ -180,6 +181,7 @@ fn apt_gets_an_old_copy_only_after_the_last_mirror_of_its_list() {
         from_node('201');"#;
     let expected = "node 600 http://node:1/-/live/run-RUN/a.example.org/Release
 upstream 600 http://a.example.org/Release
+apt 351 http://a.example.org/Release
 apt 400 http://a.example.org/Release
 node 600 http://node:1/-/live/run-RUN/b.example.org/Release
 upstream 600 http://b.example.org/Release
