@@ -13,12 +13,15 @@ use tempfile::TempDir;
 const METALINK_PATH: &str = "/metalink?repo=lab&arch=noarch";
 
 /// Runs a command as the user `$1` in a throw-away copy of the machine. With `$2`, the metadata has expired.
+/// A hook's background requests inherit descriptor 7, so the script waits for them. They would otherwise count as
+/// requests of the next command.
 const TRY_SCRIPT: &str = r#"mount -t tmpfs tmpfs /mnt; cd /mnt; mkdir upper work all
 mount -t overlay overlay -o lowerdir=/,upperdir=upper,workdir=work all
 mount --rbind /dev all/dev; mount -t proc proc all/proc
 [ -z "$2" ] || find all/var/cache/*dnf* -name '*.xml*' -exec touch -d '1 month ago' {} +
-chroot --userspec="$1:$1" all env -i HOME="/home/user$1" PATH=/usr/local/bin:/usr/bin:/usr/sbin sh -c "cd; $3" </dev/null 2>&1
-printf '\n%s' $?"#;
+output=$(chroot --userspec="$1:$1" all env -i HOME="/home/user$1" PATH=/usr/local/bin:/usr/bin:/usr/sbin \
+  sh -c "cd; $3" </dev/null 2>&1 7>&1)
+printf '%s\n%s' "$output" $?"#;
 
 /// The name of each situation, and the first two arguments of [`TRY_SCRIPT`].
 const SITUATIONS: [(&str, &str); 3] = [("root", "0 ''"), ("user", "65534 ''"), ("expired", "0 yes")];
