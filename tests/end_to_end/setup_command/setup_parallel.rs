@@ -160,7 +160,18 @@ const REMOVE_ALL_NODES_SCRIPT: &str = "rm -f /usr/local/lib/imirror/site; : >/us
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
+fn stable_apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
+    check_pipeline_depths_of_apt(ClientDistribution::Stable);
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn today_apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
+    check_pipeline_depths_of_apt(ClientDistribution::Today);
+}
+
+/// Each system has its own test, because the cases wait for more than a minute.
+fn check_pipeline_depths_of_apt(system: ClientDistribution) {
     const BUILD_REPOSITORY_SCRIPT: &str = r"for n in $(seq 40); do
         echo $n >package$n.deb
         printf 'Package: package%s\nVersion: 1\nArchitecture: all\nFilename: package%s.deb\nSize: %s\nSHA256: %s\n\n' \
@@ -169,17 +180,15 @@ fn apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
     const DOWNLOAD_PACKAGES_SCRIPT: &str = "rm -f /var/cache/apt/archives/*.deb; apt-get -q update
         apt-get -qy --download-only install $(seq -f package%g 40)";
     let set = |setting: &str| format!("echo 'Acquire::{setting};' >/etc/apt/apt.conf.d/01local");
-    for system in ClientDistribution::BOTH {
-        let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes] http://MIRROR/debian ./\n")];
-        let lab = ConcurrencyFixture::new(system, "apt", BUILD_REPOSITORY_SCRIPT, &files, DOWNLOAD_PACKAGES_SCRIPT);
-        lab.assert_peak_concurrency("", 32, 0);
-        for setting in ["http::Pipeline-Depth 0", "http::127.0.0.1::Pipeline-Depth 0", "Max-Pipeline-Depth 1"] {
-            lab.assert_peak_concurrency(&set(setting), 1, 0);
-        }
-        lab.assert_peak_concurrency(&set("http::example.org::Pipeline-Depth 0"), 32, 0);
-        lab.assert_peak_concurrency(REMOVE_ALL_NODES_SCRIPT, 0, 10);
-        lab.assert_peak_concurrency(&set("http::Pipeline-Depth 50"), 0, 10);
+    let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes] http://MIRROR/debian ./\n")];
+    let lab = ConcurrencyFixture::new(system, "apt", BUILD_REPOSITORY_SCRIPT, &files, DOWNLOAD_PACKAGES_SCRIPT);
+    lab.assert_peak_concurrency("", 32, 0);
+    for setting in ["http::Pipeline-Depth 0", "http::127.0.0.1::Pipeline-Depth 0", "Max-Pipeline-Depth 1"] {
+        lab.assert_peak_concurrency(&set(setting), 1, 0);
     }
+    lab.assert_peak_concurrency(&set("http::example.org::Pipeline-Depth 0"), 32, 0);
+    lab.assert_peak_concurrency(REMOVE_ALL_NODES_SCRIPT, 0, 10);
+    lab.assert_peak_concurrency(&set("http::Pipeline-Depth 50"), 0, 10);
 }
 
 #[test]
