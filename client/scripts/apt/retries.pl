@@ -17,7 +17,7 @@ my $APT_TIMER_SLACK = 0.5;
 # For each URL of top-level metadata: when its attempt began, and how often it has failed.
 my (%attempt_times, %failure_counts);
 
-# For each URL, how many of its errors apt has seen that can make it hang.
+# The number of transient errors that apt has received for each URL. It is counted only if a retry can make apt hang.
 my %reported_counts;
 
 # The retries that apt is expected to make, keyed by their URL. Each has the time when it is `due`, and `is_last`.
@@ -151,7 +151,7 @@ sub can_old_copy_cause_hang {
 
 my $placeholder_count = 0;
 
-# The placeholder ends at this uptime, or at this time of day, because some containers have a constant /proc/uptime.
+# When the placeholder ends. The time of day is a fallback for containers in which /proc/uptime is constant.
 my ($placeholder_end_uptime, $placeholder_end_time) = (0, 0);
 
 # Makes apt queue a placeholder. This must precede the error, because apt accepts it only for an unfinished request.
@@ -168,7 +168,7 @@ sub request_placeholder {
   my $delay = delay_of_retry($count) + $APT_TIMER_SLACK;
   my $end = uptime() + $delay;
   ($placeholder_end_uptime, $placeholder_end_time) = ($end, time + $delay + 1) if $end >= $placeholder_end_uptime;
-  # One placeholder serves all retries, because each would take a place in apt's pipeline.
+  # All retries share one placeholder, because every placeholder occupies a slot in apt's pipeline.
   return if grep { !$_->{has_ended} } values %placeholders;
 
   my $name = "imirror-placeholder-$$-" . ++$placeholder_count;

@@ -179,7 +179,7 @@ add_server() { # KIND URL
   server_lines="${server_lines}Server = $2$newline"
 }
 
-# Succeeds if pacman downloads databases, and waits for them longer than ten seconds. The node otherwise redirects pacman
+# Succeeds if pacman downloads databases without its timeout of ten seconds. The node otherwise redirects pacman
 # to the mirror just before that timeout. Services do not count, because PackageKit ignores `DisableDownloadTimeout`.
 # Reads $flags, $original_settings, $disables_timeout.
 refreshes_without_timeout() {

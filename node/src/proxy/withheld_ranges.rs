@@ -32,7 +32,9 @@ impl Proxy {
         withheld: ProxyResponse,
     ) -> Result<ProxyResponse, Fault> {
         let ResponseContent::Partial(reader, _, permit) = &withheld.content else { return Ok(withheld) };
-        let (download, permit, outcome) = (reader.download.clone(), *permit, withheld.outcome);
+        let download = reader.download.clone();
+        let permit = *permit;
+        let outcome = withheld.outcome;
         let gives_up_at = Instant::now() + timeouts::WAITING_RELAY;
         let replacement = async {
             request.requester.wait_until_deadline().await;
