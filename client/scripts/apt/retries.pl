@@ -158,7 +158,8 @@ my ($placeholder_end_uptime, $placeholder_end_time) = (0, 0);
 sub request_placeholder {
   my ($request, $error) = @_;
   my $is_list = field($request, 'Filename') =~ m{/auxfiles/[^/]*\z};
-  # An old copy is unlikely while the host serves its top-level metadata, and placeholders would delay the failover.
+  # A placeholder delays apt's switch to the next mirror. An index therefore gets one only after a Release file on this
+  # host has failed, which is the usual cause of an old copy.
   my $is_metadata = field($request, 'Index-File') && is_from_mirror_list($request);
   return if !$is_list && !($is_metadata && $has_top_level_metadata_failed);
   return if !is_transient($error) || !can_apt_hang();

@@ -45,7 +45,7 @@ impl Proxy {
                 _ => {}
             }
             let forwarded = self.fetch_for_client_uncached(request, needed).await;
-            // The download is better than an error, but the client must get the error before its request times out.
+            // The shared download may still finish, so the mirror's error is delayed, but not until the client times out.
             if !forwarded.as_ref().is_ok_and(|response| response.status.is_success()) {
                 sleep_until(gives_up_at).await;
             }

@@ -170,7 +170,7 @@ fn today_apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
     check_pipeline_depths_of_apt(ClientDistribution::Today);
 }
 
-/// Each system has its own test, because the cases wait for more than a minute.
+/// Each distribution has its own test, because these checks take more than a minute.
 fn check_pipeline_depths_of_apt(system: ClientDistribution) {
     const BUILD_REPOSITORY_SCRIPT: &str = r"for n in $(seq 40); do
         echo $n >package$n.deb
