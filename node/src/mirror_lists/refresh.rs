@@ -200,7 +200,8 @@ impl MirrorListRefresher {
     ) {
         let refresher = self.clone();
         let repo = repo.clone();
-        let refresh = async move { refresher.refresh_mirror_list(&repo, min_interval).await };
+        // Without the box, the future of every request would contain several copies of this rarely used one.
+        let refresh = Box::pin(async move { refresher.refresh_mirror_list(&repo, min_interval).await });
         // The download of the mirror list continues after this client stops waiting, because other clients need the
         // list too.
         let _ = tokio::time::timeout(timeout, tasks::run_to_completion("refresh a mirror list", refresh)).await;

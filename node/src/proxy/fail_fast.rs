@@ -1,7 +1,6 @@
 //! Fails fast for libostree clients, which try their next server only after an error response. The response has no
 //! body, because these clients would prepend it to the data from the next server.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use http::{HeaderMap, StatusCode};
@@ -22,10 +21,9 @@ const CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE: Duration = Duration::from_millis(500);
 pub(super) async fn fail_fast_for_ostree(
     host_health: &HostHealth,
     url: &Url,
-    handling: impl Future<Output = ProxyResponse>,
+    mut handling: impl Future<Output = ProxyResponse> + Unpin,
 ) -> ProxyResponse {
     let is_down = || host_health.known_outage_error(url).is_some();
-    let mut handling = pin!(handling);
     let timeout = if is_down() { CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE } else { UPSTREAM_OUTAGE_CHECK_DELAY };
     let response = match tokio::time::timeout(timeout, &mut handling).await {
         Ok(response) => Some(response),

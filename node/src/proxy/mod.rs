@@ -226,11 +226,11 @@ impl Proxy {
         let url = request.url.clone();
         let has_credentials = privacy::has_credentials(&request.headers);
         let is_ostree_client = request.headers.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
-        let handling = async {
+        let handling = pin!(async {
             self.route_by_content_class(request, body)
                 .await
                 .unwrap_or_else(|fault| self.error_response_for_any_request(&fault, &url, has_credentials))
-        };
+        });
         if is_ostree_client { fail_fast_for_ostree(&self.0.host_health, &url, handling).await } else { handling.await }
     }
 
