@@ -14,6 +14,7 @@ pub(super) mod next_hop;
 pub(super) mod parent;
 pub(super) mod parent_limit;
 pub(super) mod pool;
+pub(super) mod read_size;
 pub(super) mod resolve;
 pub(super) mod stream;
 pub(super) mod tls;

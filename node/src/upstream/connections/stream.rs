@@ -11,11 +11,12 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use imirror_protocol::download::timeouts::DEADLINE;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use super::detour_slots::DetourSlot;
+use super::read_size::ReadBufferShare;
 use super::tls::ALPN_HTTP2;
 use crate::cluster::links::PeerStream;
 use crate::os::net;
@@ -153,7 +154,7 @@ impl UpstreamStream {
 impl AsyncRead for UpstreamStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        ready!(Pin::new(&mut self.transport).poll_read(cx, buf))?;
+        ready!(Pin::new(&mut (&mut self.transport).take(ReadBufferShare::bytes_max())).poll_read(cx, buf))?;
         let read = buf.filled().len() - before;
         self.received.total.fetch_add(read as u64, Ordering::Relaxed);
         if self.awaits_acknowledgement {

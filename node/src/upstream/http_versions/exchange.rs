@@ -23,6 +23,7 @@ use crate::fault::{Cause, Fault};
 use crate::upstream::body::BodySource;
 use crate::upstream::connections::next_hop::NextHop;
 use crate::upstream::connections::pool::{Connection, PoolRoute};
+use crate::upstream::connections::read_size::ReadBufferShare;
 use crate::upstream::connections::stream::UpstreamStream;
 use crate::upstream::limits::queue::Ticket;
 use crate::upstream::request::OutgoingRequest;
@@ -48,6 +49,7 @@ struct BusyConnection {
     sender: http1::SendRequest<RequestBody>,
     /// The hyper future that performs the I/O, or `None` once the connection has ended.
     driver: Option<http1::Connection<TokioIo<UpstreamStream>, RequestBody>>,
+    _read_buffer: ReadBufferShare,
 }
 
 impl BusyConnection {
@@ -112,7 +114,7 @@ async fn http_handshake(stream: UpstreamStream, host: &Arc<str>, read_max: usize
         .handshake(TokioIo::new(stream))
         .await;
     let (sender, driver) = opened.map_err(|error| fault_from_hyper_error(host, &error))?;
-    Ok(BusyConnection { sender, driver: Some(driver) })
+    Ok(BusyConnection { sender, driver: Some(driver), _read_buffer: ReadBufferShare::take() })
 }
 
 /// Sends a request and waits for the response headers. The timeout is extended while an upload makes progress.
