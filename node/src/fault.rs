@@ -78,6 +78,8 @@ pub enum Cause {
     ForwardingLoop { detail: Arc<str> },
     /// One of this node's own size, resource or time limits was exceeded. The remote side is not at fault.
     Limit { detail: Arc<str> },
+    /// This node has too much work to take on the request.
+    Overloaded { detail: Arc<str> },
     /// The file is larger than the cache can hold. `limit` is in bytes.
     TooLarge { limit: u64 },
     /// The file system is full, or the block or inode quota is exhausted.
@@ -90,7 +92,7 @@ pub enum Cause {
     BadRequest { detail: Arc<str> },
     /// The URL in the request exceeds the length limit.
     LongUrl { detail: Arc<str> },
-    /// The node is shutting down, is overloaded or has hit a bug.
+    /// The node is shutting down or has hit a bug.
     Internal { detail: Arc<str> },
 }
 
@@ -126,7 +128,7 @@ impl Fault {
             DestinationForbidden { .. } | BadRequest { .. } | LongUrl { .. } | ForwardingLoop { .. } => {
                 (ErrorSource::Client, RetryPolicy::Never)
             }
-            TooLarge { .. } | Internal { .. } => (ErrorSource::Internal, RetryPolicy::Never),
+            TooLarge { .. } | Overloaded { .. } | Internal { .. } => (ErrorSource::Internal, RetryPolicy::Never),
             // Try another mirror, because its response may stay within this node's limit, for example by having smaller
             // headers.
             Limit { .. } => (ErrorSource::Internal, RetryPolicy::OtherSource),
@@ -234,6 +236,7 @@ impl Fault {
             BadRequest { .. } => S::BAD_REQUEST,
             LongUrl { .. } => S::URI_TOO_LONG,
             TooLarge { .. } | DiskFull { .. } | Disk { .. } | Corrupt { .. } => S::BAD_GATEWAY,
+            Overloaded { .. } => S::SERVICE_UNAVAILABLE,
             Internal { .. } => S::INTERNAL_SERVER_ERROR,
         }
     }
@@ -249,7 +252,7 @@ impl Fault {
             NoResponse { .. } | Stalled { .. } => "No response in time",
             Parent { .. } => "Parent proxy failed",
             NoMirrors { .. } => "Mirror list unavailable",
-            Limit { .. } => "Node limit reached",
+            Limit { .. } | Overloaded { .. } => "Node limit reached",
             _ => return None,
         })
     }
@@ -276,7 +279,7 @@ impl Fault {
             Login { .. } => "login",
             RedirectLoop { .. } => "redirect-loop",
             ForwardingLoop { .. } => "forwarding-loop",
-            Limit { .. } => "limit",
+            Limit { .. } | Overloaded { .. } => "limit",
             TooLarge { .. } => "too-large",
             DiskFull { .. } => "disk-full",
             Disk { .. } => "disk",
@@ -328,7 +331,7 @@ impl fmt::Display for Cause {
             Disk { detail } => write!(f, "I/O error in the cache directory: {detail}"),
             Corrupt { object } => write!(f, "the cached object {object} is damaged"),
             BadRequest { detail } | LongUrl { detail } => write!(f, "bad request: {detail}"),
-            Limit { detail } | Internal { detail } => f.write_str(detail),
+            Limit { detail } | Overloaded { detail } | Internal { detail } => f.write_str(detail),
         }
     }
 }

@@ -57,7 +57,7 @@ pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
     if loaded.config.is_workstation() {
         workstation::lower_priority();
     }
-    // Downloads write and hash on threads of their own, so one core is left to them. With two cores, this also saves
+    // Downloads write and hash on other threads, so one core is left to them. With two cores, this also saves
     // a quarter of the CPU time of relaying, because two workers would wake each other for every packet.
     let workers = std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1));
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -65,6 +65,7 @@ pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
         .max_io_events_per_tick(IO_EVENTS_PER_TICK_MAX)
         .enable_all()
         .thread_name("imirror")
+        .on_thread_start(tasks::mark_serving_thread)
         .thread_keep_alive(IDLE_THREAD_TIMEOUT)
         .thread_stack_size(THREAD_STACK_BYTES)
         .build()?;

@@ -94,7 +94,7 @@ impl ConcurrentVersions {
     }
 
     /// Starts a download from `mirror`. If another mirror's download is running, one of the two is set aside.
-    pub(super) fn start_beside_other_mirrors(
+    pub(super) async fn start_beside_other_mirrors(
         &self,
         fetch: &FetchRequest,
         mirror: &Url,
@@ -102,7 +102,7 @@ impl ConcurrentVersions {
     ) -> FetchOutcome {
         let downloads = &self.downloads;
         let Some(other) = downloads.find_joinable(&fetch.key) else {
-            return self.starter.start_download_or_pass_through(parameters);
+            return self.starter.start_download_or_pass_through(parameters).await;
         };
 
         let metadata = &parameters.metadata;
@@ -117,13 +117,13 @@ impl ConcurrentVersions {
         if takes_cache_key {
             parameters.options.displaces_another = true;
             downloads.set_aside(&other, key_on_mirror(fetch.key, other.first_mirror().unwrap_or(mirror)));
-            return self.starter.start_download_or_pass_through(parameters);
+            return self.starter.start_download_or_pass_through(parameters).await;
         }
 
         let key = key_on_mirror(fetch.key, mirror);
         parameters.metadata.key = key;
         parameters.options.on_complete = None;
-        let outcome = self.starter.start_download_or_pass_through(parameters);
+        let outcome = self.starter.start_download_or_pass_through(parameters).await;
         if let FetchOutcome::Downloading(download) = &outcome {
             downloads.set_aside(download, key);
         }

@@ -149,7 +149,14 @@ impl Fetcher {
             return FetchOutcome::AlreadyStored;
         }
 
+        let slot = match fetch.take_slot(self.downloads.slots()) {
+            Ok(slot) => slot,
+            Err(fault) => return FetchOutcome::Failed(fault),
+        };
         let outcome = work(fetch.clone()).await;
+        if let FetchOutcome::Downloading(download) = &outcome {
+            download.hold_slot(slot);
+        }
         self.end_overtaken_fetches(&fetch, &outcome);
         outcome
     }

@@ -177,7 +177,7 @@ impl MirrorFetcher {
             && let Some((_, length)) = self.mirror_client.send_head_to_first_mirror(fetch).await
             && length == entry.size
         {
-            self.store.mark_revalidated(entry, None);
+            self.store.mark_revalidated(entry);
             return true;
         }
         false

@@ -241,7 +241,7 @@ impl PeerStageRunner {
             let lease = UpstreamAccessLeases::default();
             return Some(SourceOutcome::NewTopLevel(Box::new(NewTopLevelMetadata { download, from, lease })));
         }
-        let download = self.starter.start_download(download).ok()?;
+        let download = self.starter.start_download(download).await.ok()?;
         download.mark_revalidated();
         Some(FetchOutcome::Downloading(download).into())
     }

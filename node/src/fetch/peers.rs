@@ -165,7 +165,7 @@ impl PeerFetcher {
 
         let is_drain = self.site.is_peer_draining(from);
         let destination = Destination::Cache(if is_drain { WritePurpose::Handover } else { WritePurpose::Replica });
-        match self.starter.start_download(DownloadParameters { destination, ..parameters }) {
+        match self.starter.start_download(DownloadParameters { destination, ..parameters }).await {
             Ok(download) => download.wait_until_stored().await.is_some(),
             Err(_) => false,
         }
@@ -221,6 +221,7 @@ impl PeerFetcher {
         response: (PeerDownload, AcceptedOffer),
     ) -> Option<Arc<Download>> {
         // The fetch for another mirror may already be copying the same object.
+        self.downloads.wait_while_starting(&fetch.key).await;
         if fetch.can_mirrors_differ()
             && response.1.object.is_some()
             && let Some(running) = find_download_to_join(&self.downloads, fetch)
@@ -233,6 +234,7 @@ impl PeerFetcher {
         let download = self
             .starter
             .start_download(self.starter.peer_download_parameters(fetch, sources, candidate, response))
+            .await
             .ok()?;
         if must_verify_first && !Box::pin(download.verify()).await {
             // The failed download may have recorded that upstream's file does not match the checksum. Remove that

@@ -14,10 +14,12 @@ use imirror_protocol::{Key, LeaseRequestDetails};
 use parking_lot::Mutex;
 
 use super::PrefetchThrottle;
+use super::download::{DownloadSlot, DownloadSlots};
 use super::waiters::SharedAttempts;
 use crate::cluster::description::encode_object_metadata;
 use crate::content::{Digest, KeyHash, Url, is_same_origin};
 use crate::family::{ContentClass, ExpectedContent, classify_url};
+use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::repository::{ExpectedChecksum, root};
 use crate::rules::build_files::Form;
@@ -110,6 +112,18 @@ pub(crate) struct PrefetchOptions {
 }
 
 impl FetchRequest {
+    /// Counts this fetch towards the limit on downloads. A revalidation and the node's own work get no slot, because a
+    /// refusal would leave clients with an old copy or without a digest.
+    ///
+    /// # Errors
+    /// See [`DownloadSlots::take`].
+    pub(super) fn take_slot(&self, slots: &DownloadSlots) -> Result<Option<DownloadSlot>, Fault> {
+        match self.requester.client() {
+            Some(client) if client.is_real() && self.cached.is_none() => slots.take(client.address()).map(Some),
+            _ => Ok(None),
+        }
+    }
+
     /// Describes the requester as a reader of the whole file.
     pub(crate) fn as_reader(&self) -> ReaderDescription<'_> {
         ReaderDescription {

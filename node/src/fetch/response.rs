@@ -277,7 +277,7 @@ impl ResponseEvaluator {
         if let Some(outcome) = self.concurrent_versions.find_concurrent_version(fetch, source, version).await {
             return Some(outcome);
         }
-        self.store.mark_revalidated(entry, Some(packages::merge_not_modified_headers(&entry.head, headers)));
+        self.store.mark_revalidated_with_head(entry, packages::merge_not_modified_headers(&entry.head, headers)).await;
         Some(FetchOutcome::Revalidated)
     }
 
@@ -295,7 +295,7 @@ impl ResponseEvaluator {
         if let Some(outcome) = self.concurrent_versions.find_concurrent_version(fetch, source, version).await {
             return Some(outcome.into());
         }
-        match self.compare_with_cached_version(fetch, source, &received.response) {
+        match self.compare_with_cached_version(fetch, source, version, &received.response.url).await {
             Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated.into()),
             // The response is older than the cached file, so this mirror may be lagging. Try the other mirrors,
             // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
@@ -338,16 +338,16 @@ impl ResponseEvaluator {
 
     /// Compares upstream's version with the cached version, unless the cached version contradicts the expected digest.
     /// If the versions are the same, marks the cached entry as revalidated.
-    fn compare_with_cached_version(
+    async fn compare_with_cached_version(
         &self,
         fetch: &FetchRequest,
         source: &Url,
-        response: &UpstreamResponse,
+        their_version: FileVersion<'_>,
+        final_url: &Url,
     ) -> Option<VersionOrder> {
         let entry = fetch.cached_entry_to_revalidate()?;
         let has_multiple_etags = fetch.trusts_dates && has_several_etags(&entry.head.headers);
-        let is_same_server = fetch.is_from_only_server(source, &response.url) && !has_multiple_etags;
-        let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
+        let is_same_server = fetch.is_from_only_server(source, final_url) && !has_multiple_etags;
         let version = entry.version_identifiers().compare(their_version, is_same_server);
         if version == VersionOrder::Older && fetch.overrides_date_of(source, &entry.head.headers) {
             return Some(VersionOrder::Newer);
@@ -357,11 +357,12 @@ impl ResponseEvaluator {
         }
         if version == VersionOrder::Same {
             // Save a newly available `ETag` for the next conditional request.
-            let has_new_etag = !entry.head.headers.contains_key(ETAG) && response.headers.contains_key(ETAG);
-            self.store.mark_revalidated(
-                entry,
-                has_new_etag.then(|| packages::merge_not_modified_headers(&entry.head, &response.headers)),
-            );
+            if !entry.head.headers.contains_key(ETAG) && their_version.headers.contains_key(ETAG) {
+                let head = packages::merge_not_modified_headers(&entry.head, their_version.headers);
+                self.store.mark_revalidated_with_head(entry, head).await;
+            } else {
+                self.store.mark_revalidated(entry);
+            }
         }
         Some(version)
     }
@@ -405,7 +406,8 @@ impl ResponseEvaluator {
             return SourceOutcome::NewTopLevel(Box::new(NewTopLevelMetadata { download, from, lease }));
         }
         let download = self.starter.upstream_download_parameters(fetch, sources, source, response);
-        // Another request may have started to download the same digest while the node was waiting for this response.
+        // Another request may have started to download the same file while the node was waiting for this response.
+        self.downloads.wait_while_starting(&fetch.key).await;
         if download.metadata.has_byte_exact_digest()
             && let Some(other) = self.downloads.find_joinable(&fetch.key)
             && other.object_metadata().digest == download.metadata.digest
@@ -413,9 +415,9 @@ impl ResponseEvaluator {
             return FetchOutcome::Downloading(other).into();
         }
         if fetch.can_mirrors_differ() && partial.is_none() {
-            return self.concurrent_versions.start_beside_other_mirrors(fetch, source, download).into();
+            return self.concurrent_versions.start_beside_other_mirrors(fetch, source, download).await.into();
         }
-        self.starter.start_download_or_pass_through(DownloadParameters { resumed: partial, ..download }).into()
+        self.starter.start_download_or_pass_through(DownloadParameters { resumed: partial, ..download }).await.into()
     }
 
     /// Chooses the outcome when no mirror had the current content: the cached version, an error response or a failure.

@@ -107,10 +107,17 @@ impl Rfc9111Fetcher {
         let request = fetch.clone();
         let work = async move {
             if fetcher.has_changed_since_lookup(&request, &state).await {
-                Rfc9111Outcome::StartAgain
-            } else {
-                fetcher.request_non_repository_content(&request, &state).await
+                return Rfc9111Outcome::StartAgain;
             }
+            let slot = match request.take_slot(fetcher.downloads.slots()) {
+                Ok(slot) => slot,
+                Err(fault) => return Rfc9111Outcome::Failed(fault),
+            };
+            let outcome = fetcher.request_non_repository_content(&request, &state).await;
+            if let Rfc9111Outcome::Downloading(download) = &outcome {
+                download.hold_slot(slot);
+            }
+            outcome
         };
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(Rfc9111Outcome::Failed));
         if joined.is_none() || fetch.cached.is_some() {
@@ -230,7 +237,7 @@ impl Rfc9111Fetcher {
             let _ = self.store.remove(entry.key).await;
             return Rfc9111Outcome::StartAgain;
         }
-        self.store.mark_revalidated(entry, Some(head));
+        self.store.mark_revalidated_with_head(entry, head).await;
         Rfc9111Outcome::Revalidated
     }
 
@@ -285,6 +292,7 @@ impl Rfc9111Fetcher {
             discard_partial_download(partial).await;
             return Rfc9111Outcome::StartAgain;
         }
+        self.downloads.wait_while_starting(&key).await;
         if self.downloads.is_downloading(&key) {
             return unshared(response);
         }
@@ -297,7 +305,7 @@ impl Rfc9111Fetcher {
         let mut download =
             DownloadParameters::new(metadata, source, fetch.sources.clone(), headers, fetch.requester.clone());
         download.resumed = resumed;
-        match self.starter.start_download(download) {
+        match self.starter.start_download(download).await {
             Ok(download) => Rfc9111Outcome::Downloading(download),
             Err((fault, None)) => Rfc9111Outcome::Failed(fault),
             Err((_, Some(response))) => Rfc9111Outcome::for_single_client(response),
@@ -320,7 +328,7 @@ impl Rfc9111Fetcher {
             Variants::add(existing, &fetch.url, &fetch.headers, &names, generation);
         let head = variants.to_cached_head();
         if had_list && let Some(list) = list {
-            self.store.mark_revalidated(&list, Some(head));
+            self.store.mark_revalidated_with_head(&list, head).await;
         } else {
             // Stop caching any running download under the URL's own cache key, because it would overwrite the list
             // of `Vary` variants that is stored under that key.

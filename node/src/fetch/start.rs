@@ -74,8 +74,8 @@ impl DownloadStarter {
 
     /// Starts a download. If the cache cannot accept an upstream response, returns the error with the response, which
     /// can then be passed through.
-    pub(crate) fn start_download(&self, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
-        self.engine.start(parameters)
+    pub(crate) async fn start_download(&self, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
+        Box::pin(self.engine.start(parameters)).await
     }
 
     /// Streams a complete upstream response to one client without storing it. The reader resumes after a failure and
@@ -92,14 +92,14 @@ impl DownloadStarter {
         // After a redirect the requested mirror is not known any more, but it is usually the first.
         let mirror = sources.mirrors().iter().find(|mirror| **mirror == response.url).or(sources.mirrors().first());
         let parameters = self.upstream_download_parameters(fetch, &sources, mirror.unwrap_or(&fetch.url), response);
-        let download = self.start_download(DownloadParameters { destination: Destination::Stream, ..parameters });
+        let download = self.engine.start_stream(parameters);
         let opened = download.map_err(|(fault, _)| fault)?.open(fetch.as_reader());
         opened.map(|opened| opened.reader).ok_or_else(|| Fault::internal("a request was refused its own download"))
     }
 
     /// Starts a download from upstream. If the cache cannot accept the content, the response is passed through.
-    pub(super) fn start_download_or_pass_through(&self, parameters: DownloadParameters) -> FetchOutcome {
-        match self.start_download(parameters) {
+    pub(super) async fn start_download_or_pass_through(&self, parameters: DownloadParameters) -> FetchOutcome {
+        match self.start_download(parameters).await {
             Ok(download) => FetchOutcome::Downloading(download),
             Err((fault, None)) => FetchOutcome::Failed(fault),
             Err((_, Some(response))) => FetchOutcome::for_single_client(response),

@@ -3,9 +3,12 @@
 //! parses new repository metadata.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::download::CompletionCallback;
 use super::{ActiveDownloads, ChecksumMismatches, FetchRequest, FileMismatch, NodeHandles, matches_digest};
@@ -27,6 +30,9 @@ use crate::telemetry::Telemetry;
 /// with its digest. Such URLs are never contacted, so a client could invent any number of them. The object is still
 /// served for them.
 const CLAIMED_URLS_PER_OBJECT_MAX: usize = 16;
+
+/// How long a hit waits for its URL to be registered. That write queues behind the downloads.
+const URL_REGISTRATION_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// A stored copy that may be what a request needs.
 pub(crate) struct UsableCopy {
@@ -113,21 +119,38 @@ impl StoredCopies {
         let is_current =
             || self.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref());
         let is_found_by_digest = entry.key != url.key_hash() && expected.digest().is_some();
-        // If the URL cannot be registered, for example on a full disk, the file can still be served.
+        // If the URL cannot be registered, for example on a full or stalled disk, the file can still be served.
         if is_found_by_digest
             && is_current()
-            && self.may_add_url(&entry, expected).await
-            && let Some(linked) = self.store.add_key_for_object(&entry, url.key_hash(), url.clone()).await
+            && self.store.stall_fault().is_none()
+            && let Ok(Ok(Some(linked))) =
+                timeout(URL_REGISTRATION_WAIT_MAX, self.register_url(&entry, url, expected)).await
         {
-            self.generations.recognise_package_index(url, linked.digest.as_ref());
             return matches_digest(&linked, expected).then_some(linked);
         }
         Some(entry)
     }
 
-    async fn may_add_url(&self, entry: &CacheEntry, expected: &ExpectedContent) -> bool {
-        expected.digest_origin() == Some(DigestOrigin::Metadata)
-            || self.store.count_keys_of_object(entry).await.is_ok_and(|keys| keys < CLAIMED_URLS_PER_OBJECT_MAX)
+    /// Starts to register `entry` under `url`, and returns a receiver for the new entry.
+    fn register_url(
+        &self,
+        entry: &Arc<CacheEntry>,
+        url: &Url,
+        expected: &ExpectedContent,
+    ) -> oneshot::Receiver<Option<Arc<CacheEntry>>> {
+        let is_listed = expected.digest_origin() == Some(DigestOrigin::Metadata);
+        let store = self.store.clone();
+        let generations = self.generations.clone();
+        let entry = entry.clone();
+        let url = url.clone();
+        self.store.writers().spawn("register a URL", async move {
+            if !is_listed && store.count_keys_of_object(&entry).ok()? >= CLAIMED_URLS_PER_OBJECT_MAX {
+                return None;
+            }
+            let linked = store.add_key_for_object_blocking(&entry, url.key_hash(), url.clone()).ok()??;
+            generations.recognise_package_index(&url, linked.digest.as_ref());
+            Some(linked)
+        })
     }
 
     /// Returns the callback to run when the download for `fetch` ends.
@@ -158,7 +181,7 @@ impl StoredCopies {
                 copies.checksum_mismatches.forget_file(&url, digest);
             }
             if let Some(previous) = previous.as_ref().filter(|previous| previous.object == entry.object) {
-                copies.store.update_head(entry, Some(head_with_merged_etags(entry, &previous.head)));
+                copies.store.update_head(entry, head_with_merged_etags(entry, &previous.head));
             }
             let parse_job =
                 copies.generations.parse_job_for_cached_metadata(&entry.url, entry.object.0, entry.digest.as_ref());
@@ -166,11 +189,13 @@ impl StoredCopies {
             if parse_job.is_none() && !is_found_by_digest {
                 return;
             }
+            let writers = copies.store.writers();
             let copies = copies.clone();
             let entry = entry.clone();
-            tasks::spawn("register a cached file", async move {
+            writers.spawn("register a cached file", async move {
                 if links_url_and_digest {
-                    copies.store.link_url_and_digest(&entry).await;
+                    // The file is still found under its own key if this fails, for example on a full disk.
+                    let _ = copies.store.link_url_and_digest_blocking(&entry);
                 }
                 if let Some(parse_job) = parse_job {
                     copies.run_metadata_parse_job(&entry, parse_job).await;

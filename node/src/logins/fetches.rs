@@ -261,9 +261,13 @@ impl Fetch {
         let must_wait =
             |stage: &Stage| matches!(stage, Stage::Download { length, is_complete: false, .. } if *length <= start);
         match self.wait_for(|stage| !must_wait(stage)).await? {
-            Stage::Confirmed(copy) => copy.blob.read_bytes(range).await.map(Some).inspect_err(|fault| {
-                self.store.remove_if_damaged(&copy.entry, fault);
-            }),
+            Stage::Confirmed(copy) => {
+                let read = copy.blob.read_bytes(range).await;
+                if let Err(fault) = &read {
+                    self.store.remove_if_damaged(&copy.entry, fault).await;
+                }
+                read.map(Some)
+            }
             Stage::Download { file, length, .. } if start < length => {
                 run_blocking("read a private file", move || file.read_bytes(start..range.end.min(length)).map(Some))
                     .await
@@ -275,7 +279,7 @@ impl Fetch {
 
 impl Drop for DiscardOnDrop {
     fn drop(&mut self) {
-        self.0.discard();
+        self.0.discard_in_background();
     }
 }
 

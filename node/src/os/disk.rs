@@ -10,7 +10,7 @@ use super::mapping::FileMapping;
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
 /// The size and free space of a file system, in bytes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct DiskSpace {
     pub total: u64,
     /// Bytes available to unprivileged users.

@@ -11,14 +11,17 @@
 
 use std::fs::File;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes};
 use rustix::mm::{MapFlags, ProtFlags};
+
+use super::tasks;
 
 /// The system call number of `cachestat(2)`, available since Linux 6.5. The number is the same on all architectures
 /// that Rust's standard library supports.
@@ -29,7 +32,7 @@ const SYS_CACHESTAT: libc::c_long = 451;
 pub struct FileMapping {
     base: *mut std::ffi::c_void,
     len: usize,
-    file: File,
+    file: ManuallyDrop<File>,
 }
 
 // SAFETY: the memory is read-only and stays mapped until the value is dropped, and `File` is `Send`.
@@ -42,7 +45,7 @@ impl FileMapping {
     pub fn new(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = check_file_length(&file, len)?;
         let base = map_file(&file, len)?;
-        Ok(Arc::new(Self { base, len, file }))
+        Ok(Arc::new(Self { base, len, file: ManuallyDrop::new(file) }))
     }
 
     /// Like `new`, but succeeds even if `mmap` fails, for callers that can read the file instead. [`Self::is_mapped`]
@@ -51,14 +54,14 @@ impl FileMapping {
     pub fn map_if_possible(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = check_file_length(&file, len)?;
         let base = map_file(&file, len).unwrap_or(std::ptr::null_mut());
-        Ok(Arc::new(Self { base, len, file }))
+        Ok(Arc::new(Self { base, len, file: ManuallyDrop::new(file) }))
     }
 
     /// Like `new`, but copies the contents into memory if the file cannot be mapped.
     pub fn map_or_copy_into_memory(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = check_file_length(&file, len)?;
         let base = map_file(&file, len).or_else(|_| copy_into_memory(&file, len))?;
-        Ok(Arc::new(Self { base, len, file }))
+        Ok(Arc::new(Self { base, len, file: ManuallyDrop::new(file) }))
     }
 
     /// Returns whether the contents are accessible as memory, without a `read` call on the file.
@@ -146,7 +149,7 @@ impl FileMapping {
         let mut at = range.start;
         while at < range.end {
             let remaining = usize::try_from(range.end - at).unwrap_or(usize::MAX);
-            if rustix::fs::sendfile(&dev_null, &self.file, Some(&mut at), remaining)? == 0 {
+            if rustix::fs::sendfile(&dev_null, self.file(), Some(&mut at), remaining)? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
@@ -195,6 +198,12 @@ impl Drop for FileMapping {
         if !self.base.is_null() {
             // SAFETY: no slice of the mapping remains, because every slice holds a reference to `self`.
             let _ = unsafe { rustix::mm::munmap(self.base, self.len) };
+        }
+        // SAFETY: the field is not used again.
+        let file = unsafe { ManuallyDrop::take(&mut self.file) };
+        // Closing a deleted file frees its blocks, which waits for the disk.
+        if tasks::is_serving_thread() && file.metadata().is_ok_and(|file| file.nlink() == 0) {
+            tasks::run_off_serving_thread("close a deleted file", move || drop(file));
         }
     }
 }
@@ -299,13 +308,14 @@ mod tests {
     fn unmapped_file_has_no_slices_but_can_be_copied() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"0123456789").unwrap();
-        let unmapped = FileMapping { base: std::ptr::null_mut(), len: 10, file: file.try_clone().unwrap() };
+        let unmapped =
+            FileMapping { base: std::ptr::null_mut(), len: 10, file: ManuallyDrop::new(file.try_clone().unwrap()) };
         let unmapped = Arc::new(unmapped);
         assert!(!unmapped.is_mapped() && unmapped.bytes(0..10).is_empty() && unmapped.read(0..10).is_err());
         assert!(!unmapped.is_in_page_cache(0..10) && !unmapped.has_valid_pages_in_memory(&(0..10)));
         assert_eq!(unmapped.file_offset_of(std::ptr::without_provenance(3)), None);
         let base = copy_into_memory(&file, 10).unwrap();
-        let copied = Arc::new(FileMapping { base, len: 10, file });
+        let copied = Arc::new(FileMapping { base, len: 10, file: ManuallyDrop::new(file) });
         assert_eq!((copied.read(2..5).unwrap(), copied.bytes(7..10)), (&b"234"[..], Bytes::from_static(b"789")));
     }
 

@@ -1,7 +1,7 @@
 //! Lets a test run whole nodes on one thread, in virtual time and on a network in memory.
 //!
 //! Blocking jobs become ordinary tasks, so they take no virtual time, and their order does not depend on the machine's
-//! load. A job that waits for another task must therefore use `tasks::run_on_own_thread` and `await`.
+//! load. A job that waits for another task must therefore run in a `WorkerPool` and use `await`.
 
 use std::cell::{Cell, RefCell};
 use std::io;

@@ -1,13 +1,25 @@
 //! Spawns all of the program's tasks. Each task has a name for the log. A panic is logged and ends only its own task.
+//!
+//! The runtime's *serving threads* run the tasks, and must never wait for the disk. `store/mod.rs` lists all pools.
 
+use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::JoinHandle;
+use tokio::sync::Semaphore;
+use tokio::task::{JoinError, JoinHandle};
 use tracing::Instrument;
+
+/// The places for [`run_disk_job`]. They are half of the runtime's blocking threads, so that a stalled disk leaves threads
+/// for name lookups.
+static DISK_JOBS: Semaphore = Semaphore::const_new(256);
+
+thread_local! {
+    static IS_SERVING_THREAD: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Spawns an async task. `name` identifies the task in debug logs.
 pub fn spawn<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
@@ -79,12 +91,57 @@ where
 {
     let span = tracing::debug_span!("task", name);
     // With a boxed closure, the compiler generates tokio's task code once for each result type, not for each caller.
-    let work: Box<dyn FnOnce() -> T + Send> = Box::new(move || span.in_scope(work));
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(move || {
+        // The runtime's threads change roles, because `block_in_place` hands the tasks over to another thread.
+        let was_serving = IS_SERVING_THREAD.replace(false);
+        let output = span.in_scope(work);
+        IS_SERVING_THREAD.set(was_serving);
+        output
+    });
     #[cfg(test)]
     if super::simulation::is_active() {
         return spawn(name, async move { work() });
     }
     tokio::task::spawn_blocking(work)
+}
+
+/// Like [`run_blocking`], for disk work of which clients can cause any amount. `work` must not wait for another such job.
+/// If the caller is cancelled while all places are taken, `work` never runs.
+pub async fn run_disk_job<T: Send + 'static>(
+    name: &'static str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    // Acquiring cannot fail, because the semaphore is never closed.
+    let place = DISK_JOBS.acquire().await;
+    run_blocking(name, move || {
+        let _place = place;
+        work()
+    })
+    .await
+}
+
+/// Runs disk work whose result nobody needs: in the background if this is a serving thread, and otherwise at once.
+pub fn run_off_serving_thread(name: &'static str, work: impl FnOnce() + Send + 'static) {
+    if is_serving_thread() {
+        spawn(name, run_disk_job(name, work));
+    } else {
+        work();
+    }
+}
+
+/// Records that the current thread belongs to the node's runtime, so that it serves clients except in [`run_blocking`].
+pub fn mark_serving_thread() {
+    IS_SERVING_THREAD.set(true);
+}
+
+pub fn is_serving_thread() -> bool {
+    IS_SERVING_THREAD.get()
+}
+
+/// Makes a debug build panic if a serving thread is about to wait for the disk, or for a lock whose holder does.
+#[track_caller]
+pub fn assert_may_wait_for_disk() {
+    debug_assert!(!is_serving_thread(), "a thread that serves clients must not wait for the disk");
 }
 
 /// Gives the current thread the lowest scheduling priority, so that it runs mainly when the CPU is idle.
@@ -94,21 +151,8 @@ pub fn set_lowest_thread_priority() {
     let _ = rustix::process::setpriority_process(None, 19);
 }
 
-/// Runs a future on a thread of the blocking pool, so that it can make blocking calls between its awaits.
-pub fn run_on_own_thread<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
-where
-    F: Future + Send + 'static,
-    F::Output: Send + 'static,
-{
-    #[cfg(test)]
-    if super::simulation::is_active() {
-        return spawn(name, future);
-    }
-    let runtime = Handle::current();
-    run_blocking(name, move || runtime.block_on(future))
-}
-
-/// Runs blocking work on the current thread. A multi-threaded runtime moves the thread's other tasks elsewhere.
+/// Runs a long computation on the current thread. A multi-threaded runtime moves the thread's other tasks elsewhere if it
+/// has a free thread, so `work` must not wait for anything.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),

@@ -1,73 +1,159 @@
-//! A bounded thread pool for short jobs that block on the disk.
+//! Runs any number of futures that block on the disk between their awaits, on a bounded number of threads.
 //!
-//! Tokio's blocking pool starts a new thread whenever none is idle, even if one is about to finish. A workload that
-//! never needed more than 16 threads at once was seen to create 130, and each thread holds 2 to 3 MiB of memory until
-//! it exits.
+//! A future occupies a thread only while it is being polled. It can therefore wait for the network, or for another future
+//! of the same pool, without keeping that other future from running.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tracing::Instrument;
 
 use super::tasks;
 
-/// A job queue that is served by at most `max` threads of the runtime's blocking pool. Cloning it is cheap.
+/// A queue of futures that at most `threads_max` threads of the runtime's blocking pool serve. Cloning it is cheap.
 #[derive(Clone)]
 pub struct WorkerPool {
-    max: usize,
-    state: Arc<Mutex<WorkerPoolState>>,
+    threads_max: usize,
+    state: Arc<Mutex<PoolState>>,
 }
 
 #[derive(Default)]
-struct WorkerPoolState {
-    waiting: VecDeque<BoxFuture<'static, ()>>,
+struct PoolState {
+    ready: VecDeque<Arc<Job>>,
     threads: usize,
+    /// When a poll last ended, or else when the pool last ceased to be idle. `None` while it is idle.
+    progressed_at: Option<Instant>,
+}
+
+struct Job {
+    pool: WorkerPool,
+    runtime: Handle,
+    stage: Mutex<Stage>,
+}
+
+enum Stage {
+    Waiting(BoxFuture<'static, ()>),
+    Queued(BoxFuture<'static, ()>),
+    Running { is_woken: bool },
+    Ended,
 }
 
 impl WorkerPool {
-    pub fn new(max: usize) -> Self {
-        Self { max, state: Arc::default() }
+    pub fn new(threads_max: usize) -> Self {
+        Self { threads_max, state: Arc::default() }
     }
 
-    /// Runs a future on a worker thread, where it can make blocking calls between its awaits. The future keeps running
-    /// if the caller is cancelled. Returns `None` if it panicked or the runtime is shutting down.
-    pub async fn run<F>(&self, name: &'static str, future: F) -> Option<F::Output>
+    /// Starts `future`, which keeps running if the receiver of its output is dropped. The receiver fails if the future
+    /// panics. `name` identifies the future in debug logs.
+    pub fn spawn<F>(&self, name: &'static str, future: F) -> oneshot::Receiver<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        let (result_sender, result) = oneshot::channel();
-        let work = async { drop(result_sender.send(future.await)) };
-        if self.enqueue(work.boxed()) {
-            let workers = self.clone();
-            tasks::run_on_own_thread(name, async move {
-                while let Some(work) = workers.next_job() {
-                    let _ = AssertUnwindSafe(work).catch_unwind().await;
-                }
-            });
+        let (sender, output) = oneshot::channel();
+        let work = future.map(|output| drop(sender.send(output))).instrument(tracing::debug_span!("task", name));
+        #[cfg(test)]
+        if super::simulation::is_active() {
+            tasks::spawn(name, work);
+            return output;
         }
-        result.await.ok()
+        let stage = Mutex::new(Stage::Queued(work.boxed()));
+        self.enqueue(Arc::new(Job { pool: self.clone(), runtime: Handle::current(), stage }));
+        output
     }
 
-    /// Queues a job and returns whether the caller must start another worker thread.
-    fn enqueue(&self, work: BoxFuture<'static, ()>) -> bool {
-        let mut state = self.state.lock();
-        state.waiting.push_back(work);
-        let is_below_limit = state.threads < self.max;
-        state.threads += usize::from(is_below_limit);
-        is_below_limit
+    /// Returns whether a future is waiting for a thread.
+    pub fn has_backlog(&self) -> bool {
+        !self.state.lock().ready.is_empty()
     }
 
-    /// Takes the next job from the queue. If there is none, the calling thread is deregistered and must exit.
-    fn next_job(&self) -> Option<BoxFuture<'static, ()>> {
+    /// Returns for how long the pool has had work without completing a single poll.
+    pub fn time_without_progress(&self) -> Duration {
+        self.state.lock().progressed_at.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    fn enqueue(&self, job: Arc<Job>) {
+        let runtime = job.runtime.clone();
         let mut state = self.state.lock();
-        let next = state.waiting.pop_front();
-        state.threads -= usize::from(next.is_none());
+        state.ready.push_back(job);
+        state.progressed_at.get_or_insert_with(real_time);
+        if state.threads < self.threads_max {
+            state.threads += 1;
+            drop(state);
+            let pool = self.clone();
+            // Any thread can wake a job, including one that does not belong to the runtime.
+            let _context = runtime.enter();
+            tasks::run_blocking("poll jobs", move || pool.serve_until_idle());
+        }
+    }
+
+    fn serve_until_idle(&self) {
+        let mut woken = None;
+        while let Some(job) = self.next_job(woken) {
+            woken = job.poll().then_some(job);
+        }
+    }
+
+    /// Queues the job that was `woken` during its poll, and takes the oldest job. If there is none, the calling thread is
+    /// deregistered and must leave.
+    fn next_job(&self, woken: Option<Arc<Job>>) -> Option<Arc<Job>> {
+        let mut state = self.state.lock();
+        state.ready.extend(woken);
+        let next = state.ready.pop_front();
+        if next.is_none() {
+            state.threads -= 1;
+        }
+        state.progressed_at = (state.threads > 0).then(real_time);
         next
+    }
+}
+
+#[allow(clippy::disallowed_methods)] // A blocked thread waits in real time, whatever the clock of a test shows.
+fn real_time() -> Instant {
+    Instant::now()
+}
+
+impl Job {
+    /// Polls the queued future, and returns whether it must be queued again.
+    fn poll(self: &Arc<Self>) -> bool {
+        let stage = std::mem::replace(&mut *self.stage.lock(), Stage::Running { is_woken: false });
+        let Stage::Queued(mut future) = stage else { return false };
+        let waker = Waker::from(self.clone());
+        let polled = std::panic::catch_unwind(AssertUnwindSafe(|| {
+            // An ended future is dropped here, because its destructor can panic too.
+            future.poll_unpin(&mut Context::from_waker(&waker)).is_pending().then_some(future)
+        }));
+
+        let mut stage = self.stage.lock();
+        *stage = match (polled.ok().flatten(), &*stage) {
+            (None, _) => Stage::Ended,
+            (Some(future), Stage::Running { is_woken: true }) => Stage::Queued(future),
+            (Some(future), _) => Stage::Waiting(future),
+        };
+        matches!(*stage, Stage::Queued(_))
+    }
+}
+
+impl Wake for Job {
+    fn wake(self: Arc<Self>) {
+        let mut stage = self.stage.lock();
+        match std::mem::replace(&mut *stage, Stage::Ended) {
+            Stage::Waiting(future) => {
+                *stage = Stage::Queued(future);
+                drop(stage);
+                self.pool.clone().enqueue(self);
+            }
+            Stage::Running { .. } => *stage = Stage::Running { is_woken: true },
+            unchanged => *stage = unchanged,
+        }
     }
 }
 
@@ -77,6 +163,7 @@ mod tests {
     use futures_util::future::join_all;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::thread;
+    use tokio::sync::Barrier;
 
     #[tokio::test]
     async fn all_jobs_run_within_the_thread_limit() {
@@ -86,22 +173,62 @@ mod tests {
         let counts = Arc::new((running, peak));
         let work = (0..200).map(|number| {
             let counts = counts.clone();
-            workers.run("test", async move {
+            workers.spawn("test", async move {
                 let (running, peak) = &*counts;
-                peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-                thread::yield_now();
-                running.fetch_sub(1, Ordering::SeqCst);
+                for _ in 0..3 {
+                    peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                    thread::yield_now();
+                    running.fetch_sub(1, Ordering::SeqCst);
+                    tokio::task::yield_now().await;
+                }
                 number
             })
         });
-        assert!(join_all(work).await.into_iter().eq((0..200).map(Some)));
+        assert!(join_all(work).await.into_iter().eq((0..200).map(Ok)));
         assert!(counts.1.load(Ordering::SeqCst) <= 3);
+    }
+
+    #[tokio::test]
+    async fn jobs_that_wait_for_each_other_and_for_later_jobs_need_only_one_thread() {
+        let workers = WorkerPool::new(1);
+        let barrier = Arc::new(Barrier::new(1000));
+        let work = (0..1000).map(|number| {
+            let barrier = barrier.clone();
+            let pool = workers.clone();
+            workers.spawn("test", async move {
+                barrier.wait().await;
+                pool.spawn("test", async move { number }).await.unwrap()
+            })
+        });
+        assert!(join_all(work).await.into_iter().eq((0..1000).map(Ok)));
     }
 
     #[tokio::test]
     async fn worker_survives_a_panicking_job() {
         let workers = WorkerPool::new(1);
-        assert_eq!(workers.run("test", async { panic!("deliberate panic") }).await, None::<()>);
-        assert_eq!(workers.run("test", async { 7 }).await, Some(7));
+        assert!(workers.spawn::<_>("test", async { panic!("deliberate panic") as () }).await.is_err());
+        assert_eq!(workers.spawn("test", async { 7 }).await, Ok(7));
+    }
+
+    #[tokio::test]
+    async fn only_a_blocked_job_counts_as_a_lack_of_progress() {
+        let workers = WorkerPool::new(1);
+        let (unblock, blocked) = std::sync::mpsc::channel::<()>();
+        let (resume, waiting) = oneshot::channel::<()>();
+        let job = workers.spawn("test", async move {
+            blocked.recv().unwrap();
+            waiting.await
+        });
+        while workers.time_without_progress().is_zero() {
+            tokio::task::yield_now().await;
+        }
+
+        unblock.send(()).unwrap();
+        while workers.state.lock().threads > 0 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(workers.time_without_progress(), Duration::ZERO);
+        resume.send(()).unwrap();
+        assert_eq!(job.await, Ok(Ok(())));
     }
 }

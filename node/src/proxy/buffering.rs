@@ -76,7 +76,10 @@ impl Proxy {
         let mut at = 0;
         while at < blob.len() {
             let chunk = blob.read_bytes(at..blob.len()).await;
-            let chunk = chunk.inspect_err(|fault| _ = self.0.store.remove_if_damaged(entry, fault))?;
+            if let Err(fault) = &chunk {
+                self.0.store.remove_if_damaged(entry, fault).await;
+            }
+            let chunk = chunk?;
             at += chunk.len() as u64;
             chunks.push(chunk);
         }

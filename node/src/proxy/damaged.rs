@@ -23,7 +23,8 @@ impl Proxy {
     /// # Errors
     /// Fails if the content cannot be downloaded again or has changed upstream.
     pub async fn refetch_damaged_object(&self, entry: &Arc<CacheEntry>) -> Result<DownloadReader, Fault> {
-        self.0.store.remove_if_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
+        let damage = Fault::new(Cause::Corrupt { object: entry.object.to_string().into() });
+        self.0.store.remove_if_damaged(entry, &damage).await;
         let fetch = self.replacement_fetch_for(entry);
         let running = self.0.downloads.find_joinable(&entry.key);
         let reader = match running.and_then(|download| open_replacement(&download, &fetch)) {

@@ -18,7 +18,7 @@ use super::{ProxyResponse, ResponseContent};
 use crate::fetch::Download;
 
 /// Maximum number of files that one client connection reads ahead, and that the node reads ahead from peers. Each
-/// download takes a thread and a file, and may take one of the streams that a peer allows.
+/// download takes a file, and may take one of the streams that a peer allows.
 const READ_AHEAD_FILES_MAX: usize = 28;
 
 /// The number of pipelined requests that a new client connection may start early (the read-ahead window). Together with

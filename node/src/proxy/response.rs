@@ -72,7 +72,7 @@ impl ResponseContent {
     }
 
     /// Returns the reader of the download or stream from which the body comes, if any.
-    pub(super) fn reader_mut(&mut self) -> Option<&mut DownloadReader> {
+    pub(crate) fn reader_mut(&mut self) -> Option<&mut DownloadReader> {
         match self {
             Self::Partial(reader, ..) => Some(reader),
             Self::Streamed(stream, _) => Some(stream.reader_mut()),

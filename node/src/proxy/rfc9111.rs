@@ -333,7 +333,7 @@ mod tests {
         let (cached, _) = proxy.look_up_non_repository_content(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
-        proxy.0.store.mark_revalidated(&cached.as_ref().unwrap().0, None);
+        proxy.0.store.mark_revalidated(&cached.as_ref().unwrap().0);
         assert!(matches!(
             proxy.0.rfc9111.fetch_non_repository_content(&fetch).await,
             SharedOutcome { outcome: Rfc9111Outcome::StartAgain, has_joined: false }

@@ -242,7 +242,7 @@ impl PythonIndexPages {
             Err(fault) => return failed(fault),
         };
         if let (StatusCode::NOT_MODIFIED, Some(entry)) = (response.status, &cached) {
-            self.store.mark_revalidated(entry, None);
+            self.store.mark_revalidated(entry);
             return FetchOutcome::Revalidated;
         }
         if is_temporary_failure(response.status) {

@@ -358,7 +358,7 @@ impl ClientService {
         let client = request.client?;
         let key = (client.address(), run, url.key_hash(), request.method.clone());
         let pending = self.early_requests.take(key.clone(), self.clock.now())?;
-        let (early, response) = match pending.await.ok()? {
+        let (early, mut response) = match pending.await.ok()? {
             EarlyResponse::Usable(early, response) => (early, response),
             refused => return Some(refused),
         };
@@ -369,6 +369,9 @@ impl ClientService {
 
         tracing::debug!(%url, "serving the response to an early request");
         request.requester.join(&early.requester);
+        if let Some(reader) = response.content.reader_mut() {
+            reader.set_unclaimed(false);
+        }
         if request.method == Method::GET
             && response.delivers_file()
             && let Some(early_client) = early.client
@@ -392,12 +395,15 @@ impl ClientService {
 
 /// Keeps `response` for the package manager. An unread response is dropped instead, because it would occupy a connection
 /// to the mirror, which the command may need for another file.
-fn set_aside(sender: oneshot::Sender<EarlyResponse>, request: ClientRequest, response: ProxyResponse) {
+fn set_aside(sender: oneshot::Sender<EarlyResponse>, request: ClientRequest, mut response: ProxyResponse) {
     if is_unread(&response) {
         return;
     }
     if let Some(download) = response.content.download() {
         download.keep_running();
+    }
+    if let Some(reader) = response.content.reader_mut() {
+        reader.set_unclaimed(true);
     }
     let _ = sender.send(EarlyResponse::Usable(request.into(), response));
 }

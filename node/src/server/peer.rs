@@ -258,7 +258,7 @@ impl PeerTransferService {
         stream: &mut PeerRequestStream<'_, S>,
         request: &GetRequest,
         received_at: Instant,
-        entry: &CacheEntry,
+        entry: &Arc<CacheEntry>,
         blob: &Arc<Blob>,
     ) -> io::Result<TransferOutcome> {
         if entry.size > OBJECT_BYTES_MAX {
@@ -293,7 +293,7 @@ impl PeerTransferService {
                     Ok(chunk) => chunk,
                     Err(fault) => {
                         self.0.telemetry.count_and_record_failure(self.0.clock.now(), entry.url.as_str(), &fault);
-                        self.0.store.remove_if_damaged(entry, &fault);
+                        self.0.store.remove_if_damaged(entry, &fault).await;
                         return Ok(TransferOutcome::Interrupted);
                     }
                 };

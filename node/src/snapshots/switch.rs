@@ -156,7 +156,7 @@ impl RepositorySnapshots {
         from: &MetadataSource,
         download: DownloadParameters,
     ) -> FetchOutcome {
-        let (fault, pass_through) = match self.0.starter.start_download(download) {
+        let (fault, pass_through) = match self.0.starter.start_download(download).await {
             Ok(download) => match self.finish_download_and_activate(fetch, from, &download).await {
                 Ok(outcome) => return outcome,
                 Err(fault) => {
@@ -190,7 +190,7 @@ impl RepositorySnapshots {
             .ok_or_else(|| Fault::internal("the new top-level metadata could not be downloaded and cached"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
-                self.0.store.mark_revalidated(cached, Some(head_with_merged_etags(cached, &entry.head)));
+                self.0.store.mark_revalidated_with_head(cached, head_with_merged_etags(cached, &entry.head)).await;
                 Ok(FetchOutcome::Revalidated)
             }
             None => fetch.requester.run_local_task(self.activate_new_metadata(fetch, from, &entry).boxed()).await,
@@ -251,7 +251,7 @@ impl RepositorySnapshots {
             self.0.store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(removed_error)?;
         if matches!(from, MetadataSource::Mirror(_)) {
             // A hook queries the freshness next, which should not cost another upstream request.
-            self.0.store.mark_revalidated(&linked, None);
+            self.0.store.mark_revalidated(&linked);
         }
         Ok(FetchOutcome::Replaced(linked))
     }

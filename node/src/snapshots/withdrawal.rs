@@ -43,7 +43,7 @@ impl RepositorySnapshots {
         let others = fetch.sources.iter().filter(|mirror| *mirror != supplier).take(OTHER_MIRRORS_QUERIED_MAX);
         let (at_supplier, at_others) = tokio::join!(query(supplier), join_all(others.map(query)));
         if at_supplier == Some(true) || at_others.contains(&Some(true)) {
-            self.0.store.mark_revalidated(cached, None);
+            self.0.store.mark_revalidated(cached);
             return false;
         }
         let is_withdrawn = at_supplier.is_some() && (at_others.is_empty() || at_others.contains(&Some(false)));

@@ -205,7 +205,7 @@ impl Blob {
             return Ok(bytes);
         }
         let blob = self.clone();
-        let checked = tasks::run_blocking("check an object", move || blob.read_and_verify(range)).await;
+        let checked = tasks::run_disk_job("check an object", move || blob.read_and_verify(range)).await;
         checked.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
     }
 

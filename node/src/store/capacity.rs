@@ -6,7 +6,6 @@ use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
@@ -17,7 +16,8 @@ use super::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, Store, Store
 use crate::config::CacheSize;
 use crate::content::KeyHash;
 use crate::fault::{Cause, ErrorSource, Fault};
-use crate::os::{disk, entropy};
+use crate::os::disk::{self, DiskSpace};
+use crate::os::{entropy, tasks};
 use crate::repository::Standing;
 
 /// Number of index entries in the random sample from which objects are chosen for eviction.
@@ -47,10 +47,6 @@ const TEMPORARY_FILE_ALLOWANCE_PERCENT: u64 = 5;
 /// Number of bytes to evict when a write fails with "disk full" although the file system reports free space.
 const BYTES_EVICTED_ON_DISK_FULL: u64 = 8 * 1024 * 1024;
 
-/// How long `can_begin_download_immediately` waits for the lock that serialises evictions and disk space reservations.
-/// The wait is long enough for another download to reserve disk space, but not necessarily for an eviction to finish.
-const EVICTION_LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
-
 /// Runs the background eviction thread until the store is closed.
 pub(super) fn run_eviction_worker(store: &Weak<StoreInner>, wakeups: &Receiver<()>) {
     while wakeups.recv().is_ok() {
@@ -60,13 +56,6 @@ pub(super) fn run_eviction_worker(store: &Weak<StoreInner>, wakeups: &Receiver<(
 }
 
 impl Store {
-    /// Returns whether [`Self::begin_download`] could start a download of this size without waiting for the disk.
-    pub fn can_begin_download_immediately(&self, bytes: u64) -> bool {
-        let is_unlocked = self.0.eviction_lock.try_lock_for(EVICTION_LOCK_WAIT_MAX).is_some();
-        let is_healthy = is_unlocked && self.lock_disk_problem().is_none() && self.is_on_original_device();
-        is_healthy && self.usage_and_limits().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
-    }
-
     /// Frees as much disk space as `purpose` allows, and starts a download. Fails with `TooLarge` or `DiskFull` if the
     /// download does not fit. Blocks the calling thread.
     pub fn begin_download(
@@ -124,9 +113,7 @@ impl Store {
     pub(super) fn size_limit_bytes(&self) -> u64 {
         let limit = match self.0.size {
             CacheSize::Bytes(bytes) => bytes,
-            CacheSize::Percent(percent) => {
-                disk::disk_space(self.0.files.cache_dir()).map_or(0, |space| space.total / 100 * u64::from(percent))
-            }
+            CacheSize::Percent(percent) => self.0.disk_space.lock().total / 100 * u64::from(percent),
         };
         limit.min(self.0.size_max)
     }
@@ -233,19 +220,29 @@ impl Store {
         self.record_write_result(result.err().as_ref());
     }
 
-    /// Returns how many bytes can be written without an eviction.
+    /// Returns how many bytes can be written without an eviction. Does not access the disk.
     pub fn free_bytes(&self) -> u64 {
-        self.usage_and_limits().map_or(0, |usage| usage.largest_download_that_fits().saturating_sub(usage.evictable))
+        let space = *self.0.disk_space.lock();
+        let usage = self.usage_and_limits_for(space);
+        usage.largest_download_that_fits().saturating_sub(usage.evictable)
     }
 
+    /// Measures the free disk space, which blocks.
     pub(super) fn usage_and_limits(&self) -> Result<UsageAndLimits, Fault> {
-        Ok(UsageAndLimits {
+        tasks::assert_may_wait_for_disk();
+        let space =
+            disk::disk_space(self.0.files.cache_dir()).map_err(|e| Fault::from_disk_error("the file system", &e))?;
+        *self.0.disk_space.lock() = space;
+        Ok(self.usage_and_limits_for(space))
+    }
+
+    fn usage_and_limits_for(&self, space: DiskSpace) -> UsageAndLimits {
+        UsageAndLimits {
             evictable: self.evictable_bytes(),
             unevictable: self.unevictable_bytes(),
             limit: self.size_limit_bytes(),
-            space: disk::disk_space(self.0.files.cache_dir())
-                .map_err(|e| Fault::from_disk_error("the file system", &e))?,
-        })
+            space,
+        }
     }
 
     /// Evicts objects until `incoming` more bytes fit within the cache size limit and leave enough disk space for other
@@ -329,7 +326,7 @@ impl Store {
         if let Some(main) = self.0.main_store.get().and_then(Weak::upgrade) {
             Store(main).start_eviction_if_over_limit();
         }
-        if self.evictable_bytes() + self.unevictable_bytes() > self.size_limit_bytes() {
+        if self.usage_and_limits().is_ok_and(|usage| usage.evictable + usage.unevictable > usage.limit) {
             self.evict_in_background();
         }
     }
@@ -536,6 +533,7 @@ impl Store {
     }
 
     pub(super) fn lock_eviction(&self) -> MutexGuard<'_, ()> {
+        tasks::assert_may_wait_for_disk();
         self.0.eviction_lock.lock()
     }
 
@@ -546,7 +544,7 @@ impl Store {
 
     /// Returns the disk problem of this store, or else that of its private store, which is on the same disk.
     pub(super) fn disk_problem(&self) -> Option<String> {
-        let own = self.lock_disk_problem().clone();
+        let own = self.stall_fault().map(|fault| fault.to_string()).or_else(|| self.lock_disk_problem().clone());
         own.or_else(|| self.0.private_store.get()?.disk_problem())
     }
 
@@ -559,6 +557,7 @@ impl Store {
 mod tests {
     use crate::os::clock::Timestamp;
     use std::sync::atomic::AtomicUsize;
+    use std::time::Duration;
 
     use super::*;
     use crate::store::StoreObserver;

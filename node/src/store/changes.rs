@@ -12,6 +12,7 @@ use super::{Blob, CacheEntry, ObjectId, Store, StoreInner, files};
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
+use crate::os::tasks;
 use crate::repository::Standing;
 
 /// Maximum number of queued index changes that the index writer thread collects for one batch.
@@ -124,11 +125,13 @@ impl Store {
     }
 
     pub(super) fn lock_entry_changes(&self) -> MutexGuard<'_, ()> {
+        tasks::assert_may_wait_for_disk();
         self.0.entry_lock.lock()
     }
 
     /// Takes the lock that prevents an object's files from being added to the cache and deleted at the same time.
     pub(super) fn lock_object_files(&self) -> MutexGuard<'_, ()> {
+        tasks::assert_may_wait_for_disk();
         self.0.object_files_lock.lock()
     }
 

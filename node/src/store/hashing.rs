@@ -1,6 +1,7 @@
 //! Hashes a download sequentially as it arrives. Computes the hash (BLAKE3 chaining value) of each 64 KiB block, from
 //! which the object's hash is derived. Also computes the digest that is compared with the expected checksum.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -20,7 +21,6 @@ const HASH_BLOCK_LEN: usize = HASH_BLOCK_BYTES as usize;
 pub(super) struct ContentHasher {
     pub(super) block_hashes: Vec<ChainingValue>,
     pub(super) digest: Option<DigestHasher>,
-    buffer: Vec<u8>,
 }
 
 impl ContentHasher {
@@ -63,11 +63,15 @@ impl ContentHasher {
     /// Reads the next 64 KiB block from the file and hashes it. `len` can be smaller only for the last block of the
     /// file.
     pub(super) fn read_and_hash_next_block(&mut self, file: &File, len: u64) -> io::Result<()> {
-        let mut buffer = std::mem::take(&mut self.buffer);
-        buffer.resize(usize::try_from(len).unwrap_or(HASH_BLOCK_LEN), 0);
-        file.read_exact_at(&mut buffer, self.hashed_len())?;
-        self.hash_next_block(&[&buffer]);
-        self.buffer = buffer;
-        Ok(())
+        thread_local! {
+            /// Thousands of downloads can be running, so the buffer belongs to the thread.
+            static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+        }
+        BUFFER.with_borrow_mut(|buffer| {
+            buffer.resize(usize::try_from(len).unwrap_or(HASH_BLOCK_LEN), 0);
+            file.read_exact_at(buffer, self.hashed_len())?;
+            self.hash_next_block(&[buffer]);
+            Ok(())
+        })
     }
 }

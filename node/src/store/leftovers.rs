@@ -2,7 +2,7 @@
 //! before any object.
 //!
 //! A file under `partial/` is a suspended download if no `ActiveDownloadGuard` exists for its key. A running download
-//! holds such a guard until the download and all its readers have been dropped.
+//! holds such a guard until it is committed, or else until the download and all its readers have been dropped.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -30,9 +30,18 @@ pub(super) struct PartialDownloadFiles {
 struct SuspendedDownload {
     /// The disk space that the partial file occupies, in bytes.
     bytes: u64,
-    /// When the partial file was last written. For a file without a journal, which cannot be resumed, this is the Unix
-    /// epoch, so that the file is deleted first.
+    /// When the partial file was last written.
     written_at: Timestamp,
+}
+
+impl SuspendedDownload {
+    /// Describes the partial file for `key`, if there is one. Blocks on the disk.
+    fn find(files: &CacheFiles, key: &KeyHash) -> Option<Self> {
+        let meta = fs::symlink_metadata(files.partial_download_path(key)).ok()?;
+        let since = meta.modified().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+        let written_at = Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
+        Some(Self { bytes: meta.blocks() * 512, written_at })
+    }
 }
 
 impl PartialDownloadFiles {
@@ -43,11 +52,10 @@ impl PartialDownloadFiles {
             let name = file.file_name();
             let path = file.path();
             let key = name.to_str().and_then(|name| KeyHash::from_hex(name.strip_suffix(".journal").unwrap_or(name)));
-            match key {
-                Some(key) if partials.has_journal(&key) && files.partial_download_path(&key).exists() => {
-                    partials.record_suspended_download(files, key)
-                }
-                _ => drop(fs::remove_file(path)),
+            let resumable = key.filter(|key| partials.has_journal(key));
+            match resumable.and_then(|key| Some((key, SuspendedDownload::find(files, &key)?))) {
+                Some((key, suspended)) => drop(partials.suspended.insert(key, suspended)),
+                None => drop(fs::remove_file(path)),
             }
         }
         partials.journalled.retain(|key| partials.suspended.contains_key(key));
@@ -76,16 +84,6 @@ impl PartialDownloadFiles {
         self.suspended.values().map(|suspended| suspended.bytes).sum()
     }
 
-    /// Records the partial file for `key`, if there is one, as a suspended download: one that is not running, and can
-    /// be resumed or evicted.
-    fn record_suspended_download(&mut self, files: &CacheFiles, key: KeyHash) {
-        let Ok(meta) = fs::symlink_metadata(files.partial_download_path(&key)) else { return };
-        let written = if self.has_journal(&key) { meta.modified().ok() } else { None };
-        let since = written.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-        let written_at = Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-        self.suspended.insert(key, SuspendedDownload { bytes: meta.blocks() * 512, written_at });
-    }
-
     fn oldest_suspended_download(&self) -> Option<(KeyHash, SuspendedDownload)> {
         self.suspended
             .iter()
@@ -95,7 +93,7 @@ impl PartialDownloadFiles {
 }
 
 /// Marks a download as running. While this guard exists, the download's partial file does not count as an interrupted
-/// download and cannot be evicted.
+/// download and cannot be evicted. Dropping it blocks on the disk.
 pub(super) struct ActiveDownloadGuard {
     store: Store,
     key: KeyHash,
@@ -103,19 +101,29 @@ pub(super) struct ActiveDownloadGuard {
 
 impl Drop for ActiveDownloadGuard {
     fn drop(&mut self) {
-        let mut partials = self.store.lock_partial_files();
-        let others = partials.in_use.get(&self.key).map_or(0, |count| count - 1);
-        if others > 0 {
-            partials.in_use.insert(self.key, others);
-        } else {
-            partials.in_use.remove(&self.key);
-            partials.record_suspended_download(self.store.files(), self.key);
+        let Self { store, key } = self;
+        let _dir_guard = store.lock_partial_dir();
+        let mut partials = store.lock_partial_files();
+        if let Some(count @ 2..) = partials.in_use.remove(key) {
+            partials.in_use.insert(*key, count - 1);
+            return;
+        }
+        let has_journal = partials.has_journal(key);
+        drop(partials);
+
+        if !has_journal {
+            // Such a file cannot be resumed.
+            let _ = fs::remove_file(store.files().partial_download_path(key));
+        } else if let Some(suspended) = SuspendedDownload::find(store.files(), key) {
+            store.lock_partial_files().suspended.insert(*key, suspended);
         }
     }
 }
 
 impl Store {
+    /// Blocks on the disk.
     pub(super) fn mark_partial_file_in_use(&self, key: KeyHash) -> ActiveDownloadGuard {
+        let _dir_guard = self.lock_partial_dir();
         let mut partials = self.lock_partial_files();
         *partials.in_use.entry(key).or_default() += 1;
         partials.suspended.remove(&key);
@@ -146,20 +154,21 @@ impl Store {
     /// Deletes the oldest suspended download if `is_selected` accepts it, and returns its size. Returns `None` if
     /// nothing was deleted.
     fn delete_oldest_suspended_download(&self, is_selected: impl Fn(&SuspendedDownload) -> bool) -> Option<u64> {
-        // Keep the partial file open until the lock on the list of partial downloads (`partials`) is released. The slow
+        // Keep the partial file open until `partial_dir_lock` is released. The slow
         // part of a deletion happens only when the file is closed, so threads that wait for the lock are not delayed.
         let _open;
-        let mut partials = self.lock_partial_files();
-        let (key, suspended) = partials.oldest_suspended_download().filter(|(_, suspended)| is_selected(suspended))?;
+        let _dir_guard = self.lock_partial_dir();
+        let oldest = self.lock_partial_files().oldest_suspended_download();
+        let (key, suspended) = oldest.filter(|(_, suspended)| is_selected(suspended))?;
         let path = self.files().partial_download_path(&key);
         _open = files::open_regular_file(&path);
         let _ = fs::remove_file(self.files().download_journal_path(&key));
-        partials.record_journal_deleted(&key);
+        self.lock_partial_files().record_journal_deleted(&key);
         match fs::remove_file(path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return None,
             _ => {}
         }
-        partials.suspended.remove(&key);
+        self.lock_partial_files().suspended.remove(&key);
         Some(suspended.bytes)
     }
 }

@@ -95,7 +95,10 @@ impl Store {
             "{} has {change}; the cache continues with the current contents of the directory",
             root.display()
         );
-        *self.lock_partial_files() = PartialDownloadFiles::open(files);
+        let dir_guard = self.lock_partial_dir();
+        let partials = PartialDownloadFiles::open(files);
+        *self.lock_partial_files() = partials;
+        drop(dir_guard);
         self.0.hot.clear();
         self.0.index.reopen_in_new_dir();
         *location = CacheDirDevice::of_directory(root);

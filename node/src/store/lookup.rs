@@ -14,6 +14,7 @@ use super::{Blob, CacheEntry, CachedResponseHead, NewObjectMetadata, ObjectId, S
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
+use crate::os::tasks;
 
 /// Interval at which the use counts and timestamps of cached objects are written to the index.
 pub(super) const HIT_STATS_WRITE_INTERVAL: Duration = Duration::from_secs(60);
@@ -57,15 +58,14 @@ impl Store {
             return Ok(hot.blob.clone());
         }
         let store = self.clone();
-        let entry_to_open = entry.clone();
-        let opened = run_blocking("open an object", move || {
-            let blob = Arc::new(Blob::open(&store.0.files, &entry_to_open, &store.0.clock)?);
-            store.keep_object_open(&entry_to_open, &blob);
+        let entry = entry.clone();
+        run_blocking("open an object", move || {
+            let opened = Blob::open(&store.0.files, &entry, &store.0.clock);
+            let blob = Arc::new(opened.inspect_err(|fault| _ = store.remove_if_damaged_blocking(&entry, fault))?);
+            store.keep_object_open(&entry, &blob);
             Ok(blob)
-        });
-        opened.await.inspect_err(|fault| {
-            self.remove_if_damaged(entry, fault);
         })
+        .await
     }
 
     /// Keeps an object open for later requests, unless its index entry or its file has since been replaced or removed.
@@ -139,38 +139,46 @@ impl Store {
         self.queue_hit_stats_write(entry);
     }
 
-    /// Records that upstream has just revalidated an entry, optionally with updated headers. See [`Self::update_head`].
-    pub fn mark_revalidated(&self, entry: &Arc<CacheEntry>, head: Option<CachedResponseHead>) {
+    /// Records that upstream has just revalidated an entry.
+    pub fn mark_revalidated(&self, entry: &Arc<CacheEntry>) {
         entry.confirmed_at.store(self.0.clock.now().0, Ordering::Relaxed);
-        self.update_head(entry, head);
+        self.queue_hit_stats_write(entry);
     }
 
-    /// Saves an entry, optionally with new headers. An entry that has since been replaced or removed is not restored.
-    /// Blocks on the disk if the index is not in memory.
-    pub fn update_head(&self, entry: &Arc<CacheEntry>, head: Option<CachedResponseHead>) {
-        match head {
-            Some(head) if head != entry.head => {
-                let metadata = NewObjectMetadata {
-                    url: entry.url.clone(),
-                    key: entry.key,
-                    class: entry.class,
-                    head,
-                    total: Some(entry.size),
-                    digest: entry.digest.clone(),
-                    confirmed_at: None,
-                };
-                let mut updated = CacheEntry::new(&metadata, entry.object, entry.size, self.0.clock.now());
-                updated.confirmed_at = AtomicU64::new(entry.revalidated_at().0);
-                updated.stored_at = entry.stored_at;
-                updated.uses = AtomicU64::new(entry.use_count());
-                updated.was_listed = entry.was_listed().into();
-                let entry_guard = self.lock_entry_changes();
-                if self.key_refers_to_object(&entry_guard, &entry.key, &entry.object).unwrap_or(false) {
-                    self.0.hot.remove(&entry.key);
-                    self.queue_index_change(&entry_guard, IndexChange::Put(Arc::new(updated)));
-                }
-            }
-            _ => self.queue_hit_stats_write(entry),
+    /// Like [`Self::mark_revalidated`], and saves the new headers with [`Self::update_head`].
+    pub async fn mark_revalidated_with_head(&self, entry: &Arc<CacheEntry>, head: CachedResponseHead) {
+        self.mark_revalidated(entry);
+        if head != entry.head {
+            let store = self.clone();
+            let entry = entry.clone();
+            let _ = tasks::run_disk_job("update headers", move || store.update_head(&entry, head)).await;
+        }
+    }
+
+    /// Saves an entry with new headers. An entry that has since been replaced or removed is not restored. Blocks on the
+    /// disk.
+    pub fn update_head(&self, entry: &Arc<CacheEntry>, head: CachedResponseHead) {
+        if head == entry.head {
+            return;
+        }
+        let metadata = NewObjectMetadata {
+            url: entry.url.clone(),
+            key: entry.key,
+            class: entry.class,
+            head,
+            total: Some(entry.size),
+            digest: entry.digest.clone(),
+            confirmed_at: None,
+        };
+        let mut updated = CacheEntry::new(&metadata, entry.object, entry.size, self.0.clock.now());
+        updated.confirmed_at = AtomicU64::new(entry.revalidated_at().0);
+        updated.stored_at = entry.stored_at;
+        updated.uses = AtomicU64::new(entry.use_count());
+        updated.was_listed = entry.was_listed().into();
+        let entry_guard = self.lock_entry_changes();
+        if self.key_refers_to_object(&entry_guard, &entry.key, &entry.object).unwrap_or(false) {
+            self.0.hot.remove(&entry.key);
+            self.queue_index_change(&entry_guard, IndexChange::Put(Arc::new(updated)));
         }
     }
 

@@ -9,10 +9,10 @@
 //!
 //! 1. [`Store::begin_download`] frees and reserves disk space for a download (`eviction_lock`).
 //! 2. One writer at a time writes the data (`writable`). The file is created when the second chunk arrives
-//!    (`creation_lock`, `partials`).
+//!    (`creation_lock`, `partial_dir_lock`).
 //! 3. The content is hashed as it arrives (`hashing`). The final hash becomes the object's name.
 //! 4. [`PartialObject::commit_to_cache`] renames the file. Meanwhile, no other thread can delete an object with that
-//!    hash (`object_files_lock`) or start a download of the same key (`partials`). The entry then becomes visible to
+//!    hash (`object_files_lock`) or start a download of the same key (`partial_dir_lock`). The entry then becomes visible to
 //!    lookups (`entry_lock`).
 //! 5. The index writer thread gathers a batch of entries, and syncs their objects to disk.
 //! 6. That thread writes the entries to the index (`commit_lock`) and deletes the replaced files (`object_files_lock`).
@@ -25,9 +25,32 @@
 //! A thread that holds a lock can take only locks that come later in this order:
 //!
 //! `scan_lock` < `writable` < `hashing` < `location` < `eviction_lock` < `creation_lock` < `object_files_lock` <
-//! `partials` < `entry_lock` < `commit_lock`
+//! `partial_dir_lock` < `entry_lock` < `commit_lock`
 //!
-//! All other locks come last. They are held briefly, and no further lock is taken while they are held.
+//! All other locks come last. They are held briefly, never during disk I/O, and no further lock is taken while they are held.
+//!
+//! # Order of the node's pools
+//!
+//! No job may wait for a resource that jobs of its own kind can exhaust. The holder of a resource therefore waits only for
+//! those in later rows, or else has a deadline after which it continues without the resource.
+//!
+//! | resource | holder | the holder waits for | when none is left |
+//! |---|---|---|---|
+//! | client connections (`server/connection_limit.rs`) | a client | anything below | 503 after a short wait |
+//! | read-ahead slots (`proxy/read_ahead.rs`) | a pipelined request | its fetch | the request starts when it is due |
+//! | the locks of a revalidation, an index load and a mirror list (`snapshots/`, `mirror_lists/`) | the first request | a fetch of the node, which needs no download slot | others wait for the same result |
+//! | download slots (`fetch/download/slots.rs`) | a fetch, and then its download | its source, and the writers | 503 at once |
+//! | download leases, and streams to a peer (`cluster/`) | a fetch or a download | upstream, or a peer's download | the next source, after a deadline |
+//! | lanes at a host, and then at the parent proxy (`upstream/limits/`) | a request and its body | upstream, and the writers | a queue for each client |
+//! | name lookups, signature checks and the patching of an index | a blocking thread | the resolver, the CPU or the disk | a queue |
+//! | the threads of the [writers](Store::writers) | one poll of a download or of its hashing job | the locks above, and the disk | a queue, or no caching if [stalled](Store::stall_fault) |
+//! | the places for [disk jobs](tasks::run_disk_job) | a lookup, a read or another single call | the locks above, and the disk | a queue |
+//! | the locks above | a thread of the previous two rows, or of the store | the disk, and the index writer thread | a queue |
+//!
+//! The writers and the disk jobs are separate, so a hit from the disk does not queue behind downloads. Together they leave
+//! much of the runtime's blocking pool free. The threads that serve clients take none of the locks above, which debug builds
+//! check, so hits from memory and the health check work while the disk has stalled. The queues of the access log and of the
+//! messages to a peer never make their sender wait.
 
 mod admission;
 mod blob;
@@ -68,6 +91,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::io::Errno;
@@ -88,9 +112,11 @@ pub use walk::VerifyReport;
 
 use crate::config::CacheSize;
 use crate::content::KeyHash;
-use crate::fault::Fault;
+use crate::fault::{Cause, Fault};
 use crate::os::clock::Clock;
-use crate::os::{disk, limits, tasks};
+use crate::os::disk::{self, DiskSpace};
+use crate::os::workers::WorkerPool;
+use crate::os::{limits, tasks};
 use files::CacheFiles;
 use hot::{HotObjectMemoryWeighter, OPEN_FILE_OVERHEAD_BYTES_MIN};
 use index::{Index, IndexChange};
@@ -108,6 +134,13 @@ const REMEMBERED_OVERSIZED_DOWNLOADS_MAX: usize = 1024;
 
 /// Maximum number of remembered files that were served without being cached.
 const REMEMBERED_PASSED_ON_FILES_MAX: usize = 16 * 1024;
+
+/// Maximum number of threads that write and hash downloads. Each holds 2 to 3 MiB of memory.
+pub(crate) const WRITER_THREADS_MAX: usize = 16;
+
+/// The store counts as stalled if its writers have had work for this long without completing a single step. A busy disk
+/// completes some step much sooner, and apt and dnf have waited only a third of their timeout by then.
+const STALL_TIME_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
@@ -152,6 +185,11 @@ struct StoreInner {
     private_store: OnceLock<Store>,
     main_store: OnceLock<Weak<StoreInner>>,
     partials: Mutex<PartialDownloadFiles>,
+    /// Held while files under `partial/` are created, renamed or deleted.
+    partial_dir_lock: Mutex<()>,
+    writers: WorkerPool,
+    /// The latest measurement, for callers that must not wait for the disk.
+    disk_space: Mutex<DiskSpace>,
     /// Downloads of unknown length that did not fit, with the number of bytes that they tried to reserve.
     oversized: quick_cache::sync::Cache<KeyHash, u64>,
     /// The keys for which a temporary file was requested.
@@ -280,6 +318,9 @@ impl Store {
             private_store: OnceLock::new(),
             main_store: OnceLock::new(),
             partials: Mutex::new(partials),
+            partial_dir_lock: Mutex::default(),
+            writers: WorkerPool::new(WRITER_THREADS_MAX),
+            disk_space: Mutex::new(disk::disk_space(&options.dir).unwrap_or_default()),
             oversized: quick_cache::sync::Cache::new(REMEMBERED_OVERSIZED_DOWNLOADS_MAX),
             passed_on: quick_cache::sync::Cache::new(REMEMBERED_PASSED_ON_FILES_MAX),
             object_files_lock: Mutex::default(),
@@ -325,11 +366,29 @@ impl Store {
         self.0.partials.lock()
     }
 
+    fn lock_partial_dir(&self) -> MutexGuard<'_, ()> {
+        tasks::assert_may_wait_for_disk();
+        self.0.partial_dir_lock.lock()
+    }
+
+    /// Returns the pool in which downloads run, so that they can write to the store between their awaits.
+    pub fn writers(&self) -> &WorkerPool {
+        &self.0.writers
+    }
+
+    /// Returns an error while the writers make no progress. A new download would then wait for as long as they do.
+    pub fn stall_fault(&self) -> Option<Fault> {
+        let detail = "writes to the cache have stalled, so new files are served without being cached. Check the disk";
+        let is_stalled = self.0.writers.time_without_progress() >= STALL_TIME_MIN;
+        is_stalled.then(|| Fault::new(Cause::Disk { detail: detail.into() }))
+    }
+
     /// Resumes an interrupted download of this key, if its data is intact. Blocks the calling thread.
     pub fn resume_download(&self, key: KeyHash) -> Option<Arc<PartialObject>> {
         PartialObject::resume(self, key)
     }
 
+    /// Does not access the disk.
     pub fn usage(&self) -> StoreUsage {
         StoreUsage {
             objects: self.0.index.object_count(),
@@ -415,5 +474,5 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
-    tasks::run_blocking(name, work).await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
+    tasks::run_disk_job(name, work).await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
 }

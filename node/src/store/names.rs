@@ -98,11 +98,9 @@ impl Store {
         Ok(Some(linked))
     }
 
-    /// Returns the number of keys that refer to the object of `entry`.
-    pub async fn count_keys_of_object(&self, entry: &CacheEntry) -> Result<usize, Fault> {
-        let store = self.clone();
-        let object = entry.object;
-        run_blocking("count an object's keys", move || store.keys_of_object(&object).map(|keys| keys.len())).await
+    /// Returns the number of keys that refer to the object of `entry`. Blocks on the disk.
+    pub fn count_keys_of_object(&self, entry: &CacheEntry) -> Result<usize, Fault> {
+        self.keys_of_object(&entry.object).map(|keys| keys.len())
     }
 
     /// Lists the keys that have an `.entry` file for `object`. Blocks on the disk.
@@ -132,11 +130,18 @@ impl Store {
 
     /// Makes an object that is cached under its URL available under its digest too, and vice versa.
     pub async fn link_url_and_digest(&self, entry: &Arc<CacheEntry>) {
-        let Some(other) = entry.counterpart_url_or_digest_key() else { return };
-        let indexed = self.lookup(other).await.unwrap_or_default();
-        if indexed.is_none_or(|indexed| indexed.object != entry.object) {
-            self.add_key_for_object(entry, other, entry.url.clone()).await;
+        let store = self.clone();
+        let entry = entry.clone();
+        let _ = run_blocking("link a URL and a digest", move || store.link_url_and_digest_blocking(&entry)).await;
+    }
+
+    /// Like [`Self::link_url_and_digest`], but blocks the calling thread.
+    pub(crate) fn link_url_and_digest_blocking(&self, entry: &Arc<CacheEntry>) -> Result<(), Fault> {
+        let Some(other) = entry.counterpart_url_or_digest_key() else { return Ok(()) };
+        if self.0.index.look_up(&other)?.is_none_or(|indexed| indexed.object != entry.object) {
+            self.add_key_for_object_blocking(entry, other, entry.url.clone())?;
         }
+        Ok(())
     }
 
     /// Returns `entry` with its digest set to one of type `algorithm`. If the entry has no such digest, reads the whole
@@ -154,9 +159,10 @@ impl Store {
         let old = entry.clone();
         let hashed =
             run_blocking("hash an object", move || store.set_digest(&old, compute_digest(&blob, algorithm)?)).await;
-        let with_digest = hashed.inspect_err(|fault| {
-            self.remove_if_damaged(entry, fault);
-        })?;
+        if let Err(fault) = &hashed {
+            self.remove_if_damaged(entry, fault).await;
+        }
+        let with_digest = hashed?;
         self.link_url_and_digest(&with_digest).await;
         Ok(with_digest)
     }

@@ -28,6 +28,7 @@ use super::{ObjectId, Store, WritePurpose};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::mapping::FileMapping;
+use crate::os::tasks;
 use crate::rules::FileVersion;
 
 /// Maximum number of bytes in one write to a download's file. The kernel caches the data in folios (groups of pages) of
@@ -64,21 +65,20 @@ pub struct PartialObject {
     is_temporary: AtomicBool,
     /// When upstream confirmed that the version being downloaded is current.
     confirmed_at: Timestamp,
-    /// This field must be dropped last. Once the guard is dropped, the partial file counts as an interrupted download
-    /// and can be evicted.
-    _key_guard: ActiveDownloadGuard,
+    /// `None` if the download has no file under `partial/`, because it is uncached or has been committed.
+    key_guard: Mutex<Option<ActiveDownloadGuard>>,
 }
 
 impl PartialObject {
     /// Starts a download. Its file is not created until the second chunk of data arrives.
     pub(super) fn begin(store: &Store, metadata: NewObjectMetadata, purpose: WritePurpose) -> Arc<Self> {
         let key_guard = store.mark_partial_file_in_use(metadata.key);
-        Self::new(store, metadata, purpose, LazyFile::default(), RangeSet::default(), key_guard)
+        Self::new(store, metadata, purpose, LazyFile::default(), RangeSet::default(), Some(key_guard))
     }
 
-    /// Creates a download that stores nothing. Every write fails with `reason`.
+    /// Creates a download that stores nothing. Every write fails with `reason`. Does not access the disk.
     pub(super) fn new_uncached(store: &Store, metadata: NewObjectMetadata, reason: Fault) -> Arc<Self> {
-        let partial = Self::begin(store, metadata, WritePurpose::Needed);
+        let partial = Self::new(store, metadata, WritePurpose::Needed, LazyFile::default(), RangeSet::default(), None);
         *partial.writable.lock() = Err(reason);
         partial.ended.store(true, Ordering::Relaxed);
         partial.release_reservation();
@@ -140,7 +140,7 @@ impl PartialObject {
     fn create_file(&self) -> std::io::Result<File> {
         let files = self.store.files();
         let key = &self.metadata.key;
-        let mut partials = self.store.lock_partial_files();
+        let _dir_guard = self.store.lock_partial_dir();
         if self.ended.load(Ordering::Relaxed) {
             // The download has already ended, so create an anonymous (unlinked) file, which can neither be resumed nor
             // enter the cache.
@@ -151,7 +151,7 @@ impl PartialObject {
         }
         let path = files.partial_download_path(key);
         let journal = files.download_journal_path(key);
-        if !partials.has_journal(key) {
+        if !self.store.has_resumable_download(key) {
             match files::create_new(&path) {
                 Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
                 created => return created,
@@ -166,7 +166,7 @@ impl PartialObject {
                 _ => {}
             }
         }
-        partials.record_journal_deleted(key);
+        self.store.lock_partial_files().record_journal_deleted(key);
         files::create_new(&path)
     }
 
@@ -176,7 +176,7 @@ impl PartialObject {
         purpose: WritePurpose,
         file: LazyFile,
         received: RangeSet,
-        key_guard: ActiveDownloadGuard,
+        key_guard: Option<ActiveDownloadGuard>,
     ) -> Arc<Self> {
         let reserved = metadata.total.unwrap_or_else(|| received.total_bytes());
         store.add_download_reservation(reserved, purpose);
@@ -198,7 +198,7 @@ impl PartialObject {
             metadata,
             purpose,
             file,
-            _key_guard: key_guard,
+            key_guard: Mutex::new(key_guard),
         })
     }
 
@@ -257,6 +257,7 @@ impl PartialObject {
 
     /// Takes the exclusive write lock. Fails if the download no longer accepts data.
     fn lock_writer(&self) -> Result<MutexGuard<'_, Result<(), Fault>>, Fault> {
+        tasks::assert_may_wait_for_disk();
         let writable = self.writable.lock();
         writable.clone().map(|()| writable)
     }
@@ -408,21 +409,28 @@ impl PartialObject {
         self.ended.load(Ordering::Relaxed)
     }
 
-    /// Abandons the download and deletes its files. Existing readers can still read the received data.
+    /// Abandons the download and deletes its files. Existing readers can still read the received data. Blocks on the disk.
     pub fn discard(&self) {
+        self.ended.store(true, Ordering::Relaxed);
         let _creation_guard = self.file.lock_file_creation();
-        let mut partials = self.store.lock_partial_files();
-        if !self.ended.swap(true, Ordering::Relaxed) && self.is_own_file_in_place() {
+        let _dir_guard = self.store.lock_partial_dir();
+        if self.is_own_file_in_place() {
             let _ = fs::remove_file(self.store.files().partial_download_path(&self.metadata.key));
             let _ = fs::remove_file(self.store.files().download_journal_path(&self.metadata.key));
-            partials.record_journal_deleted(&self.metadata.key);
+            self.store.lock_partial_files().record_journal_deleted(&self.metadata.key);
         }
     }
 
-    fn discard_if_temporary(&self) {
-        if self.is_temporary() {
-            self.discard();
+    /// Like [`Self::discard`], but does not wait for the disk. The download can no longer be committed or resumed.
+    pub fn discard_in_background(self: &Arc<Self>) {
+        if self.ended.swap(true, Ordering::Relaxed) {
+            return;
         }
+        if self.journalled.load(Ordering::Relaxed) > 0 {
+            self.store.lock_partial_files().record_journal_deleted(&self.metadata.key);
+        }
+        let partial = self.clone();
+        tasks::run_off_serving_thread("discard a download", move || partial.discard());
     }
 
     fn lock_received_ranges(&self) -> MutexGuard<'_, RangeSet> {
@@ -436,8 +444,12 @@ impl PartialObject {
 
 impl Drop for PartialObject {
     fn drop(&mut self) {
-        self.discard_if_temporary();
         self.release_reservation();
+        if let Some(key_guard) = self.key_guard.get_mut().take() {
+            // The guard deletes a file that cannot be resumed. Its blocks are freed afterwards, without the guard's lock.
+            let file = std::mem::take(&mut self.file);
+            tasks::run_off_serving_thread("close a download", move || drop((key_guard, file)));
+        }
     }
 }
 

@@ -12,7 +12,16 @@ impl Store {
     /// Removes an object if the read error `fault` shows that the object is damaged, and returns whether it was
     /// removed. A read that failed because the object was replaced or evicted, or because its disk is unmounted,
     /// removes nothing.
-    pub fn remove_if_damaged(&self, entry: &CacheEntry, fault: &Fault) -> bool {
+    pub async fn remove_if_damaged(&self, entry: &Arc<CacheEntry>, fault: &Fault) -> bool {
+        let store = self.clone();
+        let entry = entry.clone();
+        let fault = fault.clone();
+        let remove = move || Ok(store.remove_if_damaged_blocking(&entry, &fault));
+        run_blocking("remove a damaged file", remove).await.unwrap_or(false)
+    }
+
+    /// Like [`Self::remove_if_damaged`], but blocks the calling thread.
+    pub(super) fn remove_if_damaged_blocking(&self, entry: &CacheEntry, fault: &Fault) -> bool {
         let is_damaged =
             matches!(fault.cause, Cause::Corrupt { .. }) && self.is_on_original_device() && self.remove_entry(entry);
         if is_damaged {

@@ -152,7 +152,7 @@ impl Store {
             Ok(false) => return Duration::ZERO,
             Ok(true) => {}
             Err(fault) => {
-                self.remove_if_damaged(&entry, &fault);
+                self.remove_if_damaged_blocking(&entry, &fault);
             }
         }
         progress.next = key(&entry).checked_add(1);

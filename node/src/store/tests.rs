@@ -135,7 +135,7 @@ async fn usage_statistics_are_written_before_shutdown() {
         store.record_repeated_hit(&store.lookup_open_object(&key_of_url(URL_A)).unwrap().entry, clock.now());
     }
     let entry = store.lookup(key_of_url(URL_B)).await.unwrap().unwrap();
-    store.mark_revalidated(&entry, None);
+    store.mark_revalidated(&entry);
     assert_eq!(on_disk(URL_A).use_count(), 1, "the use count has not been flushed yet");
     store.write_hit_stats();
     assert_eq!((on_disk(URL_A).use_count(), on_disk(URL_A).last_used_at()), (11, clock.now()));
@@ -358,12 +358,12 @@ async fn revalidation_does_not_restore_removed_entry() {
     let old = cache_content(&store, URL_A, b"old").await;
     let new = cache_content(&store, URL_A, b"new").await;
     let indexed = || store.0.index.look_up(&key_of_url(URL_A)).unwrap();
-    store.mark_revalidated(&old, Some(head.clone()));
+    store.mark_revalidated_with_head(&old, head.clone()).await;
     assert_eq!(indexed().unwrap().object, new.object);
-    store.mark_revalidated(&new, Some(head.clone()));
+    store.mark_revalidated_with_head(&new, head.clone()).await;
     assert_eq!(indexed().unwrap().head, head);
     assert!(store.remove(key_of_url(URL_A)).await.unwrap());
-    store.mark_revalidated(&new, Some(head));
+    store.mark_revalidated_with_head(&new, head).await;
     assert!(indexed().is_none());
 }
 
@@ -374,9 +374,9 @@ async fn object_replaced_during_read_is_not_reported_as_damaged() {
     let old = cache_content(&store, URL_A, b"old").await;
     let new = cache_content(&store, URL_A, b"new").await;
     let fault = Fault::new(Cause::Corrupt { object: old.object.to_string().into() });
-    assert!(!store.remove_if_damaged(&old, &fault));
+    assert!(!store.remove_if_damaged_blocking(&old, &fault));
     assert_eq!(store.lookup(key_of_url(URL_A)).await.unwrap().unwrap().object, new.object);
-    assert!(store.remove_if_damaged(&new, &fault) && store.lookup(key_of_url(URL_A)).await.unwrap().is_none());
+    assert!(store.remove_if_damaged_blocking(&new, &fault) && store.lookup(key_of_url(URL_A)).await.unwrap().is_none());
 }
 
 #[test]
@@ -746,13 +746,13 @@ async fn unrelated_read_error_is_not_treated_as_damage() {
         }
     };
     for error in [Errno::MFILE, Errno::NOMEM, Errno::ACCESS, Errno::NOTCONN, Errno::STALE] {
-        assert!(!store.remove_if_damaged(&entry, &fault(error)) && is_known(), "{error}");
+        assert!(!store.remove_if_damaged_blocking(&entry, &fault(error)) && is_known(), "{error}");
     }
     // When the whole cache directory is gone, a missing file does not mean that its object is damaged.
     std::fs::rename(dir.path().join("partial"), dir.path().join("away")).unwrap();
-    assert!(!store.remove_if_damaged(&entry, &fault(Errno::NOENT)) && is_known());
+    assert!(!store.remove_if_damaged_blocking(&entry, &fault(Errno::NOENT)) && is_known());
     std::fs::rename(dir.path().join("away"), dir.path().join("partial")).unwrap();
-    assert!(store.remove_if_damaged(&entry, &fault(Errno::NOENT)) && !is_known());
+    assert!(store.remove_if_damaged_blocking(&entry, &fault(Errno::NOENT)) && !is_known());
 }
 
 #[tokio::test]

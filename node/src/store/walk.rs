@@ -76,7 +76,9 @@ impl Store {
                     Blob::open(&store.0.files, &entry, &store.0.clock).and_then(|blob| blob.verify_whole_file());
                 match checked {
                     Ok(_) => drop(intact.insert(entry.object)),
-                    Err(fault) if store.remove_if_damaged(&entry, &fault) => report.damaged.push(entry.url.to_string()),
+                    Err(fault) if store.remove_if_damaged_blocking(&entry, &fault) => {
+                        report.damaged.push(entry.url.to_string())
+                    }
                     Err(_) => {}
                 }
                 progress(&report);

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::Download;
+use super::slots::DownloadSlots;
 use crate::content::{Digest, KeyHash};
 use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
@@ -28,11 +29,52 @@ struct ActiveDownloadsInner {
     /// whose sender is dropped when the download starts. A later call of `announce_upcoming_download` removes the map
     /// entry.
     announcements: Mutex<HashMap<KeyHash, watch::Receiver<()>>>,
+    /// The keys of the downloads whose space is being reserved, each with its number of [`StartingDownload`]s.
+    starting: Mutex<HashMap<KeyHash, usize>>,
+    start_ended: Notify,
+    slots: DownloadSlots,
     /// Set when the node shuts down, to cancel all transfers.
     stopping: watch::Sender<bool>,
 }
 
+/// Marks a download as starting until it is dropped.
+pub(super) struct StartingDownload {
+    downloads: ActiveDownloads,
+    key: KeyHash,
+}
+
+impl Drop for StartingDownload {
+    fn drop(&mut self) {
+        let mut starting = self.downloads.0.starting.lock();
+        if let Some(count @ 2..) = starting.remove(&self.key) {
+            starting.insert(self.key, count - 1);
+        }
+        drop(starting);
+        self.downloads.0.start_ended.notify_waiters();
+    }
+}
+
 impl ActiveDownloads {
+    pub(crate) fn slots(&self) -> &DownloadSlots {
+        &self.0.slots
+    }
+
+    pub(super) fn mark_starting(&self, key: KeyHash) -> StartingDownload {
+        *self.0.starting.lock().entry(key).or_default() += 1;
+        StartingDownload { downloads: self.clone(), key }
+    }
+
+    /// Waits until no download of `key` is starting. Call this before deciding whether to start another.
+    pub(crate) async fn wait_while_starting(&self, key: &KeyHash) {
+        loop {
+            let start_ended = self.0.start_ended.notified();
+            if !self.0.starting.lock().contains_key(key) {
+                return;
+            }
+            start_ended.await;
+        }
+    }
+
     fn lock_running_downloads(&self) -> MutexGuard<'_, BTreeMap<KeyHash, Arc<Download>>> {
         self.0.in_progress.lock()
     }
@@ -52,18 +94,14 @@ impl ActiveDownloads {
         if remove_download(&mut running, download) && download.set_aside_key.set(key).is_ok() {
             running.insert(key, download.clone());
             drop(running);
-            download.partial.discard();
+            download.partial.discard_in_background();
         }
     }
 
     /// Like [`Self::stop_caching_download`], but leaves any other download with the same cache key alone.
     pub(crate) fn retire(&self, download: &Arc<Download>) {
         self.unregister(download);
-        download.partial.discard();
-    }
-
-    pub(super) fn count(&self) -> usize {
-        self.lock_running_downloads().len()
+        download.partial.discard_in_background();
     }
 
     /// Returns the running download for `key`, if a new reader may join it.
@@ -120,7 +158,7 @@ impl ActiveDownloads {
     pub fn stop_caching_download(&self, key: &KeyHash) {
         let download = self.lock_running_downloads().remove(key);
         if let Some(download) = download {
-            download.partial.discard();
+            download.partial.discard_in_background();
         }
     }
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
+use super::active::StartingDownload;
 use super::connect::{OpenResponse, ReportedHashes};
 use super::pump::run_download;
 use super::rates::SourceRates;
@@ -23,27 +23,17 @@ use crate::content::{Digest, Url};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
-use crate::os::tasks;
-use crate::os::workers::WorkerPool;
 use crate::rules::Provenance;
 use crate::rules::cross_server::UnverifiedDownload;
 use crate::rules::resume::{self, BodyPositionInFile};
-use crate::store::{CacheEntry, Store};
+use crate::store::{PartialObject, Store};
 use crate::telemetry::Telemetry;
 use crate::upstream::{HostHealth, HostLimits, Routes, Timeouts, UpstreamClient, UpstreamResponse};
 
 /// How long a download pauses after its first chunk, so that the chunk can be sent to the client first. The download
-/// continues on another thread, which may run on the same CPU. Without the pause, that thread's disk writes could more
+/// runs on another thread, which may run on the same CPU. Without the pause, that thread's disk writes could more
 /// than double the client's time to first byte.
 const PAUSE_AFTER_FIRST_CHUNK: Duration = Duration::from_millis(1);
-
-/// With this many downloads in progress, clients get the last bytes of a new download only after it is committed to the
-/// cache. This keeps a client that requests many small files from outrunning the disk.
-pub(super) const BACKPRESSURE_DOWNLOAD_COUNT: usize = 64;
-
-/// Maximum number of threads that write small files to the cache. A file is small if its whole body arrived with the
-/// response headers.
-pub(super) const CACHE_COMMIT_THREADS_MAX: usize = 16;
 
 /// The reason why a download could not start, and the upstream response if it can still be passed through.
 pub(crate) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
@@ -68,8 +58,6 @@ pub(crate) struct DownloadEngine {
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) clock: Clock,
     pub(super) active: ActiveDownloads,
-    /// Threads that write small files to disk once they are complete in memory.
-    commit_pool: WorkerPool,
     pub(super) replication_limiter: RateLimiter,
     pub(crate) rates: SourceRates,
     pub(super) trusts_peers: bool,
@@ -91,7 +79,6 @@ impl DownloadEngine {
         options: EngineOptions,
     ) -> Arc<Self> {
         let EngineOptions { replication_rate, trusts_peers, has_digest_failed } = options;
-        let commit_pool = WorkerPool::new(CACHE_COMMIT_THREADS_MAX);
         let replication_limiter = RateLimiter::new(replication_rate);
         Arc::new(Self {
             store,
@@ -103,7 +90,6 @@ impl DownloadEngine {
             telemetry,
             clock,
             active,
-            commit_pool,
             replication_limiter,
             rates: SourceRates::new(),
             trusts_peers,
@@ -124,55 +110,110 @@ impl DownloadEngine {
         UnverifiedDownload { url, provenance, total, has_failed_before }
     }
 
-    /// Starts a download. Bytes that arrived with the response headers are handled on this thread, so that the client
-    /// gets them immediately.
+    /// Starts a download in the store's pool of writers, and returns once the bytes that arrived with the response headers
+    /// can be read.
     ///
     /// # Errors
     /// Fails if the store cannot accept a replica or an upstream response. A client's file from a peer is streamed
     /// instead.
-    pub(crate) fn start(self: &Arc<Self>, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
-        // Starting does not block on the disk if the first chunk stays in memory and nothing has to be evicted.
-        let is_cached_copy = matches!(&parameters.source, DownloadSource::Peer(peer) if peer.block_hashes().is_some());
-        let is_new = parameters.resumed.is_none() && !is_cached_copy;
-        let is_non_blocking = parameters.destination == Destination::Stream
-            || is_new
-                && parameters.metadata.total.is_some_and(|total| self.store.can_begin_download_immediately(total));
-        let start = || {
-            let (download, response) = self.create_download(parameters)?;
-            if download.destination == Destination::Stream {
-                *download.unread_response.lock() = Some(response);
-                let _ = download.ending.set(Ending::Streamed);
-                drop((download.sources.take_lease(), download.sources.take_chain()));
-                return Ok(download);
-            }
-            if let Some(chain) = download.sources.chain() {
-                chain.set_file(download.partial.clone());
-            }
-            self.active.register(&download);
-            let mut running = run_download(download.clone(), response).boxed();
-            let outcome = running.as_mut().now_or_never();
-            tasks::spawn("download", supervise(download.clone(), running, outcome));
-            Ok(download)
-        };
-        if is_non_blocking { start() } else { tasks::block_in_place(start) }
+    pub(crate) async fn start(self: &Arc<Self>, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
+        // The response for a resumed download has only a part of the file, so it cannot be passed through.
+        if let Some(fault) = self.store.stall_fault()
+            && parameters.resumed.is_none()
+        {
+            return self.create_download(parameters, Err(fault)).map(|(download, _)| download);
+        }
+
+        let requester = parameters.options.requester.clone();
+        let (sender, started) = oneshot::channel();
+        let starting = self.active.mark_starting(parameters.metadata.key);
+        self.store
+            .writers()
+            .spawn("download", self.clone().start_and_run(Box::new(parameters), starting, sender).boxed());
+        let started = requester.run_local_task(started).await;
+        started.unwrap_or_else(|_| Err((Fault::internal("the download could not start; please report this bug"), None)))
     }
 
-    /// Creates the download and its file.
+    /// Starts a download that has no file. Its first reader takes over the response.
+    ///
+    /// # Errors
+    /// The same as for [`Self::start`].
+    pub(crate) fn start_stream(
+        self: &Arc<Self>,
+        parameters: DownloadParameters,
+    ) -> Result<Arc<Download>, StartFailure> {
+        let file = self.store.begin_uncached_download(parameters.metadata.clone());
+        let parameters = DownloadParameters { destination: Destination::Stream, ..parameters };
+        self.create_download(parameters, Ok(file)).map(|(download, _)| download)
+    }
+
+    /// Runs a download from its start, which it reports to `started`, to its end. Blocks on the disk.
+    async fn start_and_run(
+        self: Arc<Self>,
+        mut parameters: Box<DownloadParameters>,
+        starting: StartingDownload,
+        started: oneshot::Sender<Result<Arc<Download>, StartFailure>>,
+    ) {
+        let file = match parameters.resumed.take() {
+            Some(file) => Ok(file),
+            None => parameters.destination.create_file(&self.store, &parameters.metadata),
+        };
+        // A fetch is cancelled if another one has found a source for the same file.
+        if started.is_closed() {
+            return;
+        }
+        let (download, response) = match self.create_download(*parameters, file) {
+            Ok((download, Some(response))) => (download, response),
+            other => return drop(started.send(other.map(|(stream, _)| stream))),
+        };
+
+        if let Some(chain) = download.sources.chain() {
+            chain.set_file(download.partial.clone());
+        }
+        self.active.register(&download);
+        drop(starting);
+        let mut running = run_download(download.clone(), response).boxed();
+        let early_outcome = running.as_mut().now_or_never();
+        let _ = started.send(Ok(download.clone()));
+
+        let outcome = match early_outcome {
+            Some(outcome) => outcome,
+            None => {
+                // There is no reason to pause if only the headers have arrived, or only bytes that clients must not get yet.
+                if download.end_without_tail(0, WITHHELD_TAIL_BYTES) > 0 {
+                    tokio::time::sleep(PAUSE_AFTER_FIRST_CHUNK).await;
+                }
+                running.await
+            }
+        };
+        if let Err(fault) = &outcome {
+            let url = &download.object_metadata().url;
+            if download.destination.is_cache() {
+                tracing::warn!(%url, %fault, "a download ended early")
+            } else {
+                tracing::debug!(%url, %fault, "an uncached response ended early")
+            }
+        }
+        download.finish(outcome);
+    }
+
+    /// Creates the download for `file`. Also returns the response, unless the download is a stream, which keeps it.
     fn create_download(
         self: &Arc<Self>,
         parameters: DownloadParameters,
-    ) -> Result<(Arc<Download>, OpenResponse), StartFailure> {
+        file: Result<Arc<PartialObject>, Fault>,
+    ) -> Result<(Arc<Download>, Option<OpenResponse>), StartFailure> {
         let DownloadParameters {
             metadata,
             mut source,
             provenance,
             sources,
             mut destination,
-            resumed,
+            resumed: _,
             object,
             mut options,
         } = parameters;
-        let partial = match resumed.map_or_else(|| destination.create_file(&self.store, &metadata), Ok) {
+        let partial = match file {
             Ok(partial) => partial,
             Err(fault) => {
                 // Log only at info level, because the store reports a disk failure itself.
@@ -196,8 +237,7 @@ impl DownloadEngine {
                 None
             }
         };
-        options.withhold_tail |=
-            partial.metadata().digest.is_some() || self.active.count() >= BACKPRESSURE_DOWNLOAD_COUNT;
+        options.withhold_tail |= partial.metadata().digest.is_some();
         let position = BodyPositionInFile { at: partial.end_of_received_data_at(0), total: None };
         let has_earlier_bytes = partial.received_byte_count() > 0;
         let is_same_version = match &source {
@@ -229,8 +269,10 @@ impl DownloadEngine {
             }),
             reported_hashes: Mutex::new(ReportedHashes { object, blocks }),
             updates: Notify::new(),
+            reader_left: Notify::new(),
             readers: AtomicUsize::new(0),
             peer_readers: AtomicUsize::new(0),
+            unclaimed_readers: AtomicUsize::new(0),
             attempt: Mutex::default(),
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
@@ -238,45 +280,16 @@ impl DownloadEngine {
             reader_requests: ReaderRequests::default(),
             rests: Mutex::default(),
             upstream_supplier: OnceLock::new(),
+            slot: OnceLock::new(),
         };
         download.record_version_of(&response.supplier);
-        Ok((Arc::new(download), response))
-    }
-}
-
-type DownloadResult = Result<Arc<CacheEntry>, Fault>;
-
-/// Runs a download to its end, unless its first poll has already produced the `outcome`, and reports the result.
-async fn supervise(
-    download: Arc<Download>,
-    running: BoxFuture<'static, DownloadResult>,
-    outcome: Option<DownloadResult>,
-) {
-    let outcome = match outcome {
-        Some(outcome) => outcome,
-        None => run_in_background(&download, running).await,
-    };
-    if let Err(fault) = &outcome {
-        let url = &download.object_metadata().url;
-        if download.destination.is_cache() {
-            tracing::warn!(%url, %fault, "a download ended early")
-        } else {
-            tracing::debug!(%url, %fault, "an uncached response ended early")
+        if destination != Destination::Stream {
+            return Ok((Arc::new(download), Some(response)));
         }
-    }
-    download.finish(outcome).await;
-}
 
-async fn run_in_background(download: &Arc<Download>, running: BoxFuture<'static, DownloadResult>) -> DownloadResult {
-    // There is no reason to pause if only the headers have arrived, or only bytes that clients must not get yet.
-    if download.end_without_tail(0, WITHHELD_TAIL_BYTES) > 0 {
-        tokio::time::sleep(PAUSE_AFTER_FIRST_CHUNK).await;
+        *download.unread_response.lock() = Some(response);
+        let _ = download.ending.set(Ending::Streamed);
+        drop((download.sources.take_lease(), download.sources.take_chain()));
+        Ok((Arc::new(download), None))
     }
-    let outcome = if download.has_all_bytes() {
-        // Only the disk write remains, so use the bounded pool of commit threads.
-        download.engine.commit_pool.run("commit a download", running).await
-    } else {
-        tasks::run_on_own_thread("download", running).await.ok()
-    };
-    outcome.unwrap_or_else(|| Err(Fault::internal("the download was interrupted because its thread stopped")))
 }

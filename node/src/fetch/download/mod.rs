@@ -7,7 +7,7 @@
 //!
 //! | job | files |
 //! |---|---|
-//! | start | `first_peer.rs` and `sources.rs` serve the first request, and `engine.rs` creates the download |
+//! | start | `first_peer.rs` and `sources.rs` serve the first request, `slots.rs` limits the number of downloads, and `engine.rs` creates each |
 //! | receive | `receiver.rs` drives the scheduler, `connect.rs` opens each range, and `transfer.rs` reads each body |
 //! | write | `pump.rs` fills and commits the file; `rests.rs` completes it from a later client's mirror |
 //! | read | `open.rs` admits the readers, `reader.rs` serves a client, and `relay.rs` serves a peer |
@@ -29,6 +29,7 @@ mod reader_requests;
 mod receiver;
 mod relay;
 mod rests;
+mod slots;
 mod sources;
 mod stream;
 #[cfg(test)]
@@ -63,6 +64,7 @@ pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
 pub use parameters::{DownloadOptions, DownloadParameters};
 pub use reader::DownloadReader;
 pub use relay::{PeerReader, RELAY_PIECE_BYTES, RelayFailure};
+pub(crate) use slots::{DownloadSlot, DownloadSlots};
 pub(crate) use sources::PeerStage;
 pub use sources::Sources;
 pub use throttle::PrefetchThrottle;
@@ -72,7 +74,6 @@ use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
-use crate::os::tasks;
 use crate::rules::copies::CopyFacts;
 use crate::rules::packages::is_plain_file;
 use crate::rules::{FileVersion, Provenance};
@@ -94,7 +95,7 @@ const DOWNLOAD_BYTES_PER_SECOND_MIN: u64 = 100;
 /// How long a download runs before its average rate is compared with `DOWNLOAD_BYTES_PER_SECOND_MIN`.
 const SLOW_DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// How many bytes of a body of unknown length are downloaded without a reader if no metadata lists the file's size. The
+/// How many bytes of a body of unknown length are downloaded without a client if no metadata lists the file's size. The
 /// body may be endless, and would then evict the whole cache. The node does not parse larger top-level metadata.
 const UNREAD_UNKNOWN_LENGTH_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
@@ -119,9 +120,13 @@ pub struct Download {
     reported_hashes: Mutex<ReportedHashes>,
     /// Notified when bytes arrive, when readers join or leave, and when the download ends.
     updates: Notify,
+    /// Notified only when a reader leaves, so that waiting for that costs nothing while bytes arrive.
+    reader_left: Notify,
     readers: AtomicUsize,
     /// How many of the readers are other nodes.
     peer_readers: AtomicUsize,
+    /// How many of the readers are [unclaimed](DownloadReader::set_unclaimed).
+    unclaimed_readers: AtomicUsize,
     attempt: Mutex<Attempt>,
     had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
@@ -133,6 +138,7 @@ pub struct Download {
     rests: Mutex<BTreeMap<KeyHash, RestState>>,
     /// See [`Self::upstream_supplier`].
     upstream_supplier: OnceLock<Arc<str>>,
+    slot: OnceLock<DownloadSlot>,
 }
 
 /// One attempt to fill a download's file. The download starts over if the content turns out to be wrong.
@@ -202,6 +208,13 @@ impl Download {
         let total = self.total_len()?;
         let is_trusted = self.has_reliable_length || self.committed_cache_entry().is_some();
         is_trusted.then_some(total)
+    }
+
+    /// Keeps the `slot` of the fetch that has found this download until the last reader has left, unless it has one.
+    pub(crate) fn hold_slot(&self, slot: Option<DownloadSlot>) {
+        if let Some(slot) = slot {
+            let _ = self.slot.set(slot);
+        }
     }
 
     /// Makes the download count as demand of the client of `requester`.
@@ -461,6 +474,9 @@ impl Download {
     fn should_continue(&self) -> bool {
         let received = self.partial.received_byte_count();
         let total = self.partial.total_length();
+        if total.is_none() && received > self.options.listed_size.unwrap_or(UNREAD_UNKNOWN_LENGTH_BYTES_MAX) {
+            return self.readers.load(Ordering::Relaxed) > self.unclaimed_readers.load(Ordering::Relaxed);
+        }
         // Commit a download that has all its bytes even if no client reads it. New requests wait for that commit
         // before they start to read, so pausing until a client reads would deadlock.
         if self.has_readers() || self.has_all_bytes() {
@@ -471,12 +487,8 @@ impl Download {
         }
         match total {
             // The length is unknown. New metadata and prefetched files are downloaded before any client reads them, so
-            // such a download must continue without a reader, up to a size limit.
-            None => {
-                self.object_metadata().class.is_repository_content()
-                    && !self.had_readers.load(Ordering::Relaxed)
-                    && received <= self.options.listed_size.unwrap_or(UNREAD_UNKNOWN_LENGTH_BYTES_MAX)
-            }
+            // such a download must continue without a reader, up to the size limit above.
+            None => self.object_metadata().class.is_repository_content() && !self.had_readers.load(Ordering::Relaxed),
             Some(total) => self.object_metadata().class != ContentClass::Other || received >= total / 2,
         }
     }
@@ -549,8 +561,8 @@ impl Download {
     }
 
     /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept
-    /// for resuming or discarded.
-    async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
+    /// for resuming or discarded. Blocks on the disk.
+    fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
         if let Err(fault) = &outcome {
             // Resuming cannot fix these errors. A failing disk is included, because bytes that it cannot read now
             // will be unreadable next time too. A full disk is not.
@@ -560,13 +572,9 @@ impl Download {
             );
             // An interrupted body of unknown length cannot be resumed, because the missing range is unknown.
             let cannot_resume = cannot_resume || self.partial.total_length().is_none();
-            let partial = self.partial.clone();
-            let _ = tasks::run_blocking("suspend a download", move || {
-                if cannot_resume || partial.suspend().is_err() {
-                    partial.discard();
-                }
-            })
-            .await;
+            if cannot_resume || self.partial.suspend().is_err() {
+                self.partial.discard();
+            }
         }
 
         let is_for_cache = self.destination().is_cache() && self.set_aside_key.get().is_none();

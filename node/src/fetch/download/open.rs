@@ -67,9 +67,10 @@ impl Download {
         PeerReader::new(self)
     }
 
-    /// Keeps the download from pausing although nobody reads it.
+    /// Keeps the download from pausing although nobody reads it, unless its body may be endless.
     pub(crate) fn keep_running(self: &Arc<Self>) {
-        let reader = self.unprotected_reader();
+        let mut reader = self.unprotected_reader();
+        reader.set_unclaimed(true);
         tasks::spawn("finish an unread download", async move {
             reader.download.wait_for_completion().await;
             drop(reader);

@@ -58,7 +58,7 @@ pub struct DownloadOptions {
     pub throttle: Option<Arc<PrefetchThrottle>>,
 }
 
-/// A callback that receives the cached entry or the error when a download ends. It must not block.
+/// A callback that receives the cached entry or the error when a download ends. It can block on the disk.
 pub(crate) type CompletionCallback = Box<dyn Fn(Result<&Arc<CacheEntry>, &Fault>) + Send + Sync>;
 
 /// A callback that receives an upstream URL and the error about its content. It must not block.

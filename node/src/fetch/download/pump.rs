@@ -1,8 +1,8 @@
 //! Fills a download's file with the bytes of a [`Receiver`], verifies the file, and starts over if it is wrong.
 //!
-//! The pump receives, writes and hashes on a thread of the blocking pool, so a slow disk never blocks a thread that serves
-//! clients. Digests that are slow to compute get their own thread ([`DownloadHasher`]). Only the first chunk is handled
-//! on the thread that received the response headers.
+//! The pump receives, writes and hashes in the store's pool of writers, so a slow disk never blocks a thread that serves
+//! clients. It occupies a thread only while it has bytes to write. Digests that are slow to compute get a job of their own
+//! ([`DownloadHasher`]).
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -17,6 +17,9 @@ use super::receiver::{Delivery, Receiver};
 use super::writer::FileWriter;
 use crate::fault::{Cause, Fault};
 use crate::store::CacheEntry;
+
+/// A download whose source never pauses lets waiting downloads use its thread after this many bytes.
+const BYTES_PER_TURN_MAX: u64 = 1024 * 1024;
 
 /// How one attempt to fill the file has ended.
 enum AttemptEnd {
@@ -119,6 +122,7 @@ async fn write_deliveries(
     writer: &mut FileWriter<'_>,
 ) -> Result<AttemptEnd, Fault> {
     let mut has_yielded = false;
+    let mut bytes_in_turn = 0;
     loop {
         let chunk = match writer.flush_while_waiting(receiver.next()).await?? {
             Delivery::Chunk(chunk) => chunk,
@@ -136,9 +140,14 @@ async fn write_deliveries(
         let count = chunk.bytes.len() as u64;
         writer.push(chunk.at, chunk.bytes)?;
         download.check_minimum_rate();
+        bytes_in_turn += count;
         if !std::mem::replace(&mut has_yielded, true) {
-            // Yield to the reader that waits for the first chunk, because that reader may run on this thread.
+            // The download's start is reported only when this function first waits.
             writer.notify_readers();
+            tokio::task::yield_now().await;
+        } else if bytes_in_turn >= BYTES_PER_TURN_MAX && download.engine.store.writers().has_backlog() {
+            bytes_in_turn = 0;
+            writer.write_all()?;
             tokio::task::yield_now().await;
         }
         // A holder's bytes do not cross the uplink, which is what the throttle protects.

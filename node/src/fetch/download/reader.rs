@@ -45,6 +45,7 @@ pub struct DownloadReader {
     may_skip_end: bool,
     /// What such a client has got so far.
     read_version: ReadVersion,
+    is_unclaimed: bool,
 }
 
 /// The version of the bytes that a reader has returned.
@@ -105,6 +106,21 @@ impl DownloadReader {
             urls_for_partial_read,
             may_skip_end: protections.may_skip_end,
             read_version: ReadVersion::Nothing,
+            is_unclaimed: false,
+        }
+    }
+
+    /// Records whether the reader exists only because a client may come. Such a reader keeps the download running, but not
+    /// a body of unknown length that may be endless.
+    pub(crate) fn set_unclaimed(&mut self, is_unclaimed: bool) {
+        if std::mem::replace(&mut self.is_unclaimed, is_unclaimed) == is_unclaimed {
+            return;
+        }
+        if is_unclaimed {
+            self.download.unclaimed_readers.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.download.unclaimed_readers.fetch_sub(1, Ordering::Relaxed);
+            self.download.updates.notify_waiters();
         }
     }
 
@@ -378,6 +394,8 @@ impl DownloadReader {
 impl Drop for DownloadReader {
     fn drop(&mut self) {
         self.download.readers.fetch_sub(1, Ordering::Relaxed);
+        self.set_unclaimed(false);
+        self.download.reader_left.notify_one();
         self.download.updates.notify_waiters();
     }
 }

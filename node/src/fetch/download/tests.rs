@@ -1,20 +1,17 @@
-use std::sync::mpsc;
-
 use futures_util::FutureExt;
 use http::{HeaderMap, Method, StatusCode};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::engine::{BACKPRESSURE_DOWNLOAD_COUNT, CACHE_COMMIT_THREADS_MAX};
 use super::*;
 use crate::content::{Algorithm, Digest, Url};
 use crate::fetch::tests::handles_caching_in;
 use crate::fetch::{DownloadStarter, FetchComponents, NodeHandles};
 use crate::os::clock::Clock;
-use crate::os::test_process;
+use crate::os::tasks;
 use crate::rules::reading::ReaderProtections;
-use crate::store::{CachedResponseHead, DigestHasher, StoreObserver, WritePurpose};
+use crate::store::{CachedResponseHead, DigestHasher, WritePurpose};
 use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
 
 /// A timeout that no passing test reaches.
@@ -59,53 +56,49 @@ async fn serve(message: Vec<u8>, connections: usize) -> Url {
     url
 }
 
-#[test]
-fn bytes_received_with_headers_are_readable_immediately() {
-    let runtime = tokio::runtime::Builder::new_multi_thread();
-    let runtime = { runtime }.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
-    let download = async {
+/// Starts to download the package in `response`, which has no digest.
+async fn start_package_download(starter: &DownloadStarter, response: UpstreamResponse) -> Arc<Download> {
+    let url = response.url.clone();
+    let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
+    let metadata =
+        NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, response.body.length());
+    let source = DownloadSource::Upstream(Box::new(response));
+    let parameters = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new(), Requester::for_tests());
+    let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
+    download
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bytes_received_with_headers_are_readable_immediately() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, starter) = node_caching_in(&dir);
+    let content = vec![7; 300_000];
+    let mut response = upstream_response(&node.upstream.client, &content).await;
+    response.body.peek_first_chunk().await.unwrap();
+
+    let download = start_package_download(&starter, response).await;
+    let first = download.unprotected_reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
+    assert_eq!(first, content[..first.len()]);
+    download.wait_for_completion().await;
+    assert_eq!(download.unprotected_reader().bytes_without_waiting(0..300_000).unwrap(), content);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn body_of_unknown_length_passes_its_limit_only_for_a_claimed_reader() {
+    let length = usize::try_from(UNREAD_UNKNOWN_LENGTH_BYTES_MAX).unwrap() + (4 << 20);
+    let head = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{length:x}\r\n");
+    for is_unclaimed in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let (node, starter) = node_caching_in(&dir);
-        let content = vec![7; 300_000];
-        let response = upstream_response(&node.upstream.client, &content).await;
-        // Occupy the only blocking thread, so that the download cannot continue in the background.
-        let (release, released) = mpsc::channel::<()>();
-        let blocker = tasks::run_blocking("hold", move || released.recv());
-        let url = response.url.clone();
-        let total = response.body.length();
-        let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
-        let class = ContentClass::Package;
-        let metadata = NewObjectMetadata {
-            key: url.key_hash(),
-            url: url.clone(),
-            class,
-            head,
-            total,
-            digest: None,
-            confirmed_at: None,
-        };
-        let new_download = DownloadParameters::new(
-            metadata,
-            DownloadSource::Upstream(Box::new(response)),
-            vec![url],
-            HeaderMap::new(),
-            Requester::for_tests(),
-        );
-        let Ok(download) = starter.start_download(new_download) else { panic!("the download did not start") };
-        let first =
-            download.unprotected_reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
-        assert!(
-            first == content[..first.len()] && first.len() < content.len(),
-            "{}: only the first chunk is readable so far",
-            first.len()
-        );
-        drop(release);
-        assert!(blocker.await.unwrap().is_err());
-        download.wait_for_completion().await;
-        assert_eq!(download.committed_cache_entry().unwrap().size, 300_000);
-        assert_eq!(download.unprotected_reader().bytes_without_waiting(0..300_000).unwrap(), content);
-    };
-    runtime.block_on(async { tasks::spawn("test", download).await }).unwrap();
+        let message = [head.as_bytes(), &vec![7; length], b"\r\n0\r\n\r\n"].concat();
+        let download =
+            start_package_download(&starter, raw_upstream_response(&node.upstream.client, message).await).await;
+        let mut reader = download.unprotected_reader();
+        reader.set_unclaimed(is_unclaimed);
+        download.keep_running();
+
+        assert_eq!(download.wait_until_stored().await.is_none(), is_unclaimed);
+    }
 }
 
 /// Reads the request headers and returns the start of the requested range, if any.
@@ -157,7 +150,7 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
         HeaderMap::new(),
         Requester::for_tests(),
     );
-    let Ok(download) = starter.start_download(new_download) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(new_download).await else { panic!("the download did not start") };
     // Reading far beyond the received bytes triggers a parallel range request, to which the server responds late.
     let mut reader = download.unprotected_reader();
     let far = SECOND_READER_OFFSET as u64..TOTAL_BYTES as u64;
@@ -239,7 +232,7 @@ async fn read_middle_across_resumption(headers: [&'static str; 2], rest: u8) -> 
     let source = DownloadSource::Upstream(Box::new(response));
     let parameters =
         DownloadParameters::new(metadata, source, vec![url.clone()], HeaderMap::new(), Requester::for_tests());
-    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
     let protections = ReaderProtections { reads_only_part: true, may_skip_end: true, ..ReaderProtections::default() };
     let mut reader = DownloadReader::new(download.clone(), protections, &[url]);
     wait_until(&download, || download.partial.received_byte_count() == TOTAL_BYTES / 2).await;
@@ -303,7 +296,7 @@ async fn read_despite_digest_mismatch(earlier_bytes: usize) -> Result<Vec<u8>, F
         let partial = node.store.begin_download(parameters.metadata.clone(), WritePurpose::Needed);
         parameters.resumed.insert(partial.unwrap()).write_at(0, &vec![2; earlier_bytes]).unwrap();
     }
-    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
     let mut reader = download.unprotected_reader();
     reader.accept_digest_mismatch_from(&[url]);
 
@@ -332,7 +325,7 @@ async fn file_with_a_wrong_digest_is_requested_again_if_the_next_mirror_lacks_it
     let own_mirror = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfile".into()).await;
     let next_mirror = serve(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".into(), usize::MAX).await;
     parameters.sources = Sources::new(vec![own_mirror.clone(), next_mirror], false);
-    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
     let mut reader = download.unprotected_reader();
     reader.accept_digest_mismatch_from(&[own_mirror]);
     assert_eq!(reader.next_chunk_in_memory(0..4).await.unwrap().unwrap(), "file");
@@ -341,75 +334,6 @@ async fn file_with_a_wrong_digest_is_requested_again_if_the_next_mirror_lacks_it
 
 async fn wait_until(download: &Download, condition: impl Fn() -> bool) {
     download.wait_until(|| condition().then_some(())).await;
-}
-
-/// Simulates a disk that blocks every commit until the test releases it.
-struct BusyDisk(Mutex<mpsc::Receiver<()>>);
-
-impl StoreObserver for BusyDisk {
-    fn on_stored(&self, _: &CacheEntry) {
-        let _ = self.0.lock().recv();
-    }
-    fn on_removed(&self, _: &KeyHash) {}
-    fn is_kept_by_peer(&self, _: &KeyHash) -> bool {
-        false
-    }
-}
-
-/// The number of threads that write small files to the cache must be bounded, because each thread uses 1 to 2 MiB.
-/// Without a limit, a fast client could leave one thread per file waiting for the disk.
-#[tokio::test(flavor = "multi_thread")]
-async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
-    const FILE_COUNT: usize = 3 * BACKPRESSURE_DOWNLOAD_COUNT;
-    // The threads of other tests must not be counted.
-    if test_process::assigned_part().is_none() {
-        assert!(test_process::run_part(0));
-        return;
-    }
-
-    let dir = tempfile::tempdir().unwrap();
-    let (node, starter) = node_caching_in(&dir);
-    let (release, released) = mpsc::channel();
-    node.store.set_observer(Arc::new(BusyDisk(Mutex::new(released))));
-    let mut downloads = Vec::new();
-    for file in 0..FILE_COUNT {
-        let response = upstream_response(&node.upstream.client, format!("file {file}").as_bytes()).await;
-        let url = response.url.clone();
-        let total = response.body.length();
-        let class = ContentClass::Package;
-        let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
-        let metadata = NewObjectMetadata {
-            key: url.key_hash(),
-            url: url.clone(),
-            class,
-            head,
-            total,
-            digest: None,
-            confirmed_at: None,
-        };
-        let new_download = DownloadParameters::new(
-            metadata,
-            DownloadSource::Upstream(Box::new(response)),
-            vec![url],
-            HeaderMap::new(),
-            Requester::for_tests(),
-        );
-        let Ok(download) = starter.start_download(new_download) else { panic!("the download did not start") };
-        wait_until(&download, || download.has_all_bytes()).await;
-        downloads.push(download);
-    }
-    let readable =
-        downloads.iter().filter(|download| download.unprotected_reader().bytes_without_waiting(0..4).is_some()).count();
-    assert_eq!(readable, BACKPRESSURE_DOWNLOAD_COUNT, "the other downloads are readable only after their commit");
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let threads =
-        status.lines().find_map(|line| line.strip_prefix("Threads:")).unwrap().trim().parse::<usize>().unwrap();
-    assert!(threads < 2 * CACHE_COMMIT_THREADS_MAX + 32, "{threads}");
-    drop(release);
-    for download in downloads {
-        download.wait_for_completion().await;
-        assert!(download.committed_cache_entry().is_some());
-    }
 }
 
 fn package_download_parameters(response: UpstreamResponse) -> DownloadParameters {
@@ -437,7 +361,7 @@ async fn unread_chunked_download_stops_after_its_listed_size() {
     let response = raw_upstream_response(&node.upstream.client, message).await;
     let mut parameters = package_download_parameters(response);
     parameters.options.listed_size = Some(LISTED_BYTES);
-    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
     wait_until(&download, || !download.should_continue() || download.ending.get().is_some()).await;
     node.downloads.suspend_all().await;
     let received = download.partial.received_byte_count();
@@ -452,7 +376,7 @@ async fn complete_prefetch_is_committed_while_prefetching_is_paused() {
     throttle.set_downloads_allowed(false);
     let mut parameters = package_download_parameters(upstream_response(&node.upstream.client, b"x").await);
     parameters.options.throttle = Some(throttle.clone());
-    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
     let stored = tokio::time::timeout(Duration::from_secs(60), download.wait_until_stored()).await;
     // Release the download even if the test fails, so that the runtime can shut down.
     throttle.set_downloads_allowed(true);
@@ -470,7 +394,7 @@ async fn reader_that_arrives_after_a_replica_has_given_up_gets_the_file() {
     parameters.metadata.head.headers = headers;
     parameters.destination = Destination::Cache(WritePurpose::Replica);
     parameters.sources = Sources::new(vec![serve_once(format!("{HEAD}file").into()).await], false);
-    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
     assert!(download.wait_until_stored().await.is_none());
     assert_eq!(download.unprotected_reader().next_chunk(0..4).await.unwrap().unwrap(), "file");
 }
@@ -495,7 +419,7 @@ async fn request_waits_for_a_download_that_must_be_verified_first_instead_of_joi
     let source = DownloadSource::Upstream(Box::new(response.unwrap()));
     let mut parameters = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new(), Requester::for_tests());
     parameters.options.must_verify_first = true;
-    let Ok(download) = starter.start_download(parameters) else { panic!("the download did not start") };
+    let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
 
     let mut joining = std::pin::pin!(node.downloads.join_or_wait_for_commit(&key));
     assert!(joining.as_mut().now_or_never().is_none());

@@ -46,8 +46,8 @@ impl Download {
             .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
     }
 
-    /// Returns an error once the request for the rest of the file has long waited for a connection without a reader. The
-    /// download occupies a thread meanwhile, and a later fetch can resume the file.
+    /// Returns an error once the request for the rest of the file has long waited for a connection without a reader. A
+    /// later fetch can resume the file.
     pub(super) async fn wait_until_abandoned_in_queue(&self) -> Fault {
         let mut unread_seconds = 0;
         while unread_seconds < UNREAD_DOWNLOAD_TIMEOUT.as_secs() {
@@ -71,6 +71,10 @@ impl Download {
         }
         let mut abandoned_at: Option<Instant> = None;
         loop {
+            while self.has_readers() {
+                abandoned_at = None;
+                self.reader_left.notified().await;
+            }
             sleep(CHECK_INTERVAL).await;
             if !self.is_abandoned() {
                 abandoned_at = None;

@@ -242,11 +242,13 @@ impl MirrorClient {
 pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest) -> ResumablePartial {
     let key = fetch.key;
     let digest = fetch.needed.expected.digest();
-    if !fetch.plan.may_resume() || fetch.cached.is_some() || !store.has_resumable_download(&key) {
+    let can_resume = store.has_resumable_download(&key) && store.stall_fault().is_none();
+    if !fetch.plan.may_resume() || fetch.cached.is_some() || !can_resume {
         return None;
     }
+    let writers = store.writers();
     let store = store.clone();
-    let partial = tasks::run_blocking("resume a download", move || store.resume_download(key)).await.ok()??;
+    let partial = writers.spawn("resume a download", async move { store.resume_download(key) }).await.ok()??;
     let headers = partial.version_identifiers().headers;
     let is_version_identified = match fetch.caching {
         CachingPolicy::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
@@ -281,7 +283,7 @@ fn is_resume_response_usable(partial: &PartialObject, result: &Result<UpstreamRe
 
 /// Discards a partial download that cannot be resumed.
 pub(super) async fn discard_partial_download(partial: Arc<PartialObject>) {
-    let _ = tasks::run_blocking("discard a download", move || partial.discard()).await;
+    let _ = tasks::run_disk_job("discard a download", move || partial.discard()).await;
 }
 
 /// Reads a small response into memory.

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::ContentId;
 use crate::os::clock::Timestamp;
 use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
+use crate::os::tasks;
 use crate::repository::catalogue::PackageCatalogue;
 
 /// The on-disk record of one top-level metadata file, such as `InRelease`: its URL, when a client last requested it,
@@ -111,9 +112,12 @@ impl MetadataDir {
 
     pub(super) fn save_detected_mirrors(&self, mirrors: &BTreeMap<String, String>) {
         let text: String = mirrors.iter().map(|(mirror, base)| format!("{mirror} {base}\n")).collect();
-        if let Err(error) = self.replace_file("mirrors", text.as_bytes()) {
-            tracing::warn!(%error, "cannot save the list of detected mirrors; it will be lost on restart");
-        }
+        let path = self.path.join("mirrors");
+        tasks::run_off_serving_thread("save the detected mirrors", move || {
+            if let Err(error) = replace_file(&path, text.as_bytes(), FileMode::Default, Durability::Unsynced) {
+                tracing::warn!(%error, "cannot save the list of detected mirrors; it will be lost on restart");
+            }
+        });
     }
 
     /// Loads a saved top-level metadata file. Returns `None` if it is missing or does not match its hash.

@@ -101,7 +101,9 @@ impl TestNode {
         if !keep {
             new_download.destination = Destination::TemporaryFile;
         }
-        let Ok(download) = self.starter.start_download(new_download) else { panic!("the download did not start") };
+        let Ok(download) = self.starter.start_download(new_download).await else {
+            panic!("the download did not start")
+        };
         (download, server)
     }
 
@@ -370,7 +372,7 @@ async fn running_download_is_offered_with_the_age_of_the_file_that_it_copies() {
         let origin = MockUpstream::start().await;
         let (mut parameters, _server) = node.request_from_upstream(&origin, Some(5), None).await;
         parameters.metadata.confirmed_at = copied_age.map(|age| node.clock.now().earlier_by(age));
-        let Ok(_download) = node.starter.start_download(parameters) else { panic!("the download did not start") };
+        let Ok(_download) = node.starter.start_download(parameters).await else { panic!("the download did not start") };
         node.clock.advance(Duration::from_secs(1));
         let head = ObjectRequest { want: RequestedPart::Head, ..object_request(origin.url().as_str()) };
         let (reply, _) = node.send_request(head, async |reply| reply).await;

@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use super::Index;
 use super::overlay::MemoryOverlay;
 use crate::fault::{Cause, Fault};
+use crate::os::tasks;
 
 pub(super) const ENTRIES_TABLE: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("entries.1");
 
@@ -55,6 +56,7 @@ impl Index {
         mut work: impl FnMut(&Database) -> Result<T, redb::Error>,
         lock_writers: impl FnOnce() -> G,
     ) -> Result<T, Fault> {
+        tasks::assert_may_wait_for_disk();
         let not_open = || Fault::new(Cause::Disk { detail: "the cache index could not be reopened".into() });
         let db = self.lock_database().clone().ok_or_else(not_open)?;
         let error = match catch_panic(|| work(db.database()?)) {

@@ -18,7 +18,15 @@ use crate::store::{CacheEntry, ObjectId};
 impl PartialObject {
     /// Hashes the complete 64 KiB blocks that have arrived since the last call. Blocks on the disk.
     pub fn hash_received_blocks(&self) -> Result<(), Fault> {
-        self.hash_blocks_up_to(&mut self.lock_hasher(), self.contiguous_len.load(Ordering::Acquire))
+        self.hash_next_received_blocks(u64::MAX).map(drop)
+    }
+
+    /// Like [`Self::hash_received_blocks`], but stops after `bytes_max` bytes. Returns whether it had to stop early.
+    pub fn hash_next_received_blocks(&self, bytes_max: u64) -> Result<bool, Fault> {
+        let mut hasher = self.lock_hasher();
+        let received = self.contiguous_len.load(Ordering::Acquire);
+        let end = received.min(hasher.hashed_len().saturating_add(bytes_max));
+        self.hash_blocks_up_to(&mut hasher, end).map(|()| end < received)
     }
 
     /// Hashes the complete 64 KiB blocks that are available after `parts` have been written at `offset`. Hashes `parts`
@@ -88,7 +96,9 @@ impl PartialObject {
     /// If the download is temporary, or was discarded or replaced by a newer one, its content is still valid, but the
     /// returned entry is not visible to lookups.
     pub fn commit_to_cache(&self) -> Result<Arc<CacheEntry>, Fault> {
-        self.discard_if_temporary();
+        if self.is_temporary() {
+            self.discard();
+        }
         self.move_into_cache().inspect_err(|fault| self.store.record_write_result(Some(fault)))
     }
 
@@ -118,8 +128,8 @@ impl PartialObject {
             .map_err(error)?;
         // Prevent the deletion of an object with this hash until the entry is visible to lookups.
         let files_guard = self.store.lock_object_files();
-        let mut partials = self.store.lock_partial_files();
-        if !self.is_own_file_in_place() {
+        let dir_guard = self.store.lock_partial_dir();
+        if self.has_ended() || !self.is_own_file_in_place() {
             entry_file.remove();
             return Ok(entry);
         }
@@ -129,8 +139,8 @@ impl PartialObject {
         let is_replacement = path.exists();
         fs::rename(files.partial_download_path(&self.metadata.key), &path).map_err(error)?;
         let _ = fs::remove_file(files.download_journal_path(&self.metadata.key));
-        partials.record_journal_deleted(&self.metadata.key);
-        drop(partials);
+        self.store.lock_partial_files().record_journal_deleted(&self.metadata.key);
+        drop(dir_guard);
         self.ended.store(true, Ordering::Relaxed);
         let blob =
             mapping.and_then(|m| Blob::from_new_object(object, m, block_hashes, self.store.clock())).map(Arc::new);
@@ -142,6 +152,8 @@ impl PartialObject {
         }
         self.store.add_entry(&entry, blob);
         drop(files_guard);
+        let key_guard = self.key_guard.lock().take();
+        drop(key_guard);
         Ok(entry)
     }
 }

@@ -107,7 +107,7 @@ impl PartialObject {
             return None;
         }
         let open_file = OpenDownloadFile::new(file, metadata.total).ok()?;
-        Some(Self::new(store, metadata, WritePurpose::Needed, open_file.into(), journal.present, key_guard))
+        Some(Self::new(store, metadata, WritePurpose::Needed, open_file.into(), journal.present, Some(key_guard)))
     }
 
     /// Stops recording received bytes, so that a later download never resumes from bytes that arrive after this call.
@@ -165,7 +165,7 @@ impl PartialObject {
         Ok(present)
     }
 
-    /// Writes the journal, which records that the ranges in `present` have been received. The hashing thread and the
+    /// Writes the journal, which records that the ranges in `present` have been received. The hashing job and the
     /// code that ends the download can call this concurrently. The journal that covers more bytes is then kept.
     pub(super) fn write_journal(&self, present: RangeSet) -> Result<(), Fault> {
         if self.is_journal_frozen.load(Ordering::Relaxed) {
@@ -195,16 +195,16 @@ impl PartialObject {
         let bytes = postcard::to_allocvec(&(journal, checksum)).map_err(|e| Fault::internal(e.to_string()))?;
         let journal = self.store.files().write_temporary_file(&with_checksum(&bytes));
         let journal = journal.and_then(ReplacementFile::synced).map_err(error)?;
-        // Hold the `partials` lock until the journal file is renamed into place, so that no other download of this key
+        // Hold `partial_dir_lock` until the journal file is renamed into place, so that no other download of this key
         // can start in between.
-        let mut partials = self.store.lock_partial_files();
-        if !self.is_own_file_in_place() || bytes_present < self.journalled.load(Ordering::Relaxed) {
+        let _dir_guard = self.store.lock_partial_dir();
+        if self.has_ended() || !self.is_own_file_in_place() || bytes_present < self.journalled.load(Ordering::Relaxed) {
             journal.remove();
             return Ok(());
         }
         journal.replace(&self.store.files().download_journal_path(&self.metadata.key)).map_err(error)?;
         self.journalled.store(bytes_present, Ordering::Relaxed);
-        partials.record_journal_written(self.metadata.key);
+        self.store.lock_partial_files().record_journal_written(self.metadata.key);
         Ok(())
     }
 }

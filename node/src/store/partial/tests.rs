@@ -110,13 +110,13 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
     assert_eq!(partial_object.try_read_bytes(0..1000).unwrap(), content.slice(..1000));
     assert!(
         store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed).is_err()
-            && !store.can_begin_download_immediately(1)
+            && store.has_disk_problem()
     );
     fs::remove_file(&partial).unwrap();
     fs::rename(dir.path().join("away"), &partial).unwrap();
     assert!(
         store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed).is_ok()
-            && store.can_begin_download_immediately(1)
+            && !store.has_disk_problem()
     );
 }
 

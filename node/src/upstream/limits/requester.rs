@@ -345,6 +345,11 @@ impl<A> Requester<A> {
         self.interest.lock().as_waiting_client(standing)
     }
 
+    /// Returns the party that waits for this requester's requests, unless it has left.
+    pub fn client(&self) -> Option<ClientId> {
+        self.interest.lock().waiter.map(|waiter| waiter.client)
+    }
+
     /// Lists this requester's client and those that have [joined it](Self::join_as_client), as far as they are waiting.
     pub fn waiting_clients(&self) -> Vec<WaitingClient> {
         let mut joined = Vec::new();

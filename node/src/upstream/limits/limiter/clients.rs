@@ -33,6 +33,14 @@ impl ClientId {
     pub(crate) fn is_real(self) -> bool {
         !matches!(self, Self::Node | Self::SecondAttempts)
     }
+
+    /// Returns the address of a client that is connected to this node.
+    pub(crate) fn address(self) -> Option<IpAddr> {
+        match self {
+            Self::Address(address) | Self::Run(address, _) => Some(address),
+            Self::Peer(_) | Self::WorkstationRun(..) | Self::Node | Self::SecondAttempts => None,
+        }
+    }
 }
 
 /// The number of downloads that a client's tool would run at once without a node.
