@@ -369,6 +369,11 @@ impl Components {
         service::status_line(&self.store.usage(), self.downloads.status(self.clock.now()).len())
     }
 
+    pub(super) fn progress(&self) -> service::Progress {
+        let bytes_to_clients = self.telemetry.traffic_since_start().bytes_to_clients;
+        service::Progress { is_store_stalled: self.store.stall_fault().is_some(), bytes_to_clients }
+    }
+
     /// Shuts the node down cleanly: saves unfinished downloads so that they can be resumed, saves the statistics,
     /// notifies the peers and closes the store.
     pub(super) async fn shut_down(self: &Arc<Self>) {

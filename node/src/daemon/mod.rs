@@ -155,7 +155,9 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     }
     service::notify_ready();
     let notifier = components.clone();
-    tasks::spawn("notify systemd", service::notify_systemd_periodically(move || notifier.systemd_status_line()));
+    tasks::spawn("notify systemd", async move {
+        service::notify_systemd_periodically(|| notifier.systemd_status_line(), || notifier.progress()).await;
+    });
 
     signals.wait_for_stop_signal(&components).await;
     service::notify_stopping();

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
+use tokio::time::Instant;
 
 use crate::store::StoreUsage;
 use crate::web::setup;
@@ -17,6 +18,16 @@ const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 /// The directories in which a link can make systemd start a unit at boot.
 const UNIT_DIRS: [&str; 4] =
     ["/etc/systemd/system", "/run/systemd/generator", "/usr/lib/systemd/system", "/lib/systemd/system"];
+
+/// A node whose store has stalled is stuck once it has served nothing for this long.
+const STALL_WITHOUT_SERVICE_MAX: Duration = Duration::from_secs(30);
+
+/// The facts that tell a stuck node from one that is busy, or that serves its clients despite a failing disk.
+pub(super) struct Progress {
+    pub(super) is_store_stalled: bool,
+    /// The bytes of files that clients have received since the node started.
+    pub(super) bytes_to_clients: u64,
+}
 
 /// Returns whether this process is the system service, and systemd will not start it at boot. The links are read
 /// directly, because running `systemctl` would be too slow for every status.
@@ -44,10 +55,10 @@ pub(super) fn notify_stopping() {
     notify_systemd(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
 }
 
-/// Sends status updates and watchdog pings to systemd forever. If the async runtime hangs, the pings stop, and systemd
-/// restarts the service if its unit has a watchdog.
-pub(super) async fn notify_systemd_periodically(line: impl Fn() -> String) {
-    send_status_and_watchdog_pings(sd_notify::watchdog_enabled(), line, notify_systemd).await;
+/// Sends status updates and watchdog pings to systemd forever. The pings stop if the async runtime hangs, or if `progress`
+/// shows that the node is stuck. systemd then restarts the service if its unit has a watchdog.
+pub(super) async fn notify_systemd_periodically(line: impl Fn() -> String, progress: impl Fn() -> Progress) {
+    send_status_and_watchdog_pings(sd_notify::watchdog_enabled(), line, progress, notify_systemd).await;
 }
 
 fn notify_systemd(states: &[NotifyState<'_>]) {
@@ -58,6 +69,7 @@ fn notify_systemd(states: &[NotifyState<'_>]) {
 async fn send_status_and_watchdog_pings(
     timeout: Option<Duration>,
     line: impl Fn() -> String,
+    progress: impl Fn() -> Progress,
     notify_manager: impl Fn(&[NotifyState<'_>]),
 ) {
     let interval = timeout
@@ -66,9 +78,16 @@ async fn send_status_and_watchdog_pings(
     let mut tick = tokio::time::interval(interval);
     let mut status_text = String::new();
     let mut since_last_update = STATUS_UPDATE_INTERVAL;
+    let mut served_bytes = 0;
+    let mut progressed_at = Instant::now();
     loop {
         tick.tick().await;
-        if timeout.is_some() {
+        let Progress { is_store_stalled, bytes_to_clients } = progress();
+        if !is_store_stalled || bytes_to_clients != served_bytes {
+            served_bytes = bytes_to_clients;
+            progressed_at = Instant::now();
+        }
+        if timeout.is_some() && progressed_at.elapsed() < STALL_WITHOUT_SERVICE_MAX {
             notify_manager(&[NotifyState::Watchdog]);
         }
         since_last_update += interval;
@@ -177,11 +196,16 @@ Web UI: http://localhost:3142/-/
     }
 
     /// Runs the loop that notifies systemd for the duration `time`, with a status line that changes every 8 seconds.
-    /// Returns the number of watchdog pings and the status lines that were sent.
-    async fn run_notify_loop(timeout: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
+    /// `progress` gets the seconds since the start. Returns the number of watchdog pings and the status lines that were sent.
+    async fn run_notify_loop(
+        timeout: Option<Duration>,
+        time: Duration,
+        progress: fn(u64) -> Progress,
+    ) -> (usize, Vec<String>) {
         let pings = Cell::new(0);
         let lines = RefCell::new(Vec::new());
-        let started = tokio::time::Instant::now();
+        let started = Instant::now();
+        let progress = || progress(started.elapsed().as_secs());
         let line = || format!("{} s", started.elapsed().as_secs() / 8);
         let notify_manager = |states: &[NotifyState<'_>]| {
             for state in states {
@@ -194,7 +218,8 @@ Web UI: http://localhost:3142/-/
                 }
             }
         };
-        let _ = tokio::time::timeout(time, send_status_and_watchdog_pings(timeout, line, notify_manager)).await;
+        let _ =
+            tokio::time::timeout(time, send_status_and_watchdog_pings(timeout, line, progress, notify_manager)).await;
         (pings.get(), lines.into_inner())
     }
 
@@ -202,11 +227,25 @@ Web UI: http://localhost:3142/-/
     async fn systemd_gets_timely_watchdog_pings_and_only_changed_status_lines() {
         let time = Duration::from_millis(20_500);
         let lines = vec!["0 s".to_owned(), "1 s".into(), "2 s".into()];
-        assert_eq!(run_notify_loop(None, time).await, (0, lines.clone()));
+        assert_eq!(run_notify_loop(None, time, idle).await, (0, lines.clone()));
         // systemd must get at least two watchdog pings within each watchdog timeout.
-        assert_eq!(run_notify_loop(Some(Duration::from_secs(2)), time).await, (21, lines.clone()));
-        assert_eq!(run_notify_loop(Some(Duration::from_secs(60)), time).await, (5, lines));
+        assert_eq!(run_notify_loop(Some(Duration::from_secs(2)), time, idle).await, (21, lines.clone()));
+        assert_eq!(run_notify_loop(Some(Duration::from_secs(60)), time, idle).await, (5, lines));
         // A watchdog timeout of zero must not cause a panic.
-        assert!(run_notify_loop(Some(Duration::ZERO), Duration::from_millis(10)).await.0 >= 5);
+        assert!(run_notify_loop(Some(Duration::ZERO), Duration::from_millis(10), idle).await.0 >= 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watchdog_pings_stop_only_while_the_store_is_stalled_and_nothing_is_served() {
+        let pings =
+            async |progress| run_notify_loop(Some(Duration::from_secs(60)), Duration::from_secs(299), progress).await.0;
+        assert_eq!(pings(idle).await, 60);
+        assert_eq!(pings(|seconds| Progress { is_store_stalled: true, bytes_to_clients: seconds / 20 }).await, 60);
+        assert_eq!(pings(|_| Progress { is_store_stalled: true, bytes_to_clients: 0 }).await, 6);
+        assert_eq!(pings(|seconds| Progress { is_store_stalled: seconds < 50, bytes_to_clients: 0 }).await, 56);
+    }
+
+    fn idle(_seconds: u64) -> Progress {
+        Progress { is_store_stalled: false, bytes_to_clients: 0 }
     }
 }
