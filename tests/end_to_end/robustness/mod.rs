@@ -8,6 +8,7 @@ mod downloads;
 mod forwarding_loops;
 mod memory;
 mod mirror_fallback;
+mod overload;
 mod power_cut;
 mod shared_digest;
 mod soak;

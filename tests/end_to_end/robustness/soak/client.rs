@@ -48,7 +48,12 @@ impl Session {
     }
 
     pub(super) fn plan_for_crowd(node: usize, random: &mut Random) -> Self {
-        let packages = vec![(PackageChoice::NewestLarge, RequestStyle::random(7, random))];
+        let packages = vec![(PackageChoice::NewLarge(0), RequestStyle::random(7, random))];
+        Self { node, mirror: random.below(MIRROR_COUNT), packages }
+    }
+
+    pub(super) fn plan_for_burst(node: usize, package: usize, random: &mut Random) -> Self {
+        let packages = vec![(PackageChoice::NewLarge(package), RequestStyle::Plain)];
         Self { node, mirror: random.below(MIRROR_COUNT), packages }
     }
 

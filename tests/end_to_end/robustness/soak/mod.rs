@@ -82,7 +82,7 @@ fn faults_that_the_checks_do_not_know_of_are_violations() {
 
     upstream.set_fault(0, Some(MirrorFault::Busy));
     upstream.set_fault(1, Some(MirrorFault::Busy));
-    upstream.publish(false, &mut random);
+    upstream.publish(0, &mut random);
     assert!(!site.serves_newest_metadata(&upstream));
 
     Fault::Kill(0).begin(&mut site, &upstream, &mut random);

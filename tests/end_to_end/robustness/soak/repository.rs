@@ -19,6 +19,9 @@ const BASE_PACKAGE_COUNT: usize = 300;
 /// The index lists only this many of the packages that are published during the run, so that it does not keep growing.
 const RECENT_PACKAGES_MAX: usize = 24;
 const PACKAGES_PER_GENERATION: usize = 4;
+
+/// A burst has as many packages as the index can list, which is more than a node has threads for writing.
+pub(super) const PACKAGES_PER_BURST: usize = RECENT_PACKAGES_MAX - PACKAGES_PER_GENERATION;
 const DIRECTORY_COUNT: usize = 10;
 const POPULAR_PACKAGE_COUNT: usize = 40;
 
@@ -46,7 +49,8 @@ pub(super) struct Generation {
 pub(super) enum PackageChoice {
     FromOldest(usize),
     FromNewest(usize),
-    NewestLarge,
+    /// One of the large packages that the newest generation has added.
+    NewLarge(usize),
 }
 
 impl PackageChoice {
@@ -65,7 +69,7 @@ impl Generation {
         &self.packages[match choice {
             PackageChoice::FromOldest(number) => number % self.packages.len(),
             PackageChoice::FromNewest(number) => self.packages.len() - 1 - number,
-            PackageChoice::NewestLarge => self.packages.len() - 1 - PACKAGES_PER_GENERATION,
+            PackageChoice::NewLarge(number) => self.packages.len() - 1 - PACKAGES_PER_GENERATION - number,
         }]
     }
 }
@@ -170,9 +174,9 @@ impl Upstream {
     }
 
     /// Publishes a generation with a few more packages on all mirrors.
-    pub(super) fn publish(&self, has_large_package: bool, random: &mut Random) {
+    pub(super) fn publish(&self, large_package_count: usize, random: &mut Random) {
         let mut repository = self.repository.lock().unwrap();
-        if has_large_package {
+        for _ in 0..large_package_count {
             repository.add_package(1_100_000 + random.below(2_000_000), random);
         }
         repository.publish(PACKAGES_PER_GENERATION, random);

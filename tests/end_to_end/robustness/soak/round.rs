@@ -8,7 +8,7 @@ use std::sync::{Mutex, mpsc};
 use super::client::{Session, Tally};
 use super::faults::{Fault, MirrorFault};
 use super::random::Random;
-use super::repository::{MIRROR_COUNT, Upstream};
+use super::repository::{MIRROR_COUNT, PACKAGES_PER_BURST, Upstream};
 use super::site::{MACHINES, NEVER_KILLED_NODES, Site};
 
 /// A round of full length thus has about 40 concurrent clients.
@@ -18,11 +18,16 @@ const SESSIONS_PER_CLIENT: usize = 5;
 const SESSIONS_PER_ROUND_MIN: usize = 48;
 const REQUESTS_PER_SESSION_MAX: usize = 50;
 
+/// The test keeps every published file in memory, so only a few rounds have a burst.
+const ROUNDS_PER_BURST: usize = 10;
+
 enum Step {
     Session(Session),
     Publish,
     /// A large package is published, and a client of each node requests it at the same moment.
     Crowd(Vec<Session>),
+    /// Many large packages are published, and the clients of one node each request another at the same moment.
+    Burst(Vec<Session>),
     Begin(Fault),
     End(Fault),
 }
@@ -63,6 +68,9 @@ impl Round {
         let mut steps = plan_sessions(requests, random);
         steps.insert(random.below(steps.len()), Step::Publish);
         steps.insert(steps.len() / 4 + random.below(steps.len() / 2), plan_crowd(random));
+        if number.is_multiple_of(ROUNDS_PER_BURST) {
+            steps.insert(random.below(steps.len()), plan_burst(random));
+        }
         // Every fault begins in the first half of the round and ends in the second half, so all of them overlap.
         let mut second_half = steps.split_off(steps.len() / 2);
         for fault in faults {
@@ -95,9 +103,9 @@ impl Round {
             for step in &self.steps {
                 match step {
                     Step::Session(session) => sender.send(session).unwrap(),
-                    Step::Publish => upstream.publish(false, random),
-                    Step::Crowd(sessions) => {
-                        upstream.publish(true, random);
+                    Step::Publish => upstream.publish(0, random),
+                    Step::Crowd(sessions) | Step::Burst(sessions) => {
+                        upstream.publish(if matches!(step, Step::Burst(_)) { sessions.len() } else { 1 }, random);
                         sessions.iter().for_each(|session| drop(scope.spawn(move || run(session))));
                     }
                     Step::Begin(fault) => fault.begin(site, upstream, random),
@@ -135,6 +143,11 @@ fn plan_sessions(requests: usize, random: &mut Random) -> Vec<Step> {
 
 fn plan_crowd(random: &mut Random) -> Step {
     Step::Crowd((0..MACHINES.len()).map(|node| Session::plan_for_crowd(node, random)).collect())
+}
+
+fn plan_burst(random: &mut Random) -> Step {
+    let node = random.below(MACHINES.len());
+    Step::Burst((0..PACKAGES_PER_BURST).map(|package| Session::plan_for_burst(node, package, random)).collect())
 }
 
 #[cfg(test)]
