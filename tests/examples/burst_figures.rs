@@ -1,0 +1,224 @@
+//! Measures empty nodes under a burst: each client downloads three different packages of 2.5 MiB at once, and checks every
+//! byte. One more client of each node requests cached files meanwhile, which the node has not opened since its start.
+//!
+//!     cargo run -p imirror-tests --example burst_figures -- [NODES [CLIENTS [SECONDS]]]
+//!
+//! The mirror takes `SECONDS` for each package. The default is 0, for a mirror that is faster than the nodes. With 1,000
+//! clients, the run needs 8 GB of disk space and a limit of 20,000 open files. Set `IMIRROR_BIN` to measure another binary,
+//! such as a release build. This is a benchmark, so it reports timings without judging them.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use imirror_tests::http::connect_from;
+use imirror_tests::node::{Node, cpu_time, reserve_loopback_port};
+use imirror_tests::site::{configure_site_node, wait_until_joined};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use rustix::process::{Resource, Rlimit, setrlimit};
+use sha2::{Digest, Sha256};
+
+const PACKAGES_PER_CLIENT: usize = 3;
+const PIECE_BYTES: usize = 128 << 10;
+const PIECE_COUNT: u32 = 20;
+const CACHED_FILE_COUNT: usize = 300;
+const CACHED_FILE_BYTES: usize = 50_000;
+const RELEASE_PATH: &str = "/debian/dists/stable/InRelease";
+const INDEX_PATH: &str = "/debian/dists/stable/main/binary-amd64/Packages";
+
+/// A repository whose packages repeat one piece and end with their number, so that they take no memory.
+struct Mirror {
+    address: String,
+    piece: Vec<u8>,
+    release: String,
+    index: String,
+    /// The file with each of these paths is the part of the piece that begins at the path's index.
+    cached_paths: Vec<String>,
+    pause_per_piece: Duration,
+}
+
+fn main() {
+    let argument = |place, default| std::env::args().nth(place).map_or(default, |word| word.parse().expect("a number"));
+    let (node_count, client_count, seconds): (usize, usize, usize) =
+        (argument(1, 1), argument(2, 1000), argument(3, 0));
+    setrlimit(Resource::Nofile, Rlimit { current: Some(20_000), maximum: Some(20_000) }).unwrap();
+    let package_count = client_count * PACKAGES_PER_CLIENT;
+    let mirror = Mirror::start(package_count, Duration::from_secs(seconds as u64));
+    let nodes = start_nodes(node_count, &mirror);
+
+    let start = Barrier::new(package_count + 1);
+    let is_over = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let download = |package: usize| {
+            let client = package / PACKAGES_PER_CLIENT;
+            let [high, low] = u16::try_from(client).unwrap().to_be_bytes();
+            start.wait();
+            let stream = connect_from([127, 1, high, low], nodes[client % node_count].address().parse().unwrap());
+            mirror.download_and_check(stream, package).inspect_err(|error| eprintln!("p{package}: {error}")).is_ok()
+        };
+        let downloads: Vec<_> = (0..package_count).map(|package| scope.spawn(move || download(package))).collect();
+        let watchers: Vec<_> = nodes.iter().map(|node| scope.spawn(|| watch(node, &mirror, &is_over))).collect();
+        start.wait();
+        let started_at = Instant::now();
+
+        let intact = downloads.into_iter().map(|download| download.join().unwrap()).filter(|is_ok| *is_ok).count();
+        is_over.store(true, Ordering::Relaxed);
+        println!("{intact} of {package_count} packages are intact after {:.1} s", started_at.elapsed().as_secs_f64());
+        watchers.into_iter().for_each(|watcher| println!("{}", watcher.join().unwrap()));
+    });
+}
+
+/// Starts nodes that have the repository's metadata, and some other files on their disks.
+fn start_nodes(count: usize, mirror: &Mirror) -> Vec<Node> {
+    let addresses: Vec<_> = (0..count).map(|_| reserve_loopback_port()).collect();
+    let fill_node = |index| {
+        let node = configure_site_node(index, &addresses, &[&mirror.address], "");
+        let mut node = node.with_env_var("IMIRROR_CACHE_SIZE", "20GiB").with_shipped_lease_timeout();
+        node.run();
+        (0..CACHED_FILE_COUNT).for_each(|file| assert_eq!(node.get(&mirror.cached_url(file)).status, 200));
+        // The next node must not find these files at a peer.
+        node.stop();
+        node
+    };
+    let mut nodes: Vec<_> = (0..count).map(fill_node).collect();
+    nodes.iter_mut().for_each(Node::run);
+    let nodes = wait_until_joined(nodes);
+    for node in &nodes {
+        for path in [RELEASE_PATH, INDEX_PATH] {
+            assert_eq!(node.get(&format!("http://{}{path}", mirror.address)).status, 200);
+        }
+    }
+    nodes
+}
+
+/// Requests cached files from `node` until the burst is over, and describes their times and the node's resources.
+fn watch(node: &Node, mirror: &Mirror, is_over: &AtomicBool) -> String {
+    let mut waits = Vec::new();
+    let mut anonymous_mib = 0;
+    while !is_over.load(Ordering::Relaxed) {
+        let url = mirror.cached_url(waits.len());
+        let started_at = Instant::now();
+        let stream = TcpStream::connect(node.address()).unwrap();
+        let mut response = mirror.get(stream, &url).unwrap();
+        waits.push(started_at.elapsed());
+        response.read_exact(&mut vec![0; CACHED_FILE_BYTES]).unwrap();
+        anonymous_mib = anonymous_mib.max(node.memory_mib("RssAnon"));
+        thread::sleep(Duration::from_millis(50));
+    }
+    waits.sort_unstable();
+    format!(
+        "memory: {anonymous_mib} MiB anonymous, {} MiB in all; CPU time: {:.1} s; first byte of {} hits: {} ms (median), {} ms at most",
+        node.memory_mib("VmHWM"),
+        cpu_time(node.pid()).as_secs_f64(),
+        waits.len(),
+        waits[waits.len() / 2].as_millis(),
+        waits[waits.len() - 1].as_millis()
+    )
+}
+
+impl Mirror {
+    fn start(package_count: usize, time_per_package: Duration) -> Arc<Self> {
+        let piece = [b"!<arch>\n", &pseudo_random_bytes(1, PIECE_BYTES - 8)[..]].concat();
+        let common = Sha256::new_with_prefix(piece.repeat(PIECE_COUNT as usize));
+        let paragraph = |number: usize| {
+            let digest = common.clone().chain_update(number.to_le_bytes()).finalize();
+            let file = format!("Filename: pool/p{number}_1_all.deb\nSize: {}\nSHA256: {digest:x}", package_bytes());
+            format!("Package: p{number}\nVersion: 1\nArchitecture: all\n{file}\n\n")
+        };
+        let index: String = (0..package_count).map(paragraph).collect();
+        let listed = format!("{} {} main/binary-amd64/Packages", sha256_hex(index.as_bytes()), index.len());
+        let release = format!("Suite: stable\nDate: Sat, 01 Nov 2025 00:00:00 UTC\nSHA256:\n {listed}\n");
+
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        rustix::net::listen(&listener, 4096).unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let cached_path = |file| format!("/debian/dists/old/by-hash/SHA256/{}", sha256_hex(file));
+        let cached_paths = piece.windows(CACHED_FILE_BYTES).take(CACHED_FILE_COUNT).map(cached_path).collect();
+        let mirror = Arc::new(Self {
+            address,
+            piece,
+            release,
+            index,
+            cached_paths,
+            pause_per_piece: time_per_package / PIECE_COUNT,
+        });
+        let server = mirror.clone();
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let server = server.clone();
+                thread::spawn(move || server.respond(&stream));
+            }
+        });
+        mirror
+    }
+
+    fn respond(&self, mut stream: &TcpStream) -> io::Result<()> {
+        let request = read_head(&mut BufReader::new(stream))?;
+        let path = request.split(' ').nth(1).unwrap_or_default();
+        let head = |length: usize| {
+            format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n")
+        };
+        let number = path.strip_prefix("/debian/pool/p").and_then(|name| name.strip_suffix("_1_all.deb"));
+        let Some(number) = number.and_then(|number| number.parse::<usize>().ok()) else {
+            let body = match path {
+                RELEASE_PATH => self.release.as_bytes(),
+                INDEX_PATH => self.index.as_bytes(),
+                _ => {
+                    let start = self.cached_paths.iter().position(|it| it == path).ok_or(io::ErrorKind::NotFound)?;
+                    &self.piece[start..][..CACHED_FILE_BYTES]
+                }
+            };
+            return stream.write_all(&[head(body.len()).as_bytes(), body].concat());
+        };
+
+        stream.write_all(head(package_bytes()).as_bytes())?;
+        for _ in 0..PIECE_COUNT {
+            stream.write_all(&self.piece)?;
+            thread::sleep(self.pause_per_piece);
+        }
+        stream.write_all(&number.to_le_bytes())
+    }
+
+    /// Returns the URL of a file that needs no revalidation, because its URL contains its digest.
+    fn cached_url(&self, number: usize) -> String {
+        format!("http://{}{}", self.address, self.cached_paths[number % CACHED_FILE_COUNT])
+    }
+
+    /// Requests `url` through the node at the other end of `stream`, and returns the body of a successful response.
+    fn get(&self, mut stream: TcpStream, url: &str) -> io::Result<BufReader<TcpStream>> {
+        // This is how long apt and dnf wait for the next byte.
+        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+        stream.write_all(format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", self.address).as_bytes())?;
+        let mut response = BufReader::new(stream);
+        let head = read_head(&mut response)?;
+        if head.starts_with("HTTP/1.1 200 ") { Ok(response) } else { Err(io::Error::other(head)) }
+    }
+
+    fn download_and_check(&self, stream: TcpStream, number: usize) -> io::Result<()> {
+        let mut body = self.get(stream, &format!("http://{}/debian/pool/p{number}_1_all.deb", self.address))?;
+        let mut buffer = vec![0; PIECE_BYTES];
+        let end = number.to_le_bytes();
+        for expected in std::iter::repeat_n(&self.piece[..], PIECE_COUNT as usize).chain([&end[..]]) {
+            let received = &mut buffer[..expected.len()];
+            body.read_exact(received)?;
+            if received != expected {
+                return Err(io::Error::other("wrong bytes"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn package_bytes() -> usize {
+    PIECE_BYTES * PIECE_COUNT as usize + size_of::<usize>()
+}
+
+fn read_head(reader: &mut impl BufRead) -> io::Result<String> {
+    let mut head = String::new();
+    while reader.read_line(&mut head)? > "\r\n".len() {}
+    Ok(head)
+}
