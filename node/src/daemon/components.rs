@@ -107,6 +107,7 @@ impl Components {
                 config.state_dir.display()
             )
         })?;
+        super::state_dir::check_for_foreign_files(&config.state_dir)?;
         warn_if_root_uses_another_users_cache(&config.cache_dir);
         let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
@@ -387,8 +388,8 @@ impl Components {
         if let Some(log) = self.telemetry.access_log() {
             log.flush();
         }
-        let _ = std::fs::remove_file(&self.config.socket);
-        let _ = std::fs::remove_file(&self.config.public_socket);
+        super::control::remove_socket(&self.config.socket);
+        super::control::remove_socket(&self.config.public_socket);
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::fs::Permissions;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -48,13 +48,20 @@ pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
         "another imirror is using the control socket {}. Choose another path with --socket or IMIRROR_SOCKET",
         path.display()
     );
-    let _ = std::fs::remove_file(path);
+    remove_socket(path);
     net::listen_unix(path).with_context(|| {
         format!(
             "cannot create the control socket {}. Choose another path with --socket or IMIRROR_SOCKET",
             path.display()
         )
     })
+}
+
+/// Deletes the socket at `path`. Any other kind of file is not the node's, and remains.
+pub(super) fn remove_socket(path: &Path) {
+    if std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
+        let _ = std::fs::remove_file(path);
+    }
 }
 
 /// Creates the public socket, on which every local user can run read-only subcommands. No socket is created if

@@ -11,6 +11,7 @@ mod peers;
 mod role;
 mod sampling;
 mod service;
+mod state_dir;
 #[cfg(test)]
 mod tests;
 mod twins;

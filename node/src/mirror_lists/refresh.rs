@@ -20,6 +20,7 @@ use tokio::task::JoinHandle;
 use crate::content::{Digest, Url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
+use crate::os::data_dirs::DirectoryKind;
 use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
 use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
@@ -353,11 +354,10 @@ fn read_saved_mirror_lists(dir: &Path) -> Vec<SavedMirrorList> {
 /// Deletes the saved mirror lists in `dir` whose file names are not in `names_in_use`.
 fn remove_unused_lists(dir: &Path, names_in_use: &BTreeSet<String>) -> io::Result<()> {
     for file in std::fs::read_dir(dir)?.flatten() {
-        if !file
-            .file_name()
-            .to_str()
-            .is_some_and(|name| names_in_use.contains(name) || name.ends_with(TEMPORARY_FILE_SUFFIX))
-        {
+        let name = file.file_name();
+        let is_in_use =
+            name.to_str().is_some_and(|name| names_in_use.contains(name) || name.ends_with(TEMPORARY_FILE_SUFFIX));
+        if DirectoryKind::MirrorLists.is_own_file(&name) && !is_in_use {
             std::fs::remove_file(file.path())?;
         }
     }

@@ -2,6 +2,7 @@
 //! node uses these facilities only through this module, which contains nothing specific to packages.
 
 pub mod clock;
+pub mod data_dirs;
 pub mod disk;
 pub mod entropy;
 pub mod files;

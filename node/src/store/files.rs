@@ -10,6 +10,7 @@
 //! private-store/                   another store with this layout, for the files of logins
 //! index.redb  lock  clean  format  scrub
 //! ```
+//! A new name must also be added to `os::data_dirs`, or such files are never cleaned up.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -25,13 +26,17 @@ use rustix::io::Errno;
 
 use super::ObjectId;
 use super::object::{CacheEntry, EntryOnDisk};
+use super::ownership::check_cache_dir;
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
+use crate::os::data_dirs::DirectoryKind;
 
 /// The contents of the `format` file in the cache directory. Increase the number when the layout changes in a way that
 /// older or newer versions of imirror cannot read.
-const CACHE_FORMAT_MARKER: &str = "imirror cache 1\n";
+pub(super) const CACHE_FORMAT_MARKER: &str = "imirror cache 1\n";
+/// The marker of every format begins with this text.
+pub(super) const CACHE_FORMAT_PREFIX: &str = "imirror cache ";
 
 /// File extension of temporary files that will replace other files.
 pub(super) const TEMPORARY_FILE_EXTENSION: &str = "new";
@@ -42,13 +47,15 @@ pub(super) struct CacheFiles {
 }
 
 impl CacheFiles {
-    /// Creates the cache directories. An existing cache in a different format is moved aside.
+    /// Creates the cache directories. An existing cache in a different format is moved aside, and a directory with
+    /// foreign data is refused.
     pub(super) fn create(root: &Path) -> Result<Self, Fault> {
         let files = Self { root: root.to_owned() };
+        check_cache_dir(root)?;
         make_dir(root)?;
         let format = fs::read_to_string(files.path("format")).ok();
         let is_current = format.as_deref() == Some(CACHE_FORMAT_MARKER);
-        if !is_current && format.is_some() {
+        if !is_current && format.is_some_and(|format| format.starts_with(CACHE_FORMAT_PREFIX)) {
             files.rename_as_unusable(&["objects", "partial", "index.redb"])?;
         }
         for dir in ["objects", "partial"] {
@@ -58,7 +65,7 @@ impl CacheFiles {
             make_dir(&files.path("objects").join(format!("{first:02x}")))?;
         }
         if !is_current {
-            // If a power cut emptied this file, the next start would discard the whole cache.
+            // If a power cut emptied this file, the next start might not recognise the cache.
             let marker = files.write_temporary_file(CACHE_FORMAT_MARKER.as_bytes()).and_then(ReplacementFile::synced);
             marker
                 .and_then(|marker| marker.replace(&files.path("format")))
@@ -71,6 +78,7 @@ impl CacheFiles {
     /// Returns the cache in `root` if that directory exists on a read-only file system.
     pub(super) fn on_read_only_file_system(root: &Path) -> Option<Self> {
         let files = Self { root: root.to_owned() };
+        check_cache_dir(root).ok()?;
         let error = File::create(files.path("lock")).err()?;
         (error.kind() == ErrorKind::ReadOnlyFilesystem).then_some(files)
     }
@@ -175,8 +183,7 @@ impl CacheFiles {
     pub(super) fn for_each_entry_file(&self, visit: impl Fn(&Path)) -> io::Result<u64> {
         let entries = Cell::new(0);
         self.for_each_object_dir(|dir| {
-            for file in fs::read_dir(dir)? {
-                let path = file?.path();
+            for path in list_object_dir(dir)? {
                 if path.extension().is_some_and(|extension| extension == "entry") {
                     visit(&path);
                     entries.set(entries.get() + 1);
@@ -241,7 +248,10 @@ impl CacheFiles {
             if !from.exists() {
                 continue;
             }
-            let _ = fs::remove_dir_all(&to).or_else(|_| fs::remove_file(&to));
+            if let Some(kind) = DirectoryKind::Cache.subdirectory(name.as_ref()) {
+                // If files remain, the rename fails and reports that.
+                let _ = kind.remove_own_files(&to);
+            }
             fs::rename(&from, &to).map_err(|e| io_fault_with_advice("rename", &from, &e))?;
             tracing::warn!(
                 from = %from.display(),
@@ -253,10 +263,22 @@ impl CacheFiles {
     }
 }
 
+/// Lists the cache's own files in a subdirectory of `objects/`.
+fn list_object_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for file in fs::read_dir(dir)? {
+        let file = file?;
+        if DirectoryKind::ObjectGroup.is_own_file(&file.file_name()) {
+            paths.push(file.path());
+        }
+    }
+    Ok(paths)
+}
+
 /// Returns the object files and block hash files (`.groups`) in `dir` that no cache key refers to, that is, those
 /// without an `.entry` file.
 fn find_orphaned_objects(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let paths = fs::read_dir(dir)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
+    let paths = list_object_dir(dir)?;
     let (entries, others): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "entry"));
     // Entry files are named `<blake3>.<key>.entry`.

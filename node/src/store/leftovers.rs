@@ -12,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::files::{self, CacheFiles};
 use super::{KeyHash, Store};
 use crate::os::clock::Timestamp;
+use crate::os::data_dirs::DirectoryKind;
 
 /// An interrupted download is deleted if its partial file has not been written for this long.
 const SUSPENDED_DOWNLOAD_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -50,6 +51,9 @@ impl PartialDownloadFiles {
         let mut partials = Self { journalled: files.keys_with_download_journal().collect(), ..Self::default() };
         for file in fs::read_dir(files.path("partial")).into_iter().flatten().flatten() {
             let name = file.file_name();
+            if !DirectoryKind::Partial.is_own_file(&name) {
+                continue;
+            }
             let path = file.path();
             let key = name.to_str().and_then(|name| KeyHash::from_hex(name.strip_suffix(".journal").unwrap_or(name)));
             let resumable = key.filter(|key| partials.has_journal(key));

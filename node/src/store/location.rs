@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::files::CacheFiles;
 use super::leftovers::PartialDownloadFiles;
+use super::ownership::check_cache_dir;
 use super::{Store, lock_cache_dir};
 use crate::fault::{Cause, Fault};
 
@@ -74,6 +75,7 @@ impl Store {
             let detail = format!("the file system of {} is no longer mounted", root.display());
             return Err(Fault::new(Cause::Disk { detail: Arc::from(detail) }));
         }
+        check_cache_dir(root)?;
         if matches!(files.path("objects").try_exists(), Ok(false)) {
             // An index that has outlived its objects lists only deleted files.
             let _ = std::fs::remove_file(files.path("index.redb"));

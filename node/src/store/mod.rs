@@ -72,6 +72,7 @@ mod location;
 mod lookup;
 mod names;
 mod object;
+mod ownership;
 mod partial;
 mod private;
 mod ranges;

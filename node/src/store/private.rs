@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 
+use super::ownership::check_cache_dir;
 use super::{Store, StoreOptions};
 use crate::config::CacheSize;
 use crate::fault::Fault;
+use crate::os::data_dirs::DirectoryKind;
 
 const DIRECTORY_NAME: &str = "private-store";
 
@@ -38,11 +40,11 @@ impl Store {
     /// Deletes the private store, which must not be open. Blocks the calling thread.
     pub fn delete_private_store(&self) -> Result<(), Fault> {
         let dir = self.files().path(DIRECTORY_NAME);
-        // On a read-only file system, even the removal of a missing directory could fail.
-        if !dir.exists() {
+        // A directory that only has the name of the private store is somebody else's.
+        if check_cache_dir(&dir).is_err() {
             return Ok(());
         }
-        std::fs::remove_dir_all(&dir).map_err(|error| Fault::from_disk_error(dir.display(), &error))
+        DirectoryKind::Cache.remove_own_files(&dir).map_err(|error| Fault::from_disk_error(dir.display(), &error))
     }
 }
 

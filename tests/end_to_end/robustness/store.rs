@@ -71,6 +71,37 @@ fn lost_cache_index_is_rebuilt_from_the_cached_files() {
 }
 
 #[test]
+fn start_and_index_rebuild_keep_foreign_files() {
+    let (origin, mut node) = start_origin_and_node();
+    origin.put("/a_1.deb", Page::new(pseudo_random_bytes(1, 10_000)));
+    assert_eq!(node.get(&origin.url("/a_1.deb")).status, 200);
+    node.wait_for_objects(1);
+    node.stop();
+    let cache = node.dir().join("cache");
+    let foreign = [
+        "partial/thesis.odt",
+        "objects/ab/cdef0123456789abcdef0123456789abcdef01",
+        "objects/ab/diary.entry",
+        "catalogue/price.list",
+        "catalogue/spring.new",
+        "private-store/lock",
+    ];
+    let orphan = format!("objects/ff/{}", "ff".repeat(32));
+    std::fs::create_dir(cache.join("private-store")).unwrap();
+    for name in foreign.into_iter().chain([orphan.as_str()]) {
+        std::fs::write(cache.join(name), "the only copy").unwrap();
+    }
+    std::fs::remove_file(cache.join("index.redb")).unwrap();
+    node.run();
+    // The orphan is in the last directory that the rebuild cleans.
+    node.wait_for(|| !cache.join(&orphan).exists());
+    node.stop();
+    for name in foreign {
+        assert!(cache.join(name).exists(), "{name}");
+    }
+}
+
+#[test]
 fn fifty_kills_at_random_points_leave_nothing_corrupt() {
     let (origin, mut node) = start_origin_and_node();
     let bodies: Vec<Vec<u8>> = (0..10).map(|i| pseudo_random_bytes(100 + i, 200_000 + 300_000 * i as usize)).collect();

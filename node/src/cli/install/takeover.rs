@@ -14,6 +14,7 @@ use rustix::process::{Signal, kill_process};
 
 use super::machine::{self, User};
 use crate::cli::screen::format_bytes;
+use crate::os::data_dirs::DirectoryKind;
 use crate::os::disk;
 
 /// The service's state and cache directories. Each is paired with the directory, relative to a user's home, that a
@@ -160,8 +161,8 @@ impl Takeover {
     fn back_up_service_dir(&mut self, dir: &Path) -> anyhow::Result<()> {
         let backup = dir.join(ROLLBACK_DIR_NAME);
         // An interrupted installation may have left the backup directory behind.
-        let _ = fs::remove_dir_all(&backup);
-        let existing = dir_entries(dir)?;
+        discard_backup(dir);
+        let existing = dir_entries(dir)?.into_iter().filter(|path| *path != backup);
         fs::create_dir_all(&backup).with_context(|| format!("cannot create {}", backup.display()))?;
         for from in existing {
             let to = backup.join(from.file_name().unwrap_or_default());
@@ -198,9 +199,11 @@ impl Takeover {
     pub(super) fn commit(self) -> String {
         let copied = self.moves.into_iter().filter(|moved| moved.is_copy).map(|moved| moved.from);
         let emptied = SERVICE_AND_USER_DIR_PAIRS.iter().map(|(_, from)| self.user.home.join(from));
-        let backup = SERVICE_AND_USER_DIR_PAIRS.iter().map(|(to, _)| Path::new(to).join(ROLLBACK_DIR_NAME));
-        for path in copied.chain(emptied).chain(backup) {
+        for path in copied.chain(emptied) {
             drop(remove_file_or_tree(&path));
+        }
+        for (service_dir, _) in SERVICE_AND_USER_DIR_PAIRS {
+            discard_backup(Path::new(service_dir));
         }
         let name = &self.user.name;
         let settings = self.user.home.join(".config/imirror");
@@ -230,6 +233,27 @@ impl Takeover {
         }
         Ok(())
     }
+}
+
+/// Deletes the previous node's files from the backup in `dir`, and moves all other files back. A file whose name is now
+/// taken stays in the backup.
+fn discard_backup(dir: &Path) {
+    let backup = dir.join(ROLLBACK_DIR_NAME);
+    // The service user could link the backup to a system directory, whose files root would then move.
+    if backup.is_symlink() {
+        let _ = fs::remove_file(&backup);
+        return;
+    }
+    for kind in [DirectoryKind::State, DirectoryKind::Cache] {
+        let _ = kind.remove_own_files(&backup);
+    }
+    for from in dir_entries(&backup).unwrap_or_default() {
+        let to = dir.join(from.file_name().unwrap_or_default());
+        if fs::symlink_metadata(&to).is_err() {
+            let _ = fs::rename(&from, &to);
+        }
+    }
+    let _ = fs::remove_dir(&backup);
 }
 
 fn dir_entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
@@ -286,6 +310,22 @@ mod tests {
         assert_eq!((read(&user_dir), read(&service)), (String::new(), "his".into()));
         takeover.roll_back().unwrap();
         assert_eq!((read(&user_dir), read(&service)), ("his".into(), "old".into()));
+    }
+
+    #[test]
+    fn discarded_backup_returns_foreign_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        for name in ["notes", "token", "format"] {
+            fs::write(path(name), "old").unwrap();
+        }
+        let user = User { name: "student".into(), id: 0, group: 0, home: dir.path().into() };
+        Takeover { user, moves: Vec::new() }.back_up_service_dir(dir.path()).unwrap();
+        fs::write(path("token"), "new").unwrap();
+        discard_backup(dir.path());
+        let read = |name| fs::read_to_string(path(name)).unwrap_or_default();
+        assert_eq!(["notes", "token", "format"].map(read), ["old", "new", ""]);
+        assert!(!path(ROLLBACK_DIR_NAME).exists());
     }
 
     #[test]

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ContentId;
 use crate::os::clock::Timestamp;
+use crate::os::data_dirs::DirectoryKind;
 use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
 use crate::os::tasks;
 use crate::repository::catalogue::PackageCatalogue;
@@ -161,6 +162,9 @@ impl MetadataDir {
             return Ok(());
         }
         for file in fs::read_dir(&self.path)?.flatten() {
+            if !DirectoryKind::Catalogue.is_own_file(&file.file_name()) {
+                continue;
+            }
             let name = file.file_name().to_string_lossy().into_owned();
             let is_metadata_file = [".root", ".list"].iter().any(|suffix| name.ends_with(suffix));
             let is_unused = is_metadata_file && !needed.contains(&name);
