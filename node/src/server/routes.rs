@@ -12,6 +12,7 @@ use imirror_common::node_list::{HOST_NAME_HEADER, machine_id_of_token};
 
 use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
+use super::client_quota::CONNECTIONS_PER_CLIENT_MAX;
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::locations::translate_location;
 use super::meter::{RequestTarget, ResponseRecorder};
@@ -482,10 +483,15 @@ impl ClientService {
         let admitted = self.routes.admit(access)?;
         self.proxy.check_for_forwarding_loop(request.headers())?;
         let Some(client_slot) = self.client_quota.try_acquire(client) else {
-            return Ok(self.tunnel_limit_response());
+            return Ok(self.tunnel_limit_response(format!(
+                "this client has reached its limit of {CONNECTIONS_PER_CLIENT_MAX} connections and CONNECT tunnels. \
+                 Close some of them, or use another node"
+            )));
         };
         let Ok(tunnel_slot) = self.tunnel_slots.clone().try_acquire_owned() else {
-            return Ok(self.tunnel_limit_response());
+            return Ok(self.tunnel_limit_response(format!(
+                "this node has reached its limit of {CONNECT_TUNNELS_MAX} CONNECT tunnels. Try again, or use another node"
+            )));
         };
         let hops = self.hops.loop_detection_headers(request.headers());
         let (mut upstream, hop) =
@@ -511,11 +517,8 @@ impl ClientService {
         ProxyResponse::from_fault(fault, "this request", &self.name)
     }
 
-    /// Records that the node is at its limit on CONNECT tunnels, and returns the 503 response for the client.
-    fn tunnel_limit_response(&self) -> ProxyResponse {
-        let detail = format!(
-            "this node has reached its limit of {CONNECT_TUNNELS_MAX} CONNECT tunnels. Try again, or use another node"
-        );
+    /// Records that a limit prevents a new CONNECT tunnel, and returns the 503 response for the client.
+    fn tunnel_limit_response(&self, detail: String) -> ProxyResponse {
         let fault = Fault::new(Cause::Limit { detail: detail.into() });
         self.telemetry.count_and_record_failure(self.clock.now(), "new CONNECT tunnels", &fault);
         let response = ProxyResponse::from_fault(&fault, "this request", &self.name);

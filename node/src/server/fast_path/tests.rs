@@ -454,6 +454,18 @@ async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
 }
 
 #[tokio::test]
+async fn connect_at_the_limit_of_one_client_names_that_limit() {
+    let node = TestNode::new().await;
+    let (client, ..) = node.open_loopback_connection().await;
+    let _guards: Vec<_> = std::iter::from_fn(|| node.service.client_quota.try_acquire(client.address)).collect();
+    let request = http::Request::connect("127.0.0.1:443").header("host", "127.0.0.1:443").body(None).unwrap();
+    let recorder = client.start_response_recorder(&request);
+    let (response, _) = client.build_response(request, recorder).await;
+    assert_eq!(response.status, 503);
+    assert!(response.headers["proxy-status"].to_str().unwrap().contains("this client has reached its limit of 7168"));
+}
+
+#[tokio::test]
 async fn connect_at_the_tunnel_limit_gets_503_and_open_tunnels_do_not_delay_shutdown() {
     let mut node = TestNode::new().await;
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
