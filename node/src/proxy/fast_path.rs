@@ -25,6 +25,7 @@ use crate::family::{ContentClass, classify_url, package_name_with_arch};
 use crate::fetch::facts_of_entry;
 use crate::os::clock::Timestamp;
 use crate::rules;
+use crate::rules::access::RequestedUrl;
 use crate::rules::copies::{Permit, Requirement, judge_at};
 use crate::rules::quirks::is_above_repository_base;
 use crate::snapshots::WaitingRequest;
@@ -68,6 +69,14 @@ impl RequestLine {
     fn borrowed(&self) -> RequestLineRef<'_> {
         let (authority, path) = self.text.split_at_checked(self.authority).unwrap_or_default();
         RequestLineRef { form: self.form, authority, path }
+    }
+
+    fn requested_url(&self) -> RequestedUrl {
+        let line = self.borrowed();
+        match line.form {
+            TargetForm::Http | TargetForm::Https => RequestedUrl::ThroughProxy,
+            TargetForm::Origin => RequestedUrl::from_host_and_path(line.authority, line.path),
+        }
     }
 }
 
@@ -288,6 +297,8 @@ impl Proxy {
         let top_level = if expected.class == ContentClass::Package { needed.listed.top_level.as_ref() } else { None };
         // Count requests by the content's digest, whichever URL they use.
         let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
+        let mut headers = response.headers.clone();
+        line.requested_url().sandbox_foreign_content(Some(&request.url), &mut headers);
         let entry = FastPathEntry {
             url: request.url.clone(),
             mirror_list_host: request.mirror_list_host(),
@@ -301,7 +312,7 @@ impl Proxy {
             outcome: response.outcome,
             is_dated: response.headers.contains_key(DATE),
             age_when_last_touched: AtomicU64::default(),
-            headers: copy_headers_into_one_buffer(&response.headers),
+            headers: copy_headers_into_one_buffer(&headers),
             text: OnceLock::new(),
         };
         self.0.fast_path_entries.insert(line.clone(), Arc::new(entry));

@@ -142,6 +142,10 @@ impl ResponseRecorder {
         self.has_credentials = has_credentials;
     }
 
+    pub(super) fn upstream_url(&self) -> Option<&Url> {
+        self.target.upstream_url()
+    }
+
     fn host_in_statistics(&self) -> Option<&str> {
         let mirror_list_host = match &self.target {
             RequestTarget::FastPath(entry) => &entry.mirror_list_host,

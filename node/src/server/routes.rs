@@ -32,7 +32,9 @@ use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent
 use crate::python_index;
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
-use crate::rules::access::{AccessRequest, Content, PRIVATE_PATH, Route, Step, check_not_forwarding_private_file};
+use crate::rules::access::{
+    AccessRequest, Content, PRIVATE_PATH, RequestedUrl, Route, Step, check_not_forwarding_private_file,
+};
 use crate::statistics::is_displayable_host_name;
 use crate::telemetry::status::RepositoryReport;
 use crate::telemetry::{Outcome, RequestedContentKind};
@@ -56,6 +58,8 @@ enum Destination {
 }
 
 impl ClientService {
+    /// Serves a request. Every response outside the fast path passes through here, so that no route can serve upstream's
+    /// content with the node's origin.
     pub(super) async fn route(
         &self,
         mut request: Request<Option<Incoming>>,
@@ -68,7 +72,14 @@ impl ClientService {
 
         match self.find_destination(&request, client).await? {
             Destination::Target { target, is_addressed_to_node } => {
-                self.serve_target(request, target, is_addressed_to_node, client, recorder).await
+                let requested = requested_url(request.uri(), request.headers());
+                let mut response = self.serve_target(request, target, is_addressed_to_node, client, recorder).await?;
+                let is_text = matches!(response.content, ResponseContent::Text(_) | ResponseContent::Live(_));
+                let is_own_page = is_text && response.outcome == Outcome::Own;
+                if !is_own_page {
+                    requested.sandbox_foreign_content(recorder.upstream_url(), &mut response.headers);
+                }
+                Ok(response)
             }
             Destination::AptCacherReport => {
                 recorder.set_own_page(request.uri().path().into());
@@ -590,6 +601,14 @@ impl ClientService {
         recorder.mirror_list_host = request.mirror_list_host();
         Ok((request, body))
     }
+}
+
+fn requested_url(uri: &Uri, headers: &HeaderMap) -> RequestedUrl {
+    if uri.authority().is_some() {
+        return RequestedUrl::ThroughProxy;
+    }
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+    RequestedUrl::from_host_and_path(host.unwrap_or_default(), uri.path_and_query().map_or("", |path| path.as_str()))
 }
 
 /// Recognises the request with which auto-apt-proxy looks for apt-cacher-ng. It accepts a proxy whose root page is

@@ -93,6 +93,7 @@ fn each_kind_of_login_downloads_a_file_once_and_the_vendor_confirms_every_respon
         let first = room.get_with_headers(PACKAGE, &own_secrets);
         assert!(first.body == package(1), "{proof:?}: {}", as_text(&first));
         assert_eq!(first.header("cache-control"), Some("private"));
+        assert_eq!(first.header("content-security-policy"), Some("sandbox allow-downloads"));
 
         room.node.stop();
         room.node.run();

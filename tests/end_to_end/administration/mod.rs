@@ -3,6 +3,7 @@
 mod access;
 mod appearance;
 mod client_list;
+mod foreign_pages;
 mod logins;
 mod monitoring;
 mod operations;

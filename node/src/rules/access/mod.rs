@@ -3,6 +3,7 @@
 
 mod admitted;
 mod content;
+mod sandbox;
 
 use std::net::IpAddr;
 
@@ -14,6 +15,7 @@ use crate::content::Url;
 
 pub use admitted::Admitted;
 pub use content::{Content, Secret};
+pub use sandbox::RequestedUrl;
 
 /// The start of the paths of [`Route::Private`].
 pub const PRIVATE_PATH: &str = "/-/private/";
