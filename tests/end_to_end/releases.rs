@@ -160,6 +160,8 @@ fn released_subcommands_and_flags_are_in_the_help() {
     for (command, names) in releases().flat_map(|release| release.commands) {
         commands.entry(command).or_default().extend(names);
     }
+    // This subcommand was hidden, and the pacman wrappers that called it also work without it.
+    commands.remove("client relay");
     for (command, released) in commands {
         let output = Command::new(imirror_binary()).args(command.split_whitespace()).arg("--help").output().unwrap();
         let help = String::from_utf8_lossy(&output.stdout);

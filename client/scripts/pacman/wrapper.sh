@@ -6,9 +6,9 @@
 
 # Parses pacman's arguments. $flags holds the operation as short options; the letter `p` marks any command that the
 # wrapper must pass to pacman unchanged, such as one whose configuration file is missing or is a pipe.
-# Sets $flags, $config, $root, $arch, $noconfirm, $is_debugging, $has_targets, $disables_timeout.
+# Sets $flags, $config, $root, $arch, $has_targets, $disables_timeout.
 parse_arguments() { # ARGUMENT…
-  flags='' config='' root='' arch='' noconfirm='' is_debugging='' has_targets='' disables_timeout=''
+  flags='' config='' root='' arch='' has_targets='' disables_timeout=''
   while [ $# -gt 0 ]; do
     case $1 in
       --) has_targets=yes && break ;;
@@ -26,9 +26,6 @@ parse_arguments() { # ARGUMENT…
       --root) root=$2 ;;
       --arch=*) arch=${1#*=} ;;
       --arch) arch=$2 ;;
-      --noconfirm) noconfirm=yes ;;
-      --confirm) noconfirm='' ;;
-      --debug*) is_debugging=yes ;;
       --disable-d*) disables_timeout=yes ;;
       --*) ;;
       -*r*)
@@ -88,10 +85,10 @@ read_settings() {
 
 # Generates a pacman.conf with the node as the first server, and fails if no repository uses the node. A `#+` comment
 # marks a cached repository, and a `#-` comment gives the reason why a repository is not cached.
-# Reads the variables of `read_settings`. Sets $settings, $node, $run_id, $has_direct_server.
+# Reads the variables of `read_settings`. Sets $settings, $node, $run_id.
 generate_settings() {
   settings='' root_directory='' section=options level='' default_level='' omitted='' key=''
-  servers='' unsigned_servers='' has_direct_server=''
+  servers='' unsigned_servers=''
   choose_run_id
   read_settings || return
   for_each_line "$original_settings" add_setting
@@ -156,7 +153,7 @@ port_spellings=' ' next_zeros='' names_run=''
 # Appends a `Server` line. pacman skips a HOST:PORT after three errors, so that one mirror's errors would end the use of
 # the node for all. The node's port is therefore spelled with another number of zeros for each mirror.
 # Reads $node, $mirror, $position, $names_run and the variables of `refreshes_without_timeout`.
-# Sets $server_lines, $port_spellings, $next_zeros, $has_direct_server.
+# Sets $server_lines, $port_spellings, $next_zeros.
 add_server() { # KIND URL
   case $1:$2 in
     live:* | kept:*)
@@ -173,8 +170,6 @@ add_server() { # KIND URL
       zeros=${port_spellings#*" $position$server="}
       set -- "$1" "http://${node%:*}:${zeros%% *}${node##*:}/${2#*//*/}"
       ;;
-    direct:file:*) ;;
-    direct:*) [ "$position" -gt $LIVE_ENTRIES_MAX ] || has_direct_server=yes ;;
   esac
   server_lines="${server_lines}Server = $2$newline"
 }
@@ -221,12 +216,11 @@ exec_with_settings() { # ARGUMENT…
     esac
     previous=$word
   done
-  if can_run_in_parallel "$@" && write_parallel_settings; then run_in_parallel "$@"; fi
-  case $flags in *y*) ;; *) exec_with_all_servers "$@" ;; esac
+  case $flags in *y*) ;; *) exec_pacman "$@" ;; esac
 
   # The mark keeps a node behind this machine's proxy from responding with an old copy.
-  [ -z "${http_proxy:-}${all_proxy:-}${ALL_PROXY:-}" ] || mark_user_agent ''
-  run_and_wait exec_with_all_servers "$@"
+  [ -z "${http_proxy:-}${all_proxy:-}${ALL_PROXY:-}" ] || mark_user_agent
+  run_and_wait exec_pacman "$@"
   for url in $(print_old_copies "$run_id"); do
     url=${url##*/}
     print_stale_warning "repository ${url%.*}" >&2
@@ -235,107 +229,17 @@ exec_with_settings() { # ARGUMENT…
 }
 
 # Reads $settings, $node.
-exec_with_all_servers() { # ARGUMENT…
+exec_pacman() { # ARGUMENT…
   exec_with_server "$node" --config /dev/fd/9 "$@" 9<<END
 $settings
 END
 }
 
-# Appends the ID of this run and TEXT to pacman's user agent.
+# Appends the ID of this run to pacman's user agent.
 # Reads $run_id, $user_agent. Sets $imirror_caller.
-mark_user_agent() { # TEXT
+mark_user_agent() {
   imirror_caller="$imirror_caller
-    export HTTP_USER_AGENT=\"\${HTTP_USER_AGENT:-$user_agent} imirror-run/$run_id$1\""
-}
-
-# --- More parallel downloads hide the round trips between the node and a distant mirror. `ParallelDownloads` applies to
-# all servers, so the wrapper raises it only for a run in which the node is the only server. If a download fails in that
-# run, nothing has been installed yet, and pacman runs again with its mirrors and the original limit.
-
-PARALLEL_DOWNLOADS=32
-# A limit of at least this value is left alone, which lets an administrator rule out the second run.
-SUFFICIENT_DOWNLOADS=16
-
-# Succeeds if pacman may download packages and could be run a second time. A second run cannot read targets or replies
-# from a pipe again. `--debug` is excluded too: the wrapper detects a failed download by the node's address on standard
-# error, and debug output always contains that address.
-# Reads $flags, $has_targets, $is_debugging, $noconfirm.
-can_run_in_parallel() { # ARGUMENT…
-  case $has_targets$flags in *F* | *[ilgc]*) return 1 ;; yes* | *u*) ;; *) return 1 ;; esac
-  case " $* " in *' - '*) return 1 ;; esac
-  [ -z "$is_debugging" ] && { [ -n "$noconfirm" ] || [ -t 0 ]; }
-}
-
-# Writes $work/pacman.conf, which has the node as the only server and a higher `ParallelDownloads`. Fails if parallel
-# downloads are off or already high enough, or if any download would bypass the node.
-# Reads $settings, $node, $has_direct_server. Sets $work and the variables of `start_relay`.
-write_parallel_settings() {
-  limit=1 has_timeout=yes
-  # An earlier node does not redirect, so pacman would skip a mirror that fails only for the node.
-  [ -z "$has_direct_server" ] && node_has_live_urls || return
-  for_each_line "$settings" check_parallel_setting && [ "$limit" -gt 1 ] && [ "$limit" -lt $SUFFICIENT_DOWNLOADS ] &&
-    make_run_directory pacman && mkfifo "$work/stderr" "$work/relay" || return
-  start_relay
-  for_each_line "$settings" print_parallel_setting >"$work/pacman.conf"
-} 2>/dev/null
-
-# Fails if a line of the configuration makes downloads bypass the node.
-# Reads $line. Sets $limit, $has_timeout.
-check_parallel_setting() {
-  case $line in
-    'ParallelDownloads = '*) limit=${line#*= } ;;
-    DisableDownloadTimeout) has_timeout='' ;;
-    'CacheServer = '* | 'XferCommand = '*) return 1 ;;
-  esac
-}
-
-# Starts `imirror client relay`, if the binary works. The node queues some of the parallel downloads, and pacman's
-# timeout would fail them. The relay replaces that timeout with one that expires only if no download receives anything.
-# Reads $HERE, $work, $node, $has_timeout, $is_binary_working. Sets $address, to which pacman connects, and $relay_pid.
-start_relay() {
-  address=$node relay_pid=''
-  [ -n "$has_timeout" ] && { [ -n "$is_binary_working" ] || timeout 5 "$HERE/imirror" --version >/dev/null; } || return
-  "$HERE/imirror" client relay "$node" >"$work/relay" &
-  read -r address <"$work/relay"
-  case $address in 127.0.0.1:*) relay_pid=$! ;; *) address=$node ;; esac
-} </dev/null
-
-# Prints one line of the configuration that uses only the node.
-# Reads $line, $node, $address, $relay_pid.
-print_parallel_setting() {
-  case $line in
-    '[options]') line=$line${relay_pid:+${newline}DisableDownloadTimeout} ;;
-    'ParallelDownloads = '*) line="ParallelDownloads = $PARALLEL_DOWNLOADS" ;;
-    "Server = http://${node%:*}:"*/-/live/*)
-      zeros=${line#*//"${node%:*}":}
-      line="Server = http://${address%:*}:${zeros%%[1-9]*}${address##*:}/${line#*//*/}"
-      ;;
-    'Server = file:'*) ;;
-    'Server = '*) return 0 ;;
-  esac
-  printf '%s\n' "$line"
-}
-
-# Runs pacman with the node as its only server, and exits with pacman's status unless a download has failed. A failed
-# download is detected by the server's address in pacman's error output, which works in every locale.
-# Reads $work, $node, $address, $relay_pid, $program, $config, $noconfirm, $limit. Sets $status.
-run_in_parallel() { # ARGUMENT…
-  (trap '' HUP TERM && exec tee "$work/errors") <"$work/stderr" >&2 &
-  caller_environment=$imirror_caller
-  mark_user_agent " imirror-parallel/$limit"
-  run_and_wait exec_with_server "$address" --config "$work/pacman.conf" "$@" 2>"$work/stderr"
-  { [ -z "$relay_pid" ] || kill "$relay_pid"; wait; } 2>/dev/null
-  has_failed='' imirror_caller=$caller_environment
-  [ "$status" = 0 ] || [ -n "$is_interrupted" ] || ! grep -qF -e "$address" "$work/errors" || has_failed=yes
-  # pacman takes a signature only from the server of its package, so the node would fail it again.
-  needs_bypass=''
-  ! grep -q '\.pkg\.tar[.a-zA-Z0-9]*\.sig' "$work/errors" || needs_bypass=yes
-  rm -rf "$work"
-  [ -n "$has_failed" ] || exit "$status"
-  echo "imirror: A download from $node failed. Running pacman again with its own mirrors." >&2
-  [ -n "$noconfirm" ] || echo 'imirror: Nothing has been installed yet, so pacman repeats its questions.' >&2
-  if [ -z "$needs_bypass" ] && is_node "$node"; then return; fi
-  exec_as_caller "$program" ${config:+--config "$config"} "$@"
+    export HTTP_USER_AGENT=\"\${HTTP_USER_AGENT:-$user_agent} imirror-run/$run_id\""
 }
 
 # --- pamac's service gets a copy of the mirror list with the node's entries, each after a comment that marks it. The

@@ -1,4 +1,4 @@
-//! The subcommands `imirror client choose`, `probe`, `relay` and `pin`.
+//! The subcommands `imirror client choose`, `probe` and `pin`.
 
 use std::env;
 use std::io::{self, Write};
@@ -8,11 +8,10 @@ use std::process::ExitCode;
 use anyhow::anyhow;
 use imirror_common::site_key::SiteKey;
 
-use super::fixed::NODE_HEALTH_CHECK_PATH;
 use super::single_request::request_once;
 use super::sockets::SocketTransport;
 use super::transport::HostPort;
-use super::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node, new_nonce, relay, search};
+use super::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node, new_nonce, search};
 
 const EXIT_NO_NODE: u8 = 3;
 const EXIT_UPSTREAM_IS_NEARER: u8 = 4;
@@ -23,8 +22,8 @@ const EXIT_SECOND_PATH_FAILED: u8 = 6;
 /// option, because a hook can run an earlier binary, which would reject that.
 const REPORT_LOGINS_VARIABLE: &str = "IMIRROR_REPORT_LOGINS";
 
-/// The subcommands that choose the node to download through (`choose`), test it (`probe`), watch downloads from it
-/// (`relay`), and record which cluster of nodes this machine trusts (`pin`).
+/// The subcommands that choose the node to download through (`choose`), test it (`probe`), and record which cluster of
+/// nodes this machine trusts (`pin`).
 #[derive(Debug, clap::Subcommand)]
 pub enum NodeCommand {
     /// Print the node that this machine should use now
@@ -64,16 +63,6 @@ pub enum NodeCommand {
         /// After a 200, request this path too, and exit with status 6 unless the node responds with 200 again
         #[arg(value_parser = parse_path)]
         second_path: Option<String>,
-    },
-    /// Relay pacman's connections to a node, with one timeout for all of them
-    ///
-    /// Prints the loopback address to connect to, and runs until its parent process exits. Downloads fail when the node
-    /// has sent nothing on any connection for ten seconds.
-    #[command(hide = true)]
-    Relay {
-        /// The node to relay connections to
-        #[arg(value_name = "HOST:PORT")]
-        node: HostPort,
     },
     /// Print the settings file that pins a site's key and lists its nodes
     ///
@@ -125,7 +114,7 @@ impl NodeCommand {
             Self::Probe { user_agent, node, path, second_path } => {
                 let status_of = |path: &str| {
                     let mut transport = SocketTransport::new().with_user_agent(user_agent.clone());
-                    request_once(&mut transport, &node, path).map(|(_, status)| status)
+                    request_once(&mut transport, &node, path)
                 };
                 Ok(match status_of(&path) {
                     Some(200) if second_path.is_none_or(|path| status_of(&path) == Some(200)) => ExitCode::SUCCESS,
@@ -133,13 +122,6 @@ impl NodeCommand {
                     Some(_) => EXIT_ERROR_RESPONSE.into(),
                     None => EXIT_NO_NODE.into(),
                 })
-            }
-            Self::Relay { node } => {
-                // A name can have several addresses, of which only some work.
-                let find_address = || Some(request_once(&mut SocketTransport::new(), &node, NODE_HEALTH_CHECK_PATH)?.0);
-                let Some(address) = node.address().or_else(find_address) else { return Ok(EXIT_NO_NODE.into()) };
-                relay::run(address)?;
-                Ok(ExitCode::SUCCESS)
             }
             Self::Pin { key, nodes } => {
                 // The site key is parsed here and not by clap, because clap's error would print the value, which could

@@ -6,7 +6,7 @@ use super::{DownloadRoute, NODE_SEARCH_TIMEOUT, NodeChoice};
 
 /// The path that the client requests to test whether a node is up. Nodes of all versions serve this path, even when
 /// their disk is full.
-pub(super) const NODE_HEALTH_CHECK_PATH: &str = "/-/proxy.pac";
+const NODE_HEALTH_CHECK_PATH: &str = "/-/proxy.pac";
 
 pub(super) fn choose_first_responding_node(
     transport: &mut impl Transport,

@@ -19,7 +19,6 @@ mod mdns;
 mod network;
 mod order;
 mod probes;
-mod relay;
 mod search;
 mod single_request;
 mod sockets;

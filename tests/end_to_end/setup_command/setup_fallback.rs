@@ -107,11 +107,35 @@ fn pacman_uses_later_mirrors_through_the_node() {
     for path in ["/5/lab.db", package] {
         assert!(lab.origin.requests(path).last().unwrap().headers.contains_key("via"), "{path}: {output}");
     }
-    let output = lab.client.sh("rm /var/cache/pacman/pkg/*; sed -i '1a ParallelDownloads = 5' /etc/pacman.conf
-         pacman -Sw --noconfirm imirror-hello 2>&1");
-    assert!(!output.contains("Running pacman again"), "{output}");
     let output = lab.client.sh("sed -i 's,^Server.*,&/missing,' /etc/pacman.conf; ! pacman -Sy 2>&1");
     assert!(!output.contains(STALE_WARNING), "the node has no copy: {output}");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn pacman_does_not_repeat_a_transaction_that_one_of_its_hooks_has_refused() {
+    let lab = HooksFixture::new("dash");
+    lab.origin.put("/first/lab.db", lab.origin.page("/lab.db"));
+    let output = lab.client.sh(
+        r"sed -i -e '1a ParallelDownloads = 5' -e 's,^Server.*,&/first\n&,' /etc/pacman.conf; mkdir -p /etc/pacman.d/hooks
+          printf '%s\n' [Trigger] Operation=Install Type=Package 'Target=*' [Action] When=PreTransaction AbortOnFail \
+            'Exec=/bin/mkdir /refused /missing/directory' >/etc/pacman.d/hooks/refuse.hook
+          ! pacman -Sy --noconfirm imirror-hello 2>&1; test -d /refused",
+    );
+    assert_eq!(output.matches("Running pre-transaction hooks").count(), 1, "{output}");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn pacman_falls_back_to_the_mirror_of_its_second_list_if_that_mirror_refuses_the_node() {
+    let lab = HooksFixture::new("dash");
+    let url = lab.client.sh("pacman -Sy >/dev/null; pacman -Sp imirror-hello");
+    let package = url.trim().strip_prefix(&lab.origin.url("")).unwrap();
+    lab.origin.put(package, lab.origin.page(package).with_misbehaviour(Misbehaviour::NotForNodes));
+    lab.client.sh(r"tar -czf /var/lib/pacman/sync/own.db -T /dev/null
+          sed -i 's,^.lab,ParallelDownloads = 5\n[own]\nServer = http://127.0.0.1:1/own\n&,' /etc/pacman.conf
+          pacman -Sw --noconfirm imirror-hello");
+    assert!(matches!(request_counts(&lab, package), (1.., 1)));
 }
 
 #[test]

@@ -246,7 +246,7 @@ fn dnf_parallel_downloads_are_not_raised_if_that_could_increase_the_load_on_a_mi
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn pacman_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
+fn pacman_keeps_its_parallel_downloads_for_the_node_and_for_mirrors() {
     const BUILD_REPOSITORY_SCRIPT: &str = r"for n in $(seq 40); do
         file=package$n-1-1-any.pkg.tar.gz; echo $n >$file; mkdir package$n-1-1
         printf '%%FILENAME%%\n%s\n\n%%NAME%%\npackage%s\n\n%%VERSION%%\n1-1\n\n%%CSIZE%%\n%s\n\n%%ARCH%%\nany\n\n' \
@@ -264,31 +264,9 @@ fn pacman_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
             &[("/etc/pacman.conf", PACMAN_CONFIG)],
             DOWNLOAD_PACKAGES_SCRIPT,
         );
-        lab.assert_peak_concurrency("cp /etc/pacman.conf /original", 32, 0);
+        lab.assert_peak_concurrency("", 5, 0);
         // The node fails during the run.
         lab.assert_peak_concurrency("", 0, 5);
-        lab.assert_peak_concurrency("sed /Parallel/d /original >/etc/pacman.conf", 1, 0);
-        let private = format!("[private]\nServer = http://me:secret@{}/arch", lab.mirror.address);
-        lab.assert_peak_concurrency(&format!("echo '{private}' | cat /original - >/etc/pacman.conf"), 5, 0);
-        lab.assert_peak_concurrency(&format!("cp /original /etc/pacman.conf; {REMOVE_ALL_NODES_SCRIPT}"), 0, 5);
+        lab.assert_peak_concurrency(REMOVE_ALL_NODES_SCRIPT, 0, 5);
     }
-}
-
-#[test]
-#[ignore = "needs root and tests/install-dependencies"]
-fn pacman_timeout_is_disabled_only_while_the_relay_watches_the_node() {
-    const PACMAN_CONFIG: &str =
-        "[options]\nArchitecture = auto\nParallelDownloads = 5\n[lab]\nServer = http://MIRROR/arch\n";
-    // This pacman prints its timeout setting and the file that it gets from its server.
-    const RUN_FAKE_PACMAN_SCRIPT: &str = r#"cat >/usr/bin/pacman <<'END'
-#!/bin/sh
-grep Timeout "$2"
-case $HTTP_USER_AGENT in pacman/*' imirror-run/'????????' imirror-parallel/5') ;; *) exit 1 ;; esac
-curl -fsS "$(sed -n 's/^Server = //p' "$2")/lab.db"
-END
-        pacman -Su --noconfirm"#;
-    let files = [("/etc/pacman.conf", PACMAN_CONFIG)];
-    let lab = ConcurrencyFixture::new(ClientDistribution::Stable, "pacman", "echo database >lab.db", &files, "");
-    assert_eq!(lab.client.sh(RUN_FAKE_PACMAN_SCRIPT), "DisableDownloadTimeout\ndatabase\n");
-    assert_eq!(lab.client.sh("rm /usr/local/lib/imirror/imirror; pacman -Su --noconfirm"), "database\n");
 }

@@ -136,10 +136,7 @@ fn single_request_sends_the_given_user_agent_and_returns_the_status() {
             write!(stream, "HTTP/1.0 {status} Status\r\n\r\n").unwrap();
         }
     });
-    let status = || {
-        request_once(&mut SocketTransport::new().with_user_agent(Some("ZYpp 17".into())), &node, "/a?b")
-            .map(|(_, status)| status)
-    };
+    let status = || request_once(&mut SocketTransport::new().with_user_agent(Some("ZYpp 17".into())), &node, "/a?b");
     assert_eq!([status(), status()], [Some(200), Some(502)]);
     server.join().unwrap();
     assert_eq!(status(), None, "the node is down");
