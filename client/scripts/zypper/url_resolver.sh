@@ -162,8 +162,13 @@ resolve_with_login() {
 }
 
 # Finds the mirrors that libzypp itself requests from openSUSE's hosts, but only for a repository with one base URL.
-# Reads $url. Sets $results.
+# libzypp never takes repomd.xml from those mirrors, because they can lag. Here they are base URLs, which it trusts, so
+# they are listed only while the host serves that file.
+# Reads $url. Sets $results, $metadata_path, $run_id.
 resolve_opensuse_mirrors() {
+  metadata_path=$REPOMD
+  choose_run_id
+  mirror_serves "$url" || return 0
   strings=$(download_list "${url%/}/?mirrorlist" | tr -d '\134' | tr '"' '\n')
   for_each_line "$(print_mirrors "$strings" | sed 8q)" add_upstream_url
 }

@@ -355,7 +355,7 @@ fn zypper_reports_a_missing_repository() {
 /// libzypp requests this list itself only for a repository with one base URL.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn zypper_keeps_the_mirrors_of_opensuse_while_no_node_responds() {
+fn zypper_takes_packages_but_no_metadata_from_the_mirrors_of_opensuse() {
     const REPOSITORY_URL: &str = "http://download.opensuse.org/oss";
     let mut lab = WrapperFixture::with_distribution(ClientDistribution::Today, signed_rpm_repository);
     let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE, EMPTY_ZYPP_SYSTEM_CHECK_FILE]);
@@ -371,6 +371,12 @@ fn zypper_keeps_the_mirrors_of_opensuse_while_no_node_responds() {
     client.sh(&format!("sed -i 's,^baseurl=.*,type=rpm-md\\nbaseurl={REPOSITORY_URL},' {}", ZYPPER_REPO_FILE.0));
     client.sh(&format!("http_proxy={} {ZYPPER_COMMAND} install --download-only imirror-hello", proxy.url("")));
     assert_eq!(lab.package_download_counts(), (1, 0));
+
+    let repomd = "/repodata/repomd.xml";
+    let before = lab.origin.requests(repomd).len();
+    proxy.put(&format!("{REPOSITORY_URL}{repomd}"), Page::new(Vec::new()).with_status(503));
+    let output = client.sh(&format!("! http_proxy={} {ZYPPER_COMMAND} refresh 2>&1", proxy.url("")));
+    assert_eq!(lab.origin.requests(repomd).len(), before, "{output}");
 }
 
 /// On openSUSE, sudo's PATH has nothing under /usr/local, and a user's PATH has no sbin directory.
