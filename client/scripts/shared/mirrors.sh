@@ -128,7 +128,8 @@ try_entry() { # KIND URL
 
 # Succeeds if a `live` entry serves the metadata. A response that is only slow is left to the package manager's own
 # timeout, because a direct connection on a congested uplink would be no faster.
-# Reads $node, $metadata_path, $run_id, $sends_early_requests, $after_refusal. Sets the variables of `request`.
+# Reads $node, $metadata_path, $run_id, $sends_early_requests, $after_refusal. Sets the variables of
+# `request_metadata`.
 node_serves() { # NODE_URL
   url_of_file "$1" "$metadata_path"
   # An earlier node can serve an old copy under the plain URL.
@@ -136,12 +137,27 @@ node_serves() { # NODE_URL
     [ "$code" != 502 ] || { why='the node has only an old copy of its metadata' && return 1; }
   fi
   if [ -n "${sends_early_requests:-}" ] && name_run_in early "$file_url" && [ "$url_with_run" != "$file_url" ]; then
-    request $NODE_TIMEOUT "$url_with_run" && return
+    request_metadata "$url_with_run" && return
     # These statuses leave the result open until the `live` request.
-    case $code in '') return 0 ;; 409 | 503) "${after_refusal:-:}" ;; *) return 1 ;; esac
+    case $code in 409 | 503) "${after_refusal:-:}" ;; *) return 1 ;; esac
     name_run_in live "$file_url" && file_url=$url_with_run
   fi
-  request $NODE_TIMEOUT "$file_url" || [ -z "$code" ]
+  request_metadata "$file_url"
+}
+
+has_node_failed=''
+# Succeeds if the node serves URL, or is still silent at the timeout. The exit statuses of curl and wget are lost in a
+# pipe, so the duration tells a timeout from a closed connection.
+# Sets the variables of `request`, and $has_node_failed if the node has refused or closed the connection.
+request_metadata() { # URL
+  read_uptime && requested_at=$uptime
+  request $NODE_TIMEOUT "$1" && return
+  [ -z "$code" ] || return
+  read_uptime
+  if [ $((uptime - requested_at)) -lt $((NODE_TIMEOUT - 1)) ]; then
+    has_node_failed=yes
+    return 1
+  fi
 }
 
 # Adds the run to a `live` URL, and leaves any other URL as it is. The node sets the response for an `early` URL aside,

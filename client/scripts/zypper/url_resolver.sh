@@ -123,7 +123,8 @@ print_latest_timestamp() {
 }
 
 # Finds the URLs of a repository while a node responds.
-# Reads $work, $mirrors, $sends_early_requests and the proxy variables. Sets $results, which stays empty if no entry works, and $why.
+# Reads $work, $mirrors, $sends_early_requests, $has_node_failed and the proxy variables.
+# Sets $results, which stays empty if no entry works, and $why.
 resolve_with_node() {
   why='its mirror list cannot be downloaded or has no usable mirror'
   split_lines "$mirrors" find_working_entry $REPOMD || return 0
@@ -137,8 +138,9 @@ resolve_with_node() {
       live_urls=$working_url
       ;;
     direct)
-      # The mirror's `live` entry comes first and redirects, but libzypp would follow that without its proxy.
-      case ${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:$live_urls in
+      # The mirror's `live` entry comes first and redirects, but libzypp would follow that without its proxy. If
+      # that entry does not respond, an old libzypp takes the repository for an empty directory.
+      case $has_node_failed${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:$live_urls in
         :http://"$node"/-/live/*"${working_url#*://}"*) ;;
         *) line=$working_url && add_upstream_url && return ;;
       esac

@@ -348,9 +348,13 @@ fn read_only_hook_skips_one_package_manager_and_a_directory_of_a_user_stops_the_
     assert!(output.contains("a user other than root can change /usr/local/lib,"), "{output}");
 }
 
-/// A curl whose requests time out at once if they depend on the uplink and allow at most ten seconds.
+/// A curl whose requests time out if they depend on the uplink and allow at most ten seconds.
 const CONGESTED_CURL_SCRIPT: &str = r#"#!/bin/sh
-case "$*" in */-/proxy.pac* | */-/live/ | */-/run/*) ;; *' -m 2 '* | *' -m 10 '*) exit 28 ;; esac
+case "$*" in
+  */-/proxy.pac* | */-/live/ | */-/run/*) ;;
+  *' -m 10 '*/-/live/* | *' -m 10 '*/-/early/*) sleep 10; exit 28 ;;
+  *' -m 2 '* | *' -m 10 '*) exit 28 ;;
+esac
 exec /usr/bin/curl "$@"
 "#;
 
@@ -370,4 +374,23 @@ fn hooks_keep_a_working_node_when_their_requests_for_metadata_time_out() {
         assert!(downloads.all(|seen| seen.headers.contains_key("via")), "{command}: {output}");
         assert!(!output.contains(STALE_WARNING), "{command}: {output}");
     }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn zypper_refreshes_from_its_mirror_if_the_node_stops_during_the_first_refresh() {
+    let mut lab = HooksFixture::new("dash");
+    let (command, path) = REFRESH_COMMANDS[2];
+    let page = lab.origin.page(path);
+    let before = lab.origin.requests(path).len();
+    lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::NoResponse));
+
+    std::thread::scope(|scope| {
+        let refresh = scope.spawn(|| lab.client.sh(&format!("rm -rf /var/cache/zypp; {command}")));
+        lab.node.wait_for(|| lab.origin.requests(path).len() > before);
+        lab.origin.put(path, page);
+        lab.node.kill();
+        refresh.join().unwrap();
+    });
+    lab.client.sh("zypper --non-interactive --no-refresh search imirror-hello");
 }
