@@ -5,9 +5,9 @@
 # runs without the wrapper.
 
 # Parses apk's options to find the subcommand and the files that apk will read.
-# Sets $command, $is_signed, $is_offline, $is_uncached, $root, $arch, $repositories_file, $cache.
+# Sets $command, $is_signed, $is_offline, $is_uncached, $root, $arch, $repositories_file, $cache, $may_downgrade.
 parse_options() { # ARGUMENT…
-  command='' is_signed=yes is_offline='' is_uncached='' root='' arch='' repositories_file='' cache=''
+  command='' is_signed=yes is_offline='' is_uncached='' root='' arch='' repositories_file='' cache='' may_downgrade=''
   while [ $# -gt 0 ]; do
     case $1 in
       --) break ;;
@@ -36,6 +36,8 @@ parse_options() { # ARGUMENT…
         shift
         ;;
       -p?*) root=${1#-p} ;;
+      -X?*) ;;
+      --av* | -a* | -[!-]*a*) may_downgrade=yes ;;
       -*) ;;
       *) command=${command:-$1} ;;
     esac
@@ -130,7 +132,8 @@ add_repository() {
 
 stale_warnings=''
 # Succeeds if a repository can be fetched through a node, and then lists its indexes in the generated repository list.
-# Reads $is_signed, $kind. Sets $repositories, $stale_warnings, $at, $node, and $why if it fails.
+# Reads $is_signed, $kind, $command, $may_downgrade.
+# Sets $repositories, $stale_warnings, $at, $node, and $why if it fails.
 map_repository() { # URL [COMPONENT…]
   other_repositories=$repositories at=$1
   add_indexes "$@"
@@ -140,9 +143,38 @@ map_repository() { # URL [COMPONENT…]
   [ "$first_index" != "$base" ] || base=${base%/*}
   may_request_from_node "$base" && find_working_entry "${first_index#"$base"/}" "$base" || return
   [ "$working_kind" != direct ] || return
-  [ "$working_kind" != kept ] || stale_warnings=$stale_warnings$(print_stale_warning "$1")$newline
   at=$working_url${1#"$base"}
   add_indexes "$@"
+  [ "$working_kind" = kept ] || return 0
+
+  if [ "$command:$may_downgrade" = upgrade:yes ] ||
+    ! for_each_line "${repositories#"$other_repositories"}" may_replace_index; then
+    repositories=$other_repositories why='the node has only an old copy that this command cannot use'
+    return 1
+  fi
+  stale_warnings=$stale_warnings$(print_stale_warning "$1")$newline
+}
+
+# Succeeds unless the old copy in a `#+ UPSTREAM_URL NODE_URL` line could be older than apk's cached index. The time of
+# that file is only the time of its download, so the contents are compared.
+# Reads $line, $cache_directory.
+may_replace_index() {
+  line=${line#??\ }
+  for sum in sha1sum sha256sum; do
+    name_index $sum "${line% *}"
+    own_index=${cache_directory:-}/$name
+    [ -e "$own_index" ] || continue
+    [ "$(get 30 "${line##* }" | sha256sum)" != "$(sha256sum <"$own_index")" ] || continue
+    kept_time=$(get 30 "${line##* }" | print_index_time) own_time=$(print_index_time <"$own_index")
+    [ -n "$kept_time" ] && [ -n "$own_time" ] && [ $((0$kept_time)) -gt $((0$own_time)) ] || return
+  done
+} 2>/dev/null
+
+# Prints in octal when the index on standard input was signed, which is the time in its first tar header. The format of
+# apk 3 has no such time.
+# Uses no variables.
+print_index_time() {
+  gzip -dc | head -c 147 | tail -c 11 | grep -x '[0-7]\{11\}'
 }
 
 # Substitutes each ${NAME} in TEXT, and stops at an unknown name.

@@ -9,8 +9,9 @@
 #   other     anything else
 # Sets $is_refreshing if the command expires all metadata, and $loads_repositories if it is known to load them all.
 # Sets $is_timer for `makecache --timer`, which often does nothing.
+# Sets $refuses_old_copies if the command can downgrade packages, or if its exit status says whether updates exist.
 classify_command() { # PROCESS
-  command_kind=download words='' is_refreshing='' loads_repositories='' sets_urls='' is_timer=''
+  command_kind=download words='' is_refreshing='' loads_repositories='' sets_urls='' is_timer='' refuses_old_copies=''
   # shellcheck disable=SC2046
   set -- $(exec tr '\0 ' '\n_' <"/proc/$1/cmdline")
   # Skip an interpreter and its options.
@@ -24,11 +25,18 @@ classify_command() { # PROCESS
       --complete=* | --help | -h | --version | installed | --installed) command_kind=local && return ;;
       --tim* | timer) is_timer=yes ;;
       --refresh) is_refreshing=yes ;;
+      --assumen*) refuses_old_copies=yes ;;
       *.baseurl=* | *.mirrorlist=*) sets_urls=yes ;;
       -* | *[!a-z-]*) ;;
       *) words=$words$word/ ;;
     esac
   done
+  case /$words in
+    */check-update/* | */check-upgrade/* | */distro-sync/* | */distrosync/* | */dsync/* | \
+      */distribution-synchronization/* | */offline-distrosync/* | */system-upgrade/*)
+      refuses_old_copies=yes
+      ;;
+  esac
   case $words in
     repo/* | repolist/* | repoinfo/* | config-manager/*) command_kind=urls ;;
     remove/* | rm/* | erase/* | autoremove/* | clean/* | check/* | mark/* | leaves/* | copr/* | repomanage/* | \

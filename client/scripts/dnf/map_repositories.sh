@@ -7,7 +7,7 @@
 
 set -f
 basearch='' releasever='' cachedir='' system_cachedir='' reposdir='' optional_metadata_types='' sets_no_proxy=''
-is_service='' may_use_logins='' repository_count=0 postponed_ids=''
+is_service='' may_use_logins='' repository_count=0 postponed_ids='' refuses_old_copies=''
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
@@ -104,6 +104,7 @@ map_and_print() {
   [ ! -w "$RUN/step-directories" ] || printf '%s\n' "$cachedir" >>"$RUN/step-directories"
   # Each repository has its own ID, so that the node's report concerns only that repository.
   command_id=$run_id run_id=$run_id$repository_count
+  limit_old_copies
   # shellcheck disable=SC2086
   if [ -n "$public_url" ]; then
     map_with_login
@@ -119,6 +120,28 @@ map_and_print() {
     if [ "$stage" != packages ] && is_root_cache_shared; then copy_root_metadata; fi
   fi
   print_changes
+}
+
+# Finds the time of this machine's own metadata for the repository. microdnf and PackageKit pass no $cachedir.
+# Reads $refuses_old_copies, $stage, $id, $original, $cachedir, $system_cachedir. Sets $kept_since.
+limit_old_copies() {
+  if [ -n "$refuses_old_copies" ]; then
+    kept_since=$NO_OLD_COPY
+    return
+  fi
+  # At this stage, dnf has already loaded its metadata.
+  [ "$stage" != packages ] || return 0
+
+  if [ -n "$cachedir" ]; then
+    find_url_hash "$original"
+    set -- "$cachedir/$id-$url_hash/$REPOMD" ${system_cachedir:+"$system_cachedir/$id-$url_hash/$REPOMD"}
+  else
+    set +f
+    set -- /var/cache/yum/metadata/"$id"-[0-9]*/"$REPOMD" /var/cache/PackageKit/*/metadata/"$id"-[0-9]*/"$REPOMD"
+    set -f
+  fi
+  find_latest_timestamp "$@"
+  kept_since=$latest_timestamp
 }
 
 # Sends dnf's first request for the repository now, so that it waits for upstream together with the mirror lists and the

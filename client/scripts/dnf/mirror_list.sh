@@ -82,7 +82,8 @@ state_repomd_digest() {
 # Makes the node the only source of a repository whose list this machine cannot download. Fails if a mirror works for
 # this machine, because dnf must then not lose the metalink's checksum. The metadata is an old copy unless a mirror works
 # for the node.
-# Reads $upstream_urls, $base_urls, $list_entry. Sets $entries, $upstream_urls, and $run_id to `-` for an old copy.
+# Reads $upstream_urls, $base_urls, $list_entry, $kept_since.
+# Sets $entries, $upstream_urls, and $run_id to `-` for an old copy.
 use_only_node() {
   metadata_path=$REPOMD
   ! printf '%s\n' "$upstream_urls" | sed 8q | find_first_passing mirror_serves || return
@@ -94,7 +95,7 @@ use_only_node() {
   if [ "$working_kind$list_entry" = kept ]; then entries=$working_url; else use_list_entry || return; fi
   if [ "$working_kind" != live ]; then
     url_of_file "${entries%% *}" $REPOMD
-    request $NODE_TIMEOUT "$file_url" || return
+    request $NODE_TIMEOUT "$file_url" && is_recent_enough "$answer" || return
     print_stale_warning "repository $id" >&2
     run_id=-
   fi

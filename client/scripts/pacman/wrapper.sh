@@ -6,9 +6,9 @@
 
 # Parses pacman's arguments. $flags holds the operation as short options; the letter `p` marks any command that the
 # wrapper must pass to pacman unchanged, such as one whose configuration file is missing or is a pipe.
-# Sets $flags, $config, $root, $arch, $has_targets, $disables_timeout.
+# Sets $flags, $config, $root, $arch, $database_directory, $has_targets, $disables_timeout.
 parse_arguments() { # ARGUMENT…
-  flags='' config='' root='' arch='' has_targets='' disables_timeout=''
+  flags='' config='' root='' arch='' database_directory='' has_targets='' disables_timeout=''
   while [ $# -gt 0 ]; do
     case $1 in
       --) has_targets=yes && break ;;
@@ -26,6 +26,8 @@ parse_arguments() { # ARGUMENT…
       --root) root=$2 ;;
       --arch=*) arch=${1#*=} ;;
       --arch) arch=$2 ;;
+      --dbpath=*) database_directory=${1#*=} ;;
+      --dbpath) database_directory=$2 ;;
       --disable-d*) disables_timeout=yes ;;
       --*) ;;
       -*r*)
@@ -37,6 +39,16 @@ parse_arguments() { # ARGUMENT…
       *) has_targets=yes ;;
     esac
     case $1 in --config | --config=*) is_rereadable "$config" || flags=${flags}p ;; esac
+    # The value of an option is not a target.
+    case ${1%%b*}:$1 in
+      *:--config | *:--dbpath | *:--logfile) [ $# = 1 ] || shift ;;
+      --* | *r*:* | [!-]*) ;;
+      *:-*b?*) database_directory=${1#*b} ;;
+      *:-*b)
+        database_directory=$2
+        [ $# = 1 ] || shift
+        ;;
+    esac
     shift
   done
 }
@@ -133,12 +145,13 @@ add_setting() {
 
 # Appends the translated servers of the repository that has just ended, after its `#+` or `#-` comment.
 # Reads $section, $level, $default_level, $IMIRROR_CHECK. Sets $settings, $is_signed, $repository_name, $node,
-# $names_run and $unsigned_servers, and clears $servers.
+# $names_run, $kept_since and $unsigned_servers, and clears $servers.
 add_servers() {
   [ -n "$servers" ] || return 0
   is_signed=yes repository_name=$section server_lines='' file_url='' names_run=''
   # If the URL contains the run ID, the node requests the signature as soon as it has served the database.
   ! needs_early_signature "${level:-$default_level}" || names_run=yes
+  limit_old_copies
   requires_signatures "${level:-$default_level}" || is_signed='' unsigned_servers=$unsigned_servers$servers
   if split_lines "$servers" for_each_entry add_server; then
     [ -z "${IMIRROR_CHECK:-}" ] || split_lines "$servers" find_url_to_check "$section.db"
@@ -147,6 +160,26 @@ add_servers() {
     settings="$settings#- $section: $why$newline$server_lines"
   fi
   servers=''
+}
+
+# Finds the time of this machine's own database, which pacman takes from the mirror's `Last-Modified`.
+# Reads $flags, $has_targets, $database_directory, $original_settings, $section. Sets $kept_since.
+limit_old_copies() {
+  case $flags in *y*) ;; *) return 0 ;; esac
+  kept_since=$NO_OLD_COPY
+  # `-uu` downgrades.
+  case $flags in *u*u*) return 0 ;; esac
+  # `checkupdates` only refreshes, into a directory of its own, and its exit status says whether updates exist.
+  case $has_targets$flags in
+    yes* | *[uF]*) ;;
+    *) [ -z "$database_directory" ] || return 0 ;;
+  esac
+
+  own_database=${original_settings#*"${newline}DBPath = "}
+  own_database=${database_directory:-${own_database%%"$newline"*}}/sync/$section
+  case $flags in *F*) own_database=$own_database.files ;; *) own_database=$own_database.db ;; esac
+  kept_since=''
+  [ ! -e "$own_database" ] || kept_since=$(exec stat -L -c %Y "$own_database") || kept_since=$NO_OLD_COPY
 }
 
 port_spellings=' ' next_zeros='' names_run=''

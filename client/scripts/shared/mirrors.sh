@@ -10,9 +10,13 @@
 # The number of mirrors that get a `live` entry. apt/mirror_lists.pl has the same limit.
 LIVE_ENTRIES_MAX=8
 run_id='' examined_node=''
+# If $kept_since is set, the node refuses a `kept` copy from before that Unix time. An older copy would replace the
+# machine's own metadata, hide its updates, and let it downgrade. Two kinds of command accept no copy at all: those whose
+# exit status says whether updates exist, and those that downgrade to whatever the metadata lists.
+kept_since='' NO_OLD_COPY=9999999999999
 
 # Runs `COMMAND KIND URL` for each entry of the translated list. Fails if no entry is on the node.
-# Reads $is_signed, $run_id. Sets $node, $mirror and $position for COMMAND, and $why if it fails.
+# Reads $is_signed, $run_id, $kept_since. Sets $node, $mirror and $position for COMMAND, and $why if it fails.
 for_each_entry() { # COMMAND MIRROR…
   entry_command=$1 position=0 redirecting=' ' kept_mirrors=''
   shift
@@ -38,7 +42,9 @@ for_each_entry() { # COMMAND MIRROR…
   done
 
   [ -n "$kept_mirrors" ] || return
-  ! node_has_live_urls || kept_mirrors=http://$node/-/kept/$run_id/${kept_mirrors#/-or-/}/-file-
+  if node_has_live_urls; then
+    kept_mirrors=http://$node/-/kept/$run_id/${kept_since:+since-$kept_since/}${kept_mirrors#/-or-/}/-file-
+  fi
   "$entry_command" kept "$kept_mirrors"
   return 0
 }
@@ -76,6 +82,22 @@ choose_run_id() {
 print_old_copies() { # RUN_ID
   run_report=$(exec_get 2 "http://$node/-/run/$1") || return
   [ -z "$run_report" ] || printf '%s\n' "$run_report" | sed -n 's/^kept \([!-~]*\)$/\1/p'
+}
+
+# Sets $latest_timestamp to the latest time in these repomd.xml files, or to nothing. `-` is standard input.
+find_latest_timestamp() { # FILE…
+  latest_timestamp=''
+  # shellcheck disable=SC2013 # Each match is one word.
+  for timestamp in $(exec grep -sho '<timestamp>[0-9]\{1,18\}' "$@"); do
+    [ "${timestamp#*>}" -le "${latest_timestamp:-0}" ] || latest_timestamp=${timestamp#*>}
+  done
+}
+
+# Succeeds if the repomd.xml in TEXT may replace metadata of the time $kept_since.
+# Reads $kept_since. Sets $latest_timestamp.
+is_recent_enough() { # TEXT
+  latest_timestamp=$(printf '%s\n' "$1" | { find_latest_timestamp - && printf %s "$latest_timestamp"; })
+  [ "${latest_timestamp:-0}" -ge "${kept_since:-0}" ]
 }
 
 # Reads $node, $IMIRROR_CHECK.

@@ -104,22 +104,19 @@ add_upstream_url() {
   esac
 }
 
-# Succeeds if zypper's own copy of the repository's repomd.xml lists a later index than TEXT does.
-# Reads $work, $url, $list.
-has_newer_metadata_than() { # TEXT
-  kept_time=$(printf '%s\n' "$1" | print_latest_timestamp)
-  [ -n "$kept_time" ] && while IFS=$tab read -r known own_file; do
-    if [ "$known" != "$url$list" ] || [ ! -r "$own_file" ]; then continue; fi
-    own_time=$(print_latest_timestamp <"$own_file")
-    [ "${own_time:-0}" -le "$kept_time" ] || return 0
+# Succeeds if zypper may take the node's old repomd.xml, which is TEXT. Without metadata of its own, `zypper dup` cannot
+# know whether that copy would downgrade the machine.
+# Reads $work, $url, $list. Sets $kept_since.
+may_use_old_copy() { # TEXT
+  [ ! -e "$work/checks-for-updates" ] || return
+  kept_since=''
+  while IFS=$tab read -r known own_file; do
+    [ "$known" = "$url$list" ] || continue
+    find_latest_timestamp "$own_file"
+    [ "${latest_timestamp:-0}" -le "${kept_since:-0}" ] || kept_since=$latest_timestamp
   done <"$work/own-metadata"
-  return 1
-}
-
-# Prints the latest time in the repomd.xml on standard input.
-# Uses no variables.
-print_latest_timestamp() {
-  tr '<' '\n' | sed -n 's/^timestamp>\([0-9]\{1,18\}\).*/\1/p' | sort -n | tail -n 1
+  [ -n "$kept_since" ] || [ ! -e "$work/may-downgrade" ] || return
+  is_recent_enough "$1"
 }
 
 # Finds the URLs of a repository while a node responds.
@@ -130,8 +127,10 @@ resolve_with_node() {
   split_lines "$mirrors" find_working_entry $REPOMD || return 0
   case $working_kind in
     kept)
-      # `zypper dup` would downgrade the packages that this machine has got elsewhere.
-      if has_newer_metadata_than "$answer"; then why='the node has only older metadata than this machine' && return; fi
+      if ! may_use_old_copy "$answer"; then
+        why='the node has only an old copy that this command cannot use'
+        return
+      fi
       print_stale_warning "$url$list" >>"$work/warnings"
       # The wrapper's `expire_unconfirmed_metadata` looks for this marker.
       true >"$RUN/zypper-unconfirmed"

@@ -194,6 +194,11 @@ if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$H
   ! is_cache_bound_to_originals && make_run_directory zypper repos.d services.d; then
   unset_node_proxy
   expire_unconfirmed_metadata
+  # The URL resolver's `may_use_old_copy` looks for these markers.
+  case $command in
+    patch-check | pchk) true >"$work/checks-for-updates" ;;
+    dist-upgrade | dup) true >"$work/may-downgrade" ;;
+  esac
   if ! copy_settings; then
     remove_copies
   elif [ -n "$root" ]; then

@@ -4,7 +4,7 @@
 //!   before the run
 //! * `/-/early/run-RUN/MIRROR/PATH`, or the same with `command-RUN`
 //! * `/-/expect/sha256:HEX/MIRROR/PATH`
-//! * `/-/kept/RUN/MIRROR/-or-/MIRROR/-file-/PATH`
+//! * `/-/kept/RUN/MIRROR/-or-/MIRROR/-file-/PATH`, with an optional `since-SECONDS/` after RUN
 //!
 //! MIRROR is `HOST/PATH` or `HTTPS///HOST/PATH`. Nothing is encoded, so that a shell script can build these URLs, and the
 //! package manager can still expand its variables in them.
@@ -38,8 +38,13 @@ pub enum HookTarget {
     /// A repetition of a live URL, which only gives dnf more connections. It has no top-level metadata, so that dnf waits
     /// for a silent mirror only once.
     Spare(Url),
-    /// `urls` has the file's URL on each mirror, and is never empty.
-    Kept { urls: Vec<Url>, run: u64 },
+    Kept {
+        /// The file's URL on each mirror. There is at least one.
+        urls: Vec<Url>,
+        run: u64,
+        /// The Unix time of the client's own top-level metadata, which an older copy must not replace.
+        since: Option<u64>,
+    },
 }
 
 impl HookTarget {
@@ -102,6 +107,7 @@ fn parse_kept(text: &str) -> Result<HookTarget, Fault> {
     };
     let (run, rest) = text.split_once('/').ok_or_else(malformed)?;
     let run = parse_run(run).ok_or_else(malformed)?;
+    let (since, rest) = split_since(rest).map_or((None, rest), |(since, rest)| (Some(since), rest));
     let (mirrors, path) = rest.split_once("/-file-/").ok_or_else(malformed)?;
     let mirrors = mirrors.split("/-or-/");
     if mirrors.clone().count() > KEPT_MIRRORS_MAX || text.contains('?') {
@@ -114,7 +120,13 @@ fn parse_kept(text: &str) -> Result<HookTarget, Fault> {
         let base = parse_url(mirror)?;
         Ok(base.with_path_and_query(&format!("{}/{path}", base.path().trim_end_matches('/')))?)
     };
-    Ok(HookTarget::Kept { urls: mirrors.map(url_on).collect::<Result<_, Fault>>()?, run })
+    Ok(HookTarget::Kept { urls: mirrors.map(url_on).collect::<Result<_, Fault>>()?, run, since })
+}
+
+/// Splits `since-SECONDS/REST`.
+fn split_since(text: &str) -> Option<(u64, &str)> {
+    let (seconds, rest) = text.strip_prefix("since-")?.split_once('/')?;
+    Some((seconds.parse().ok()?, rest))
 }
 
 /// Parses `HOST/PATH` or `HTTPS///HOST/PATH`.
@@ -144,8 +156,9 @@ mod tests {
             }
             Some(Ok(HookTarget::Early { url, run })) => format!("early {} {} {url}", run.id, run.accepts_held_update),
             Some(Ok(HookTarget::Expecting { url, digest })) => format!("expect {} {url}", &digest.hex()[..2]),
-            Some(Ok(HookTarget::Kept { urls, run })) => {
-                format!("kept {run} {}", urls.iter().map(Url::as_str).collect::<Vec<_>>().join(" "))
+            Some(Ok(HookTarget::Kept { urls, run, since })) => {
+                let since = since.map(|seconds| format!("since {seconds} ")).unwrap_or_default();
+                format!("kept {run} {since}{}", urls.iter().map(Url::as_str).collect::<Vec<_>>().join(" "))
             }
             Some(Ok(HookTarget::Spare(url))) => format!("spare {url}"),
             Some(Err(_)) => "malformed".into(),
@@ -168,6 +181,9 @@ mod tests {
                 "/-/kept/0a/example.org/d//-or-/HTTPS///b.example.org/-file-//x/-file-/y",
                 "kept 10 http://example.org/d/x/-file-/y https://b.example.org/x/-file-/y",
             ),
+            ("/-/kept/1/since-20/example.org/-file-/a", "kept 1 since 20 http://example.org/a"),
+            ("/-/kept/1/since-2.example.org/-file-/a", "kept 1 http://since-2.example.org/a"),
+            ("/-/kept/1/since-x/example.org/-file-/a", "malformed"),
             ("/-/live/command-1f/example.org/a", "live Some(31) http://example.org/a"),
             ("/-/early/run-1/example.org/a", "early 1 true http://example.org/a"),
             ("/-/early/command-1/HTTPS///example.org/a", "early 1 false https://example.org/a"),

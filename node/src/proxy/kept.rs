@@ -25,10 +25,22 @@ use crate::telemetry::Outcome;
 
 impl Proxy {
     /// Serves the best of `candidates`, which request the same file from different mirrors. Among equals, that is the
-    /// first. Returns `None` if the site has no copy.
-    pub(crate) async fn serve_latest_kept_copy(&self, candidates: Vec<ClientRequest>) -> Option<ProxyResponse> {
+    /// first. Returns `None` if the site has no copy. With `since`, top-level metadata is served only if it is known to
+    /// have at least that Unix time.
+    pub(crate) async fn serve_latest_kept_copy(
+        &self,
+        candidates: Vec<ClientRequest>,
+        since: Option<u64>,
+    ) -> Option<ProxyResponse> {
         let dates = join_all(candidates.iter().map(|request| self.date_of_kept_metadata(request))).await;
         let mut candidates: Vec<_> = candidates.into_iter().zip(dates).collect();
+        if let Some(since) = since {
+            candidates.retain(|(request, date)| {
+                let time = date.and_then(|date| date.duration_since(SystemTime::UNIX_EPOCH).ok());
+                time.is_some_and(|time| time.as_secs() >= since)
+                    || root::locate_top_level_metadata(&request.key).is_none()
+            });
+        }
         candidates.sort_by_key(|(_, date)| Reverse(*date));
 
         for (request, _) in candidates {

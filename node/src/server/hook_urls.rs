@@ -105,8 +105,8 @@ impl ClientService {
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         let (url, run, has_timeout) = match target {
-            HookTarget::Kept { urls, run } => {
-                let mut response = self.serve_kept_copy(&request, &urls, run, recorder).await?;
+            HookTarget::Kept { urls, run, since } => {
+                let mut response = self.serve_kept_copy(&request, &urls, run, since, recorder).await?;
                 // apt's hook only tests whether a copy exists, and may then reach its mirror after all.
                 if request.method() == Method::HEAD {
                     recorder.set_own_page("/-/kept/".into());
@@ -259,6 +259,7 @@ impl ClientService {
         request: &Request<Option<Incoming>>,
         urls: &[Url],
         run: u64,
+        since: Option<u64>,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         let mut candidates = Vec::new();
@@ -281,8 +282,8 @@ impl ClientService {
             return Err(fault);
         }
 
-        let Some(mut response) = Box::pin(self.proxy.serve_latest_kept_copy(candidates)).await else {
-            let text = "Not Found\n\nThe site has no copy of this file from any of the listed mirrors.\n";
+        let Some(mut response) = Box::pin(self.proxy.serve_latest_kept_copy(candidates, since)).await else {
+            let text = "Not Found\n\nThe site has no usable copy of this file from any of the listed mirrors.\n";
             return Ok(ProxyResponse::text(StatusCode::NOT_FOUND, text, Outcome::Miss));
         };
         if let Some(url) = urls.first().filter(|url| root::locate_top_level_metadata(url).is_some())

@@ -8,6 +8,7 @@ mod setup_fallback;
 mod setup_hooks;
 mod setup_interrupted;
 mod setup_logins;
+mod setup_old_copies;
 mod setup_parallel;
 mod setup_proxy;
 mod setup_recipes;

@@ -381,6 +381,14 @@ fn dnf_follows_its_mirror_list_through_the_node_and_gets_an_old_copy_in_an_outag
         let recent_indexes = lab.client.sh("find /var/cache/*dnf*/lab-*/ -name '*primary*' -mtime -7");
         assert_eq!(recent_indexes, "", "{system:?}: a user would trust the old copy");
 
+        let dnf = "dnf --releasever=1 --setopt=skip_if_unavailable=0 --refresh";
+        let output = lab.client.sh(&format!(
+            "for command in check-update distro-sync; do if {dnf} $command 2>&1; then exit 1; fi; done
+             file=$(ls /var/cache/*dnf*/lab-*{REPOMD_PATH} | head -n 1); cp $file /repomd.xml
+             sed -i 's,<timestamp>,&1,' $file; if {dnf} makecache 2>&1; then exit 1; fi; cp /repomd.xml $file"
+        ));
+        assert!(!output.contains("Updates may be missing"), "{system:?}: {output}");
+
         lab.origin.set_down(false);
         let list_requests = lab.origin.requests("/list").len();
         lab.client.sh("dnf --releasever=1 repoquery");

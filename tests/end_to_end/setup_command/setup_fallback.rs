@@ -9,7 +9,7 @@ use imirror_tests::sha256_hex;
 use super::fixtures::HooksFixture;
 
 /// The command that refreshes each package manager's metadata, and the path of that metadata.
-const REFRESH_COMMANDS: [(&str, &str); 5] = [
+pub(super) const REFRESH_COMMANDS: [(&str, &str); 5] = [
     ("apt-get update", "/dists/stable/InRelease"),
     ("dnf --releasever=1 makecache --refresh", "/repodata/repomd.xml"),
     ("zypper --non-interactive --no-gpg-checks refresh", "/repodata/repomd.xml"),
@@ -17,7 +17,7 @@ const REFRESH_COMMANDS: [(&str, &str); 5] = [
     ("apk update", "/x86_64/APKINDEX.tar.gz"),
 ];
 
-const STALE_WARNING: &str = "Updates may be missing";
+pub(super) const STALE_WARNING: &str = "Updates may be missing";
 
 /// Returns how often the client has downloaded `path` without the node. A hook's probe of one byte does not count.
 fn direct_downloads(lab: &HooksFixture, path: &str) -> usize {
@@ -26,7 +26,7 @@ fn direct_downloads(lab: &HooksFixture, path: &str) -> usize {
 }
 
 /// Waits until the node serves the mirror's metadata at `path` (200), or redirects the client to the mirror (302).
-fn wait_for_live_status(lab: &HooksFixture, path: &str, status: u16) {
+pub(super) fn wait_for_live_status(lab: &HooksFixture, path: &str, status: u16) {
     lab.node.wait_for(|| lab.node.get(&format!("/-/live/{}{path}", lab.origin.address())).status == status);
 }
 
@@ -74,18 +74,6 @@ fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_i
         lab.origin.put(path, page);
         wait_for_live_status(&lab, path, 200);
     }
-}
-
-#[test]
-#[ignore = "needs root and tests/install-dependencies"]
-fn zypper_gets_no_old_copy_that_is_older_than_its_own_metadata() {
-    let lab = HooksFixture::new("dash");
-    let (command, path) = REFRESH_COMMANDS[2];
-    lab.client.sh(command);
-    lab.client.sh("sed -i 's,<timestamp>,&1,' /var/cache/zypp/raw/*/repodata/repomd.xml");
-    lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::Status(500)));
-    let output = lab.client.sh(&format!("{command} 2>&1 || echo failed"));
-    assert!(output.ends_with("failed\n") && !output.contains(STALE_WARNING), "{output}");
 }
 
 #[test]
