@@ -66,6 +66,7 @@ impl ClientMachine {
              rm -rf /etc/containers /usr/bin/containerd /usr/*bin/dockerd /var/lib/flatpak /etc/ostree /etc/ssl/certs/*.pem /etc/ssl/certs/*.[0-9]
              mkdir -p /etc/apt/apt.conf.d /etc/apt/preferences.d /etc/dnf /etc/zypp /etc/profile.d /var/lib/pacman/local /var/cache/pacman/pkg
              : >/etc/dnf/dnf.conf; : >/var/lib/dpkg/status; [ -e /etc/mtab ] || ln -s /proc/self/mounts /etc/mtab
+             echo 'hosts: files' >/etc/nsswitch.conf
              [ -e /usr/bin/dnf ] || ln -s dnf5 /usr/bin/dnf",
         );
         for (path, text) in files {

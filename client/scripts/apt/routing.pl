@@ -37,9 +37,8 @@ sub route_request {
   return (undef, 'it has already failed on the node') if $has_failed_on_node{$uri};
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
   return (undef, $authenticated_prefixes{$prefix}) if $prefix && !may_use_node_login($uri, $request);
-  my $host = lc $server =~ s/:\d*\z//r;
-  return (undef, "/etc/hosts has an address for $host, and the node does not confirm that it uses the same one")
-    if !node_resolves_alike($host);
+  my $conflict = find_address_conflict(lc $server =~ s/:\d*\z//r);
+  return (undef, $conflict) if $conflict;
   return $request =~ /^Expected-SHA256: /m ? "http://$node/-/private/$server$path" : (undef, $OWN_LOGIN) if $prefix;
   if ($scheme eq 'http') {
     # Add the port to a host name without a domain, so that the node does not mistake it for a configured repository

@@ -39,8 +39,9 @@ map_list_within() { # CONNECT_SECONDS SECONDS
   case $upstream_urls in
     *\$*) upstream_urls=$(echo "$upstream_urls" | sed "s/\$basearch/$basearch/g; s|\$releasever|$releasever|g") ;;
   esac
+  # A metalink's mirrors need no DNS queries, because its checksum applies. `for_each_entry` looks up those of a list.
   # shellcheck disable=SC2086
-  node_resolves_alike $upstream_urls || return
+  compare_hosts $upstream_urls || return
 
   # dnf also reads a `mirrorlist` as a metalink if its URL contains that word.
   case $list$list_text in *metalink*'<metalink'*) list_key=metalink ;; *) list_key=mirrorlist ;; esac

@@ -39,7 +39,7 @@ print_bypass_reason() { # EXPLANATION
     'only HTTPS protects this file'*) say unsupported ;;
     "$UNSIGNED"*) say unsigned ;;
     *'without storing it'*) say unstored ;;
-    '/etc/hosts has'*) say hosts ;;
+    '/etc/hosts has'* | 'DNS has'*) say hosts ;;
     'the proxy '* | *'from a proxy or firewall'*) say proxy ;;
     *': not permitted: '*) say refused ;;
     *Dir::Bin::Methods* | *AllowRedirect*) say settings ;;

@@ -1,24 +1,44 @@
 
-# --- Shared by all imirror shell programs and by the setup script: entries in /etc/hosts. If this machine gives a host
-# another address than the node does, the node would download from another server. apt/hosts.pl and src/hosts_file.rs
-# implement the same rule.
+# --- Shared by all imirror shell programs and by the setup script: the addresses of a host. If this machine gives a host
+# another address than the node does, the node would download from another server. An entry in /etc/hosts is always
+# compared. From DNS, only private addresses are, because the public addresses of a CDN vary between queries.
+# apt/hosts.pl implements the same rule, and src/hosts_file.rs its first half.
 
 HOSTS_FILE=/etc/hosts
 # `read` makes a system call for each byte, so starting grep is faster for a file with more lines, such as a block list.
 HOSTS_LINES_MAX=100
 hosts_text='' hosts_lines=0 checked_hosts=' '
+# The seconds after which a machine counts as having no name server. It can then download only through the node.
+DNS_TIMEOUT=1
+# Each looked-up host has a line with its name and its private addresses, or `silent` after a timeout.
+dns_results=$newline
 
-# Succeeds unless /etc/hosts has an address for the host of a URL, and the node does not confirm that address. Without
-# such an entry, no request is sent.
-# Reads $node. Sets $checked_hosts, which caches the results, and $why if it fails.
+# Succeeds unless this machine has its own address for the host of a URL, and the node does not confirm that address.
+# Without such an address, no request is sent.
+# Reads $node. Sets the variables of `look_up_hosts` and `compare_hosts`.
 node_resolves_alike() { # URL…
+  look_up_hosts "$@"
+  compare_hosts "$@"
+}
+
+# Like `node_resolves_alike`, but sends no further DNS queries.
+# Reads $node, $dns_results. Sets $checked_hosts, which caches the results, and $why if it fails.
+compare_hosts() { # URL…
   for checked_url; do
     find_host "$checked_url"
+    case $checked_hosts in *" +$node/$checked_host "*) continue ;; esac
+    find_addresses
+    address_source="/etc/hosts has an address for"
+    if [ -z "$addresses" ]; then
+      address_source='DNS has a private address for'
+      case $dns_results in *"$newline$checked_host "*) ;; *) continue ;; esac
+      addresses=${dns_results#*"$newline$checked_host "} && addresses=${addresses%%"$newline"*}
+      addresses=${addresses#silent} && addresses=${addresses#,}
+    fi
+
     case $checked_hosts in
-      *" +$node/$checked_host "*) continue ;;
       *" -$node/$checked_host "*) ;;
       *)
-        find_addresses
         if [ -z "$addresses" ] || node_confirms "/-/resolves/$checked_host?$addresses"; then
           checked_hosts="$checked_hosts+$node/$checked_host "
           continue
@@ -26,9 +46,49 @@ node_resolves_alike() { # URL…
         checked_hosts="$checked_hosts-$node/$checked_host "
         ;;
     esac
-    why="/etc/hosts has an address for $checked_host, and the node does not confirm that it uses the same one"
+    why="$address_source $checked_host, and the node does not confirm that it uses the same one"
     return 1
   done
+}
+
+# Looks up the hosts of the first URLs in parallel. After a timeout, this run sends no more queries.
+# Sets $dns_results and the variables of `find_addresses`.
+look_up_hosts() { # URL…
+  case $dns_results in *" silent$newline"*) return 0 ;; esac
+  new_hosts=' ' url_number=0
+  for checked_url; do
+    [ $((url_number += 1)) -le "$LIVE_ENTRIES_MAX" ] || break
+    find_host "$checked_url"
+    case $checked_host in *[!a-z0-9._-]* | -* | *.onion) continue ;; *[a-z]*) ;; *) continue ;; esac
+    case $dns_results$new_hosts in *"$newline$checked_host "* | *" $checked_host "*) continue ;; esac
+    find_addresses
+    [ -n "$addresses" ] || new_hosts="$new_hosts$checked_host "
+  done
+  [ "$new_hosts" != ' ' ] || return 0
+  dns_results=$dns_results$(for new_host in $new_hosts; do print_private_addresses "$new_host" & done)$newline
+}
+
+# Prints a host's line for $dns_results. The system's resolver applies this machine's search domains.
+# Sets $addresses.
+print_private_addresses() { # HOST
+  addresses=''
+  dns_response=$(exec timeout $DNS_TIMEOUT getent ahosts "$1")
+  case $? in 124 | 143) addresses=silent ;; *) for_each_line "$dns_response" add_private_address ;; esac
+  printf '%s %s\n' "$1" "$addresses"
+} </dev/null 2>/dev/null
+
+# Appends a comma and the address at the start of a line, if that address is private and new.
+# Reads $line. Sets $addresses.
+add_private_address() {
+  line=${line%%[[:space:]%]*} && line=${line#::ffff:}
+  case $addresses, in *",$line,"*) return 0 ;; esac
+  case $line in
+    0.* | 10.* | 127.* | 169.254.* | 192.168.* | 172.1[6-9].* | 172.2[0-9].* | 172.3[01].*) ;;
+    100.6[4-9].* | 100.[7-9][0-9].* | 100.1[01][0-9].* | 100.12[0-7].*) ;;
+    :: | ::1 | f[cd]??:* | fe[89ab]?:*) ;;
+    *) return 0 ;;
+  esac
+  addresses=$addresses,$line
 }
 
 # Sets $checked_host to the host of a URL or of HOST:PORT, in lower case.

@@ -20,6 +20,8 @@ kept_since='' NO_OLD_COPY=9999999999999
 for_each_entry() { # COMMAND MIRROR…
   entry_command=$1 position=0 redirecting=' ' kept_mirrors=''
   shift
+  # One query after another would cost a round trip for each mirror.
+  if [ $# -gt 1 ] && is_cacheable "$1" "${is_signed:-}" && require_node "$1"; then look_up_hosts "$@"; fi
   for mirror; do
     [ $((position += 1)) -le $LIVE_ENTRIES_MAX ] || break
     if ! may_request_from_node "$mirror" || ! live_at_node "$mirror"; then

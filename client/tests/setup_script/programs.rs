@@ -29,9 +29,10 @@ fn run_with_interpreter(interpreter: &[&str], text: &str, input: Stdio) -> Strin
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
-/// Returns the apt transport with `code` in place of its call of `main`.
+/// Returns the apt transport with `code` in place of its call of `main`, and without DNS queries.
 fn apt_transport_with_main(code: &str) -> String {
-    installable_script_text("apt.pl").strip_suffix("main();\n").unwrap().to_owned() + code
+    let without_dns = "{ no warnings 'redefine'; *look_up_private_addresses = sub { q{} } }\n";
+    [installable_script_text("apt.pl").strip_suffix("main();\n").unwrap(), without_dns, code].concat()
 }
 
 /// Returns the text of each file in `client/scripts`, keyed by its path under that directory.
@@ -104,6 +105,7 @@ fn shell_and_perl_query_the_node_once_and_only_about_hosts_with_an_entry() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let shell_code = format!(
         "{}HOSTS_FILE={} node=node:1; node_confirms() {{ printf '%s ' \"$1\" >&2; [ \"$1\" = \"${{1%.3}}\" ]; }}
+         print_private_addresses() {{ echo \"$1 \"; }}
          for url in {urls}; do node_resolves_alike $url; printf $?; done",
         installable_script_text("client.sh"),
         file.path().display()
@@ -122,6 +124,31 @@ fn shell_and_perl_query_the_node_once_and_only_about_hosts_with_an_entry() {
             assert_eq!(run_with_interpreter(shell, &shell_code, Stdio::null()), expected, "{shell:?}");
         }
         assert_eq!(run_with_interpreter(&["perl"], &perl_code, Stdio::null()), expected);
+    }
+}
+
+#[test]
+#[ignore = "needs dash and busybox"]
+fn hooks_compare_only_private_addresses_from_dns_and_wait_for_a_silent_name_server_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let getent = directory.path().join("getent");
+    let responses = "case $2 in
+          public.*) echo 203.0.113.1 STREAM ;;
+          mixed.*) printf '%s STREAM\\n' 203.0.113.1 10.0.0.1 10.0.0.1 fd00::1 ;;
+          silent.*) exit 124 ;;
+          later.*) echo 10.0.0.2 STREAM ;;
+        esac";
+    fs::write(&getent, format!("#!/bin/sh\n{responses}")).unwrap();
+    fs::set_permissions(&getent, fs::Permissions::from_mode(0o755)).unwrap();
+    let code = format!(
+        "{}PATH={}:$PATH HOSTS_FILE=/dev/null DNS_TIMEOUT=60 node=node:1; node_confirms() {{ printf %s \"$1\" >&2; false; }}
+         for name in public mixed unknown silent later; do node_resolves_alike http://$name.example.org; printf $?; done",
+        installable_script_text("client.sh"),
+        directory.path().display()
+    );
+    for shell in SHELLS {
+        let output = run_with_interpreter(shell, &code, Stdio::null());
+        assert_eq!(output, "01000/-/resolves/mixed.example.org?10.0.0.1,fd00::1", "{shell:?}");
     }
 }
 
@@ -352,6 +379,7 @@ kept http://node:1/a.example.org/x
         let code = format!(
             "{}HERE=/nonexistent node=node:1 has_chosen_node=yes is_signed=yes run_id=1f LIVE_ENTRIES_MAX=3
              node_confirms() {{ {has_live_urls}; }}
+             look_up_hosts() {{ :; }}
              for_each_entry echo http://a.example.org/x https://me@b.example.org https://c.example.org http://d.example.org",
             installable_script_text("client.sh")
         );
@@ -677,7 +705,9 @@ fn explanations_of_the_hooks_are_reduced_to_fixed_reasons() {
         ("apt/routing.pl", "a .onion name must not be looked up in DNS", "private"),
         ("apt/routing.pl", "the URL already points to a node", "unsupported"),
         ("apt/routing.pl", "a node follows redirects, which AllowRedirect forbids", "settings"),
-        ("apt/routing.pl", "/etc/hosts has an address for", "hosts"),
+        ("apt/hosts.pl", "/etc/hosts has an address for", "hosts"),
+        ("apt/hosts.pl", "DNS has a private address for", "hosts"),
+        ("shared/hosts.sh", "DNS has a private address for", "hosts"),
         ("shared/hosts.sh", "/etc/hosts has an address for", "hosts"),
         ("shared/urls.sh", "unsupported URL scheme or format", "unsupported"),
         ("shared/client.sh", "possibly from a proxy or firewall on the way to", "proxy"),

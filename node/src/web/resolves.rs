@@ -1,4 +1,4 @@
-//! Tells a client whether the addresses in its `/etc/hosts` are those that this node uses for a host. If they are not,
+//! Tells a client whether its own addresses are those that this node uses for a host. If they are not,
 //! the node would download from another server than the client, so the client bypasses the cache. The addresses are only
 //! compared: the node neither remembers them nor connects to them, and does not reveal its own.
 

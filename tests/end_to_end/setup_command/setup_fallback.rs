@@ -1,6 +1,8 @@
 //! Tests the cases in which the hooks of all package managers prefer upstream to a working node: stale metadata, an
-//! exclusion, an entry in `/etc/hosts`, and a server that is gone. Also tests machines on which a hook cannot be installed
-//! safely.
+//! exclusion, another address for a host, and a server that is gone. Also tests machines on which a hook cannot be
+//! installed safely.
+
+use std::net::{Ipv4Addr, UdpSocket};
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Page};
@@ -259,6 +261,43 @@ fn repository_bypasses_the_node_only_if_the_hosts_file_gives_it_another_address(
         lab.client.sh(command);
         let after = request_counts(&lab, path);
         assert!(after.0 == before.0 && after.1 > before.1, "{command}");
+    }
+}
+
+/// Starts a name server that gives every name the address 127.0.0.1, and returns its own address. Resolvers accept no
+/// other port than 53, so the address is specific to this process.
+fn start_name_server() -> Ipv4Addr {
+    let address = Ipv4Addr::from(0x7f80_0000 | std::process::id());
+    let socket = UdpSocket::bind((address, 53)).unwrap();
+    std::thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((length, client)) = socket.recv_from(&mut query) {
+            let is_for_ipv4 = query[length - 3] == 1;
+            let header = [0x81, 0x80, 0, 1, 0, u8::from(is_for_ipv4), 0, 0, 0, 0];
+            let record: &[u8] = if is_for_ipv4 { b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04\x7f\0\0\x01" } else { b"" };
+            socket.send_to(&[&query[..2], &header, &query[12..length], record].concat(), client).unwrap();
+        }
+    });
+    address
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn repository_bypasses_the_node_if_only_the_clients_name_server_gives_it_a_private_address() {
+    let lab = HooksFixture::new("dash");
+    lab.client.sh(&format!(
+        "sed -i s,//127.0.0.1,//staging.invalid, /etc/apt/sources.list /etc/yum.repos.d/* /etc/zypp/repos.d/* \
+           /etc/pacman.conf /etc/apk/repositories
+         echo 'hosts: dns' >/etc/nsswitch.conf; rm -f /etc/resolv.conf; echo nameserver {} >/etc/resolv.conf",
+        start_name_server()
+    ));
+    let status = lab.client.sh("imirror-setup --status");
+    // The three repositories that are named `lab` share a line.
+    assert_eq!(status.matches("DNS has a private address for staging.invalid").count(), 3, "{status}");
+    for (command, path) in REFRESH_COMMANDS {
+        let before = direct_downloads(&lab, path);
+        lab.client.sh(command);
+        assert!(direct_downloads(&lab, path) > before, "{command}");
     }
 }
 

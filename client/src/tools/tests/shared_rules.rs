@@ -65,6 +65,22 @@ fn all_languages_agree_on_private_urls() {
 }
 
 #[test]
+fn shell_and_perl_agree_on_private_addresses() {
+    let mut addresses =
+        combinations(&["0|10|11|100|127|169|172|192", ".1|.15|.16|.31|.32|.63|.64|.127|.128|.168|.254", ".0.1"]);
+    addresses.extend(combinations(&["|fc|fc00|fdff|fe80|febf|fec0|2001:db8", "::1"]));
+    let rule = |address: &str| {
+        let networks = "0.0.0.0/8 10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 169.254.0.0/16 172.16.0.0/12 192.168.0.0/16 \
+                        ::1/128 fc00::/7 fe80::/10";
+        let address: std::net::IpAddr = address.parse().unwrap();
+        networks.split(' ').any(|network| network.parse::<ipnet::IpNet>().unwrap().contains(&address))
+    };
+    let machine = TestMachine::with_files(&[]);
+    machine.assert_shell_agrees("line=$input addresses=; add_private_address; [ -n \"$addresses\" ]", &addresses, rule);
+    machine.assert_perl_agrees("is_private_address($input)", &addresses, rule);
+}
+
+#[test]
 fn all_languages_agree_on_exclusions() {
     let list = "a.example.org\nb.example.org/debian\n[::1]:81\n";
     let urls = combinations(&[
@@ -77,6 +93,7 @@ fn all_languages_agree_on_exclusions() {
     let rule = |url: &str| Exclusions::parse(list).covers("", url);
     machine.assert_shell_agrees("HERE=.; is_excluded \"$input\"", &urls, rule);
     let condition = "($node, $node_transport, $configuration) = ('node:1', 1, '');
+        $is_dns_silent = 1;
         @exclusions = split ' ', read_file('exclusions');
         ((route_request($input, ''))[1] // '') =~ /excluded/";
     machine.assert_perl_agrees(condition, &urls, rule);

@@ -48,8 +48,8 @@ pub static BYPASS_REASONS: [BypassReason; 9] = [
     },
     BypassReason {
         name: "hosts",
-        description: "the client's /etc/hosts has its own address for a mirror",
-        remedy: "Remove that entry, or add the same one on the nodes",
+        description: "the client has another address for a mirror than its node",
+        remedy: "Give the client and the nodes the same name server and the same entries in /etc/hosts",
     },
     BypassReason {
         name: "settings",
