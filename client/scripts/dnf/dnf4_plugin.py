@@ -94,7 +94,7 @@ class Imirror(dnf.Plugin):
             indexes = list(getattr(conf, 'optional_metadata_types', []))
             indexes += ['other' for repo in repos.values() if repo.load_metadata_other]
             settings = f'basearch={conf.basearch}\nreleasever={conf.releasever}\nreposdir={",".join(conf.reposdir)}\n'
-            settings += 'sets_no_proxy=yes\nmay_use_logins=yes\n'
+            settings += f'sets_no_proxy=yes\nmay_use_logins=yes\npluginpath={",".join(conf.pluginpath)}\n'
             settings += f'optional_metadata_types={",".join(indexes)}\n' + ''.join(map(describe, repos.values()))
             # Use a file rather than a pipe, because dnf exits silently if it writes to a pipe that has no reader.
             with tempfile.TemporaryFile() as file:

@@ -129,7 +129,7 @@ apply_change() {
 replies='' directories='' kept=''
 query_options cacheonly
 case $reply in *'"value": "none"'*) ;; *) exit ;; esac
-query_options cachedir system_cachedir optional_metadata_types reposdir
+query_options pluginpath cachedir system_cachedir optional_metadata_types reposdir
 for_each_option "$reply" save_directories
 for name in basearch releasever; do call_dnf get vars "\"name\":\"$name\""; done
 

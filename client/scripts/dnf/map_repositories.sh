@@ -8,6 +8,7 @@
 set -f
 basearch='' releasever='' cachedir='' system_cachedir='' reposdir='' optional_metadata_types='' sets_no_proxy=''
 is_service='' may_use_logins='' repository_count=0 postponed_ids='' refuses_old_copies=''
+pluginpath='' plugins_set_headers=''
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
@@ -19,7 +20,7 @@ REPEATED_MIRRORS_MAX=2
 # Parses the settings, and runs COMMAND at the end of each section.
 # Reads $sections. Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
 # first section $basearch, $releasever, $cachedir, $system_cachedir, $reposdir, $optional_metadata_types,
-# $sets_no_proxy, $is_service, $may_use_logins and $user_agent.
+# $sets_no_proxy, $is_service, $may_use_logins, $pluginpath and $user_agent.
 for_each_section() { # COMMAND
   split_lines "$sections" parse_sections "$1"
 }
@@ -45,7 +46,8 @@ parse_sections() { # COMMAND LINE…
       enabled | baseurl | metalink | mirrorlist | gpgcheck | repo_gpgcheck | sslcacert | sslverify | countme | proxy | \
         proxy_username | proxy_password | proxy_auth_method | fastestmirror | metadata_expire | basearch | cachedir | \
         releasever | system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror | reposdir | \
-        optional_metadata_types | sets_no_proxy | is_service | may_use_logins | sync | sslclientcert | sslclientkey)
+        optional_metadata_types | sets_no_proxy | is_service | may_use_logins | sync | sslclientcert | sslclientkey | \
+        pluginpath)
         eval "$key=\$value"
         ;;
       pkg_gpgcheck) gpgcheck=$value ;;
@@ -349,6 +351,7 @@ may_use_node() {
   why='its host requires a password, a client certificate or a header from a plugin, which is never sent to a node'
   case $gpgcheck$repo_gpgcheck in *1*) is_signed=yes ;; *) is_signed='' ;; esac
   repository_name=$id
+  ! may_plugins_set_headers || has_credentials=yes
   [ -z "$has_credentials$sslclientcert" ] || return
   # A repository bypasses the cache if any of its URLs is excluded, or if it is unsigned and has any HTTPS URL.
   # Otherwise one cacheable URL is enough.
@@ -358,6 +361,29 @@ may_use_node() {
     case $why in "$UNSIGNED"* | "$EXCLUDED") return 1 ;; esac
   done
   [ -n "$usable" ]
+}
+
+# Succeeds if a plugin contains code that adds headers, which can hold a login. dnf sends them to every URL of a
+# repository. dnf5 does not show them to a hook, and a plugin of dnf 4 can add them when the URLs can no longer change.
+# Reads $pluginpath. Sets $plugins_set_headers, which caches the result.
+may_plugins_set_headers() {
+  if [ -z "$plugins_set_headers" ]; then
+    IFS=', '
+    set +f --
+    for plugins in $pluginpath; do
+      set -- "$@" "$plugins"/*.py "$plugins"/*/*.py "$plugins"/*.so
+      case $plugins in
+        */libdnf5/*)
+          set -- "$@" "${plugins%/libdnf5/*}"/dnf5/plugins/*.so /usr/lib*/python3*/*-packages/libdnf_plugins/*.py
+          ;;
+      esac
+    done
+    set -f
+    unset IFS
+    plugins_set_headers=no
+    if [ $# -gt 0 ] && grep -qsF -e set_http_headers -e setHttpHeaders "$@"; then plugins_set_headers=yes; fi
+  fi
+  [ "$plugins_set_headers" = yes ]
 }
 
 # Chooses the node when the first cacheable repository is found. Fails if there is none, if dnf cannot reach it, or if

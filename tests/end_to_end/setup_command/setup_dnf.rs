@@ -421,8 +421,8 @@ fn header_from_a_dnf_plugin_never_reaches_the_node() {
              self.base.repos['lab1'].set_http_headers(['X-Login: secret'])\n"
         );
         std::fs::write(lab.client.path("/usr/lib/python3/dist-packages/dnf-plugins/login.py"), plugin).unwrap();
-        // After dnf has imported a key, it ignores further changes of that repository's URLs.
-        lab.client.sh("dnf -y --releasever=1 --repo=lab1 makecache; rm -rf /var/cache/dnf/lab1-*/repodata/");
+        // dnf imports the key in this run, and then ignores further changes of that repository's URLs.
+        lab.client.sh("rm -rf /var/cache/dnf");
         let output = lab
             .client
             .sh("dnf -y --releasever=1 --repo=lab1 --setopt=lab1.gpgcheck=0 install --downloadonly imirror-hello");
@@ -430,8 +430,17 @@ fn header_from_a_dnf_plugin_never_reaches_the_node() {
         let is_from_node: Vec<_> = requests.iter().map(|seen| seen.headers.contains_key("via")).collect();
         assert_eq!(is_from_node, [false], "{hook}: {output}");
         let report = lab.client.sh("imirror-setup --status");
-        assert!(hook == "sack" || report.contains("[lab1]: its host requires a password"), "{report}");
+        assert!(report.contains("[lab1]: its host requires a password"), "{report}");
     }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf5_bypasses_the_cache_if_a_plugin_can_add_headers() {
+    let lab = DnfFixture::new(ClientDistribution::Today);
+    assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1"));
+    lab.client.sh("cd /usr/lib/*/libdnf5/plugins; echo _ZN7libdnf54repo4Repo16set_http_headersE >>appstream.so");
+    assert!(lab.bypasses_node_with_empty_cache("--repo=lab1"));
 }
 
 #[test]
