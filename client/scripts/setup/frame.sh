@@ -216,12 +216,17 @@ stage_shared_files() {
   [ -z "$(print_exclusions)" ] || write "$HERE/exclusions" 644 print_exclusions
 }
 
-# Prints the excluded hosts and repositories, one per line: those given with --exclude, or else the installed list.
+# Prints the excluded hosts and repositories, one per line: the installed list, and those given with --exclude. `none`
+# drops all earlier entries.
 # Reads $exclusions.
-print_exclusions() {
-  [ -n "$exclusions" ] || cat "$root$HERE/exclusions" 2>/dev/null
-  for excluded in $exclusions; do [ "$excluded" = none ] || say "$excluded"; done
-}
+print_exclusions() (
+  set -f
+  list=''
+  for excluded in $(cat "$root$HERE/exclusions" 2>/dev/null) $exclusions; do
+    if [ "$excluded" = none ]; then list=''; else is_listed "$excluded" "$list" || list="$list $excluded"; fi
+  done
+  for excluded in $list; do say "$excluded"; done
+)
 
 # Lists the excluded hosts and repositories, if there are any.
 describe_exclusions() {

@@ -22,7 +22,7 @@ Nodes (default: the site of the node that served this script, or the installed s
 
 Other options:
   --family NAME     set up only this group, or this package manager or tool, one of$FAMILIES
-  --exclude NAME    bypass the cache for this host, URL or repository; repeatable; replaces the list; \`none\` clears it
+  --exclude NAME    also bypass the cache for this host, URL or repository; repeatable; \`none\` clears the list
   --base ID=URL     dnf, zypper: use this base URL for a repository that has only a mirror list
   --root DIRECTORY  set up the system under this directory, such as a mounted image
   --binary FILE     install this imirror binary instead of downloading one

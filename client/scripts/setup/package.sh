@@ -23,19 +23,19 @@ use_package() { # ARGUMENT…
 }
 
 # Reads the package's configuration file, which has `KEY = VALUE…` lines. The file is parsed and never executed.
-# Sets $fixed_nodes and $site_nodes, and $site_key, $families and $exclusions unless the command line has set them.
+# Sets $fixed_nodes and $site_nodes, and $site_key and $families unless the command line has set them. Puts the file's
+# exclusions before those in $exclusions.
 read_package_settings() {
   [ -e "$root$PACKAGE_SETTINGS" ] || return 0
   settings=$(sed -e 's/#.*//' -e 's/=/ /' "$root$PACKAGE_SETTINGS") || fail "cannot read $root$PACKAGE_SETTINGS"
-  given_key=$site_key given_families=$families given_exclusions=$exclusions line_number=0
+  given_key=$site_key given_families=$families given_exclusions=$exclusions exclusions='' line_number=0
   while read -r key values; do
     line_number=$((line_number + 1))
     position="$PACKAGE_SETTINGS, line $line_number"
     case $key in
       '') continue ;;
-      site | node) option=--$key ;;
+      site | node | exclude) option=--$key ;;
       family) if [ -z "$given_families" ]; then option=--family; else continue; fi ;;
-      exclude) if [ -z "$given_exclusions" ]; then option=--exclude; else continue; fi ;;
       site_key)
         # The message omits the value, which could be the secret token.
         case ${#values}:$values in
@@ -51,7 +51,7 @@ read_package_settings() {
   done <<END
 $(say "$settings" | tr "\\r\"'," '    ')
 END
-  site_key=${given_key:-$site_key}
+  site_key=${given_key:-$site_key} exclusions=$exclusions$given_exclusions
 }
 
 # Prints a hook program as the setup would install it. Prints nothing for client.sh and environment.sh, which are only

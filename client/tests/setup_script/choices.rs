@@ -24,13 +24,14 @@ fn groups_select_their_members_and_a_missing_family_is_skipped() {
 }
 
 #[test]
-fn exclusions_are_kept_by_later_runs_until_they_are_replaced() {
+fn exclusions_are_kept_by_later_runs_until_they_are_cleared() {
     let node = start_fake_node();
     let machine = apt_machine();
     for (flags, expected) in [
         ("--exclude https://a.example.org/debian/ --exclude epel", "a.example.org/debian\nepel\n"),
         ("", "a.example.org/debian\nepel\n"),
-        ("--exclude b.example.org", "b.example.org\n"),
+        ("--exclude b.example.org --exclude epel", "a.example.org/debian\nepel\nb.example.org\n"),
+        ("--exclude none --exclude b.example.org", "b.example.org\n"),
     ] {
         let (code, output) = machine.run_setup(&format!("--node {node} {flags}"));
         assert!(code == 0 && output.contains("Excluded from the cache: "), "{output}");

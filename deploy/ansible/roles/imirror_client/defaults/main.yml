@@ -11,7 +11,8 @@ imirror_client_site_key: ""
 # and the tools that are already set up.
 imirror_client_families: []
 
-# Hosts, URLs and names of repositories that always bypass the cache. [none] clears the list.
+# Hosts, URLs and names of repositories that always bypass the cache. They are added to the earlier exclusions, unless
+# the list begins with none.
 imirror_client_exclude: []
 
 # The imirror-client package: its name in one of your repositories, or the path or URL of a .deb or .rpm file. If this
