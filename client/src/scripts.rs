@@ -129,7 +129,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("build-dnf4.py", sources!("builds/dnf4_launcher.py")),
 ];
 
-/// The wrapper that `imirror client exec` puts in front of go, pixi and conda, with placeholders for its settings.
+/// The wrapper that `imirror client exec` puts in front of go, pixi, conda and hf, with placeholders for its settings.
 pub const EXEC_WRAPPER_SCRIPT: &str = sources!("exec/wrapper.sh");
 
 /// Returns the setup script, whose text is the same on all nodes that run the same imirror binary. Only its last line

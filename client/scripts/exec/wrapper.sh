@@ -1,5 +1,5 @@
 #!/bin/sh
-# Takes the place of go, pixi or conda in the PATH of a command that `imirror client exec` runs. The wrapper decides at
+# Takes the place of go, pixi, conda or hf in the PATH of a command that `imirror client exec` runs. It decides at
 # each call, so it respects settings that depend on the working directory or that the command has just changed.
 #
 # `src/tools/exec/wrappers.rs` fills in the first two values below. All variables of the main shell start with
@@ -109,6 +109,14 @@ case $_imirror_tool:$(print_subcommand "$@") in
     if [ -z "${CONDARC-}" ]; then
       export CONDARC="$_imirror_directory/conda/condarc.yml"
       export PYTHONPATH="$_imirror_directory/conda${PYTHONPATH:+:$PYTHONPATH}"
+    fi
+    ;;
+  hf:* | huggingface-cli:*)
+    if [ -n "${_imirror_hub_address-}" ] && [ -z "${HF_ENDPOINT-}" ]; then
+      export HF_ENDPOINT="http://$_imirror_hub_address"
+      # Requests to that URL carry the user's token in plain text, and must reach no proxy. Python prefers `no_proxy`.
+      _imirror_value=${no_proxy-${NO_PROXY-}}
+      [ "$_imirror_value" = '*' ] || export no_proxy="${_imirror_value:+$_imirror_value,}127.0.0.1"
     fi
     ;;
 esac

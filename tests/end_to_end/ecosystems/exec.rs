@@ -79,8 +79,8 @@ fn command_replaces_the_process_and_has_no_child() {
     assert_eq!(user.command(&site, "kill -KILL $$").status().unwrap().signal(), Some(9));
     let missing = user.command(&[site[0], site[1], "--", "no-such-command"], "").output().unwrap();
     assert!(missing.status.code() == Some(127) && String::from_utf8_lossy(&missing.stderr).contains("no-such-command"));
-    let script = "read -r children </proc/$$/task/$$/children; echo $PPID $children ${HF_ENDPOINT%:*}";
-    assert_eq!(user.run(&[], script), format!("{} http://127.0.0.1\n", std::process::id()));
+    let script = "read -r children </proc/$$/task/$$/children; echo $PPID $children ${_imirror_proxy_address%:*}";
+    assert_eq!(user.run(&[], script), format!("{} 127.0.0.1\n", std::process::id()));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn command_runs_unchanged_without_a_node_of_the_site_or_with_a_socks_proxy() {
         serde_json::from_str::<serde_json::Value>(&site).unwrap()["key"].as_str().unwrap().to_owned()
     };
     let address = user.node.address();
-    let script = "echo ${HF_ENDPOINT-}${XDG_CONFIG_DIRS-}";
+    let script = "echo ${_imirror_hub_address-}${XDG_CONFIG_DIRS-}";
     let is_unchanged = |options: &[&str]| stdout_of(user.command(options, script).output().unwrap()) == "\n";
     assert!(!is_unchanged(&["--site", &address, "--site-key", &key_of(&user.node)]));
     assert!(!is_unchanged(&["--site", &format!("http://{address}/")]));
@@ -155,6 +155,19 @@ fn command_runs_unchanged_without_a_node_of_the_site_or_with_a_socks_proxy() {
 
     let invalid = user.command(&["--site-key", "secret-token"], script).output().unwrap();
     assert!(invalid.status.code() == Some(1) && !String::from_utf8_lossy(&invalid.stderr).contains("secret-token"));
+}
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn only_hf_gets_the_local_endpoint_and_is_exempt_from_a_scripts_own_proxy() {
+    let user = User::new();
+    user.run(&[], "printf '#!/bin/sh\necho ${HF_ENDPOINT%%:*} $no_proxy' >bin/hf; chmod +x bin/hf");
+    let script = "export http_proxy=http://proxy.example.org no_proxy=intranet.example.org; echo ${HF_ENDPOINT-unset}
+                  hf download; HF_ENDPOINT=https://hub.example.org:443 hf download";
+    assert_eq!(
+        user.run(&[], script),
+        "unset\nhttp://127.0.0.1 intranet.example.org,127.0.0.1\nhttps://hub.example.org intranet.example.org\n"
+    );
 }
 
 #[test]

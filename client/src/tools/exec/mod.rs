@@ -1,7 +1,7 @@
 //! `imirror client exec`, which points a command at a local proxy and then replaces itself with that command.
 //!
 //! All settings are environment variables of the command, or files in a directory of the user. `variables` configures
-//! pip, uv and Hugging Face when the command starts. `wrappers` configures go, pixi and conda each time they are
+//! pip and uv when the command starts. `wrappers` configures go, pixi, conda and Hugging Face's hf each time they are
 //! called. The proxy's addresses and all paths are the same for each command, because tools record them in caches and
 //! build files.
 

@@ -16,6 +16,10 @@ use crate::tools::uv;
 
 const XDG_CONFIG_DIRS_DEFAULT: &str = "/etc/xdg";
 
+/// The variable from which the wrapper of `hf` derives `HF_ENDPOINT`. The command itself never gets `HF_ENDPOINT`: that
+/// URL is plain HTTP, so a script that sets its own `http_proxy` and `no_proxy` would send the user's token to its proxy.
+const HUB_ADDRESS_VARIABLE: &str = "_imirror_hub_address";
+
 /// The variables with which a user gives uv another index, or makes it ignore the machine's `uv.toml`.
 const UV_OWN_SETTINGS_VARIABLES: [&str; 6] =
     ["UV_PROXY_INDEX", "UV_DEFAULT_INDEX", "UV_INDEX_URL", "UV_CONFIG_FILE", "UV_NO_CONFIG", "UV_NO_SYSTEM_CONFIG"];
@@ -111,7 +115,7 @@ impl CommandContext<'_> {
             let is_known = environment.get(name).is_none_or(|file| environment.get("SSL_CERT_FILE") == Some(file));
             ensure!(is_known, "{name} is set, and SSL_CERT_FILE does not name the same file");
         }
-        environment.set("HF_ENDPOINT", format!("http://{}", self.hub_address));
+        environment.set(HUB_ADDRESS_VARIABLE, &self.hub_address);
         Ok(())
     }
 

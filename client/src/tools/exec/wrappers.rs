@@ -1,5 +1,6 @@
-//! Puts a wrapper script in front of go, pixi and conda. No variable can configure these tools safely for a whole
-//! command: Makefiles pass `GOPROXY` on to other programs, and the settings of pixi depend on the working directory.
+//! Puts a wrapper script in front of go, pixi, conda and hf. No variable can configure these tools safely for a whole
+//! command: Makefiles pass `GOPROXY` on to other programs, the settings of pixi depend on the working directory, and
+//! `HF_ENDPOINT` must be exempt from any proxy that the command sets later.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -14,7 +15,7 @@ use super::directory::{subdirectory_for, write_file};
 use crate::scripts::EXEC_WRAPPER_SCRIPT;
 use crate::tools::conda::{PLUGIN_FILES, PUBLIC_CHANNELS, channel_settings};
 
-const WRAPPED_TOOLS: [&str; 3] = ["go", "pixi", "conda"];
+const WRAPPED_TOOLS: [&str; 5] = ["go", "pixi", "conda", "hf", "huggingface-cli"];
 
 /// The programs that scripts expect in the same directory as a tool.
 const COMPANION_PROGRAMS: [(&str, &str); 3] = [("go", "gofmt"), ("conda", "activate"), ("conda", "deactivate")];
