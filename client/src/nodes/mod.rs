@@ -6,8 +6,8 @@
 //! trait in `transport.rs`, so the tests run in virtual time. There is no async runtime, because a package manager
 //! waits for the choice at every run.
 //!
-//! A hook runs this code as `imirror client choose`. The request for `/-/nodes` carries a nonce, and names the node
-//! that the client used last, which only nodes up to 0.11.0 read. If no remembered node is usable, the client sends one
+//! A hook runs this code as `imirror client choose`. The request for `/-/nodes` carries only a nonce, because it
+//! can reach a stranger on another network. If no remembered node is usable, the client sends one
 //! mDNS query. The node signs its list in `node/src/server/lists/signed.rs`, and
 //! `protocol/common/src/node_list.rs` defines the format and verifies the signature.
 

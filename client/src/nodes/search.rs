@@ -48,7 +48,7 @@ pub(super) fn find_best_node(
     nonce: String,
     unix_time: u64,
 ) -> (NodeChoice, Option<RecordedMachine>) {
-    let request = NodeListRequest { nonce, key: Some(state.key), last_node: state.last_node_id.clone() };
+    let request = NodeListRequest { nonce, key: Some(state.key) };
     let mut probes = AddressProbes::new(Some(request.path_and_query()));
     let last_node = state.history_of_network(&transport.network().id()).last_node;
     for address in last_node.iter().chain(state.nodes.iter().take(INITIALLY_PROBED_NODES_MAX)) {
@@ -100,13 +100,10 @@ pub(super) fn find_best_node(
                     snapshot.node_of_last_resort()
                 };
                 let choice = decide_and_explain_route(transport, &snapshot, chosen, query);
-                let used_node_id =
-                    if choice.node().is_some() { chosen.map(|chosen| chosen.node.id.clone()) } else { None };
                 let recorded_machine = chosen
                     .filter(|it| !it.is_forwarded && it.list.signer == it.node.id)
                     .and_then(|it| Some(RecordedMachine { node: it.address, id: it.list.machine.clone()? }));
                 *state = state_after_search(&snapshot, chosen, unix_time);
-                state.last_node_id = used_node_id.or(state.last_node_id.take());
                 return (choice, recorded_machine);
             }
         };
@@ -296,7 +293,7 @@ pub(super) fn pin_site_key(
     seeds: Vec<HostPort>,
     nonce: String,
 ) -> anyhow::Result<PinnedSite> {
-    let request = NodeListRequest { nonce, key, last_node: None };
+    let request = NodeListRequest { nonce, key };
     let mut probes = AddressProbes::new(Some(request.path_and_query()));
     for seed in &seeds {
         probes.start_for_host(transport, seed);

@@ -31,8 +31,6 @@ pub(super) struct DiscoveryState {
     /// The public key with which the site's nodes now sign. It differs from `pinned_key` after the administrator has
     /// changed the site's secret token, from which the key is derived.
     pub(super) key: SiteKey,
-    /// The ID of the node that was chosen last, on any network.
-    pub(super) last_node_id: Option<String>,
     /// The node addresses from the most recent node list that a node has sent, in the order in which the client
     /// contacts them.
     pub(super) nodes: Vec<SocketAddr>,
@@ -66,7 +64,7 @@ pub(super) struct NetworkSearchHistory {
 impl DiscoveryState {
     pub(super) fn new(key: SiteKey) -> Self {
         let (nodes, former_nodes, listed_seeds, networks) = Default::default();
-        Self { pinned_key: key, key, last_node_id: None, nodes, former_nodes, listed_seeds, networks }
+        Self { pinned_key: key, key, nodes, former_nodes, listed_seeds, networks }
     }
 
     pub(super) fn history_of_network(&self, id: &str) -> NetworkSearchHistory {

@@ -7,13 +7,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use imirror_common::node_list::SIGNATURES_PER_LIST_MAX;
 use imirror_common::site_key::{InvalidKeySeed, SigningKey, SiteKey};
 use imirror_protocol::token::Token;
 
 use super::identity::write_private_file;
-
-/// The maximum number of site signing keys that a node keeps, including the current key.
-const KEPT_SIGNING_KEYS_MAX: usize = 8;
 
 type Seed = [u8; 32];
 
@@ -45,7 +43,7 @@ impl SiteSigningKeys {
         let current = token.node_list_signing_seed();
         let saved = read_signing_key_seeds(&path);
         let former = saved.iter().copied().filter(|seed| *seed != current);
-        let seeds: Vec<Seed> = [current].into_iter().chain(former).take(KEPT_SIGNING_KEYS_MAX).collect();
+        let seeds: Vec<Seed> = [current].into_iter().chain(former).take(SIGNATURES_PER_LIST_MAX).collect();
         if seeds != saved
             && let Err(error) = write_private_file(&path, seeds.as_flattened())
         {
@@ -59,9 +57,9 @@ impl SiteSigningKeys {
         Ok(Self { former, ..Self::from_token(token)? })
     }
 
-    /// Returns the signing key of an earlier token that has this public key, if this node has kept that signing key.
-    pub fn find_former_signing_key(&self, key: SiteKey) -> Option<&SigningKey> {
-        self.former.iter().find(|former| former.public_key() == key)
+    /// Returns the keys of earlier tokens that sign the list for a client: all of them, unless it has named its key.
+    pub fn former_keys_for(&self, trusted: Option<SiteKey>) -> impl Iterator<Item = &SigningKey> {
+        self.former.iter().filter(move |former| trusted.is_none_or(|key| former.public_key() == key))
     }
 }
 
@@ -111,7 +109,7 @@ mod tests {
             let keys = SiteSigningKeys::load(dir.path(), &example_site_token(current)).unwrap();
             assert_eq!(keys.current.public_key(), site_public_key(&example_site_token(current)).unwrap());
             (1..20)
-                .filter(|n| keys.find_former_signing_key(site_public_key(&example_site_token(*n)).unwrap()).is_some())
+                .filter(|n| keys.former_keys_for(site_public_key(&example_site_token(*n)).ok()).count() == 1)
                 .collect::<Vec<u8>>()
         };
         assert_eq!((former(1), former(2), former(2), former(1)), (vec![], vec![1], vec![1], vec![2]));
@@ -119,7 +117,7 @@ mod tests {
         assert_eq!(former(12), [5, 6, 7, 8, 9, 10, 11]);
         assert_eq!(
             delete_former_keys_from_disk(dir.path(), &example_site_token(12)).unwrap(),
-            KEPT_SIGNING_KEYS_MAX - 1
+            SIGNATURES_PER_LIST_MAX - 1
         );
         assert!(former(12).is_empty());
     }

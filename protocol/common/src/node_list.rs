@@ -1,7 +1,8 @@
-//! The signed list of the nodes of a site (cluster), which a node serves at `/-/nodes?nonce=NONCE&key=KEY&last=NODE`.
+//! The signed list of the nodes of a site (cluster), which a node serves at `/-/nodes?nonce=NONCE`.
 //!
 //! The first line of the body is a [`NodeList`] in JSON. Each further line is a signature of that line: one by the
-//! site's current key, and one by an earlier site key if the client still trusts that key and the node still has it.
+//! site's current key, and one by each earlier site key that the node still has. The request names no key, because a
+//! stranger can have a node's address on another network.
 //! The client's nonce makes the list valid for one run of the client only, so neither side needs a correct clock. Later
 //! versions may add fields.
 
@@ -23,9 +24,10 @@ pub const CLIENT_USER_AGENT_PREFIX: &str = "imirror-client/";
 pub const NODES_PER_LIST_MAX: usize = 256;
 /// The maximum size of the signed node list that clients receive, in bytes.
 pub const SIGNED_LIST_BYTES_MAX: usize = 128 * 1024;
+/// The maximum number of site keys that sign one list, including the current key.
+pub const SIGNATURES_PER_LIST_MAX: usize = 8;
 
 const QUERY_PARAMETER_BYTES_MAX: usize = 64;
-const SIGNATURES_PER_LIST_MAX: usize = 2;
 /// A prefix that is signed together with the node list, so that the signature is not valid for any other kind of
 /// message.
 const SIGNATURE_CONTEXT: &str = "imirror node list 1\n";
@@ -36,10 +38,8 @@ pub struct NodeListRequest {
     /// A random string that the node repeats in the signed list, so that an old list cannot be replayed.
     pub nonce: String,
     /// The public key of the site (cluster) that the client trusts, or `None` while the client is being set up.
+    /// Only clients up to 0.15.0 send it.
     pub key: Option<SiteKey>,
-    /// The ID of the node that the client used last. If the client changes nodes, the new node queries the previous
-    /// node for the versions of repository metadata that the client has received, so that it can serve matching files.
-    pub last_node: Option<String>,
 }
 
 /// The nodes of a site that clients may use, as known to the node that signs this list.
@@ -111,14 +111,7 @@ pub fn machine_id_of_token(token: &str) -> String {
 impl NodeListRequest {
     /// Returns the path and query string of the request.
     pub fn path_and_query(&self) -> String {
-        let key = self.key.map(|key| format!("&key={key}")).unwrap_or_default();
-        let last = self
-            .last_node
-            .iter()
-            .filter(|id| is_valid_query_parameter(id))
-            .map(|id| format!("&last={id}"))
-            .collect::<String>();
-        format!("{NODE_LIST_PATH}?nonce={}{key}{last}", self.nonce)
+        format!("{NODE_LIST_PATH}?nonce={}", self.nonce)
     }
 
     /// Parses a query string, ignoring unknown parameters. Returns `None` if the nonce or the key is not valid.
@@ -126,11 +119,7 @@ impl NodeListRequest {
         let parameter = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
         let nonce = parameter("nonce").unwrap_or_default();
         let key = parameter("key").map(str::parse).transpose().ok()?;
-        is_valid_query_parameter(nonce).then(|| Self {
-            nonce: nonce.to_owned(),
-            key,
-            last_node: parameter("last").map(str::to_owned),
-        })
+        is_valid_query_parameter(nonce).then(|| Self { nonce: nonce.to_owned(), key })
     }
 
     /// Parses and verifies the body of a response to this request.
@@ -164,8 +153,8 @@ impl NodeListRequest {
 
 impl NodeList {
     /// Serialises and signs this node list, and returns the response body. The list is signed with the site's current
-    /// key, and also with the `former` key if the client still trusts that key.
-    pub fn sign(&self, current: &SigningKey, former: Option<&SigningKey>) -> String {
+    /// key, and also with the `former` keys, one of which the client may still trust.
+    pub fn sign<'a>(&self, current: &'a SigningKey, former: impl IntoIterator<Item = &'a SigningKey>) -> String {
         // Serialising these types cannot fail.
         let json = serde_json::to_string(self).unwrap_or_default();
         let message = bytes_to_sign(&json);
@@ -197,11 +186,7 @@ mod tests {
     }
 
     fn request_trusting_key(seed: u8) -> NodeListRequest {
-        NodeListRequest {
-            nonce: "n-1".into(),
-            key: Some(signing_key_from_seed(seed).public_key()),
-            last_node: Some("a".into()),
-        }
+        NodeListRequest { nonce: "n-1".into(), key: Some(signing_key_from_seed(seed).public_key()) }
     }
 
     fn sample_node_list(seed: u8, nodes: usize) -> NodeList {
@@ -223,7 +208,7 @@ mod tests {
 
     #[test]
     fn list_is_trusted_only_if_the_requested_key_has_signed_it() {
-        let body = sample_node_list(1, 1).sign(&signing_key_from_seed(1), Some(&signing_key_from_seed(2)));
+        let body = sample_node_list(1, 1).sign(&signing_key_from_seed(1), &[4, 5, 2].map(signing_key_from_seed));
         let verified = |seed| request_trusting_key(seed).verify_response(body.as_bytes()).unwrap();
         assert_eq!(verified(1).list, sample_node_list(1, 1));
         assert_eq!([1, 2, 3].map(|seed| verified(seed).is_trusted), [true, true, false]);
@@ -268,13 +253,11 @@ mod tests {
     }
 
     #[test]
-    fn request_round_trips_and_invalid_parameters_are_rejected() {
-        let target = request_trusting_key(1).path_and_query();
-        assert_eq!(NodeListRequest::parse(target.split_once('?').unwrap().1), Some(request_trusting_key(1)));
-        assert_eq!(
-            NodeListRequest::parse("other=1"),
-            Some(NodeListRequest { nonce: String::new(), key: None, last_node: None })
-        );
+    fn request_names_no_key_and_invalid_parameters_are_rejected() {
+        assert_eq!(request_trusting_key(1).path_and_query(), "/-/nodes?nonce=n-1");
+        let with_key = format!("nonce=n-1&key={}", signing_key_from_seed(1).public_key());
+        assert_eq!(NodeListRequest::parse(&with_key), Some(request_trusting_key(1)));
+        assert_eq!(NodeListRequest::parse("other=1"), Some(NodeListRequest { nonce: String::new(), key: None }));
         for query in ["nonce=a%0a", "nonce=a&key=b", &format!("nonce={}", "a".repeat(QUERY_PARAMETER_BYTES_MAX + 1))] {
             assert_eq!(NodeListRequest::parse(query), None, "{query}");
         }

@@ -24,14 +24,12 @@ fn check_query(query: &[u8]) {
     let target = request.path_and_query();
     assert!(target.parse::<http::Uri>().is_ok(), "{target:?}");
     let parsed = NodeListRequest::parse(target.split_once('?').unwrap().1).unwrap();
-    // An invalid node ID is left out of the query string.
-    assert!(parsed.last_node.is_none() || parsed.last_node == request.last_node);
-    assert_eq!((parsed.nonce, parsed.key), (request.nonce, request.key));
+    assert_eq!((parsed.nonce, parsed.key), (request.nonce, None));
 }
 
 fn check_list(body: &[u8]) {
     let key = SITE_KEY.public_key();
-    let request = NodeListRequest { nonce: "n-1".into(), key: Some(key), last_node: None };
+    let request = NodeListRequest { nonce: "n-1".into(), key: Some(key) };
     if request.verify_response(body).is_ok_and(|verified| verified.is_trusted) {
         assert_eq!(first_line(body), first_line(SIGNED_LIST), "a changed list is trusted");
     } else {

@@ -55,7 +55,7 @@ pub(super) fn render_signed_node_list(
     let logins = requester.may_use_login;
     let list =
         NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, machine, logins, nodes };
-    Ok(list.sign(&keys.current, request.key.and_then(|key| keys.find_former_signing_key(key))))
+    Ok(list.sign(&keys.current, keys.former_keys_for(request.key)))
 }
 
 fn node_list_candidates(site: &Site) -> NodeListCandidates {
