@@ -13,7 +13,7 @@ use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url, has_maven_layout};
 use crate::fault::Fault;
 use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::rules::access::{AccessRequest, Admitted, Content, Route};
+use crate::rules::access::{AccessRequest, Admitted, Content, IMPORTED_PACKAGES_HOST, Route};
 use crate::rules::build_files::may_leave_its_directory;
 use crate::upstream::Routes;
 
@@ -56,7 +56,11 @@ impl NamedFile {
         let names_repository = has_configured_prefix || self.route == Route::NamedRepository;
         let is_configured =
             is_inside_repository || (names_repository && classify_url(file).class == ContentClass::Package);
-        let (route, named) = if is_configured {
+        // A client's own mirror list can name the host of imported packages.
+        let imported = self.resolved.sources.iter().find(|source| source.host() == IMPORTED_PACKAGES_HOST);
+        let (route, named) = if let Some(imported) = imported {
+            (Route::MirrorUrl, imported)
+        } else if is_configured {
             (Route::NamedRepository, key)
         } else if self.route == Route::NamedRepository {
             (Route::MirrorUrl, file)

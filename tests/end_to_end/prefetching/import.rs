@@ -33,6 +33,25 @@ fn import(node: &Node, dir: &Path) -> (i32, String) {
 }
 
 #[test]
+fn imported_package_is_not_served_by_its_name() {
+    let origin = Origin::start();
+    origin.put("/list", Page::new(b"http://imported.invalid/pool/\n".to_vec()));
+    let node = Node::start(&[origin.address()], "");
+    let dir = directory_with(&[("paid_1_amd64.deb", &package("paid", 1, "", 1000).body)]);
+    assert_eq!(import(&node, dir.path()).0, 0);
+    for base in [
+        "http://imported.invalid/pool",
+        "/IMPORTED.invalid:80/pool",
+        "/-/kept/1/imported.invalid/pool/-file-",
+        &format!("/-/list/http/{}/list/-", origin.address()),
+    ] {
+        let target = format!("{base}/paid_1_amd64.deb");
+        let response = node.request("GET", &target, &node.address(), &["Cache-Control: only-if-cached"]);
+        assert_eq!(response.status, 403, "{target}");
+    }
+}
+
+#[test]
 fn packages_imported_without_metadata_are_served_only_if_later_metadata_lists_their_digest() {
     let origin = Origin::start();
     let packages = [package("vlc", 1, "", 700_000), package("g++", 1, "", 1000), package("other", 1, "", 500)];

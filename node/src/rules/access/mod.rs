@@ -20,6 +20,9 @@ pub use sandbox::RequestedUrl;
 /// The start of the paths of [`Route::Private`].
 pub const PRIVATE_PATH: &str = "/-/private/";
 
+/// The host in the cache key of an imported package.
+pub const IMPORTED_PACKAGES_HOST: &str = "imported.invalid";
+
 const PRIVATE_FILE_THROUGH_PROXY: &str = "a request for a private file through a proxy (connect to the node directly)";
 
 macro_rules! routes {
@@ -221,6 +224,9 @@ impl AccessRules {
 
         if let Some(client) = request.client.filter(|client| !clients.permits(*client)) {
             return refuse(format!("a request from {client}"), "[clients] allow");
+        }
+        if host == IMPORTED_PACKAGES_HOST {
+            return Err("an imported package is available only from a repository that lists its digest".into());
         }
         // Only version 0.12 sends this route to a peer, as `AccessRequest::for_peer` explains.
         if request.route != Route::Node {
