@@ -72,14 +72,15 @@ impl Node {
         })
     }
 
-    /// Configures a node on a host of a [`crate::netns::Lan`] without starting it. Network settings keep their
-    /// defaults. `extra_config` is appended to the configuration and must consist of TOML tables.
+    /// Configures a node on a host of a [`crate::netns::Lan`] without starting it. The node can reach the whole
+    /// LAN, and its other network settings keep their defaults. `extra_config` is appended to the configuration and must consist of TOML tables.
     pub fn on_host(host: &Host, name: &str, extra_config: &str) -> Self {
         let mut node = Self::with_generated_config(SocketAddr::new(host.address(), 3142), |dirs| {
             format!("name = \"{name}\"\n{dirs}{extra_config}")
         });
         node.host = Some(host.clone());
-        node
+        // The mock servers on a LAN have private addresses, and also serve tunnels and web pages.
+        node.with_env_var("IMIRROR_UPSTREAM_ALLOW", "10.0.0.0/8,fc00::/7")
     }
 
     fn with_generated_config(address: SocketAddr, config: impl FnOnce(&str) -> String) -> Self {

@@ -163,7 +163,9 @@ section! {
         /// "example.org,10.0.0.0/8". A domain includes its subdomains, and a network applies only to URLs that have an
         /// address. If the proxy comes from the environment, the default is the variable no_proxy.
         Site no_proxy: Vec<String> = [], |key| key.parse_text_list(no_proxy::parse_entry, no_proxy::EXPECTED_ENTRY);
-        /// Loopback or link-local hosts that clients can reach through the node, for example ["127.0.0.1:8080"].
+        /// Internal addresses to which clients can send any request, for example ["10.0.0.5:8081", "127.0.0.1:8080"].
+        /// Without an entry, a private address or one of this machine gets only requests for repository files, and a
+        /// loopback or link-local address gets none.
         Machine allow: Vec<AllowedDestination> = [], |key| key.parse_text_list(
             units::parse_upstream_allow_entry,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
@@ -520,7 +522,7 @@ pub enum ClientAddressForwarding {
     ForwardedFor,
 }
 
-/// An entry of `upstream.allow`, which lets clients reach a loopback or link-local server through the node: an address
+/// An entry of `upstream.allow`, which lets clients send any request to an internal server: an address
 /// or a CIDR range, with an optional `:PORT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AllowedDestination {

@@ -101,6 +101,7 @@ impl Components {
             skipped_mirrors: describe(skipped, cause_and_details),
             checksum_mismatches: describe(self.upstream.host_health.hosts_that_sent_wrong_content(), Fault::to_string),
             logins: self.logins.problems(),
+            refused_hosts: self.upstream.routes.refused_hosts(),
         }
     }
 

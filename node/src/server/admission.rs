@@ -13,7 +13,7 @@ use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url, has_maven_layout};
 use crate::fault::Fault;
 use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::rules::access::{AccessRequest, Admitted, Content, IMPORTED_PACKAGES_HOST, Route};
+use crate::rules::access::{AccessRequest, Admitted, Content, IMPORTED_PACKAGES_HOST, Referral, Route};
 use crate::rules::build_files::may_leave_its_directory;
 use crate::upstream::Routes;
 
@@ -85,7 +85,9 @@ impl ClientService {
     /// Fails if the access rules refuse the request.
     pub(super) fn admit(&self, client: IpAddr, method: &Method, file: &NamedFile) -> Result<Admitted, Fault> {
         let access = file.describe(&self.repos, &self.generations, Some(client), method);
-        self.routes.admit(access)
+        let admitted = self.routes.admit(access)?;
+        let is_linked = self.generations.checksum_from_python_index_page(&file.named).is_some();
+        Ok(if is_linked { admitted.referred_by(Referral::IndexPage) } else { admitted })
     }
 
     /// Returns whether `client` may use the server of `url`, and this node can reach it.

@@ -324,7 +324,7 @@ impl ClientService {
                 self.telemetry.record_repository_report(client.address, report);
                 text_response(StatusCode::OK, "text/plain", "")
             }
-            Endpoint::Tunnels => match self.routes.check_https_tunnel(client.address, target.subpath()) {
+            Endpoint::Tunnels => match self.routes.check_https_tunnel(client.address, target.subpath()).await {
                 Ok(()) => text_response(StatusCode::OK, "text/plain", ""),
                 Err(refusal) => text_response(StatusCode::FORBIDDEN, "text/plain", format!("{refusal}\n")),
             },

@@ -69,7 +69,7 @@ hide! {
     TopLevelMetadataStatus { url }
     PrefetcherStatus { doing, current, missing }
     RecentFailure { what, why }
-    Health { degraded, unreachable, skipped_mirrors, checksum_mismatches, logins }
+    Health { degraded, unreachable, skipped_mirrors, checksum_mismatches, logins, refused_hosts }
     UrlLookupResult { url, key, download, flight, would, sources, said }
     ChecksumInRepositoryMetadata { root }
     PrefetchPackageStatus { url, error }
@@ -121,6 +121,7 @@ mod tests {
             skipped_mirrors: vec!["x".into()],
             checksum_mismatches: vec!["x".into()],
             logins: vec!["x".into()],
+            refused_hosts: vec!["x".into()],
         };
         let outcome = crate::telemetry::Outcome::Hit;
         status.recent_requests.push(RecentRequest { at: status.node.started, url: "x".into(), outcome, bytes: 1 });

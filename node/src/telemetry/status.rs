@@ -639,6 +639,9 @@ pub struct Health {
     /// The logins that are unusable or that their vendor refuses, each as `NAME: REASON`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub logins: Vec<String>,
+    /// The hosts to which a safe default has recently refused a request, each as `HOST: REASON`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub refused_hosts: Vec<String>,
 }
 
 /// Serialises timestamps in RFC 3339 format: `2026-11-01T09:43:05.123Z`.

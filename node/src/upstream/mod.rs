@@ -16,6 +16,7 @@ mod host_health;
 mod http_versions;
 mod limits;
 mod redirect;
+mod refusals;
 mod request;
 mod routes;
 mod transport;

@@ -20,7 +20,7 @@ use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::family::ExpectedChecksum;
 use crate::fault::Fault;
-use crate::rules::access::Admitted;
+use crate::rules::access::{Admitted, InternalReach};
 
 /// The timeouts of an upstream request.
 #[derive(Debug, Clone, Copy)]
@@ -149,6 +149,7 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) checksum: Option<ExpectedChecksum>,
     pub(super) avoided_servers: Vec<NodeId>,
     pub(super) access: Admitted,
+    pub(super) reach: InternalReach,
     pub(super) sender: Sender,
     /// The server's address on the request's latest connection, if that is a direct one.
     pub(super) dialled: Mutex<Option<SocketAddr>>,

@@ -11,16 +11,18 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::connections::destination::{self, HostSyntax, ListenAddress};
+use super::connections::next_hop::NextHop;
 use super::connections::parent;
 use super::connections::resolve::HostResolver;
 use super::limits::requester::{Requester, UnadmittedRequester};
+use super::refusals::RecentRefusals;
 use crate::cluster::site::Site;
 use crate::config::no_proxy::bypasses_parent;
 use crate::config::{self, ClientNetwork, ParentProxy, ThroughPeers};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::net;
-use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, Route, Step};
+use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, InternalReach, Route, Step};
 use crate::telemetry::status::Health;
 
 /// The start of the name under which a parent proxy is recorded as up or down.
@@ -40,6 +42,7 @@ pub struct Routes {
     detour_site: Option<Site>,
     /// The first hops that a peer has reached and this node has not, by name.
     blocked: Mutex<BTreeMap<String, BlockedHop>>,
+    refusals: RecentRefusals,
 }
 
 #[derive(Clone)]
@@ -60,7 +63,17 @@ impl Routes {
         resolver: HostResolver,
         detour_site: Option<Site>,
     ) -> Self {
-        Self { config, access_rules, listen_address, resolver, detour_site, blocked: Mutex::default() }
+        let (blocked, refusals) = Default::default();
+        Self { config, access_rules, listen_address, resolver, detour_site, blocked, refusals }
+    }
+
+    pub(super) fn access_rules(&self) -> &AccessRules {
+        &self.access_rules
+    }
+
+    /// Lists the hosts to which a safe default has recently refused a request, each as `HOST: REASON`.
+    pub fn refused_hosts(&self) -> Vec<String> {
+        self.refusals.describe()
     }
 
     /// # Errors
@@ -73,10 +86,19 @@ impl Routes {
     ///
     /// # Errors
     /// Fails if the access rules forbid a tunnel from `client` to `host`.
-    pub fn check_https_tunnel(&self, client: IpAddr, host: &str) -> Result<(), Fault> {
+    pub async fn check_https_tunnel(&self, client: IpAddr, host: &str) -> Result<(), Fault> {
         let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, 443, Content::Other);
         self.check_access(Step::Serve(&access))?;
-        if self.has_uplink() { Ok(()) } else { self.check_access(Step::SendToPeer(&access)) }
+        if !self.has_uplink() {
+            return self.check_access(Step::SendToPeer(&access));
+        }
+        let reach = self.access_rules.reach_of_tunnel(host);
+        if self.parent_proxy_for(host).is_some() {
+            return self.check_request_to_parent(host, 443, reach);
+        }
+        let addresses = self.resolved_addresses(host).await;
+        let verdicts = addresses.into_iter().map(|ip| self.check_reach(host, SocketAddr::new(ip, 443), reach));
+        verdicts.reduce(Result::or).unwrap_or(Ok(())).map_err(Fault::forbidden)
     }
 
     /// Admits a request of this node or of its own client.
@@ -154,6 +176,39 @@ impl Routes {
         self.check_address_allowed(address).map_err(|reason| blocked_address_message(host, address, reason))?;
         self.access_rules.decide(Step::Connect(host, address.ip()))?;
         Ok(address)
+    }
+
+    /// Returns why a request with this `reach` must not be sent to `address`.
+    pub(super) fn check_reach(&self, host: &str, address: SocketAddr, reach: InternalReach) -> Result<(), String> {
+        // Most requests are for repository files, and need no list of this machine's addresses.
+        if reach == InternalReach::Everywhere {
+            return Ok(());
+        }
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let own_addresses: Vec<IpAddr> = net::interface_networks().iter().map(|network| network.addr()).collect();
+        if !destination::is_internal_address(address.ip(), &own_addresses) {
+            return Ok(());
+        }
+        let verdict = self.access_rules.decide(Step::SendToInternalAddress { host, address, reach });
+        verdict.inspect_err(|reason| self.refusals.record(host, reason))
+    }
+
+    /// Checks that a request with this `reach` can use a connection that another request has opened.
+    pub(super) fn check_open_connection(&self, host: &str, hop: &NextHop, reach: InternalReach) -> Result<(), Fault> {
+        let NextHop::Direct(address) = hop else { return Ok(()) };
+        self.check_reach(host, *address, reach).map_err(Fault::forbidden)
+    }
+
+    /// Checks a request for `host` if it goes to the parent proxy. That proxy resolves names itself, so only an address in
+    /// the URL can be recognised as internal.
+    pub(super) fn check_request_to_parent(&self, host: &str, port: u16, reach: InternalReach) -> Result<(), Fault> {
+        if self.parent_proxy_for(host).is_none() {
+            return Ok(());
+        }
+        // All destinations share the connections to the parent proxy, so a check when connecting is not enough.
+        self.check_host_allowed(host, port)?;
+        let HostSyntax::Address(ip) = destination::classify_host(host) else { return Ok(()) };
+        self.check_reach(host, SocketAddr::new(ip, port), reach).map_err(Fault::forbidden)
     }
 
     fn check_address_allowed(&self, address: SocketAddr) -> Result<(), &'static str> {

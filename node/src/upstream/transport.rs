@@ -36,7 +36,7 @@ use crate::content::Url;
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::os::rate::RateLimiter;
-use crate::rules::access::{Admitted, Route, check_not_forwarding_private_file};
+use crate::rules::access::{Admitted, InternalReach, Route, check_not_forwarding_private_file};
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;
@@ -54,6 +54,14 @@ impl AttemptResult {
             Self::Http2Selected(_) => Err(Fault::internal("the host selected HTTP/2, which was not offered")),
         }
     }
+}
+
+/// The server at the far end of a tunnel.
+#[derive(Clone, Copy)]
+struct TunnelServer<'a> {
+    host: &'a str,
+    port: u16,
+    reach: InternalReach,
 }
 
 /// Sends single requests and opens tunnels, on this node's own route or on a detour.
@@ -144,10 +152,8 @@ impl HttpTransport {
         check_not_forwarding_private_file(&url).map_err(Fault::forbidden)?;
         let parent = self.routes.parent_proxy_for(url.host());
         let forwarding_parent = if url.is_https() { None } else { parent };
-        if forwarding_parent.is_some() {
-            // All destinations share the connections to the parent proxy, so a check when connecting is not enough.
-            self.routes.check_host_allowed(url.host(), url.port())?;
-        }
+        let reach = self.routes.access_rules().reach_of_request(&access, &method, &url, body.is_some());
+        self.routes.check_request_to_parent(url.host(), url.port(), reach)?;
 
         headers::prepare_request_headers(&mut headers, body.is_some());
         let validator = ResponseValidator::for_request(&headers);
@@ -167,6 +173,7 @@ impl HttpTransport {
             checksum: request.checksum,
             avoided_servers: request.avoided_servers,
             access,
+            reach,
             sender,
             dialled: Mutex::default(),
         };
@@ -285,7 +292,9 @@ impl HttpTransport {
             let exchange = exchange::send_request_on_connection(connection, request, None, self.read_max).await?;
             Ok(AttemptResult::Response(Box::new(exchange)))
         };
-        if let Some(idle) = idle {
+        let is_permitted =
+            |idle: &Connection| self.routes.check_open_connection(&request.host, &idle.hop, request.reach).is_ok();
+        if let Some(idle) = idle.filter(is_permitted) {
             if let NextHop::Direct(address) = idle.hop {
                 request.dialled.lock().replace(address);
             }
@@ -395,7 +404,7 @@ impl HttpTransport {
         offers_http2: bool,
         dial: &DialProgress,
     ) -> Result<Connection, Fault> {
-        let OutgoingRequest { url, head, timeouts, requester, .. } = request;
+        let OutgoingRequest { url, head, timeouts, requester, reach, .. } = request;
         // The new connection replaces an idle one that this request cannot use.
         drop(ticket.and_then(|ticket| ticket.queue().take_idle_http2()));
         let has_advanced = AtomicBool::new(true);
@@ -410,9 +419,10 @@ impl HttpTransport {
             let connector = &self.connector;
             let deadline = || ConnectDeadline::after(timeouts.connect);
             let Connection { mut stream, hop } = if request.parent.is_some() && url.is_https() {
-                self.open_own_tunnel(requester, url.host(), url.port(), head.headers(), dial, timeouts.connect).await?
+                let server = TunnelServer { host: url.host(), port: url.port(), reach: *reach };
+                self.open_own_tunnel(requester, server, head.headers(), dial, timeouts.connect).await?
             } else {
-                connector.open_stream(url.host(), url.port(), None, dial, deadline()).await?
+                connector.open_stream(url.host(), url.port(), *reach, None, dial, deadline()).await?
             };
             if let NextHop::Direct(address) = hop {
                 request.dialled.lock().replace(address);
@@ -477,7 +487,8 @@ impl HttpTransport {
         let port = access.port;
         let requester = &UnadmittedRequester::for_node().admitted_as(admitted.clone());
         let dial = &DialProgress::default();
-        let own = self.open_own_tunnel(requester, host, port, loop_headers, dial, timeout).boxed();
+        let server = TunnelServer { host, port, reach: self.routes.access_rules().reach_of_tunnel(host) };
+        let own = self.open_own_tunnel(requester, server, loop_headers, dial, timeout).boxed();
         let detour = Some(Detour {
             avoided_servers: &[],
             host,
@@ -496,14 +507,15 @@ impl HttpTransport {
     async fn open_own_tunnel(
         &self,
         requester: &Requester,
-        host: &str,
-        port: u16,
+        TunnelServer { host, port, reach }: TunnelServer<'_>,
         loop_headers: &HeaderMap,
         dial: &DialProgress,
         timeout: Duration,
     ) -> Result<Connection, Fault> {
         let open = || {
-            self.connector.open_stream(host, port, Some(loop_headers), dial, ConnectDeadline::after(timeout)).boxed()
+            self.connector
+                .open_stream(host, port, reach, Some(loop_headers), dial, ConnectDeadline::after(timeout))
+                .boxed()
         };
         let Some(parent) = self.routes.parent_proxy_for(host) else { return open().await };
         let (Connection { stream, hop }, ticket) =
@@ -525,14 +537,21 @@ impl HttpTransport {
         let host = url.host();
         let route = self.pool_route(url);
         self.routes.check_host_allowed(host, url.port())?;
-        let deadline = ConnectDeadline::after(Timeouts::PACKAGE_MANAGER_DEFAULTS.connect);
+        let timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.connect;
+        let deadline = ConnectDeadline::after(timeout);
+        // The request's path is not known yet. It is checked when the request takes the connection.
+        let reach = InternalReach::Everywhere;
+        let dial = &DialProgress::default();
         let connection = match route.take() {
             Some(idle) => idle,
             None if url.is_https() => {
-                let (stream, hop) = self.open_tunnel_for_peer(admitted, host, url.port(), loop_headers).await?;
+                let server = TunnelServer { host, port: url.port(), reach };
+                let requester = Requester::for_all_clients(admitted);
+                let Connection { stream, hop } =
+                    self.open_own_tunnel(&requester, server, loop_headers, dial, timeout).await?;
                 Connection { stream: connector.start_tls(host, stream, host, false, None, deadline).await?, hop }
             }
-            None => connector.open_stream(host, url.port(), None, &DialProgress::default(), deadline).await?,
+            None => connector.open_stream(host, url.port(), reach, None, dial, deadline).await?,
         };
         route.put(connection);
         Ok(())
@@ -564,9 +583,9 @@ impl HttpTransport {
     ) -> Result<(UpstreamStream, NextHop), Fault> {
         let timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.connect;
         let dial = DialProgress::default();
-        let opened = self
-            .open_own_tunnel(&Requester::for_all_clients(admitted), host, port, loop_headers, &dial, timeout)
-            .await?;
+        let server = TunnelServer { host, port, reach: self.routes.access_rules().reach_of_tunnel(host) };
+        let opened =
+            self.open_own_tunnel(&Requester::for_all_clients(admitted), server, loop_headers, &dial, timeout).await?;
         Ok((opened.stream, opened.hop))
     }
 

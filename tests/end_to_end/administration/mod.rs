@@ -4,6 +4,7 @@ mod access;
 mod appearance;
 mod client_list;
 mod foreign_pages;
+mod internal_servers;
 mod logins;
 mod monitoring;
 mod operations;

@@ -11,7 +11,7 @@ use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::versioned_packages::{package, publish_repository};
 
 const LISTED: &str = "http://192.0.2.1";
-const UNLISTED: &str = "http://192.0.2.2";
+const UNLISTED: &str = "http://192.0.2.202";
 const PREFETCH: &str = "[prefetch]\nrate_limit = '0'\nprepopulate = ['vlc']\n";
 
 fn package_path(version: u8) -> String {
@@ -100,7 +100,7 @@ fn host_that_is_removed_from_the_list_gets_no_further_request() {
     publish(&proxy, UNLISTED, 2);
     let (code, output) = run_prefetch_command(&node, &["run"]);
     assert_eq!(code, 0, "{output}");
-    get(&node, &format!("/-/metalink/192.0.2.2{RELEASE_PATH}"));
+    get(&node, &format!("/-/metalink/192.0.2.202{RELEASE_PATH}"));
     node.command(&["doctor"]).output().unwrap();
     assert_eq!(request_counts(), before);
 }
@@ -126,12 +126,12 @@ fn listed_mirror_list_gets_countme_and_its_unlisted_mirror_is_prefetched() {
 fn unlisted_target_of_a_redirect_is_probed_after_a_failure() {
     on_restricted_nodes("", |node, proxy| {
         // The proxy refuses every tunnel, and each probe requests another.
-        let redirect = Misbehaviour::MovedTo("https://192.0.2.2/storage?token=sesame".into());
+        let redirect = Misbehaviour::MovedTo("https://192.0.2.202/storage?token=sesame".into());
         proxy.put(&format!("{LISTED}/a_1_all.deb"), Page::new(Vec::new()).with_misbehaviour(redirect));
-        proxy.put("192.0.2.2:443", Page::new(Vec::new()).with_status(503));
+        proxy.put("192.0.2.202:443", Page::new(Vec::new()).with_status(503));
         assert!(get(node, "/192.0.2.1/a_1_all.deb") >= 500);
-        let tunnels = proxy.requests("192.0.2.2:443").len();
-        node.wait_for(|| proxy.requests("192.0.2.2:443").len() > tunnels);
+        let tunnels = proxy.requests("192.0.2.202:443").len();
+        node.wait_for(|| proxy.requests("192.0.2.202:443").len() > tunnels);
     });
 }
 

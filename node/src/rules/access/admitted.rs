@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 
-use super::{AccessRequest, AccessRules, Content, Route, Secret, Step};
+use super::{AccessRequest, AccessRules, Content, Referral, Route, Secret, Step};
 use crate::config::ClientNetwork;
 use crate::content::Url;
 
@@ -13,6 +13,7 @@ use crate::content::Url;
 pub struct Admitted {
     facts: Arc<AccessRequest>,
     is_sent: bool,
+    referral: Option<Arc<Referral>>,
 }
 
 impl AccessRules {
@@ -22,7 +23,7 @@ impl AccessRules {
     /// The same as for [`Self::decide`].
     pub fn admit(&self, request: AccessRequest) -> Result<Admitted, String> {
         self.decide(Step::Serve(&request))?;
-        Ok(Admitted { facts: Arc::new(request), is_sent: false })
+        Ok(Admitted { facts: Arc::new(request), is_sent: false, referral: None })
     }
 
     /// Admits a request with these `headers` to a login that is for the networks `clients`.
@@ -37,7 +38,7 @@ impl AccessRules {
     ) -> Result<Admitted, String> {
         let request = AccessRequest { route: Route::Private, secret: Secret::Credentials, ..request };
         self.decide(Step::UseLogin { request: &request, headers, clients })?;
-        Ok(Admitted { facts: Arc::new(request), is_sent: false })
+        Ok(Admitted { facts: Arc::new(request), is_sent: false, referral: None })
     }
 
     /// Admits a request for which a peer needs this node's uplink.
@@ -46,13 +47,23 @@ impl AccessRules {
     /// The same as for [`Self::decide`].
     pub fn admit_for_peer(&self, request: AccessRequest) -> Result<Admitted, String> {
         self.decide(Step::ForwardForPeer(&request))?;
-        Ok(Admitted { facts: Arc::new(request), is_sent: false })
+        Ok(Admitted { facts: Arc::new(request), is_sent: false, referral: None })
     }
 }
 
 impl Admitted {
     pub fn facts(&self) -> &AccessRequest {
         &self.facts
+    }
+
+    pub(super) fn referral(&self) -> Option<&Referral> {
+        self.referral.as_deref()
+    }
+
+    /// Returns the admission for a URL that upstream has named.
+    #[must_use]
+    pub fn referred_by(&self, referral: Referral) -> Self {
+        Self { referral: Some(Arc::new(referral)), ..self.clone() }
     }
 
     /// Adds what the first upstream request shows. Later calls change nothing, because the signed URL in a redirect and a
@@ -66,12 +77,12 @@ impl Admitted {
         if has_body {
             facts.content = Content::Other;
         }
-        Self { facts: Arc::new(facts), is_sent: true }
+        Self { facts: Arc::new(facts), is_sent: true, referral: self.referral.clone() }
     }
 
     /// Returns the admission for work that all clients share, which a peer must not refuse because of one client's address.
     #[must_use]
     pub fn for_all_clients(&self) -> Self {
-        Self { facts: Arc::new(AccessRequest { client: None, ..self.facts().clone() }), is_sent: self.is_sent }
+        Self { facts: Arc::new(AccessRequest { client: None, ..self.facts().clone() }), ..self.clone() }
     }
 }

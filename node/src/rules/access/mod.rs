@@ -3,18 +3,20 @@
 
 mod admitted;
 mod content;
+mod internal;
 mod sandbox;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use http::{HeaderMap, Method};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ClientNetwork, Clients, Config, ThroughPeers, units};
+use crate::config::{AllowedDestination, ClientNetwork, Clients, Config, ThroughPeers, units};
 use crate::content::Url;
 
 pub use admitted::Admitted;
 pub use content::{Content, Secret};
+pub use internal::{InternalReach, Referral};
 pub use sandbox::RequestedUrl;
 
 /// The start of the paths of [`Route::Private`].
@@ -138,6 +140,8 @@ pub enum Step<'a> {
     ForwardForPeer(&'a AccessRequest),
     /// Connect to an address of a host, which a redirect or a mirror list may have named.
     Connect(&'a str, IpAddr),
+    /// Send a request to a private address or to one of its own, on a new or an open connection.
+    SendToInternalAddress { host: &'a str, address: SocketAddr, reach: InternalReach },
 }
 
 /// The administrator's restrictions.
@@ -148,16 +152,22 @@ pub struct AccessRules {
     through_peers: ThroughPeers,
     /// The hosts in the `[repos]` section.
     repository_hosts: Vec<String>,
+    /// The mirrors and mirror lists in the `[repos]` section.
+    repository_urls: Vec<Url>,
+    allowed_destinations: Vec<AllowedDestination>,
 }
 
 impl AccessRules {
     pub fn new(config: &Config) -> Self {
         let urls = config.repos.values().flat_map(|repo| repo.upstreams.iter().chain(&repo.metalink));
+        let repository_urls: Vec<Url> = urls.filter_map(|url| Url::parse(url).ok()).collect();
         Self {
             clients: config.clients.clone(),
             hosts: config.upstream.hosts.clone(),
             through_peers: config.upstream.through_peers,
-            repository_hosts: urls.filter_map(|url| Some(normalise(Url::parse(url).ok()?.host()))).collect(),
+            repository_hosts: repository_urls.iter().map(|url| normalise(url.host())).collect(),
+            repository_urls,
+            allowed_destinations: config.upstream.allow.clone(),
         }
     }
 
@@ -170,7 +180,17 @@ impl AccessRules {
             connect_hosts: Vec::new(),
             repositories_only: false,
         };
-        Self { clients, hosts: Vec::new(), through_peers: ThroughPeers::Everything, repository_hosts: Vec::new() }
+        Self {
+            clients,
+            hosts: Vec::new(),
+            through_peers: ThroughPeers::Everything,
+            repository_hosts: Vec::new(),
+            repository_urls: Vec::new(),
+            allowed_destinations: ["0.0.0.0/0", "::/0"]
+                .into_iter()
+                .filter_map(units::parse_upstream_allow_entry)
+                .collect(),
+        }
     }
 
     /// Decides whether the node may take `step`.
@@ -196,6 +216,7 @@ impl AccessRules {
                 Err(format!("{host} has a private address (the administrator can add the host to `[upstream] hosts`)"))
             }
             Step::Connect(..) => Ok(()),
+            Step::SendToInternalAddress { host, address, reach } => self.check_internal_address(host, address, reach),
         }
     }
 
@@ -246,6 +267,17 @@ impl AccessRules {
             return refuse(format!("CONNECT to {host}"), "[clients] connect_hosts");
         }
         Ok(())
+    }
+
+    fn check_internal_address(&self, host: &str, address: SocketAddr, reach: InternalReach) -> Result<(), String> {
+        let is_within_reach = reach == InternalReach::Everywhere || reach == InternalReach::OnlyAt(address.ip());
+        if is_within_reach || self.allowed_destinations.iter().any(|it| it.permits(address.ip(), address.port())) {
+            return Ok(());
+        }
+        Err(format!(
+            "{host} has an internal address, and the request is not for a repository's file (to permit it, add \
+             \"{address}\" to `[upstream] allow` on the node)"
+        ))
     }
 
     fn check_passage_through_peer(&self, request: &AccessRequest) -> Result<(), String> {

@@ -111,3 +111,65 @@ fn words_in_the_url_of_a_named_repository_are_not_a_token() {
         assert_eq!(request.sent_as(&url, &HeaderMap::new()).secret, expected, "{directory}");
     }
 }
+
+fn reach(rules: &AccessRules, method: Method, path: &str, referral: Option<Referral>) -> InternalReach {
+    let url = format!("http://example.org{path}");
+    let admitted = rules.admit(download(&url)).unwrap();
+    let admitted = referral.map_or(admitted.clone(), |referral| admitted.referred_by(referral));
+    rules.reach_of_request(&admitted, &method, &Url::parse(&url).unwrap(), false)
+}
+
+#[test]
+fn only_repository_files_are_requested_from_an_internal_address() {
+    let rules = rules("repos.lab.upstreams = ['http://example.org/lab']").unwrap();
+    let permitted = "/pool/a_1_all.deb /dists/a/InRelease /a/repodata/repomd.xml?countme=1 /a/../b/a-1-1.noarch.rpm \
+                     /RPM-GPG-KEY-lab /metalink?repo=a /v2/lab/image/manifests/1 /simple/a/ /packages/a-1.tar.gz \
+                     /linux-64/a-1-0.conda /lab /lab/page.html?a";
+    let refused = "/ /salaries /backup.tar.gz /server.pem /server.key /changelog /labs/page.html /lab/../page.html \
+                   /index.php/a_1_all.deb?title=Salaries /?release=1&arch=1&repo=1 /simple/../salaries/ \
+                   /repodata/..%2Fsalaries /RPM-GPG-KEY/salaries /simple/a/b/ /token";
+    for (paths, expected) in [(permitted, InternalReach::Everywhere), (refused, InternalReach::Nowhere)] {
+        for path in paths.split(' ') {
+            assert_eq!(reach(&rules, Method::GET, path, None), expected, "{path}");
+        }
+    }
+    assert_eq!(reach(&rules, Method::DELETE, "/pool/a_1_all.deb", None), InternalReach::Nowhere);
+    assert_eq!(reach(&rules, Method::PUT, "/lab/a/1/a-1.jar", None), InternalReach::Everywhere);
+}
+
+#[test]
+fn referral_opens_only_its_own_server_or_a_url_of_the_expected_form() {
+    use InternalReach::*;
+    let rules = rules("repos.lab.upstreams = ['http://example.com/lab']").unwrap();
+    let [private, public]: [IpAddr; 2] = [[10, 0, 0, 1].into(), [192, 0, 2, 1].into()];
+    let redirect = |from, server| Referral::Redirect { from: Url::parse(from).unwrap(), server: Some(server) };
+    let layer = format!("/blobs/sha256/ab/{}/data?signature=a", "ab".repeat(32));
+    for (referral, path, expected) in [
+        (redirect("http://example.net/a.deb", private), "/salaries", OnlyAt(private)),
+        (redirect("http://example.net/a.deb", private), &layer, Everywhere),
+        (redirect("http://example.com/lab/a.deb", private), "/storage/1", Everywhere),
+        (redirect("http://example.com/lab/a.deb", public), "/storage/1", OnlyAt(public)),
+        (Referral::TokenService, "/jwt/auth?scope=a", Everywhere),
+        (Referral::TokenService, "/salaries?scope=a", Nowhere),
+        (Referral::IndexPage, "/files/a-1.tar.gz", Everywhere),
+        (Referral::IndexPage, "/salaries", Nowhere),
+    ] {
+        assert_eq!(reach(&rules, Method::GET, path, Some(referral)), expected, "{path}");
+    }
+}
+
+#[test]
+fn administrator_opens_an_internal_server_by_its_address_or_as_a_tunnel_host() {
+    let rules = rules("upstream.allow = ['10.0.0.1:443']\nclients.connect_hosts = ['*', 'example.org']").unwrap();
+    for (host, address, is_permitted) in [
+        ("example.net", "10.0.0.1:443", true),
+        ("example.net", "10.0.0.1:8443", false),
+        ("example.org", "10.0.0.2:443", true),
+    ] {
+        let step =
+            Step::SendToInternalAddress { host, address: address.parse().unwrap(), reach: rules.reach_of_tunnel(host) };
+        let verdict = rules.decide(step);
+        assert_eq!(verdict.is_ok(), is_permitted, "{host} {address}");
+        assert!(verdict.err().is_none_or(|reason| reason.contains(&format!("\"{address}\" to `[upstream] allow`"))));
+    }
+}

@@ -321,6 +321,11 @@ fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> V
                 .with_hint("Renew the login"),
         );
     }
+    for entry in &health.refused_hosts {
+        let (host, reason) = entry.split_once(": ").unwrap_or((entry, ""));
+        let summary = format!("{node} refused a request for {host}");
+        problems.push(Problem::new(ProblemKind::Refused, node, summary, &format!("The reason was: {reason}")));
+    }
     for entry in &health.checksum_mismatches {
         let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
         let summary = format!("checksum mismatch at {server}");

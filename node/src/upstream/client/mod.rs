@@ -24,6 +24,7 @@ use super::transport::HttpTransport;
 use crate::content::is_same_origin;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
+use crate::rules::access::Referral;
 use registries::RegistryClient;
 use repetition::send_with_repetition;
 
@@ -117,7 +118,7 @@ impl UpstreamClient {
         if self.host_health.is_host_down(&request.url) {
             request.timeouts.connect = request.timeouts.connect.min(DOWN_HOST_CONNECT_TIMEOUT);
         }
-        request.settle_access()?;
+        let access = request.settle_access()?;
         let mut visited = vec![request.url.clone()];
         let mut redirect = None;
         loop {
@@ -151,6 +152,12 @@ impl UpstreamClient {
             if !is_same_origin(&request.url, &target) {
                 headers::remove_client_identifying_headers(&mut request.headers);
             }
+            let server = match response.via {
+                NextHop::Direct(address) => Some(address.ip()),
+                NextHop::Parent(_) | NextHop::Peer(_) => host.parse().ok(),
+            };
+            let referral = Referral::Redirect { from: request.url.clone(), server };
+            request.requester = request.requester.admitted_as(access.referred_by(referral));
             redirect = redirect::buffer_redirect_body(response).await;
             visited.push(target.clone());
             request.url = target;

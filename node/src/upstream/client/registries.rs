@@ -24,7 +24,7 @@ use crate::content::{KeyHash, Url};
 use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
-use crate::rules::access::Admitted;
+use crate::rules::access::{Admitted, Referral};
 use crate::upstream::host_health::outages::parse_retry_after;
 use crate::upstream::host_health::{HostHealth, REGISTRY_RETRY_AFTER_MAX};
 use crate::upstream::limits::requester::Requester;
@@ -234,8 +234,8 @@ impl RegistryClient {
         let fetch_token = async {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
             let url = server.token_url_for_repository(&scope.repository);
-            let request =
-                Request { timeouts, ..Request::new(Method::GET, url, headers, Requester::for_all_clients(admitted)) };
+            let requester = Requester::for_all_clients(&admitted.referred_by(Referral::TokenService));
+            let request = Request { timeouts, ..Request::new(Method::GET, url, headers, requester) };
             let response = fetch_boxed(client, request).await.map_err(Some)?;
             match response.status.as_u16() {
                 200 => read_token_response(response, now).await.map(Arc::new).map_err(Some),

@@ -20,6 +20,7 @@ use super::tls::{PrivateTls, TlsClient};
 use crate::config::{HostPort, ParentProxy};
 use crate::fault::{Cause, Fault};
 use crate::os::net;
+use crate::rules::access::InternalReach;
 use crate::upstream::host_health::HostHealth;
 use crate::upstream::routes::Routes;
 
@@ -51,12 +52,13 @@ impl Connector {
         &self,
         host: &str,
         port: u16,
+        reach: InternalReach,
         loop_headers: Option<&HeaderMap>,
         dial: &DialProgress,
         deadline: ConnectDeadline,
     ) -> Result<Connection, Fault> {
         dial.send_replace(DialState::Dialling);
-        let (mut stream, hop) = self.dial_first_hop(host, port, deadline).await?;
+        let (mut stream, hop) = self.dial_first_hop(host, port, reach, deadline).await?;
         dial.send_replace(DialState::Connected);
         if let Some(loop_headers) = loop_headers
             && let Some(parent) = self.routes.parent_proxy_for(host)
@@ -76,6 +78,7 @@ impl Connector {
         &self,
         host: &str,
         port: u16,
+        reach: InternalReach,
         deadline: ConnectDeadline,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
         if !self.routes.has_uplink() {
@@ -84,10 +87,10 @@ impl Connector {
             return Err(no_connection_fault(host, detail.into()));
         }
         let Some(parent) = self.routes.parent_proxy_for(host) else {
-            let (stream, address) = self.dial(host, port, deadline).await?;
+            let (stream, address) = self.dial(host, port, reach, deadline).await?;
             return Ok((stream, NextHop::Direct(address)));
         };
-        self.routes.check_host_allowed(host, port)?;
+        self.routes.check_request_to_parent(host, port, reach)?;
         Ok((self.dial_parent(parent, deadline).await?, NextHop::Parent(parent.host.clone())))
     }
 
@@ -109,12 +112,14 @@ impl Connector {
         &self,
         host: &str,
         port: u16,
+        reach: InternalReach,
         deadline: ConnectDeadline,
     ) -> Result<(UpstreamStream, SocketAddr), Fault> {
         let mut refusal = None;
         let mut permitted = Vec::new();
         for ip in self.resolve(host, deadline).await? {
-            match self.routes.permitted_address(host, ip, port) {
+            let address = self.routes.permitted_address(host, ip, port);
+            match address.and_then(|address| self.routes.check_reach(host, address, reach).map(|()| address)) {
                 Ok(address) => permitted.push(address),
                 Err(reason) => refusal = Some(reason),
             }

@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::config::AllowedDestination;
+use crate::rules::access::is_private_address;
 
 /// The node's own listening addresses and port. A request sent there would loop.
 #[derive(Debug, Clone)]
@@ -59,6 +60,13 @@ pub(in crate::upstream) fn check_address_allowed(
 pub fn is_ordinary_destination(address: SocketAddr) -> bool {
     let no_listen_address = ListenAddress { port: 0, addresses: Vec::new() };
     check_address_allowed(address.ip(), address.port(), &[], &no_listen_address).is_ok()
+}
+
+/// Returns whether `address` leads to a private address or to one of `own_addresses`.
+pub(in crate::upstream) fn is_internal_address(address: IpAddr, own_addresses: &[IpAddr]) -> bool {
+    let mut effective_addresses =
+        std::iter::once(address).chain(embedded_ipv4_addresses(address).into_iter().flatten());
+    effective_addresses.any(|address| is_private_address(address) || own_addresses.contains(&address))
 }
 
 /// Checks whether a node is allowed to connect to `host` and `port`, without resolving the host name. Used for requests
@@ -228,6 +236,16 @@ mod tests {
         ] {
             let result = check_address_allowed(address.parse().unwrap(), port, &allow, &listen_address);
             assert_eq!(result.is_ok(), permitted, "{address} {port}: {result:?}");
+        }
+    }
+
+    #[test]
+    fn private_own_and_translated_addresses_are_internal() {
+        let own = ["192.0.2.5".parse().unwrap()];
+        for (address, expected) in
+            [("10.0.0.1", true), ("fd00::1", true), ("192.0.2.5", true), ("64:ff9b::a00:1", true), ("192.0.2.6", false)]
+        {
+            assert_eq!(is_internal_address(address.parse().unwrap(), &own), expected, "{address}");
         }
     }
 

@@ -107,6 +107,10 @@ impl Http2Connection {
         Ok(Self { sender, hop, gate, driver, received })
     }
 
+    pub(in crate::upstream) fn hop(&self) -> &NextHop {
+        &self.hop
+    }
+
     /// Reads the frames that have already arrived, unless another task is doing so. A fast download then stays in one
     /// task, instead of waiting for the connection's task and flushing its buffer after every few frames.
     fn read_arrived_frames(&self) {

@@ -144,7 +144,8 @@ impl OpenPipeline {
 
 impl Pipeline {
     /// Sends a GET request and returns the response that matches `identity`. The first request takes an idle connection,
-    /// or else awaits `connect`. A large body is read in pieces of about `read_max` bytes at most.
+    /// or else awaits `connect`. A large body is read in pieces of about `read_max` bytes at most. `may_use` decides
+    /// whether the request can use a connection that another request has opened.
     pub(in crate::upstream) async fn exchange(
         &self,
         OutgoingRequest { url, head: request, route, requester, .. }: &OutgoingRequest<'_>,
@@ -152,6 +153,7 @@ impl Pipeline {
         identity: FileIdentity<'_>,
         read_max: usize,
         connect: impl Future<Output = Result<Connection, Fault>>,
+        may_use: impl Fn(&NextHop) -> bool,
     ) -> Result<Exchange, PipelineFailure> {
         let client = requester.run_number();
         let mut state = self.state.lock().await;
@@ -168,6 +170,10 @@ impl Pipeline {
                 ),
             },
         };
+        if !may_use(&open.hop) {
+            *state = PipelineState::Open(open);
+            return Err(Interrupted);
+        }
         let streamed_length = match identity {
             FileIdentity::Checksum(_, length @ STREAMED_BYTES_MIN..) => Some(length),
             _ => None,

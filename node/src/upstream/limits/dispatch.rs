@@ -20,6 +20,7 @@ use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::os::clock::Clock;
 use crate::rules::{carries_credentials, quirks};
 use crate::telemetry::status::UpstreamLimit;
+use crate::upstream::connections::next_hop::NextHop;
 use crate::upstream::host_health::HostHealth;
 use crate::upstream::host_health::outages::{is_overload_status, parse_retry_after};
 use crate::upstream::http_versions::exchange::{Exchange, keeps_connection_open};
@@ -313,7 +314,7 @@ impl HostLimits {
         match turn {
             Turn::Connection => self.send_on_connection(request, ticket, can_multiplex).await,
             Turn::Pipeline(pipeline) => self.send_in_pipeline(request, ticket, &pipeline).await,
-            Turn::Stream(connection) => send_on_stream(request, ticket, &connection).await,
+            Turn::Stream(connection) => self.send_on_shared_connection(request, ticket, &connection).await,
         }
     }
 
@@ -327,7 +328,7 @@ impl HostLimits {
         let offers_http2 = can_multiplex && ticket.queue().allows_http2() && !self.parent_queue.is_restricted();
         if offers_http2 && let Some(idle) = ticket.queue().take_idle_http2() {
             ticket.share_http2_connection(&idle);
-            return send_on_stream(request, ticket, &idle).await;
+            return self.send_on_shared_connection(request, ticket, &idle).await;
         }
 
         let new = match self.transport.send_idempotent(request, Some(ticket), offers_http2).boxed().await {
@@ -344,6 +345,19 @@ impl HostLimits {
         send_on_stream(request, ticket, &connection).await
     }
 
+    /// Sends a request on an HTTP/2 connection that another request has opened.
+    async fn send_on_shared_connection(
+        &self,
+        request: &OutgoingRequest<'_>,
+        ticket: &Ticket,
+        connection: &Http2Connection,
+    ) -> TurnResult {
+        if self.routes.check_open_connection(&request.host, connection.hop(), request.reach).is_err() {
+            return NeedsOwnConnection(None);
+        }
+        send_on_stream(request, ticket, connection).await
+    }
+
     async fn send_in_pipeline(
         &self,
         request: &OutgoingRequest<'_>,
@@ -356,7 +370,8 @@ impl HostLimits {
             )));
         };
         let connect = self.transport.connect_or_open_detour(request, Some(ticket)).boxed();
-        match pipeline.exchange(request, ticket, identity, self.transport.read_max(), connect).await {
+        let may_use = |hop: &NextHop| self.routes.check_open_connection(&request.host, hop, request.reach).is_ok();
+        match pipeline.exchange(request, ticket, identity, self.transport.read_max(), connect, may_use).await {
             Ok(exchange) => Finished(Ok(Box::new(exchange))),
             Err(PipelineFailure::NoConnection(fault)) => Finished(Err(fault)),
             Err(PipelineFailure::ErrorStatus(response)) => {

@@ -247,6 +247,7 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
         unreachable: entries.clone(),
         skipped_mirrors: entries.clone(),
         logins: entries.clone(),
+        refused_hosts: entries.clone(),
         checksum_mismatches: entries,
     };
 

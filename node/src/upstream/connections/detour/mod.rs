@@ -35,7 +35,7 @@ use super::stream::UpstreamStream;
 use crate::cluster::site::{AcceptedDetour, DeclinedDetour, DetourPurpose, DetourRequest, Site};
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
-use crate::rules::access::{AccessRequest, Content};
+use crate::rules::access::{AccessRequest, Content, InternalReach};
 use crate::upstream::limits::requester::Requester;
 use crate::upstream::routes::{BlockedHop, Routes};
 pub(in crate::upstream) use failover::ERROR_FROM_HOST;
@@ -220,7 +220,8 @@ async fn probe_own_route(routes: Arc<Routes>, connector: Arc<Connector>, host: S
         // A slow name server does not block the route, so the lookup gets a longer timeout of its own.
         let first_hop = routes.parent_proxy_for(&host).map_or(&host, |parent| &parent.host);
         let _ = timeout(DOWN_HOST_CONNECT_TIMEOUT, routes.resolver().resolve(first_hop)).await;
-        connector.dial_first_hop(&host, port, ConnectDeadline::after(SLOW_HOST_RESPONSE_TIME)).await
+        let deadline = ConnectDeadline::after(SLOW_HOST_RESPONSE_TIME);
+        connector.dial_first_hop(&host, port, InternalReach::Everywhere, deadline).await
     };
     while let Some(fault) = probe().await.err().filter(is_no_connection) {
         if !routes.confirm_blocked_hop(&host, port, fault) {

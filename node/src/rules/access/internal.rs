@@ -1,0 +1,147 @@
+//! Decides which upstream requests can reach an internal address, which is a private one or one of the node's own. A
+//! client may have no route to such an address, so the node fetches only repository files from it.
+//!
+//! Each request is judged by its own URL, because any client can run a server that redirects to an internal page.
+
+use std::net::IpAddr;
+
+use http::Method;
+
+use super::{AccessRules, Admitted, Route, is_private_address, normalise};
+use crate::content::{Url, is_same_origin};
+use crate::family::{ContentClass, Family, RegistryPath, classify_url};
+use crate::rules::build_files::may_leave_its_directory;
+use crate::telemetry::text::matches_wildcard_pattern;
+
+/// Patterns for the names of repository files that no family recognises, in lower case and separated by spaces. Unlike
+/// those in `content.rs`, they must not match backups, private keys or web pages.
+const NAME_PATTERNS: &str = "*rpm-gpg-key* gpg-key* *.asc *.gpg *.pgp *.rsa.pub gpg gpgkey release.key public.key \
+                             *.repo *.sources repoindex.xml metalink mirrorlist mirror.list mirrors.txt mirrors.lst \
+                             summary.idx summary.idx.sig summary.sig *.commitmeta *.flatpakref *.flatpakrepo \
+                             *.conda repodata.json* *.snap";
+
+/// The same for whole paths.
+const PATH_PATTERNS: &str = "/v2/ /-/health */repo/config */repo/summary */repo/refs/heads/* */summaries/*.gz \
+                             */delta-indexes/*.index */deltas/*/superblock */@v/*.zip */@v/*.mod */@v/*.info \
+                             */linux-*/*-*.tar.bz2 */noarch/*-*.tar.bz2 */packages/*-*.tar.gz */simple/*/*-*.tar.gz \
+                             */+f/*-*.tar.gz";
+
+/// The query parameters of mirror lists and registries. With any other, a web application could select a page.
+const QUERY_PARAMETERS: &str = "repo arch release infra content protocol country countme ns";
+
+/// Some storage servers move the first two of a SHA-256 digest's 64 digits into the directory.
+const DIGEST_DIGITS_MIN: usize = 62;
+
+/// The internal addresses that one upstream request can reach without an entry in `[upstream] allow`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InternalReach {
+    Everywhere,
+    /// Only the server that has redirected the request. Its name does not count, because it could now resolve differently.
+    OnlyAt(IpAddr),
+    Nowhere,
+}
+
+/// How the node has learned the URL of an upstream request from upstream.
+#[derive(Debug, Clone)]
+pub enum Referral {
+    /// A download of `from` was redirected. `server` is unknown behind a proxy.
+    Redirect { from: Url, server: Option<IpAddr> },
+    /// A container registry has named its token service.
+    TokenService,
+    /// A Python index page on the same server links to the file.
+    IndexPage,
+}
+
+impl AccessRules {
+    /// Returns the reach of one upstream request that the `admitted` request has caused.
+    pub fn reach_of_request(&self, admitted: &Admitted, method: &Method, url: &Url, has_body: bool) -> InternalReach {
+        let route = admitted.facts().route;
+        // No client receives the response to a probe.
+        let is_probe = matches!(route, Route::Probe | Route::Node) && method == Method::HEAD && url.query().is_none();
+        if route == Route::Private || is_probe || self.is_in_named_repository(url) {
+            return InternalReach::Everywhere;
+        }
+        if has_body || !matches!(*method, Method::GET | Method::HEAD) {
+            return InternalReach::Nowhere;
+        }
+        if is_repository_file(url) {
+            return InternalReach::Everywhere;
+        }
+
+        let name = if may_leave_its_directory(url) { "" } else { file_name(url) };
+        let is_expected = match admitted.referral() {
+            Some(Referral::Redirect { from, server }) => {
+                let is_from_named_repository =
+                    server.is_some_and(is_private_address) && self.is_in_named_repository(from);
+                is_from_named_repository || is_named_by_digest(url)
+            }
+            Some(Referral::TokenService) => matches!(name, "token" | "auth"),
+            Some(Referral::IndexPage) => name.ends_with(".tar.gz") || name.ends_with(".zip"),
+            None => false,
+        };
+        if is_expected {
+            return InternalReach::Everywhere;
+        }
+        match admitted.referral() {
+            Some(Referral::Redirect { server: Some(server), .. }) => InternalReach::OnlyAt(*server),
+            _ => InternalReach::Nowhere,
+        }
+    }
+
+    /// Returns the reach of a client's tunnel to `host`. A wildcard in `[clients] connect_hosts` opens no internal host.
+    pub fn reach_of_tunnel(&self, host: &str) -> InternalReach {
+        let is_named = self.clients.connect_hosts.contains(&normalise(host));
+        if is_named { InternalReach::Everywhere } else { InternalReach::Nowhere }
+    }
+
+    fn is_in_named_repository(&self, url: &Url) -> bool {
+        let is_under = |base: &Url| {
+            let rest = url.path().strip_prefix(base.path().trim_end_matches('/'));
+            is_same_origin(base, url) && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        self.repository_urls.iter().any(is_under) && !may_leave_its_directory(url)
+    }
+}
+
+fn is_repository_file(url: &Url) -> bool {
+    let name = file_name(url).to_ascii_lowercase();
+    let classified = classify_url(url);
+    // A server can decode the slash, and then serve a file with another name.
+    if name.contains("%2f") || name.contains("%5c") || name.contains('\\') {
+        return false;
+    }
+    if may_leave_its_directory(url) {
+        // Metadata can list packages outside its repository's directory.
+        let is_of_distribution = matches!(classified.family, Some(Family::Rpm | Family::Deb | Family::Arch));
+        let is_package = classified.class == ContentClass::Package && !classified.is_installer;
+        return is_of_distribution && is_package && url.query().is_none();
+    }
+
+    let matches = |patterns: &str, text: &str| patterns.split(' ').any(|it| matches_wildcard_pattern(it, text));
+    let is_known = |parameter: &str| matches(QUERY_PARAMETERS, parameter.split('=').next().unwrap_or_default());
+    if url.path() == "/" || url.query().is_some_and(|query| !query.split('&').all(is_known)) {
+        return false;
+    }
+    classified.class.is_repository_content()
+        || RegistryPath::parse(url.path()).is_some()
+        || is_python_project_page(url)
+        || matches(NAME_PATTERNS, &name)
+        || matches(PATH_PATTERNS, url.path())
+}
+
+fn is_python_project_page(url: &Url) -> bool {
+    let mut segments = url.path().trim_end_matches('/').rsplit('/');
+    let is_page = url.path().ends_with('/') || !file_name(url).contains('.');
+    is_page && matches!(segments.nth(1), Some("simple" | "+simple"))
+}
+
+/// Returns whether `url` has the form under which registries keep a layer on a separate storage server.
+fn is_named_by_digest(url: &Url) -> bool {
+    let name = url.path().trim_end_matches("/data").rsplit('/').next().unwrap_or_default();
+    let is_digest = name.len() >= DIGEST_DIGITS_MIN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_digest && !may_leave_its_directory(url)
+}
+
+fn file_name(url: &Url) -> &str {
+    url.path().rsplit('/').next().unwrap_or_default()
+}
