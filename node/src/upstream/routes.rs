@@ -92,6 +92,7 @@ impl Routes {
         if !self.has_uplink() {
             return self.check_access(Step::SendToPeer(&access));
         }
+        self.check_proxy_login(&access, host)?;
         let reach = self.access_rules.reach_of_tunnel(host);
         if self.parent_proxy_for(host).is_some() {
             return self.check_request_to_parent(host, 443, reach);
@@ -209,6 +210,15 @@ impl Routes {
         self.check_host_allowed(host, port)?;
         let HostSyntax::Address(ip) = destination::classify_host(host) else { return Ok(()) };
         self.check_reach(host, SocketAddr::new(ip, port), reach).map_err(Fault::forbidden)
+    }
+
+    /// Checks that `request` is entitled to the parent proxy's login, if a request for `host` needs one.
+    pub(super) fn check_proxy_login(&self, request: &AccessRequest, host: &str) -> Result<(), Fault> {
+        if self.parent_proxy_for(host).is_none_or(|parent| parent.credentials.is_none()) {
+            return Ok(());
+        }
+        let verdict = self.access_rules.decide(Step::UseProxyLogin { request, host });
+        verdict.inspect_err(|reason| self.refusals.record(host, reason)).map_err(Fault::forbidden)
     }
 
     fn check_address_allowed(&self, address: SocketAddr) -> Result<(), &'static str> {

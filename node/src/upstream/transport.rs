@@ -154,6 +154,7 @@ impl HttpTransport {
         let forwarding_parent = if url.is_https() { None } else { parent };
         let reach = self.routes.access_rules().reach_of_request(&access, &method, &url, body.is_some());
         self.routes.check_request_to_parent(url.host(), url.port(), reach)?;
+        self.routes.check_proxy_login(access.facts(), url.host())?;
 
         headers::prepare_request_headers(&mut headers, body.is_some());
         let validator = ResponseValidator::for_request(&headers);
@@ -485,6 +486,7 @@ impl HttpTransport {
         let access = admitted.facts();
         let host = &*access.host;
         let port = access.port;
+        self.routes.check_proxy_login(access, host)?;
         let requester = &UnadmittedRequester::for_node().admitted_as(admitted.clone());
         let dial = &DialProgress::default();
         let server = TunnelServer { host, port, reach: self.routes.access_rules().reach_of_tunnel(host) };
@@ -537,6 +539,7 @@ impl HttpTransport {
         let host = url.host();
         let route = self.pool_route(url);
         self.routes.check_host_allowed(host, url.port())?;
+        self.routes.check_proxy_login(admitted.facts(), host)?;
         let timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.connect;
         let deadline = ConnectDeadline::after(timeout);
         // The request's path is not known yet. It is checked when the request takes the connection.
@@ -581,6 +584,7 @@ impl HttpTransport {
         port: u16,
         loop_headers: &HeaderMap,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
+        self.routes.check_proxy_login(admitted.facts(), host)?;
         let timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.connect;
         let dial = DialProgress::default();
         let server = TunnelServer { host, port, reach: self.routes.access_rules().reach_of_tunnel(host) };

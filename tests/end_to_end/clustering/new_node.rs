@@ -130,7 +130,10 @@ fn blocked_server_gets_from_a_peer_only_what_the_rules_of_both_allow() {
     let blocked = start(
         1,
         &of_blocked,
-        format!("{EVERYTHING}{}[clients]\nconnect_ports = [{port}, {secure_port}]", dead_proxy()),
+        format!(
+            "{EVERYTHING}{}[clients]\nconnect_hosts = ['*']\nconnect_ports = [{port}, {secure_port}]",
+            dead_proxy()
+        ),
     );
     for server in [&origin, &secure, &of_first, &of_blocked] {
         server.put("/a_1.deb", Page::new(vec![1; 300_000]));

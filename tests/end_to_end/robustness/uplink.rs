@@ -296,6 +296,29 @@ fn wrong_or_missing_parent_proxy_password_gets_502_with_an_explanation() {
 }
 
 #[test]
+fn proxy_login_is_only_for_repositories_and_listed_hosts() {
+    let parent = Origin::start();
+    parent.set_handler(|_| Page::new(b"!<arch>\n".to_vec()));
+    let proxy = format!("proxy = 'lab:secret@{}'\n", parent.address());
+    let node = Node::start(&[], &proxy);
+    for (method, target) in [
+        ("GET", "http://example.org/chat"),
+        ("GET", "/HTTPS///example.org/chat"),
+        ("PUT", "http://example.org/a_1_all.deb"),
+        ("CONNECT", "example.org:443"),
+        ("GET", "/-/tunnels/example.org"),
+    ] {
+        let text = assert_failure(node.request(method, target, &node.address(), &[]), 403);
+        assert!(text.contains("\"example.org\" to `[clients] connect_hosts`"), "{text}");
+    }
+    assert!(parent.all_requests().is_empty());
+    assert_eq!(node.get("http://example.org/a_1_all.deb").status, 200);
+
+    let node = Node::start(&[], &format!("{proxy}[clients]\nconnect_hosts = ['example.org']"));
+    assert_eq!(["org", "net"].map(|domain| node.get(&format!("http://example.{domain}/chat")).status), [200, 403]);
+}
+
+#[test]
 fn unreachable_parent_proxy_is_reported() {
     let node = Node::start(&[], &format!("proxy = \"http://{}\"\n", reserve_loopback_port()));
     let text = assert_failure(node.get("http://repo.example.org/a_1_all.deb"), 502);
@@ -334,7 +357,7 @@ fn connect_tunnels_use_the_parent_squid_with_the_nodes_password() {
     let squid = Squid::start("lab", "secret");
     let port = secure.address().rsplit_once(':').unwrap().1;
     let more = format!("proxy = \"http://lab:secret@{}\"\n[clients]\nconnect_ports = [{port}]\n", squid.address());
-    let node = Node::start(&[secure.address()], &more);
+    let node = Node::start(&[secure.address()], &format!("{more}connect_hosts = ['{LOOPBACK_IP}']"));
     secure.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 100_000)));
     let mut client = Connection::open(&node.address());
     client.send(&format!("CONNECT {0} HTTP/1.1\r\nHost: {0}\r\n\r\n", secure.address()));

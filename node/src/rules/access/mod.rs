@@ -134,6 +134,8 @@ pub enum Step<'a> {
     Serve(&'a AccessRequest),
     /// Serve its own client with a login that is for the networks `clients`. `headers` are those of the client's request.
     UseLogin { request: &'a AccessRequest, headers: &'a HeaderMap, clients: &'a [ClientNetwork] },
+    /// Send its login to the parent proxy in a request for `host`, which a redirect may have named.
+    UseProxyLogin { request: &'a AccessRequest, host: &'a str },
     /// Send a request through another node's uplink.
     SendToPeer(&'a AccessRequest),
     /// Use its own uplink for another node.
@@ -210,6 +212,7 @@ impl AccessRules {
             Step::UseLogin { request, headers, clients } => {
                 check_user_of_login(request.client, headers, clients).and(self.check_client(request))
             }
+            Step::UseProxyLogin { request, host } => self.check_use_of_proxy_login(request, host),
             Step::SendToPeer(request) => self.check_passage_through_peer(request),
             Step::ForwardForPeer(request) => self.check_passage_through_peer(request).and(self.check_client(request)),
             Step::Connect(host, address) if self.needs_public_address(host) && is_private_address(address) => {
@@ -267,6 +270,18 @@ impl AccessRules {
             return refuse(format!("CONNECT to {host}"), "[clients] connect_hosts");
         }
         Ok(())
+    }
+
+    fn check_use_of_proxy_login(&self, request: &AccessRequest, host: &str) -> Result<(), String> {
+        let is_administrators_choice = matches!(request.route, Route::NamedRepository | Route::Private | Route::Node);
+        let is_download = request.route != Route::Tunnel && request.content != Content::Other;
+        if is_administrators_choice || is_download || matches_any(&self.clients.connect_hosts, host) {
+            return Ok(());
+        }
+        Err(format!(
+            "the node's login at the parent proxy is only for downloads from repositories (the administrator can add \
+             \"{host}\" to `[clients] connect_hosts`)"
+        ))
     }
 
     fn check_internal_address(&self, host: &str, address: SocketAddr, reach: InternalReach) -> Result<(), String> {
