@@ -11,6 +11,7 @@ mod load;
 mod logins;
 mod mistakes;
 pub mod no_proxy;
+mod own_networks;
 pub mod raw;
 mod saved;
 mod secrets;
@@ -38,6 +39,7 @@ pub use load::{
     CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, is_valid_toml, load, public_socket_path,
 };
 pub use logins::Login;
+pub use own_networks::is_private_address;
 pub use saved::SavedSettings;
 pub use secrets::contains_secret;
 pub use section::{Key, KeyScope, ValueKind};
@@ -133,7 +135,7 @@ section! {
     /// Access control for clients.
     pub struct Clients in "clients." {
         /// The networks that can use this node. "private" includes loopback, RFC 1918, unique local and link-local
-        /// addresses, 100.64.0.0/10, and the networks that this machine is directly connected to.
+        /// addresses, 100.64.0.0/10, this machine, and the IPv6 subnets of an interface whose IPv4 addresses are all private.
         Site allow: Vec<ClientNetwork> = ["private"], ConfigKeyReader::parse_client_networks;
         /// The networks, among those in allow, that can read the web UI, the monitoring API and the metrics. Health
         /// checks, setup scripts and lists of nodes stay open to all clients.
@@ -437,7 +439,7 @@ impl std::fmt::Debug for Secret {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientNetwork {
     Net(IpNet),
-    /// The networks that this machine is directly connected to at the time when a client's address is checked.
+    /// This machine and its IPv6 LANs, at the time when a client's address is checked.
     DirectlyConnected,
 }
 
@@ -447,14 +449,11 @@ impl ClientNetwork {
     }
 
     pub fn contains(&self, address: IpAddr) -> bool {
-        // Do not treat an interface's network as a LAN if its prefix is very short. A VPN or WAN interface can have a
-        // prefix that covers most of the internet.
-        let is_lan = |net: &IpNet| net.prefix_len() >= if net.addr().is_ipv4() { 8 } else { 32 };
         match self {
             Self::Net(net) => net.contains(&address),
-            Self::DirectlyConnected => {
-                net::interface_networks().iter().any(|net| is_lan(net) && net.contains(&address))
-            }
+            Self::DirectlyConnected => net::networks_by_interface()
+                .values()
+                .any(|interface| own_networks::is_own_or_on_lan(interface, address)),
         }
     }
 }
@@ -470,6 +469,12 @@ impl Clients {
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.
     pub fn allow_setting_with_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
+        let added = addresses.into_iter().map(|address| address.to_string());
+        format!("allow = {}", toml::Value::from(Vec::from_iter(self.allowed_networks().into_iter().chain(added))))
+    }
+
+    /// Returns the entries of `allow` as the administrator would write them.
+    fn allowed_networks(&self) -> Vec<String> {
         let private = if self.allow.contains(&ClientNetwork::DirectlyConnected) {
             units::parse_client_networks("private").unwrap_or_default()
         } else {
@@ -480,9 +485,7 @@ impl Clients {
             ClientNetwork::Net(net) if !private.contains(network) => Some(net.to_string()),
             ClientNetwork::Net(_) | ClientNetwork::DirectlyConnected => None,
         };
-        let texts = keyword.into_iter().chain(self.allow.iter().filter_map(other));
-        let texts: Vec<String> = texts.chain(addresses.into_iter().map(|address| address.to_string())).collect();
-        format!("allow = {}", toml::Value::from(texts))
+        keyword.into_iter().chain(self.allow.iter().filter_map(other)).collect()
     }
 }
 

@@ -209,7 +209,7 @@ pub fn parse_time_of_day_range(text: &str) -> Option<(u16, u16)> {
 
 /// Parses an entry of `[clients] allow`: a network, an address or the word `private`.
 ///
-/// `private` expands to this machine's own networks and to the loopback, RFC 1918, unique local and link-local ranges.
+/// `private` expands to this machine and its IPv6 LANs, and to the loopback, RFC 1918, unique local and link-local ranges.
 /// It also includes the RFC 6598 range, which mesh VPNs use.
 pub fn parse_client_networks(text: &str) -> Option<Vec<ClientNetwork>> {
     const PRIVATE_NETWORKS: [&str; 9] = [

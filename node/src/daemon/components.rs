@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -272,11 +271,8 @@ impl Components {
         let lines =
             service::startup_instructions(&self.config.name, self.config.listen, own_address, &self.public_address());
         lines.iter().for_each(|line| tracing::info!("{line}"));
-        if !own_address.is_unspecified() && !self.config.clients.permits(own_address) {
-            let net = IpNet::new_assert(own_address, if own_address.is_ipv4() { 24 } else { 64 }).trunc();
-            tracing::warn!(
-                "clients with addresses such as {own_address} will be refused. To serve them, add \"{net}\" to `[clients] allow`."
-            );
+        if let Some(advice) = self.config.clients.advice_for_own_subnet(own_address) {
+            tracing::warn!("{advice}");
         }
         !own_address.is_unspecified()
     }

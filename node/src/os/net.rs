@@ -1,5 +1,6 @@
 //! Sockets, and the addresses of this machine.
 
+use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -120,12 +121,20 @@ pub fn default_route_source_address() -> Option<IpAddr> {
 
 /// Returns the current addresses of this machine with their prefix lengths, excluding loopback.
 pub fn interface_networks() -> Vec<IpNet> {
-    let net = |interface: if_addrs::Interface| match interface.addr {
+    networks_by_interface().into_values().flatten().collect()
+}
+
+/// Like [`interface_networks`], grouped by the index of the interface.
+pub fn networks_by_interface() -> BTreeMap<u32, Vec<IpNet>> {
+    let net = |interface: &if_addrs::Interface| match &interface.addr {
         IfAddr::V4(v4) => IpNet::with_netmask(v4.ip.into(), v4.netmask.into()).ok(),
         IfAddr::V6(v6) => IpNet::with_netmask(v6.ip.into(), v6.netmask.into()).ok(),
     };
-    let all = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
-    all.filter(|interface| !interface.is_loopback()).filter_map(net).collect()
+    let mut networks = BTreeMap::<_, Vec<_>>::new();
+    for interface in if_addrs::get_if_addrs().unwrap_or_default().iter().filter(|interface| !interface.is_loopback()) {
+        networks.entry(interface.index.unwrap_or_default()).or_default().extend(net(interface));
+    }
+    networks
 }
 
 /// Returns an address at which other machines can reach this one. Prefers IPv4 if `prefer_ipv4` is set, else IPv6.

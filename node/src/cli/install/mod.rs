@@ -480,7 +480,12 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
         (loaded.config.address_for_own_machine().to_string(), next_step.to_owned())
     } else {
         let address = super::local_node_address(loaded);
-        let next_step = format!("Set up a client:  {}", setup::setup_command(&address));
+        let mut next_step = format!("Set up a client:  {}", setup::setup_command(&address));
+        let listen = loaded.config.listen.ip();
+        let own = if listen.is_unspecified() { crate::os::net::primary_own_address() } else { Some(listen) };
+        if let Some(advice) = own.and_then(|own| loaded.config.clients.advice_for_own_subnet(own)) {
+            next_step = format!("{advice}\n{next_step}");
+        }
         (address, next_step)
     };
     let role = if loaded.config.is_workstation() { "workstation" } else { "service" };

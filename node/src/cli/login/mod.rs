@@ -208,7 +208,7 @@ fn list(config: &Config) -> Vec<ListedLogin> {
         let parsed = LoginFiles::read(login).and_then(|files| files.parse(Clock::system().now()));
         let clients = login.clients.iter().map(|network| match network {
             ClientNetwork::Net(network) => network.to_string(),
-            ClientNetwork::DirectlyConnected => "directly connected networks".into(),
+            ClientNetwork::DirectlyConnected => "this machine and its IPv6 LANs".into(),
         });
         ListedLogin {
             name: name.clone(),

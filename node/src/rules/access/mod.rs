@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{AllowedDestination, ClientNetwork, Clients, Config, ThroughPeers, units};
 use crate::content::Url;
 
+pub use crate::config::is_private_address;
 pub use admitted::Admitted;
 pub use content::{Content, Secret};
 pub use internal::{InternalReach, Referral};
@@ -346,12 +347,6 @@ fn normalise(host: &str) -> String {
 fn matches_any(patterns: &[String], host: &str) -> bool {
     let host = normalise(host);
     patterns.iter().any(|pattern| pattern.strip_prefix('*').map_or(*pattern == host, |end| host.ends_with(end)))
-}
-
-/// Returns whether `address` is in one of the ranges that are not routed on the internet.
-pub fn is_private_address(address: IpAddr) -> bool {
-    let networks = units::parse_client_networks("private").unwrap_or_default();
-    networks.iter().any(|network| matches!(network, ClientNetwork::Net(net) if net.contains(&address.to_canonical())))
 }
 
 #[cfg(test)]

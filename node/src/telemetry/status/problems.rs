@@ -12,6 +12,8 @@ use crate::telemetry::text::{format_minutes_ago, quote_for_shell, shorten_for_di
 /// How long a refused client is mentioned. The list of clients keeps showing it.
 const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
 
+const NAMED_CLIENTS_MAX: usize = 5;
+
 /// The kinds of problem, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProblemKind {
@@ -271,16 +273,17 @@ impl Status {
         });
         let mut refused = self.site_refused_clients();
         refused.retain(|(_, client)| now.since(client.last_seen) < REFUSAL_NOTE_LIFETIME);
-        refused.dedup_by_key(|(node, _)| *node);
-        let refusals = refused.into_iter().map(|(node, _)| {
+        let refusals = refused.chunk_by(|a, b| a.0 == b.0).map(|clients| {
+            let node = clients[0].0;
+            let names = Vec::from_iter(clients.iter().take(NAMED_CLIENTS_MAX).map(|(_, client)| client.name.as_str()));
             let summary = format!("{node} refused clients that are not in `[clients] allow`");
             Problem::new(ProblemKind::Refused, node, summary, "Run `imirror clients` on that machine for details")
+                .because(&names.join(", "))
         });
         notes.chain(self.earlier_hook_problem()).chain(refusals).collect()
     }
 
     fn earlier_hook_problem(&self) -> Option<Problem> {
-        const NAMED_CLIENTS_MAX: usize = 5;
         let at_peers = self.peer_status_reports().flat_map(|(_, report)| &report.earlier_hooks);
         let mut clients: Vec<&str> = self.earlier_hooks.iter().chain(at_peers).map(String::as_str).collect();
         clients.sort_unstable();
