@@ -49,7 +49,8 @@ fn main() {
     let plain = start_central_proxy(false);
     let introduced = start_central_proxy(true);
     let listen = reserve_loopback_port();
-    let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{introduced}\"\n");
+    let section =
+        format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{introduced}\"\nlogin_for_packages = false\n");
     let node = Node::start(&[], &section);
     let haproxy = start_haproxy(introduced, &node);
     println!("{requests} sequential requests and {tunnels} idle tunnels");

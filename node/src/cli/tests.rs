@@ -372,7 +372,7 @@ rate_limit = "2MiB/s"                   # default
 # listen =                              # default: unset
 # address =                             # default: unset
 client_address = "proxy-protocol"       # default
-login_for_packages = false              # default
+login_for_packages = true               # default
 
 [log]
 access = "squid"                        # default

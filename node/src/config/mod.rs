@@ -279,8 +279,9 @@ section! {
         Site client_address: ClientAddressForwarding = "proxy-protocol",
             |key| key.parse_string(units::parse_client_address_forwarding,
                 "\"proxy-protocol\" or \"x-forwarded-for\"");
-        /// Serve packages only to clients that the central proxy accepts.
-        Site login_for_packages: bool = false, ConfigKeyReader::parse_bool;
+        /// Serve packages only to clients that the central proxy accepts. Turn this off with NTLM or Negotiate, or to
+        /// serve packages while that proxy is down.
+        Site login_for_packages: bool = true, ConfigKeyReader::parse_bool;
     }
 }
 

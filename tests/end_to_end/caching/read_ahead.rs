@@ -121,7 +121,8 @@ fn pipelined_package_requests_are_started_early_in_front_of_a_central_proxy() {
     let listen = reserve_loopback_port();
     let address = central.address();
     let section = format!(
-        "[central_proxy]\nlisten = \"{listen}\"\naddress = \"{address}\"\nclient_address = \"x-forwarded-for\"\n"
+        "[central_proxy]\nlisten = \"{listen}\"\naddress = \"{address}\"\nclient_address = \"x-forwarded-for\"\n\
+         login_for_packages = false\n"
     );
     let node = Node::start(&[origin.address()], &[MANY_CONNECTIONS, &section].concat());
     publish_packages(&origin, 0..14, &Misbehaviour::NoResponse);

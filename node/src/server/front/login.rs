@@ -16,8 +16,8 @@ use super::head::RawMessageHeaders;
 use crate::content::KeyHash;
 use crate::os::clock::{Clock, Timestamp};
 
-/// How long the node remembers that the central proxy has permitted a client's request. A system upgrade requests
-/// hundreds of files in that time. For comparison, Squid caches a password for two hours.
+/// How long the node remembers that the central proxy has permitted a client's request. For
+/// comparison, Squid caches a password for two hours.
 const ACCESS_GRANTED_CACHE_TTL: Duration = Duration::from_secs(300);
 
 /// How long the node remembers that the central proxy has refused a client's request. The time is short, so that a
@@ -90,11 +90,11 @@ pub(super) fn has_connection_bound_login(request: &RawMessageHeaders<'_>) -> boo
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AccessDecisionCacheKeys {
     /// The key for all requests to the same scheme, host and port. The central proxy's decision is cached under this
-    /// key if the proxy permitted the request or demanded a login (407).
+    /// key if the proxy demanded a login (407).
     pub(super) server: KeyHash,
-    /// The key for a single URL. Refusals other than login challenges are cached under this key, because their error
-    /// page or redirect can be specific to the URL.
-    url: KeyHash,
+    /// The key for a single URL. Every other decision is cached under this key, because the proxy's rules can
+    /// depend on the path.
+    pub(super) url: KeyHash,
 }
 
 impl AccessDecisionCacheKeys {
@@ -137,7 +137,7 @@ impl AccessDecisionCache {
     pub(super) fn insert(&self, keys: &AccessDecisionCacheKeys, decision: ProxyAccessDecision) {
         let is_digest = |challenge: &[u8]| challenge.to_ascii_lowercase().starts_with(b"digest");
         let key = match &decision {
-            ProxyAccessDecision::Permitted => keys.server,
+            ProxyAccessDecision::Permitted => keys.url,
             ProxyAccessDecision::Refused(response) => match RawMessageHeaders::parse(response) {
                 // Do not cache a Digest authentication challenge, because its nonce can be used only once.
                 Some((head, _)) if head.header_values("proxy-authenticate").any(is_digest) => return,
@@ -205,12 +205,13 @@ mod tests {
     }
 
     #[test]
-    fn cached_permission_applies_only_to_the_same_login_client_and_server() {
+    fn cached_permission_applies_only_to_the_same_login_client_and_url() {
         let cache = AccessDecisionCache::new(Clock::manual(Timestamp(0)));
         let login = "Proxy-Authorization: basic eDp5\r\n";
         cache.insert(&cache_keys_for("http://a/x.deb", login, 1), ProxyAccessDecision::Permitted);
-        assert_eq!(cache.get(&cache_keys_for("http://a/y.deb", login, 1)), Some(ProxyAccessDecision::Permitted));
+        assert_eq!(cache.get(&cache_keys_for("http://a/x.deb", login, 1)), Some(ProxyAccessDecision::Permitted));
         for other in [
+            cache_keys_for("http://a/y.deb", login, 1),
             cache_keys_for("http://b/x.deb", login, 1),
             cache_keys_for("http://a:81/x.deb", login, 1),
             cache_keys_for("http://a/x.deb", login, 2),
@@ -230,8 +231,8 @@ mod tests {
         let url = cache_keys_for("http://a/x.deb", "", 1);
         let neighbour = cache_keys_for("http://a/y.deb", "", 1);
         for (response, is_permitted, covered) in [
-            ("504 Gateway Timeout", true, [true, true]),
-            ("206 Partial Content", true, [true, true]),
+            ("504 Gateway Timeout", true, [true, false]),
+            ("206 Partial Content", true, [true, false]),
             ("407 Who\r\nProxy-Authenticate: Basic realm=\"a\"", false, [true, true]),
             ("407 Who\r\nProxy-Authenticate: Digest nonce=\"a\"", false, [false, false]),
             ("403 Forbidden", false, [true, false]),

@@ -133,9 +133,9 @@ struct FrontEndConnection<'a> {
     package_handler: Option<PackageRequestHandler>,
     /// Whether the client has used a login that is bound to this connection, such as NTLM.
     has_connection_login: bool,
-    /// A hash of the upstream server that the central proxy last allowed this client to use. It is set only for logins
+    /// A hash of the URL that the central proxy last allowed this client to request. It is set only for logins
     /// such as NTLM, whose result is valid for one connection and so must not be cached for other connections.
-    permitted_server: Option<KeyHash>,
+    permitted_url: Option<KeyHash>,
     unfinished: Option<OwnedSemaphorePermit>,
 }
 
@@ -161,7 +161,7 @@ impl<'a> FrontEndConnection<'a> {
             central: None,
             package_handler: None,
             has_connection_login: false,
-            permitted_server: None,
+            permitted_url: None,
             unfinished,
         })
     }
@@ -285,7 +285,7 @@ impl<'a> FrontEndConnection<'a> {
         let Some(access_decisions) = &self.front.access_decisions else { return ProxyAccessDecision::Permitted };
         let keys = AccessDecisionCacheKeys::from_request(request, self.peer.ip());
         let cached = if self.has_connection_login {
-            (self.permitted_server == Some(keys.server)).then_some(ProxyAccessDecision::Permitted)
+            (self.permitted_url == Some(keys.url)).then_some(ProxyAccessDecision::Permitted)
         } else {
             access_decisions.get(&keys)
         };
@@ -301,7 +301,7 @@ impl<'a> FrontEndConnection<'a> {
             Err(fault) => return ProxyAccessDecision::Refused(self.record_fault_and_build_response(&fault).into()),
         };
         if self.has_connection_login {
-            self.permitted_server = (decision == ProxyAccessDecision::Permitted).then_some(keys.server);
+            self.permitted_url = (decision == ProxyAccessDecision::Permitted).then_some(keys.url);
         } else {
             access_decisions.insert(&keys, decision.clone())
         }

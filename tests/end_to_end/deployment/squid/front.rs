@@ -17,8 +17,10 @@ use crate::deployment::numbered_packages::{assert_body, numbered_package_path, p
 
 /// Starts a node in front of the proxy at `central`. Also returns the address to which clients connect.
 fn start_node_in_front_of_proxy(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {
+    // Most tests serve packages without the central proxy.
+    let login = if more.contains("login_for_packages") { "" } else { "login_for_packages = false\n" };
     let listen = reserve_loopback_port();
-    let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{more}");
+    let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{login}{more}");
     (Node::start(&[origin.address()], &section), listen)
 }
 
@@ -466,20 +468,19 @@ fn client_cannot_spoof_its_address_with_x_forwarded_for() {
 
 #[test]
 #[ignore = "needs Squid"]
-fn package_access_follows_squids_rules_for_each_server_and_method() {
+fn package_access_follows_squids_rules_for_each_url_and_method() {
     let origin = Origin::start();
     let blocked = Origin::start();
     let redirected = Origin::start();
     let central = reserve_loopback_port();
     let listen = reserve_loopback_port();
-    let section =
-        format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\nlogin_for_packages = true\n");
+    let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n");
     let node = Node::start(&[origin.address(), blocked.address(), redirected.address()], &section);
     let port = |origin: &Origin| origin.address().to_string().rsplit(':').next().unwrap().to_owned();
     let mut squid = Squid::new();
     squid.configure(&format!(
         "{}acl blocked port {}\nacl redirected port {}\ndeny_info http://example.org/blocked redirected\n\
-         http_access deny blocked\nhttp_access deny redirected\nhttp_access allow all\n",
+         acl banned urlpath_regex banned\nhttp_access deny banned\nhttp_access deny blocked\nhttp_access deny redirected\nhttp_access allow all\n",
         generated_squid_config(&node, &["--kind", "front"]),
         port(&blocked),
         port(&redirected)
@@ -489,6 +490,7 @@ fn package_access_follows_squids_rules_for_each_server_and_method() {
     let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     for _ in 0..2 {
         assert_body(&get(&mut client, &origin.url(&numbered_package_path(1)), ""), &body);
+        assert_eq!(get(&mut client, &origin.url("/banned_1_all.deb"), "").status, 403);
         client.send(&format!("HEAD {} HTTP/1.1\r\nHost: a\r\n\r\n", blocked.url(&numbered_package_path(1))));
         assert_eq!(client.read_response(true).unwrap().status, 403);
         let refused = get(&mut client, &blocked.url(&numbered_package_path(1)), "");
