@@ -85,7 +85,7 @@ pub(super) fn overridden_line_warnings(raw: &RawSettings) -> Vec<String> {
 pub(super) fn missing_route_warning(config: &Config) -> Option<String> {
     let warning = "`upstream.uplink` is false and `upstream.through_peers` is \"nothing\", so this node cannot download \
                    new files. Change one of these keys.";
-    (!config.upstream.uplink && config.upstream.through_peers == ThroughPeers::Nothing).then(|| warning.into())
+    (!config.upstream.uplink && config.upstream.through_peers == Some(ThroughPeers::Nothing)).then(|| warning.into())
 }
 
 /// Returns advice if `text` has a character that was probably pasted from a web page or a word processor.

@@ -181,9 +181,10 @@ section! {
         Machine uplink: bool = true, ConfigKeyReader::parse_bool;
         /// What this node sends through another server's uplink, and forwards for other nodes: "nothing", repository
         /// content ("repositories"), or also web pages, uploads and tunnels ("everything"). Requests with a client's
-        /// credentials never pass through another node.
-        Site through_peers: ThroughPeers = "repositories",
-            |key| key.parse_string(units::parse_through_peers, "\"nothing\", \"repositories\" or \"everything\"");
+        /// credentials never pass through another node. The default is "repositories", except that a server with an
+        /// uplink sends nothing.
+        Site through_peers: Option<ThroughPeers> = unset like "repositories",
+            |key| key.parse_optional(units::parse_through_peers, "\"nothing\", \"repositories\" or \"everything\"");
         /// The maximum number of connections that one client can cause to one upstream host. The node reads ahead and
         /// prefetches only while it has fewer connections than this to the host.
         Site connections_per_host: u8 = 8,

@@ -24,8 +24,8 @@ use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url, p
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::rules::FetchPurpose;
 use crate::rules::packages::RequestDirectives;
+use crate::rules::{FetchConditions, FetchPlan, FetchPurpose};
 use crate::store::{Blob, CacheEntry, ObjectId, Store};
 use crate::upstream::{Requester, UnadmittedRequester, UplinkChecks};
 
@@ -246,7 +246,9 @@ impl PeerSupplier {
         let resolved = ResolvedUrl { key: url, sources: resolved.sources };
         let fetch =
             FetchRequest { headers: head.headers, ..self.planner.new_fetch(resolved, expected, FetchPurpose::Node) };
-        (fetch.key == *key && fetch.plan.trusts_peers() && fetch.plan.may_delegate() && !fetch.has_credentials())
-            .then_some(fetch)
+        // A server can download for others although it must not use their uplinks itself.
+        let plan =
+            FetchPlan::new(&fetch.needed.expected, FetchConditions { needs_own_uplink: false, ..fetch.conditions });
+        (fetch.key == *key && plan.trusts_peers() && plan.may_delegate() && !fetch.has_credentials()).then_some(fetch)
     }
 }

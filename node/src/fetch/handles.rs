@@ -97,7 +97,7 @@ impl NodeHandles {
             allow,
             hosts: Vec::new(),
             uplink: true,
-            through_peers: config::ThroughPeers::Repositories,
+            through_peers: None,
             connections_per_host: 8,
             http2: true,
             rate_limit: None,

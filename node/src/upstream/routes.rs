@@ -274,9 +274,9 @@ impl Routes {
         }
     }
 
-    /// Returns whether `[upstream] through_peers` permits any detour.
+    /// Returns false if the administrator has ruled out all detours.
     pub(super) fn uses_peers(&self) -> bool {
-        self.config.through_peers != ThroughPeers::Nothing
+        self.config.through_peers != Some(ThroughPeers::Nothing)
     }
 
     pub(super) fn detour_site(&self) -> Option<&Site> {

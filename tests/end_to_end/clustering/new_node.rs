@@ -49,7 +49,8 @@ fn nodes_that_join_with_the_printed_command_keep_the_rules_and_the_uplink() {
         add rule inet uplink in iifname br0 meta l4proto tcp drop'";
     lan.shell(firewall, &[]);
     let settings = format!(
-        "upstream.proxy = '10.77.0.254:3128'\nclients.repositories_only = true\nrepos.lab.upstreams = ['{}']",
+        "upstream.proxy = '10.77.0.254:3128'\nupstream.through_peers = 'repositories'\n\
+         clients.repositories_only = true\nrepos.lab.upstreams = ['{}']",
         origin.url("")
     );
     let mut first = Node::on_host(lan.host(0), "lab1", &settings);
@@ -162,7 +163,9 @@ fn blocked_server_gets_from_a_peer_only_what_the_rules_of_both_allow() {
 fn own_error_outranks_the_refusal_by_a_peers_proxy_and_a_private_host_raises_no_alarm() {
     let proxy = Origin::start();
     proxy.set_handler(|_| Page::new(Vec::new()).with_status(403).with_header("X-Squid-Error: ERR_ACCESS_DENIED 0"));
-    let config = |index| if index == 0 { String::new() } else { format!("proxy = '{}'", proxy.address()) };
+    let config = |index| {
+        if index == 0 { "through_peers = 'repositories'".into() } else { format!("proxy = '{}'", proxy.address()) }
+    };
     let site = start_site_at_addresses(&[(); 2].map(|()| reserve_loopback_port()), &["127.0.0.1"], config);
     let gone = reserve_loopback_port();
     let response = site[0].get(&format!("http://{gone}/page.html"));
@@ -177,8 +180,9 @@ fn own_error_outranks_the_refusal_by_a_peers_proxy_and_a_private_host_raises_no_
 #[test]
 fn site_without_any_uplink_reports_the_cause_and_sends_no_request_in_a_loop() {
     let origin = Origin::start();
-    let site =
-        start_site_at_addresses(&[(); 3].map(|()| reserve_loopback_port()), &[origin.address()], |_| dead_proxy());
+    let site = start_site_at_addresses(&[(); 3].map(|()| reserve_loopback_port()), &[origin.address()], |_| {
+        dead_proxy() + "through_peers = 'repositories'"
+    });
     for node in &site {
         let response = node.get(&origin.url("/a_1.deb"));
         assert!(response.status == 502 && String::from_utf8(response.body).unwrap().contains("refused the connection"));

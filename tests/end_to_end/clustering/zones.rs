@@ -45,8 +45,10 @@ fn imirror_why_output(node: &Node, name: &str) -> String {
 }
 
 fn start_nodes(lan: &Lan, settings: &[&str]) -> Vec<Node> {
-    let site: Vec<Node> =
-        settings.iter().enumerate().map(|(index, more)| start_node(lan, index, SITE_TOKEN, more)).collect();
+    let start = |(index, more)| {
+        start_node(lan, index, SITE_TOKEN, &format!("{more}[upstream]\nthrough_peers = 'repositories'\n"))
+    };
+    let site: Vec<Node> = settings.iter().enumerate().map(start).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == settings.len()));
     site
 }

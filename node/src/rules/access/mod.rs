@@ -153,6 +153,8 @@ pub struct AccessRules {
     clients: Clients,
     hosts: Vec<String>,
     through_peers: ThroughPeers,
+    /// False for a server whose failure to connect may be a firewall's policy.
+    may_use_other_uplinks: bool,
     /// The hosts in the `[repos]` section.
     repository_hosts: Vec<String>,
     /// The mirrors and mirror lists in the `[repos]` section.
@@ -167,7 +169,10 @@ impl AccessRules {
         Self {
             clients: config.clients.clone(),
             hosts: config.upstream.hosts.clone(),
-            through_peers: config.upstream.through_peers,
+            through_peers: config.upstream.through_peers.unwrap_or(ThroughPeers::Repositories),
+            may_use_other_uplinks: config.upstream.through_peers.is_some()
+                || !config.upstream.uplink
+                || config.is_workstation(),
             repository_hosts: repository_urls.iter().map(|url| normalise(url.host())).collect(),
             repository_urls,
             allowed_destinations: config.upstream.allow.clone(),
@@ -187,6 +192,7 @@ impl AccessRules {
             clients,
             hosts: Vec::new(),
             through_peers: ThroughPeers::Everything,
+            may_use_other_uplinks: true,
             repository_hosts: Vec::new(),
             repository_urls: Vec::new(),
             allowed_destinations: ["0.0.0.0/0", "::/0"]
@@ -214,6 +220,9 @@ impl AccessRules {
                 check_user_of_login(request.client, headers, clients).and(self.check_client(request))
             }
             Step::UseProxyLogin { request, host } => self.check_use_of_proxy_login(request, host),
+            Step::SendToPeer(_) if !self.may_use_other_uplinks => {
+                refuse("this server uses no other server's uplink".into(), "[upstream] through_peers")
+            }
             Step::SendToPeer(request) => self.check_passage_through_peer(request),
             Step::ForwardForPeer(request) => self.check_passage_through_peer(request).and(self.check_client(request)),
             Step::Connect(host, address) if self.needs_public_address(host) && is_private_address(address) => {

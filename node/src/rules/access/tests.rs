@@ -40,7 +40,8 @@ fn unlisted_host_is_reached_only_by_a_referral_and_at_a_public_address() {
 
 #[test]
 fn only_public_repository_content_passes_through_a_peer_by_default() {
-    let [default, everything] = ["", "upstream.through_peers = 'everything'"].map(|it| rules(it).unwrap());
+    let [default, everything] =
+        ["upstream.uplink = false", "upstream.through_peers = 'everything'"].map(|it| rules(it).unwrap());
     let hash = "3f786850e387550fdab836ed7e6dc881de23001b";
     for (path, passes) in [
         ("/pool/a_1_all.deb".into(), true),
@@ -171,5 +172,20 @@ fn administrator_opens_an_internal_server_by_its_address_or_as_a_tunnel_host() {
         let verdict = rules.decide(step);
         assert_eq!(verdict.is_ok(), is_permitted, "{host} {address}");
         assert!(verdict.err().is_none_or(|reason| reason.contains(&format!("\"{address}\" to `[upstream] allow`"))));
+    }
+}
+
+#[test]
+fn server_with_an_uplink_forwards_for_others_but_uses_their_uplinks_only_on_request() {
+    let request = download("http://example.org/pool/a_1_all.deb");
+    for (setting, sends) in [
+        ("", false),
+        ("upstream.through_peers = 'repositories'", true),
+        ("upstream.uplink = false", true),
+        ("role = 'workstation'", true),
+    ] {
+        let rules = rules(setting).unwrap();
+        assert_eq!(rules.decide(Step::SendToPeer(&request)).is_ok(), sends, "{setting}");
+        assert_eq!(rules.decide(Step::ForwardForPeer(&request)), Ok(()));
     }
 }

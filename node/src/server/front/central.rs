@@ -192,7 +192,7 @@ mod tests {
             allow: Vec::new(),
             hosts: Vec::new(),
             uplink: true,
-            through_peers: config::ThroughPeers::Repositories,
+            through_peers: None,
             connections_per_host: 8,
             http2: true,
             rate_limit: None,

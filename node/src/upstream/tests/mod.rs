@@ -186,7 +186,7 @@ fn upstream_config(parent: Option<ParentProxy>) -> config::Upstream {
         allow,
         hosts: Vec::new(),
         uplink: true,
-        through_peers: config::ThroughPeers::Repositories,
+        through_peers: None,
         connections_per_host: 8,
         http2: true,
         rate_limit: None,
