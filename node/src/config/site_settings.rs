@@ -71,6 +71,19 @@ impl SiteSettings {
         self.values.get(key).is_some_and(Option::is_none)
     }
 
+    /// Returns the keys with which `other` refuses clients or requests, and for which this server has the default. A
+    /// deliberate difference on either server does not count.
+    pub fn missing_restrictions(&self, other: &Self) -> Vec<String> {
+        let has_default = |key: &str| {
+            !self.values.contains_key(key) && !self.local.contains(key) && !keys::is_covered_by(key, &self.own)
+        };
+        let values = other.values.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
+        values
+            .filter(|(key, value)| has_default(key) && is_restriction(key, value))
+            .map(|(key, _)| key.clone())
+            .collect()
+    }
+
     /// Returns a short hash of each value, by which servers compare their settings.
     pub fn fingerprints(&self) -> BTreeMap<String, String> {
         self.values.iter().map(|(key, value)| (key.clone(), Self::fingerprint(value.as_deref()))).collect()
@@ -135,6 +148,21 @@ impl SettingsCopy {
     }
 }
 
+/// Returns whether `value`, which is in TOML syntax, refuses something that the key's default permits.
+fn is_restriction(key: &str, value: &str) -> bool {
+    let Ok(table) = format!("value = {value}").parse::<toml::Table>() else { return false };
+    let Some(value) = table.get("value") else { return false };
+    let entries = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    let has = |text: &str| entries.iter().any(|it| it.as_str().map_or_else(|| it.to_string() == text, |it| it == text));
+    match key {
+        "clients.allow" => !has("private") && !has("0.0.0.0/0"),
+        "clients.connect_ports" => !has("443") || !has("8443"),
+        "clients.connect_hosts" | "upstream.hosts" => !entries.is_empty() && !has("*"),
+        "clients.repositories_only" => has("true"),
+        _ => false,
+    }
+}
+
 fn is_site_wide(key: &str) -> bool {
     keys::find_key(key).is_some_and(|key| key.scope == KeyScope::Site)
 }
@@ -169,6 +197,27 @@ mod tests {
             root: root.path().into(),
         };
         load(&CommandLineOverrides::default(), &environment).unwrap()
+    }
+
+    #[test]
+    fn restriction_is_missing_only_where_the_default_permits_more() {
+        let restricted = "clients.allow = ['10.0.0.0/24']";
+        for (own, other, is_missing) in [
+            ("", restricted, true),
+            ("", "clients.repositories_only = true", true),
+            ("", "clients.connect_ports = [443]", true),
+            ("", "upstream.hosts = ['example.org']", true),
+            ("", "clients.allow = ['private', '192.0.2.0/24']", false),
+            ("", "clients.connect_ports = [22, 443, 8443]", false),
+            ("", "clients.connect_hosts = ['*']", false),
+            ("", "clients.repositories_only = true\nsite.own_settings = ['clients']", false),
+            ("clients.allow = ['10.0.1.0/24']", restricted, false),
+            ("clients.allow = ['private']", restricted, false),
+            ("site.own_settings = ['clients.allow']", restricted, false),
+        ] {
+            let missing = load_files(own, "").site_settings.missing_restrictions(&load_files(other, "").site_settings);
+            assert_eq!(!missing.is_empty(), is_missing, "{own:?} beside {other:?}");
+        }
     }
 
     #[test]

@@ -114,6 +114,7 @@ impl Components {
             copy: if self.config.is_workstation() { None } else { self.config_sources.copy_record() },
             has_no_uplink: !self.config.upstream.uplink,
             is_service_disabled: super::service::is_disabled(),
+            refusal_of_all_clients: self.upstream.routes.refusal_of_all_clients(),
             is_invalid: changed.is_none(),
             awaiting_restart: changed.unwrap_or_default(),
         }

@@ -11,6 +11,7 @@ mod peers;
 mod role;
 mod sampling;
 mod service;
+mod site_rules;
 mod state_dir;
 #[cfg(test)]
 mod tests;
@@ -145,6 +146,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         let idle_connections = components.upstream.idle_connections.clone();
         tasks::spawn("close idle upstream connections", idle_connections.run_idle_connection_cleanup());
         tasks::spawn("watch the files of the logins", components.logins.clone().watch_files());
+        tasks::spawn("watch the site's restrictions", components.clone().watch_site_restrictions());
         tasks::spawn("test the other servers", components.clone().test_addresses_periodically());
         tasks::spawn("test the central proxy", components.clone().test_central_proxy_while_it_fails());
     }

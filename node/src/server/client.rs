@@ -289,7 +289,7 @@ impl ClientConnectionState {
         destination: Option<IpAddr>,
         sendfile_queue: SendfileQueue,
     ) -> Arc<Self> {
-        let permitted = service.clients.permits(address);
+        let permitted = service.clients.permits(address) && service.routes.refusal_of_all_clients().is_none();
         let connection = ClientConnection::for_new_connection(address);
         let is_active = AtomicBool::new(false);
         let order = RequestOrder::default();

@@ -539,13 +539,12 @@ impl ClientService {
     /// Rejects a client whose address is not allowed. For `/-/setup`, the response is a 200 with a script that prints
     /// the reason, because `curl -f` and `wget -q` hide the body of an error response.
     pub(super) fn access_denied_response(&self, address: IpAddr, path: &str) -> ProxyResponse {
-        self.telemetry.record_refused_client(self.clock.now(), address);
-        let text = format!(
-            "imirror {} does not serve {address}.\nThe administrator can add this address to `[clients] allow` \
-             with the line `{}`.\n",
-            self.name,
-            self.clients.allow_setting_with_addresses([address])
-        );
+        let reason = self.routes.refusal_of_all_clients().unwrap_or_else(|| {
+            self.telemetry.record_refused_client(self.clock.now(), address);
+            let line = self.clients.allow_setting_with_addresses([address]);
+            format!("The administrator can add this address to `[clients] allow` with the line `{line}`")
+        });
+        let text = format!("imirror {} does not serve {address}.\n{reason}.\n", self.name);
         if path == Endpoint::SetupScript.path() {
             ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied)
         } else {

@@ -22,7 +22,9 @@ use crate::config::{self, ClientNetwork, ParentProxy, ThroughPeers};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::net;
-use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, InternalReach, Route, Step};
+use crate::rules::access::{
+    AccessRequest, AccessRules, Admitted, Content, InternalReach, MissingRestriction, Route, Step,
+};
 use crate::telemetry::status::Health;
 
 /// The start of the name under which a parent proxy is recorded as up or down.
@@ -43,6 +45,7 @@ pub struct Routes {
     /// The first hops that a peer has reached and this node has not, by name.
     blocked: Mutex<BTreeMap<String, BlockedHop>>,
     refusals: RecentRefusals,
+    missing_restriction: Mutex<Option<MissingRestriction>>,
 }
 
 #[derive(Clone)]
@@ -63,12 +66,21 @@ impl Routes {
         resolver: HostResolver,
         detour_site: Option<Site>,
     ) -> Self {
-        let (blocked, refusals) = Default::default();
-        Self { config, access_rules, listen_address, resolver, detour_site, blocked, refusals }
+        let (blocked, refusals, missing_restriction) = Default::default();
+        Self { config, access_rules, listen_address, resolver, detour_site, blocked, refusals, missing_restriction }
     }
 
     pub(super) fn access_rules(&self) -> &AccessRules {
         &self.access_rules
+    }
+
+    pub fn set_missing_restriction(&self, restriction: Option<MissingRestriction>) {
+        *self.missing_restriction.lock() = restriction;
+    }
+
+    /// Returns why this server serves no clients, if that is the case.
+    pub fn refusal_of_all_clients(&self) -> Option<String> {
+        self.access_rules.decide(Step::AcceptClients(self.missing_restriction.lock().as_ref())).err()
     }
 
     /// Lists the hosts to which a safe default has recently refused a request, each as `HOST: REASON`.
@@ -107,6 +119,12 @@ impl Routes {
     /// # Errors
     /// Fails with `DestinationForbidden` if the access rules refuse the request.
     pub fn admit(&self, request: AccessRequest) -> Result<Admitted, Fault> {
+        // A client may have connected before this server has learned of the site's restrictions.
+        if request.client.is_some()
+            && let Some(reason) = self.refusal_of_all_clients()
+        {
+            return Err(Fault::forbidden(reason));
+        }
         self.access_rules.admit(request).map_err(Fault::forbidden)
     }
 

@@ -126,6 +126,7 @@ impl Servers {
                  [repos.lab]\nupstreams = ['{repository}']"
             );
             let node = configure_site_node(index, &addresses, &["127.0.0.0/8"], &config)
+                .with_env_var("IMIRROR_SITE_OWN_SETTINGS", "clients,upstream.hosts")
                 .with_env_var("SSL_CERT_FILE", self.authority.path().to_str().unwrap());
             let mut node = settings[index].iter().fold(node, |node, (name, value)| node.with_env_var(name, *value));
             node.run();
@@ -311,6 +312,31 @@ fn server_downloads_for_a_workstation_only_what_its_rules_permit() {
         let requests = origin.requests(&pool_path("first"));
         assert!(requests.iter().all(|it| it.headers["via"].contains(downloader)), "{restriction:?}: {requests:?}");
     }
+}
+
+#[test]
+fn server_serves_no_clients_until_it_has_the_sites_restriction() {
+    const RESTRICTION: &str = "[clients]\nallow = ['127.0.0.1']";
+    let origin = Origin::start();
+    origin.put("/a_1_all.deb", Page::new(vec![1; 10]));
+    let addresses = [(); 2].map(|()| reserve_loopback_port());
+    let [_restricted, mut new] = [(0, RESTRICTION), (1, "")].map(|(index, settings)| {
+        let mut node = configure_site_node(index, &addresses, &[origin.address()], settings);
+        node.run();
+        node
+    });
+    new.wait_for_log("serves no clients");
+    let refusal = new.get(&origin.url("/a_1_all.deb"));
+    let text = String::from_utf8(refusal.body).unwrap();
+    assert!(refusal.status == 403 && text.contains(&format!("site copy-settings {}", addresses[0])), "{text}");
+    let status = new.command(&["status"]).output().unwrap();
+    assert!(String::from_utf8(status.stdout).unwrap().contains("lab2 serves no clients"));
+
+    new.stop();
+    let mut new = new.with_env_var("IMIRROR_CLIENTS_ALLOW", "127.0.0.1");
+    new.run();
+    new.wait_for(|| live_node_count(&new) == 2);
+    assert_eq!(new.get(&origin.url("/a_1_all.deb")).status, 200);
 }
 
 #[test]

@@ -10,7 +10,9 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::package_managers::apt_command;
 use imirror_tests::repositories::{publish_debs, serve_with_date};
 use imirror_tests::run_command;
-use imirror_tests::site::{configure_site_node, live_node_count, start_site, start_site_at_addresses};
+use imirror_tests::site::{
+    configure_site_node, live_node_count, start_site, start_site_at_addresses, wait_until_joined,
+};
 use imirror_tests::squid::Squid;
 use imirror_tests::terminal::Terminal;
 use imirror_tests::tls::CertificateAuthority;
@@ -120,7 +122,9 @@ fn blocked_server_gets_from_a_peer_only_what_the_rules_of_both_allow() {
     let start = |index, own: &Origin, config: String| {
         let node =
             configure_site_node(index, &addresses, &[origin.address(), secure.address(), own.address()], &config);
-        let mut node = node.with_env_var("SSL_CERT_FILE", ca.path().to_str().unwrap());
+        let mut node = node
+            .with_env_var("SSL_CERT_FILE", ca.path().to_str().unwrap())
+            .with_env_var("IMIRROR_SITE_OWN_SETTINGS", "clients");
         node.run();
         node
     };
@@ -191,8 +195,14 @@ fn site_without_any_uplink_reports_the_cause_and_sends_no_request_in_a_loop() {
 
 /// Starts a server without an uplink, and two servers with these settings.
 fn start_branch_and_peers(peers: [String; 2]) -> Vec<Node> {
-    let settings = |index: usize| if index == 0 { "uplink = false".into() } else { peers[index - 1].clone() };
-    start_site_at_addresses(&[(); 3].map(|()| reserve_loopback_port()), &["127.0.0.1"], settings)
+    let addresses = [(); 3].map(|()| reserve_loopback_port());
+    let start = |(index, settings): (usize, &str)| {
+        let node = configure_site_node(index, &addresses, &["127.0.0.1"], settings);
+        let mut node = node.with_env_var("IMIRROR_SITE_OWN_SETTINGS", "upstream.hosts");
+        node.run();
+        node
+    };
+    wait_until_joined(["uplink = false", &peers[0], &peers[1]].into_iter().enumerate().map(start).collect())
 }
 
 #[test]

@@ -128,9 +128,19 @@ impl AccessRequest {
     }
 }
 
+/// A restriction that another server of the site sets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingRestriction {
+    pub key: String,
+    /// The other server's `HOST:PORT`.
+    pub server: String,
+}
+
 /// Something that a node is about to do.
 #[derive(Debug, Clone, Copy)]
 pub enum Step<'a> {
+    /// Serve any client at all, although it has the default for this restriction, if any.
+    AcceptClients(Option<&'a MissingRestriction>),
     /// Serve its own client, from the cache or from upstream, or do its own work.
     Serve(&'a AccessRequest),
     /// Serve its own client with a login that is for the networks `clients`. `headers` are those of the client's request.
@@ -208,6 +218,11 @@ impl AccessRules {
     /// Returns the reason for a refusal, which names the configuration key.
     pub fn decide(&self, step: Step<'_>) -> Result<(), String> {
         match step {
+            Step::AcceptClients(None) => Ok(()),
+            Step::AcceptClients(Some(MissingRestriction { key, server })) => Err(format!(
+                "This server lacks the site's restriction `{key}`, and therefore serves no clients. Run `sudo imirror site \
+                 copy-settings {server}` on its machine, or add the key to `[site] own_settings`"
+            )),
             // The `[clients]` section does not restrict the node, which also reads directory listings.
             Step::Serve(request) if request.route == Route::Node => self.check_host(request),
             Step::Serve(request) | Step::SendToPeer(request) | Step::ForwardForPeer(request)

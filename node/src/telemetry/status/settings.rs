@@ -37,6 +37,9 @@ pub struct SettingsStatus {
     /// Whether the node runs as a service that systemd will not start at boot.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_service_disabled: bool,
+    /// Why the server serves no clients, with the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal_of_all_clients: Option<String>,
 }
 
 impl SettingsStatus {
@@ -72,6 +75,9 @@ impl SettingsStatus {
 
     /// Returns a problem if the server with the name `node` has joined without receiving the site's settings.
     pub(super) fn copy_problem(&self, node: &str) -> Option<Problem> {
+        if let Some(reason) = &self.refusal_of_all_clients {
+            return Some(Problem::new(ProblemKind::Rules, node, format!("{node} serves no clients"), reason));
+        }
         let source = &self.copy.as_ref().filter(|copy| copy.has_failed())?.address;
         let advice = format!(
             "It may serve what the site forbids. Repeat the join on {node}, or run `sudo imirror site copy-settings \
