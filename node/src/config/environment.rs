@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use imirror_common::proxy_url::ProxyUrl;
+use imirror_common::proxy_url::{InvalidProxyUrl, ProxyUrl};
 
 use super::no_proxy;
 use super::raw::{RawSettings, RawValue, SettingOrigin};
@@ -17,9 +17,12 @@ pub const PROXY_VARIABLES: [&str; 6] =
 
 /// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set. An invalid or unsupported
 /// proxy URL causes only a warning, because it may be meant for other programs.
-pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &ProcessEnvironment) {
+///
+/// Returns the name of the variable if the only proxy is of an unsupported kind, such as SOCKS. The node must not bypass
+/// that proxy, which may exist to hide this machine's address.
+pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &ProcessEnvironment) -> Option<&'static str> {
     if is_set_by_administrator(raw, "upstream.proxy") {
-        return;
+        return None;
     }
     for name in PROXY_VARIABLES {
         let reason = match environment.variable(name).map(normalise_proxy_url) {
@@ -28,11 +31,22 @@ pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &Process
             Some(Ok(url)) if proxy_points_at_this_node(&url, raw) => "points to this node itself".into(),
             Some(Ok(url)) => {
                 raw.set("upstream.proxy", RawValue::Text(url), SettingOrigin::Variable(name.into()));
-                return apply_exceptions(raw, environment);
+                apply_exceptions(raw, environment);
+                return None;
             }
         };
-        raw.warnings.push(format!("{name} {reason}, so the node ignores this variable"));
+        raw.warnings.push(format!("{name} {reason}, so the node does not use it as its proxy"));
     }
+
+    let is_unsupported = |text: &str| matches!(text.parse::<ProxyUrl>(), Err(InvalidProxyUrl::UnsupportedScheme(_)));
+    let name = PROXY_VARIABLES.into_iter().find(|name| environment.variable(name).is_some_and(is_unsupported))?;
+    if raw.settings.contains_key("upstream.proxy") {
+        return None;
+    }
+    raw.warnings
+        .push(format!("the node serves only its cache, because it must not bypass {name}. Unset that variable"));
+    apply_exceptions(raw, environment);
+    Some(name)
 }
 
 fn is_set_by_administrator(raw: &RawSettings, key: &str) -> bool {

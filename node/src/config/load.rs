@@ -96,7 +96,7 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
         &mut raw,
         if is_workstation { WORKSTATION_CACHE_DISK_PERCENT_MAX } else { DEFAULT_CACHE_DISK_PERCENT_MAX },
     );
-    environment::apply_proxy_variables(&mut raw, process_env);
+    let unsupported_proxy_variable = environment::apply_proxy_variables(&mut raw, process_env);
     raw.warnings.extend(no_proxy::mistaken_entries(&raw).iter().map(ToString::to_string));
     let (token, token_problem) = match read_token(&mut raw) {
         Ok(token) => (token, None),
@@ -122,6 +122,7 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     let is_container = std::process::id() == 1;
     config.is_trial = files.is_empty() && !is_service && !is_container;
     config.site.token = token;
+    config.unsupported_proxy_variable = unsupported_proxy_variable;
     let missing = missing_keyring_warnings(&raw, &config);
     raw.warnings.extend(missing);
     Ok(LoadedConfig {

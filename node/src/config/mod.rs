@@ -87,6 +87,8 @@ section! {
         public_socket: PathBuf = |_| Ok(PathBuf::new());
         /// Whether the node was started manually and without a configuration file. `config::load` sets it.
         is_trial: bool = |_| Ok(false);
+        /// The variable that names a proxy which the node can neither use nor bypass. `config::load` sets it.
+        unsupported_proxy_variable: Option<&'static str> = |_| Ok(None);
         site: Site = |raw| Site::read(raw, "");
         clients: Clients = |raw| Clients::read(raw, "");
         upstream: Upstream = |raw| Upstream::read(raw, "");

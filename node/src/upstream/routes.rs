@@ -197,6 +197,15 @@ impl Routes {
         Ok(address)
     }
 
+    /// Returns why the node must not connect to `host` without a proxy.
+    pub(super) fn check_direct_route(&self, host: &str) -> Result<(), String> {
+        if bypasses_parent(&self.config.no_proxy, host) {
+            Ok(())
+        } else {
+            self.access_rules.decide(Step::ConnectDirectly)
+        }
+    }
+
     /// Returns why a request with this `reach` must not be sent to `address`.
     pub(super) fn check_reach(&self, host: &str, address: SocketAddr, reach: InternalReach) -> Result<(), String> {
         // Most requests are for repository files, and need no list of this machine's addresses.

@@ -319,6 +319,27 @@ fn proxy_login_is_only_for_repositories_and_listed_hosts() {
 }
 
 #[test]
+fn node_with_a_socks_variable_serves_its_cache_and_connects_only_to_the_exceptions() {
+    let origin = Origin::start();
+    origin.set_handler(|_| Page::new(b"!<arch>\n".to_vec()));
+    let mut node = Node::start(&[origin.address()], "");
+    assert_eq!(node.get(&origin.url(DEB_PATH)).status, 200);
+    node.wait_for_objects(1);
+    node.stop();
+
+    let mut node = node.with_env_var("all_proxy", format!("socks5h://{}", reserve_loopback_port()));
+    node.run();
+    assert_eq!(node.get(&origin.url(DEB_PATH)).status, 200);
+    assert!(assert_failure(node.get(&origin.url("/b_1_all.deb")), 504).contains("all_proxy"));
+    assert_eq!(origin.all_requests().len(), 1);
+    node.stop();
+
+    let mut node = node.with_env_var("no_proxy", LOOPBACK_IP);
+    node.run();
+    assert_eq!(node.get(&origin.url("/b_1_all.deb")).status, 200);
+}
+
+#[test]
 fn unreachable_parent_proxy_is_reported() {
     let node = Node::start(&[], &format!("proxy = \"http://{}\"\n", reserve_loopback_port()));
     let text = assert_failure(node.get("http://repo.example.org/a_1_all.deb"), 502);

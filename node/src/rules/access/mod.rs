@@ -151,6 +151,8 @@ pub enum Step<'a> {
     SendToPeer(&'a AccessRequest),
     /// Use its own uplink for another node.
     ForwardForPeer(&'a AccessRequest),
+    /// Resolve and connect to a host that is not in `[upstream] no_proxy`, without any proxy.
+    ConnectDirectly,
     /// Connect to an address of a host, which a redirect or a mirror list may have named.
     Connect(&'a str, IpAddr),
     /// Send a request to a private address or to one of its own, on a new or an open connection.
@@ -170,6 +172,7 @@ pub struct AccessRules {
     /// The mirrors and mirror lists in the `[repos]` section.
     repository_urls: Vec<Url>,
     allowed_destinations: Vec<AllowedDestination>,
+    unsupported_proxy_variable: Option<&'static str>,
 }
 
 impl AccessRules {
@@ -186,6 +189,7 @@ impl AccessRules {
             repository_hosts: repository_urls.iter().map(|url| normalise(url.host())).collect(),
             repository_urls,
             allowed_destinations: config.upstream.allow.clone(),
+            unsupported_proxy_variable: config.unsupported_proxy_variable,
         }
     }
 
@@ -205,6 +209,7 @@ impl AccessRules {
             may_use_other_uplinks: true,
             repository_hosts: Vec::new(),
             repository_urls: Vec::new(),
+            unsupported_proxy_variable: None,
             allowed_destinations: ["0.0.0.0/0", "::/0"]
                 .into_iter()
                 .filter_map(units::parse_upstream_allow_entry)
@@ -244,6 +249,12 @@ impl AccessRules {
                 Err(format!("{host} has a private address (the administrator can add the host to `[upstream] hosts`)"))
             }
             Step::Connect(..) => Ok(()),
+            Step::ConnectDirectly => self.unsupported_proxy_variable.map_or(Ok(()), |name| {
+                Err(format!(
+                    "the node can neither use nor bypass the proxy in {name} (the administrator can unset that variable, \
+                     or set `[upstream] proxy`)"
+                ))
+            }),
             Step::SendToInternalAddress { host, address, reach } => self.check_internal_address(host, address, reach),
         }
     }

@@ -87,6 +87,8 @@ impl Connector {
             return Err(no_connection_fault(host, detail.into()));
         }
         let Some(parent) = self.routes.parent_proxy_for(host) else {
+            // This counts as an outage, so that clients still get the cached files.
+            self.routes.check_direct_route(host).map_err(|reason| no_connection_fault(host, reason))?;
             let (stream, address) = self.dial(host, port, reach, deadline).await?;
             return Ok((stream, NextHop::Direct(address)));
         };
