@@ -35,6 +35,10 @@ use crate::upstream::{Request, Requester};
 /// The `Cache-Control` value of a revalidation. Without it, a parent cache would respond from its own old copy.
 pub(super) const REVALIDATE_WITH_ORIGIN: HeaderValue = HeaderValue::from_static("max-age=0");
 
+/// Keeps a parent cache from using its copy at all. After `max-age=0`, Squid still serves that copy while upstream fails,
+/// and the node would take it for upstream's confirmation.
+const BYPASS_PARENT_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
+
 /// A request to fetch content, with everything that is known about it in advance.
 #[derive(Clone)]
 pub(crate) struct FetchRequest {
@@ -333,12 +337,14 @@ impl FetchRequest {
     /// Returns the headers for the upstream request. For repository content, only two client headers are forwarded: a
     /// package manager's `User-Agent`, and `CDN-Loop` for loop detection.
     pub(crate) fn request_headers(&self, hops: &NodeHeaderIdentity) -> HeaderMap {
+        let expected = &self.needed.expected;
+        let could_hide_update = expected.class == ContentClass::MutableMetadata && expected.digest().is_none();
         let (mut headers, cache_control) = match self.caching {
-            CachingPolicy::Repository { .. } if self.conditions.force_revalidate => {
-                (default_request_headers(), Some(HeaderValue::from_static("no-cache")))
+            CachingPolicy::Repository { .. } if self.conditions.force_revalidate || could_hide_update => {
+                (default_request_headers(), Some(BYPASS_PARENT_CACHE))
             }
             CachingPolicy::Repository { .. } => {
-                let must_reach_origin = self.needed.expected.may_change() || self.cached.is_some();
+                let must_reach_origin = expected.may_change() || self.cached.is_some();
                 (default_request_headers(), must_reach_origin.then_some(REVALIDATE_WITH_ORIGIN))
             }
             CachingPolicy::Rfc9111(_) => (HeaderMap::new(), None),

@@ -238,7 +238,8 @@ impl MirrorListRefresher {
         headers
             .insert(ACCEPT, HeaderValue::from_static("application/metalink4+xml, application/metalink+xml, */*;q=0.5"));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
+        // After `max-age=0`, a parent Squid would still serve its old list while the list's server fails.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         let admitted = self.routes.admit(AccessRequest::for_lookup(None, Route::MirrorList, url))?;
         let request = Request::new(Method::GET, url.clone(), headers, self.requester.admitted_as(admitted));
         let mut response = self.upstreams.fetch(request).await?;

@@ -177,6 +177,17 @@ fn build_with_an_earlier_date_replaces_the_cached_one_before_its_index_arrives()
 }
 
 #[test]
+fn parent_cache_must_not_supply_or_confirm_top_level_metadata() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    let path = "/core/core.db";
+    imirror_tests::metadata::publish_arch_repository(&origin, 1, b"build");
+    assert_eq!(node.get(&origin.url(path)).status, 200);
+    node.wait_for(|| node.get(&origin.url(path)).status == 200 && origin.requests(path).len() > 1);
+    assert!(origin.requests(path).iter().all(|request| request.headers["cache-control"] == "no-cache"));
+}
+
+#[test]
 fn parent_cache_may_supply_a_package_but_must_forward_its_revalidation() {
     for node in [HOLDER, PEER] {
         let scenario = Scenario::start();
