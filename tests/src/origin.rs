@@ -94,6 +94,7 @@ struct OriginState {
     is_recording: AtomicBool,
     released: (Mutex<bool>, Condvar),
     down: AtomicBool,
+    listener: TcpListener,
     connections: AtomicUsize,
     connections_max: AtomicUsize,
     refused: AtomicUsize,
@@ -171,6 +172,7 @@ impl Origin {
             is_recording: AtomicBool::new(true),
             released: (Mutex::new(false), Condvar::new()),
             down: AtomicBool::new(false),
+            listener: listener.try_clone().unwrap(),
             connections: AtomicUsize::new(0),
             connections_max: AtomicUsize::new(usize::MAX),
             refused: AtomicUsize::new(0),
@@ -240,6 +242,12 @@ impl Origin {
     /// Sets whether the server closes connections without responding.
     pub fn set_down(&self, down: bool) {
         self.0.down.store(down, Ordering::SeqCst);
+    }
+
+    /// Makes the server refuse connections for the rest of the test. A node then counts it as unreachable.
+    pub fn stop_listening(&self) {
+        self.set_down(true);
+        rustix::net::shutdown(&self.0.listener, rustix::net::Shutdown::Read).unwrap();
     }
 
     /// Lets stalled responses continue.

@@ -27,6 +27,7 @@ pub const STATE_FILE_NAMES: &[&str] = &[
     "prefetched",
     "served",
     "site.keys",
+    "stale-period",
     "token",
     "traffic",
     "traffic-of-peers",

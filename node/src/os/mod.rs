@@ -14,6 +14,7 @@ pub mod net;
 pub mod netlink;
 pub mod process;
 pub mod rate;
+pub mod routing;
 pub mod sendfile;
 #[cfg(test)]
 pub(crate) mod simulation;

@@ -17,7 +17,7 @@ use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::{ResolvedUrl, root};
 use crate::rules::access::Route;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::stale_metadata::{MetadataKind, MetadataRequest, StaleCopyUse};
+use crate::rules::stale_metadata::{MetadataKind, MetadataRequest, StaleCopyUse, UplinkState};
 use crate::telemetry::Outcome;
 use crate::upstream::run_of_request;
 
@@ -90,15 +90,12 @@ impl ClientService {
         }
 
         // No probe is sent unless this future is awaited.
-        let may_be_stale = async {
-            match stale_copy_use {
-                StaleCopyUse::Always => true,
-                StaleCopyUse::WhileUplinkIsDown => self.is_uplink_down(&request).await,
-                StaleCopyUse::Never => false,
-            }
+        let uplink = async {
+            let depends_on_uplink = !matches!(stale_copy_use, StaleCopyUse::Always | StaleCopyUse::Never);
+            if depends_on_uplink { self.uplink_state(&request).await } else { UplinkState::Up }
         };
-        let may_be_stale = may_be_stale.boxed().shared();
-        let early_probe = may_be_stale.clone();
+        let uplink = uplink.boxed().shared();
+        let early_probe = uplink.clone();
         let probe_if_late = async move {
             tokio::time::sleep(WAIT_BEFORE_PROBING).await;
             early_probe.await;
@@ -121,7 +118,16 @@ impl ClientService {
             }
             return response;
         }
-        if may_be_stale.await {
+        let may_be_stale = match (stale_copy_use, uplink.await) {
+            (StaleCopyUse::Never, _) => false,
+            (StaleCopyUse::Always, _) | (_, UplinkState::Down) => true,
+            (StaleCopyUse::WhileUplinkMayBeDown, UplinkState::Unknown) => {
+                self.uplink_checks.is_known_to_be_unreachable(&request.url)
+                    && self.host_health.begin_or_continue_stale_period(&request.url)
+            }
+            (_, UplinkState::Up | UplinkState::Unknown) => false,
+        };
+        if may_be_stale {
             tracing::debug!(url = %request.url, ?facts, "serving stale metadata");
             if let Some(run) = run {
                 self.run_reports.record(run, RunEvent::Kept(named));
@@ -155,8 +161,8 @@ impl ClientService {
         response.outcome == Outcome::RefreshUnmodified && self.snapshots.has_held_update(&request.key, started_at)
     }
 
-    async fn is_uplink_down(&self, request: &ClientRequest) -> bool {
-        self.uplink_checks.is_uplink_down(&request.url, &self.mirrors_in_use(), &request.requester).await
+    async fn uplink_state(&self, request: &ClientRequest) -> UplinkState {
+        self.uplink_checks.uplink_state(&request.url, &self.mirrors_in_use(), &request.requester).await
     }
 
     /// Returns the upstream URLs of the known top-level metadata, beginning with the most recently requested.

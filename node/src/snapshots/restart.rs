@@ -1,42 +1,63 @@
-//! Keeps the record of which metadata each address has across a restart. A client can name a new mirror for each
-//! package, and only that record then shows which cached package it needs.
+//! Keeps two records across a restart.
 //!
-//! The file exists only while the node is stopped, so a crash cannot bring an outdated record back.
+//! * Which metadata each address has. A client can name a new mirror for each package, and only that record then shows
+//!   which cached package it needs.
+//! * When the stale metadata of an unreachable host is last served, so that a restart does not begin a new period.
+//!
+//! The files exist only while the node is stopped, so a crash cannot bring an outdated record back.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
 
 use super::RepositorySnapshots;
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 
-const FILE_NAME: &str = "client-versions";
+const VERSIONS_FILE_NAME: &str = "client-versions";
+const STALE_PERIOD_FILE_NAME: &str = "stale-period";
 
 /// This is more than a full table needs.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 impl RepositorySnapshots {
     pub async fn save_client_versions(&self, state_dir: &Path) {
-        let Ok(bytes) = postcard::to_stdvec(&self.0.client_generations.versions_by_address()) else { return };
-        let path = state_dir.join(FILE_NAME);
-        let save = move || replace_file(&path, &bytes, FileMode::Private, Durability::Unsynced);
-        if let Ok(Err(error)) = tasks::run_blocking("save the clients' versions", save).await {
-            tracing::warn!(%error, "cannot save which metadata the clients have");
+        save(state_dir.join(VERSIONS_FILE_NAME), self.0.client_generations.versions_by_address()).await;
+        if let Some(period) = self.0.host_health.stale_period() {
+            save(state_dir.join(STALE_PERIOD_FILE_NAME), period).await;
         }
     }
 
-    /// Loads and deletes the file. Without it, some cached packages may be downloaded again.
+    /// Loads and deletes the files. Without them, some cached packages may be downloaded again.
     pub async fn load_client_versions(&self, state_dir: &Path) {
-        let path = state_dir.join(FILE_NAME);
-        let take = move || {
-            let mut bytes = Vec::new();
-            File::open(&path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-            fs::remove_file(&path)?;
-            io::Result::Ok(bytes)
-        };
-        if let Ok(Ok(bytes)) = tasks::run_blocking("load the clients' versions", take).await {
+        if let Some(bytes) = take(state_dir.join(VERSIONS_FILE_NAME)).await {
             self.0.client_generations.restore(postcard::from_bytes(&bytes).unwrap_or_default());
         }
+        if let Some(bytes) = take(state_dir.join(STALE_PERIOD_FILE_NAME)).await {
+            self.0.host_health.restore_stale_period(postcard::from_bytes(&bytes).ok());
+        }
     }
+}
+
+async fn save(path: PathBuf, record: impl Serialize) {
+    let Ok(bytes) = postcard::to_stdvec(&record) else { return };
+    let write = move || {
+        if let Err(error) = replace_file(&path, &bytes, FileMode::Private, Durability::Unsynced) {
+            tracing::warn!(%error, "cannot save {}", path.display());
+        }
+    };
+    let _ = tasks::run_blocking("save a record for the next start", write).await;
+}
+
+/// Reads and deletes a file.
+async fn take(path: PathBuf) -> Option<Vec<u8>> {
+    let read = move || {
+        let mut bytes = Vec::new();
+        File::open(&path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        fs::remove_file(&path)?;
+        io::Result::Ok(bytes)
+    };
+    tasks::run_blocking("load a record of the last run", read).await.ok()?.ok()
 }

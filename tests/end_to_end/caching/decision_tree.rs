@@ -15,6 +15,13 @@ fn start_origin_and_node() -> (Origin, Node) {
     (origin, node)
 }
 
+/// Starts a node that shows its cached copy whenever upstream fails.
+fn start_origin_and_node_serving_stale() -> (Origin, Node) {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "[freshness]\nalways_serve_stale = true");
+    (origin, node)
+}
+
 #[test]
 fn non_repository_content_passes_through_unchanged_and_uncached() {
     let (origin, node) = start_origin_and_node();
@@ -103,7 +110,7 @@ fn miss_with_unreachable_upstream_gets_a_clear_error() {
 
 #[test]
 fn a_newer_version_replaces_the_old_one_only_when_it_is_whole() {
-    let (origin, node) = start_origin_and_node();
+    let (origin, node) = start_origin_and_node_serving_stale();
     let old = pseudo_random_bytes(1, 300_000);
     let new = pseudo_random_bytes(2, 400_000);
     origin.put(RELEASE_PATH, Page::new(old.clone()));
@@ -258,7 +265,7 @@ fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
 /// Simulates a captive portal that responds instead of upstream.
 #[test]
 fn captive_portal_page_does_not_replace_a_cached_file() {
-    let (origin, node) = start_origin_and_node();
+    let (origin, node) = start_origin_and_node_serving_stale();
     let body = pseudo_random_bytes(1, 100_000);
     for path in [DEB_PATH, RELEASE_PATH] {
         let url = origin.url(path);
@@ -286,7 +293,7 @@ fn captive_portal_page_does_not_replace_a_cached_file() {
 
 #[test]
 fn upstream_304_for_another_version_does_not_revalidate_the_cached_copy() {
-    let (origin, node) = start_origin_and_node();
+    let (origin, node) = start_origin_and_node_serving_stale();
     let old = pseudo_random_bytes(1, 100_000);
     let new = pseudo_random_bytes(2, 120_000);
     let newer = Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");

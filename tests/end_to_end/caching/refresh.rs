@@ -161,7 +161,7 @@ fn outage_serves_the_last_generation_whose_index_has_arrived() {
                 node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
             }
         }
-        origin.set_down(true);
+        origin.stop_listening();
         node.stop();
         node.run();
         let has_newest = format!("If-Modified-Since: {} GMT", http_date(5));

@@ -37,7 +37,7 @@ fn update_of_a_popular_package_is_prefetched() {
     let new = [package("vlc", 2, "", 300_000), package("rare", 2, "", 10_000), package("other", 1, "", 10)];
     publish_repository(&origin, 2, &new);
     wait_for_prefetcher(&node, 1);
-    origin.set_down(true);
+    origin.stop_listening();
     fetch_metadata(&node, &origin);
     assert_eq!(get(&node, &origin, "vlc", 2), new[0].body);
     assert_eq!((origin.body_bytes_sent("vlc_2_amd64.deb"), origin.body_bytes_sent("rare_2_amd64.deb")), (300_000, 0));
@@ -182,7 +182,7 @@ fn package_on_the_prepopulate_list_is_prefetched_before_the_first_client() {
     node.run();
     wait_for_prefetcher(&node, 3);
     assert_eq!((origin.body_bytes_sent("other_1_amd64.deb"), origin.body_bytes_sent("install.img")), (0, image.len()));
-    origin.set_down(true);
+    origin.stop_listening();
     fetch_metadata(&node, &origin);
     assert_eq!(get(&node, &origin, "vlc", 1), packages[0].body);
     assert_eq!(get(&node, &origin, "codec", 1), packages[1].body);

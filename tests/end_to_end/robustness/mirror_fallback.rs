@@ -14,11 +14,20 @@ fn start_node_for_mirrors(mirrors: &[Origin], package: &[u8]) -> Node {
     start_node_for_packages(mirrors, &[("tool", package)])
 }
 
+/// Like [`start_node_for_mirrors`], but the node serves its copy after a failure, and so never probes the other mirrors.
+fn start_node_serving_stale(mirrors: &[Origin], package: &[u8]) -> Node {
+    start_node_with_settings(mirrors, &[("tool", package)], "[freshness]\nalways_serve_stale = true\n")
+}
+
 fn start_node_for_packages(mirrors: &[Origin], packages: &[(&str, &[u8])]) -> Node {
+    start_node_with_settings(mirrors, packages, "")
+}
+
+fn start_node_with_settings(mirrors: &[Origin], packages: &[(&str, &[u8])], settings: &str) -> Node {
     mirrors.iter().for_each(|mirror| publish_deb_repository(mirror, 1, packages));
     let urls: Vec<_> = mirrors.iter().map(|mirror| mirror.url("/d")).collect();
     let addresses: Vec<_> = mirrors.iter().map(Origin::address).collect();
-    let node = Node::start(&addresses, &format!("[repos.lab]\nupstreams = {urls:?}\n"));
+    let node = Node::start(&addresses, &format!("{settings}[repos.lab]\nupstreams = {urls:?}\n"));
     fetch_metadata(&node, &mirrors[0]);
     node
 }
@@ -76,7 +85,7 @@ fn silent_mirror_is_shown_and_not_asked_first_for_the_next_package() {
 #[test]
 fn silence_of_one_mirror_is_not_recorded_for_another() {
     let mirrors = [(); 2].map(|()| Origin::start());
-    let node = start_node_for_mirrors(&mirrors, b"old build");
+    let node = start_node_serving_stale(&mirrors, b"old build");
     mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
     for _ in 0..2 {
         assert_eq!(node.get_with_headers(&mirrors[1].url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
@@ -192,6 +201,67 @@ fn pacman_without_a_hook_gets_a_stale_database_only_if_the_administrator_chooses
     assert_eq!(sync_database(&node, &mirrors), database_on(&mirrors[0]));
 }
 
+/// Starts a node that has cached the metadata of apt and pacman from `mirror`, which then becomes unreachable.
+fn start_node_with_unreachable_mirror(mirror: &Origin, config: &str) -> Node {
+    publish_deb_repository(mirror, 1, &[("tool", b"build")]);
+    publish_arch_repository(mirror, 1, b"build");
+    let node = Node::start(&["127.0.0.1"], config);
+    assert_eq!(statuses_of_metadata(&node, mirror), [200, 200]);
+    node.wait_for_objects(2);
+    mirror.stop_listening();
+    node
+}
+
+fn statuses_of_metadata(node: &Node, mirror: &Origin) -> [u16; 2] {
+    [RELEASE_PATH, DATABASE_PATH].map(|path| node.get(&mirror.url(path)).status)
+}
+
+#[test]
+fn stale_metadata_of_the_only_host_is_served_until_another_host_works() {
+    let [dead, working] = [(); 2].map(|()| Origin::start());
+    let node = start_node_with_unreachable_mirror(&dead, "");
+    assert_eq!(statuses_of_metadata(&node, &dead), [200, 200]);
+    publish_deb_repository(&working, 2, &[("tool", b"fix")]);
+    fetch_metadata(&node, &working);
+    assert_eq!(statuses_of_metadata(&node, &dead), [502, 502]);
+}
+
+#[test]
+fn stale_metadata_of_the_only_host_ends_after_its_period_despite_a_restart() {
+    let mirror = Origin::start();
+    let mut node = start_node_with_unreachable_mirror(&mirror, "");
+    assert_eq!(statuses_of_metadata(&node, &mirror), [200, 200]);
+    node.stop();
+    // The file has the length of the server's name, that name, and the end of the period, which now becomes 1970.
+    let file = node.dir().join("state/stale-period");
+    let saved = std::fs::read(&file).unwrap();
+    std::fs::write(&file, [&saved[..=mirror.address().len()], &[0]].concat()).unwrap();
+    node.run();
+    assert_eq!(statuses_of_metadata(&node, &mirror), [502, 502]);
+}
+
+#[test]
+fn stale_metadata_of_the_only_host_is_served_while_the_parent_proxy_cannot_reach_it() {
+    let proxy = Origin::start();
+    let url = format!("http://192.0.2.1{DATABASE_PATH}");
+    let node = Node::start(&[], &format!("proxy = 'http://{}'", proxy.address()));
+    proxy.put(&url, Page::new(b"database".into()));
+    assert_eq!(node.get(&url).status, 200);
+    node.wait_for_objects(1);
+    proxy.put(&url, Page::new(Vec::new()).with_status(503));
+    assert_eq!(node.get(&url).body, b"database");
+}
+
+#[test]
+fn named_repository_serves_stale_metadata_although_another_host_works() {
+    let [dead, other] = [(); 2].map(|()| Origin::start());
+    let node = start_node_with_unreachable_mirror(&dead, &format!("[repos.lab]\nupstreams = ['{}']", dead.url("")));
+    publish_deb_repository(&other, 1, &[("other", b"build")]);
+    fetch_metadata(&node, &other);
+    assert_eq!(statuses_of_metadata(&node, &dead), [502, 502]);
+    assert_eq!([RELEASE_PATH, DATABASE_PATH].map(|path| node.get(&format!("/lab{path}")).status), [200, 200]);
+}
+
 #[test]
 fn no_user_agent_or_earlier_request_makes_the_node_serve_stale_metadata() {
     let dead = Origin::start();
@@ -246,7 +316,7 @@ fn lagging_first_mirror_of_a_named_repository_does_not_speak_for_the_requested_o
 #[test]
 fn lagging_mirror_does_not_confirm_metadata_while_the_requested_one_is_slow() {
     let mirrors = [(); 2].map(|()| Origin::start());
-    let node = start_node_for_mirrors(&mirrors, b"old build");
+    let node = start_node_serving_stale(&mirrors, b"old build");
     publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
     mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
     let requests_before = mirrors[0].requests(RELEASE_PATH).len();
@@ -319,7 +389,9 @@ fn period_for_metadata_counts_only_for_the_mirror_that_has_confirmed_it() {
 
 #[test]
 fn metadata_from_a_peer_follows_the_rule_for_stale_copies_while_upstream_is_silent() {
-    for (path, agent, status) in [(RELEASE_PATH, "User-Agent: Debian APT-HTTP/1.3", 200), (DATABASE_PATH, PACMAN, 502)]
+    const MARKED_PACMAN: &str = "User-Agent: pacman/6.0.2 imirror-run/a1";
+    for (path, agent, status) in
+        [(RELEASE_PATH, "User-Agent: Debian APT-HTTP/1.3", 200), (DATABASE_PATH, MARKED_PACMAN, 502)]
     {
         let mirror = Origin::start();
         publish_deb_repository(&mirror, 1, &[("tool", b"build")]);
@@ -343,7 +415,7 @@ fn repository_without_inrelease_is_served_from_a_peer_during_an_outage() {
     let site = start_site_with_config(2, &mirror, "");
     assert_eq!(site[0].get(&mirror.url(&plain_release)).status, 200);
     wait_until_all_know_object_count(&site, 0, 1);
-    mirror.set_down(true);
+    mirror.stop_listening();
     assert_eq!(site[1].get(&mirror.url(RELEASE_PATH)).status, 404);
     assert_eq!(site[1].get(&mirror.url(&plain_release)).status, 200);
 }

@@ -2,10 +2,12 @@
 //!
 //! `records` stores why a server is avoided, and `outages` judges responses. `weaknesses` remembers why a mirror is
 //! tried later, and `repository_pauses` handles the rate limits of the repositories that build tools use.
+//! `sole_host` times an outage of the only known host.
 
 pub(super) mod outages;
 mod records;
 pub(super) mod repository_pauses;
+mod sole_host;
 mod weaknesses;
 
 use std::net::SocketAddr;
@@ -32,6 +34,7 @@ pub use outages::is_refusal_of_required_file;
 use outages::{HONOURED_RETRY_AFTER_MAX, PublicServers, is_overload_status, parse_retry_after};
 use records::{HEALTH_RECORD_TTL, HealthRecordKey, HealthRecordScope, HealthRecords, ServerHealth};
 use repository_pauses::RepositoryPauses;
+use sole_host::StalePeriod;
 use weaknesses::MirrorRecords;
 
 /// The longest pause in manifest requests that a registry can demand with `Retry-After`. It equals the six hours over
@@ -45,6 +48,7 @@ pub struct HostHealth {
     records: HealthRecords,
     mirror_records: MirrorRecords,
     public_servers: PublicServers,
+    stale_period: StalePeriod,
     /// Only a member of a site pauses repositories.
     repository_pauses: Option<RepositoryPauses>,
     /// Announces each outage once, at its start.
@@ -80,6 +84,7 @@ impl HostHealth {
             records: HealthRecords::new(clock.clone()),
             mirror_records: MirrorRecords::default(),
             public_servers: PublicServers::default(),
+            stale_period: StalePeriod::default(),
             repository_pauses,
             down_hosts,
             clock,
@@ -109,7 +114,9 @@ impl HostHealth {
                 records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL)
             }
         }
-        self.mirror_records.end_silence(&host_and_port(url));
+        let server = host_and_port(url);
+        self.mirror_records.end_silence(&server);
+        self.stale_period.record_response(&server, &response.via, response.status);
         let key = (HealthRecordScope::Url, url.to_string());
         match parse_retry_after(&response.headers, self.clock.now(), HONOURED_RETRY_AFTER_MAX) {
             Some(wait) if is_overload_status(response.status) && !access.is_private() => {
@@ -218,6 +225,26 @@ impl HostHealth {
         matches!(record.health, ServerHealth::Responding).then_some(record.since)
     }
 
+    /// Records that the server of `url` is the only known one and is unreachable. Returns whether its stale metadata may
+    /// still be served.
+    pub fn begin_or_continue_stale_period(&self, url: &Url) -> bool {
+        let now = self.clock.now();
+        let server = host_and_port(url);
+        let record = self.records.get(&(HealthRecordScope::Host, server.clone()));
+        let since = record.filter(|it| matches!(it.health, ServerHealth::Fault(_))).map_or(now, |it| it.since);
+        now < self.stale_period.begin_or_continue(&server, since)
+    }
+
+    /// Returns the only known server if it is unreachable, and when its stale metadata is last served.
+    pub fn stale_period(&self) -> Option<(String, Timestamp)> {
+        self.stale_period.get()
+    }
+
+    /// Continues the period that [`Self::stale_period`] has returned before a restart.
+    pub fn restore_stale_period(&self, period: Option<(String, Timestamp)>) {
+        self.stale_period.set(period);
+    }
+
     /// Returns whether `server` (`HOST:PORT`) has responded since the node started.
     pub fn has_responded(&self, server: &str) -> bool {
         self.records.has_responded(server)
@@ -226,6 +253,12 @@ impl HostHealth {
     /// Returns whether `server` (`HOST:PORT`) has responded, and its latest download did not fail.
     pub fn has_responded_without_error(&self, server: &str) -> bool {
         self.has_responded(server) && self.records.get(&(HealthRecordScope::ServerError, server.into())).is_none()
+    }
+
+    /// Returns whether the latest download from the server of `url` has got a 5xx status.
+    pub(super) fn has_recent_server_error(&self, url: &Url) -> bool {
+        let fault = self.records.unexpired_fault(&(HealthRecordScope::ServerError, host_and_port(url)));
+        fault.is_some_and(|fault| matches!(fault.cause, Cause::Status { status: 500.., .. }))
     }
 
     /// Returns whether any server has responded since the node started.

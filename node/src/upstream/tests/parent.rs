@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::repository::ResolvedUrl;
+use crate::rules::stale_metadata::UplinkState;
 
 #[tokio::test]
 async fn plain_http_goes_through_the_parent_in_absolute_form_on_one_connection() {
@@ -146,7 +147,9 @@ async fn probes_of_mirrors_bypass_the_cache_of_the_parent() {
     let upstream = upstream_with_config(&upstream_config(parent.as_parent_proxy(None)));
     let [failed, other] = ["http://a.example.org/", "http://b.example.org/"].map(|url| Url::parse(url).unwrap());
     let known = [ResolvedUrl { key: other.clone(), sources: vec![other] }];
-    assert!(upstream.uplink_checks.is_uplink_down(&failed, &known, &Requester::for_tests()).await);
+    let state = async |known| upstream.uplink_checks.uplink_state(&failed, known, &Requester::for_tests()).await;
+    assert_eq!(state(&known).await, UplinkState::Down);
+    assert_eq!(state(&[]).await, UplinkState::Unknown);
     assert_eq!(
         upstream.uplink_checks.has_any_mirror_file(&[failed], &HeaderMap::new(), &Requester::for_tests()).await,
         None
@@ -164,5 +167,6 @@ async fn mirror_that_bypasses_the_parent_does_not_show_a_working_uplink() {
     // All addresses are private, so only the route tells the mirrors apart.
     let [failed, other] = ["http://10.0.0.1/", "http://10.0.0.2/"].map(|url| Url::parse(url).unwrap());
     let known = [other, internal.url("/")].map(|url| ResolvedUrl { key: url.clone(), sources: vec![url] });
-    assert!(upstream_with_config(&config).uplink_checks.is_uplink_down(&failed, &known, &Requester::for_tests()).await);
+    let upstream = upstream_with_config(&config);
+    assert_eq!(upstream.uplink_checks.uplink_state(&failed, &known, &Requester::for_tests()).await, UplinkState::Down);
 }

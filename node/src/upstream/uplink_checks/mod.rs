@@ -28,9 +28,10 @@ use super::routes::Routes;
 use crate::config;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
-use crate::os::tasks;
+use crate::os::{net, routing, tasks};
 use crate::repository::ResolvedUrl;
 use crate::rules::access::{AccessRequest, Admitted, Route, is_private_address};
+use crate::rules::stale_metadata::UplinkState;
 use crate::telemetry::status::{MirrorWeakness, ParentProxyCheck, UplinkCheck};
 
 /// How long `is_reachable` waits for an upstream host to respond. The time is short because the script with which apt
@@ -139,11 +140,12 @@ impl UplinkChecks {
 
     /// Returns whether the uplink is down, after `requester` has requested `failed` in vain. `known` lists the other
     /// repositories that the node has.
-    pub async fn is_uplink_down(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> bool {
+    pub async fn uplink_state(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> UplinkState {
+        let probes = self.probe_known_servers(failed, known, requester).shared();
         tokio::select! {
-            true = self.is_parent_proxy_down(failed) => true,
-            true = self.are_all_servers_down(failed, known, requester) => true,
-            else => false,
+            true = self.is_parent_proxy_down(failed) => UplinkState::Down,
+            UplinkState::Down = probes.clone() => UplinkState::Down,
+            else => probes.await,
         }
     }
 
@@ -156,9 +158,9 @@ impl UplinkChecks {
         self.connector.dial_proxy(&parent.host, parent.port, ConnectDeadline::after(PROBE_TIMEOUT)).await.is_err()
     }
 
-    /// Returns whether neither the server of `failed` nor any other in `known` can be reached, and there is another.
-    async fn are_all_servers_down(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> bool {
-        let Ok(failed_admission) = requester.admission() else { return false };
+    /// Judges the uplink by whether the server of `failed` or any other in `known` can be reached.
+    async fn probe_known_servers(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> UplinkState {
+        let Ok(failed_admission) = requester.admission() else { return UplinkState::Up };
         let mut servers = BTreeSet::from([host_and_port(failed)]);
         let mut others = Vec::new();
         for ResolvedUrl { key, sources } in known {
@@ -166,23 +168,48 @@ impl UplinkChecks {
             let new = sources.iter().filter(|url| servers.insert(host_and_port(url)));
             others.extend(new.map(|url| (url, admitted.clone())));
         }
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        // A probe of the only host would be a further request to a mirror that may merely be slow.
         if others.is_empty() {
-            return false;
+            return if self.lacks_route_to(failed, deadline).await { UplinkState::Down } else { UplinkState::Unknown };
         }
         others.sort_by_cached_key(|(url, _)| self.is_server_down(url));
-        let deadline = Instant::now() + PROBE_TIMEOUT;
         let probed = others.into_iter().take(PROBED_SERVERS_MAX).chain([(failed, failed_admission.clone())]);
         let mut probes: FuturesUnordered<_> =
             probed.map(|(url, admitted)| self.shows_working_uplink(url, admitted, failed, deadline)).collect();
         let mut unreachable_servers = 0;
         while let Some(result) = probes.next().await {
             match result {
-                Some(true) => return false,
+                Some(true) => return UplinkState::Up,
                 Some(false) => unreachable_servers += 1,
                 None => {}
             }
         }
-        unreachable_servers > 1
+        if unreachable_servers > 1 || self.lacks_route_to(failed, deadline).await {
+            UplinkState::Down
+        } else {
+            UplinkState::Up
+        }
+    }
+
+    /// Returns whether recent requests have found the server of `url` down or silent. This sends no request.
+    pub fn is_known_to_be_unreachable(&self, url: &Url) -> bool {
+        // A proxy reports its own failure to connect as a server error.
+        let has_proxy_failed = self.routes.uses_parent_proxy(url) && self.host_health.has_recent_server_error(url);
+        self.is_server_down(url) || self.host_health.has_weakness(url, MirrorWeakness::Silent) || has_proxy_failed
+    }
+
+    /// Returns whether the node connects to the server of `url` directly, and its routing table has no route there.
+    async fn lacks_route_to(&self, url: &Url, deadline: Instant) -> bool {
+        if self.routes.uses_parent_proxy(url) || !self.routes.has_own_route(url.host(), url.port()) {
+            return false;
+        }
+        let addresses = timeout_at(deadline, self.routes.resolved_addresses(url.host())).await.unwrap_or_default();
+        // Without a route, the name server is usually unreachable too.
+        if addresses.is_empty() {
+            return net::default_route_source_address().is_none();
+        }
+        !addresses.into_iter().any(routing::has_route_to)
     }
 
     /// Returns whether the server of `url` is reached before `deadline`. Returns `None` for a server on the site's own
