@@ -66,7 +66,7 @@ impl ConcurrentVersions {
         }
         let is_sufficient = |other: FileVersion<'_>| match other.compare(offered, false) {
             VersionOrder::Same => !fetch.conditions.may_be_damaged,
-            VersionOrder::Older => fetch.conditions.is_top_level && !fetch.overrides_date_of(mirror, other.headers),
+            VersionOrder::Older => fetch.conditions.is_top_level && !fetch.prefers_despite_date(mirror, other.headers),
             VersionOrder::Newer => false,
         };
 

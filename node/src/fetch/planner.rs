@@ -91,6 +91,7 @@ impl FetchPlanner {
             cached: None,
             trusts_dates: true,
             is_retry: false,
+            is_for_hook: false,
             prefetch: None,
             requester,
             attempts: None,

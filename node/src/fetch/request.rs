@@ -65,6 +65,8 @@ pub(crate) struct FetchRequest {
     pub(crate) trusts_dates: bool,
     /// Whether `cached` has already been preferred to an older version, so that upstream's older version now counts.
     pub(crate) is_retry: bool,
+    /// Whether a hook has requested the file, and must get the version on its own mirror even if that is older.
+    pub(crate) is_for_hook: bool,
     /// Whether a build tool has requested the file.
     pub(crate) is_for_build_tool: bool,
     /// The prefetch options, or `None` if this fetch is not a prefetch.
@@ -180,6 +182,17 @@ impl FetchRequest {
             && self.prefetch.is_none()
             && self.preferred_mirror.as_ref().or(self.sources.first()) == Some(mirror)
             && find_supplier(copy, std::slice::from_ref(mirror)).is_none()
+    }
+
+    /// Returns whether the top-level metadata on `mirror` counts whatever its date. A publisher can withdraw an update by
+    /// restoring the previous files, which looks the same as a lagging server.
+    pub(crate) fn accepts_older_version_from(&self, mirror: &Url) -> bool {
+        self.is_for_hook && self.conditions.is_top_level && self.own_mirror() == Some(mirror)
+    }
+
+    /// Returns whether the version on `mirror` replaces `copy` although it has an earlier `Last-Modified`.
+    pub(crate) fn prefers_despite_date(&self, mirror: &Url, copy: &HeaderMap) -> bool {
+        self.accepts_older_version_from(mirror) || self.overrides_date_of(mirror, copy)
     }
 
     /// Returns the index of the source that is on the same mirror as `file`, another file of the same repository.

@@ -349,7 +349,7 @@ impl ResponseEvaluator {
         let has_multiple_etags = fetch.trusts_dates && has_several_etags(&entry.head.headers);
         let is_same_server = fetch.is_from_only_server(source, final_url) && !has_multiple_etags;
         let version = entry.version_identifiers().compare(their_version, is_same_server);
-        if version == VersionOrder::Older && fetch.overrides_date_of(source, &entry.head.headers) {
+        if version == VersionOrder::Older && fetch.prefers_despite_date(source, &entry.head.headers) {
             return Some(VersionOrder::Newer);
         }
         if version == VersionOrder::Same && !fetch.has_reliable_validators(entry.version_identifiers()) {

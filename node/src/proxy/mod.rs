@@ -108,7 +108,8 @@ pub struct ClientRequest {
     pub client: Option<ClientConnection>,
     /// The digest that the client expects of a package or of `repomd.xml`, if it has stated one.
     pub stated_digest: Option<Digest>,
-    /// Whether a confirmation counts only if it is requested after this request has arrived.
+    /// Whether a confirmation counts only if it is requested after this request has arrived. This is set for the
+    /// metadata that a hook requests.
     pub needs_new_confirmation: bool,
     /// Attributes the resulting upstream requests to this client.
     pub requester: Requester,
@@ -205,7 +206,15 @@ impl Proxy {
         let requester = request.requester.clone();
         let fetch = self.0.planner.new_fetch_for(resolved, needed.clone(), FetchPurpose::Client);
         let stated_digest = request.stated_digest.clone();
-        FetchRequest { headers, trusts_dates, requester, stated_digest, ..fetch.for_client_of(request.named_mirror()) }
+        let is_for_hook = request.needs_new_confirmation;
+        FetchRequest {
+            headers,
+            trusts_dates,
+            requester,
+            stated_digest,
+            is_for_hook,
+            ..fetch.for_client_of(request.named_mirror())
+        }
     }
 
     /// Handles a request. Errors are converted into error responses.

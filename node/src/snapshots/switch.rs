@@ -2,8 +2,8 @@
 //! (`InRelease`, `repomd.xml`), with the package indexes that it lists.
 //!
 //! New top-level metadata is downloaded under a temporary key, so that the old version stays available. The new version
-//! is served unless its signature is invalid, it comes from a lagging mirror, or the mirror lacks a file that it lists
-//! (`consistency.rs`). If the repository has a metalink, `metalinks.rs` chooses the version.
+//! is served unless its signature is invalid, it comes from a lagging mirror that no hook has named, or the mirror lacks
+//! a file that it lists (`consistency.rs`). If the repository has a metalink, `metalinks.rs` chooses the version.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -53,7 +53,8 @@ impl RepositorySnapshots {
         // A lagging mirror must not hide an update or a withdrawal at the mirror that supplied the cached version.
         // The retry accepts an earlier date, because the switch itself verifies a withdrawal.
         let supplier = others[0].clone();
-        let mut retry = FetchRequest { sources: others, named_mirror: None, is_retry: true, ..fetch.clone() };
+        let mut retry =
+            FetchRequest { sources: others, named_mirror: None, is_retry: true, is_for_hook: false, ..fetch.clone() };
         retry.plan = retry.plan.without_peers();
         let result = tokio::select! {
             biased;
@@ -225,8 +226,8 @@ impl RepositorySnapshots {
 
         // Check the new metadata's age and listed files. Metadata that cannot be parsed is served without these checks.
         if let (Some(listing), Some(cached)) = (listing, &fetch.cached) {
-            if generations.is_older_than_served_metadata(url, &listing) && !self.is_withdrawn(fetch, from, cached).await
-            {
+            let is_older = generations.is_older_than_served_metadata(url, &listing);
+            if is_older && !accepts_older_version(fetch, from) && !self.is_withdrawn(fetch, from, cached).await {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 if let MetadataSource::Mirror(mirror) = from {
                     fetch.requester.record_older_version(mirror);
@@ -278,8 +279,13 @@ impl RepositorySnapshots {
             && !matches!(from, MetadataSource::Mirror(mirror) if fetch.overrides_date_of(mirror, &served.head.headers));
         let is_older = has_earlier_date
             || listing.is_some_and(|listing| generations.is_older_than_served_metadata(&fetch.url, listing));
-        if is_older || served.object == entry.object { Some(served) } else { None }
+        let keeps_newer = is_older && !accepts_older_version(fetch, from);
+        if keeps_newer || served.object == entry.object { Some(served) } else { None }
     }
+}
+
+fn accepts_older_version(fetch: &FetchRequest, from: &MetadataSource) -> bool {
+    matches!(from, MetadataSource::Mirror(mirror) if fetch.accepts_older_version_from(mirror))
 }
 
 /// Returns the cache key under which `fetch` downloads a new version of top-level metadata.

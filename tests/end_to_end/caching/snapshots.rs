@@ -256,6 +256,28 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
 }
 
 #[test]
+fn hook_gets_the_older_metadata_of_its_mirror_and_other_clients_keep_the_newer() {
+    for is_named in [false, true] {
+        let [own, other] = [(); 2].map(|()| Origin::start());
+        let config = format!("[repos.lab]\nupstreams = {:?}\n", [other.url("/d"), own.url("/d")]);
+        let node = Node::start(&[own.address(), other.address()], if is_named { &config } else { "" });
+        for mirror in [&own, &other] {
+            publish_deb_repository(mirror, 2, &[("hello", b"bad update")]);
+        }
+        let mut client = Client::connect(&node);
+        let (digest, _) = client.get_release(&own);
+        client.get_packages(&own, &digest);
+
+        publish_deb_repository(&own, 1, &[("hello", b"good build")]);
+        assert_eq!(client.get_release(&own).1, 2, "{is_named}");
+        for mirror in [&own, &other, &own] {
+            let path = format!("/-/live/{}{RELEASE_PATH}", mirror.address());
+            assert_eq!(node.get(&path).body, *mirror.page(RELEASE_PATH).body, "{is_named}");
+        }
+    }
+}
+
+#[test]
 fn update_is_withdrawn_only_by_the_mirror_that_supplied_it() {
     for mirrors_preserve_dates in [true, false] {
         let first = Origin::start();
