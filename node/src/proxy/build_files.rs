@@ -21,9 +21,7 @@ use crate::fetch::copy_into_cache;
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
-use crate::rules::build_files::{
-    RecordedStatus, cache_url_for_request, has_custom_header, may_be_alias, names_web_page, varies_by_custom_header,
-};
+use crate::rules::build_files::{RecordedStatus, cache_url_for_request, may_be_alias, names_web_page};
 use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
 use crate::store::NewObjectMetadata;
 use crate::telemetry::Outcome;
@@ -33,23 +31,17 @@ use crate::upstream::{Request, resolve_reference};
 /// seconds.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(10);
 
-struct BuildResponse {
-    response: ProxyResponse,
-    /// Whether upstream has seen none of the client's headers, so that the response holds for all clients.
-    is_anonymous: bool,
-}
-
 impl Proxy {
-    /// Serves a GET or HEAD request without recognisable credentials.
+    /// Serves a GET or HEAD request without credentials or unknown headers.
     pub(super) async fn serve_build_file(&self, request: ClientRequest) -> Result<ProxyResponse, Fault> {
         let Some(key) = cache_url_for_request(&request.key, &request.headers) else {
             return self.pass_through(request, None).await;
         };
         let is_named = self.0.repos.configured_name_for_url(&request.key).is_some();
         let request = &ClientRequest { key, ..request };
-        let mut serving = Box::pin(self.serve_shared_or_with_login(request));
+        let mut serving = Box::pin(self.serve_shared_build_file(request));
         if !is_named || RequestDirectives::from_headers(&request.headers).only_if_cached {
-            return Ok(serving.await?.response);
+            return serving.await;
         }
         if self.is_upstream_still_down(request).await
             && let Some(response) = self.repeat_recorded_status(request).await
@@ -68,12 +60,12 @@ impl Proxy {
                 serving.await
             }
         };
-        let status = result.as_ref().map_or_else(Fault::http_status, |served| served.response.status);
+        let status = result.as_ref().map_or_else(Fault::http_status, |response| response.status);
         if is_temporary_failure(status) {
-            return self.repeat_recorded_status(request).await.map_or(result.map(|served| served.response), Ok);
+            return self.repeat_recorded_status(request).await.map_or(result, Ok);
         }
-        let BuildResponse { mut response, is_anonymous } = result?;
-        if is_anonymous && status.is_success() && response.outcome != Outcome::Stale && may_be_alias(&request.key) {
+        let mut response = result?;
+        if status.is_success() && response.outcome != Outcome::Stale && may_be_alias(&request.key) {
             // The shared request has followed any redirects. Only for the download of a file is that what the client needs.
             let is_web_page = has_html_content_type(&response.headers);
             if is_web_page && response.outcome == Outcome::Pass && !names_web_page(&request.key) {
@@ -85,49 +77,23 @@ impl Proxy {
         }
         // Gradle uses this header to verify a local copy, but a recorded status has no headers. Without the header,
         // Gradle requests the checksum file, which is then cached for an outage.
-        if request.method == Method::HEAD && is_anonymous && response.outcome == Outcome::Pass {
+        if request.method == Method::HEAD && response.outcome == Outcome::Pass {
             response.headers.remove("x-checksum-sha1");
         }
-        self.update_recorded_status(request, response.status, response.outcome, is_anonymous).await;
+        self.update_recorded_status(request, response.status, response.outcome).await;
         Ok(response)
     }
 
-    /// Serves the file from the site's shared download, which lacks the client's headers. If upstream refuses that
-    /// download and one of those headers can be a login, or if `Vary` names such a header, forwards the client's own
-    /// request instead.
-    async fn serve_shared_or_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
+    /// Serves the file from the site's shared download.
+    async fn serve_shared_build_file(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
         let classification = self.0.repos.classify(&request.key);
-        let is_up = || self.0.host_health.known_outage_error(&request.url).is_none();
-        let mut response = match self.serve_with_mismatch_retry(request, &classification).await {
-            // A gateway can redirect the anonymous request to a login service that the node cannot reach.
-            Err(_) if has_custom_header(&request.headers) && is_up() => return self.forward_with_login(request).await,
-            result => result?,
-        };
-        let is_refused = matches!(response.status.as_u16(), 302 | 303 | 307 | 400..=404);
-        // A login page cannot be told from a directory listing, and is cached like one.
-        let is_login_page = (response.outcome == Outcome::Pass || names_web_page(&request.key))
-            && has_html_content_type(&response.headers);
-        let may_need_login = (is_refused || is_login_page) && has_custom_header(&request.headers);
-        if may_need_login || varies_by_custom_header(&request.headers, &response.headers) {
-            drop(response);
-            return self.forward_with_login(request).await;
-        }
+        let mut response = self.serve_with_mismatch_retry(request, &classification).await?;
         // Maven would return a load balancer's cookie with its further requests, which would then bypass the cache. A
         // redirect or a refusal can begin a login, and keeps its cookie.
         if matches!(response.status.as_u16(), 200..=299 | 304 | 404 | 410 | 429) {
             response.headers.remove(SET_COOKIE);
         }
-        Ok(BuildResponse { response: response.verify_if_empty().await?, is_anonymous: true })
-    }
-
-    async fn forward_with_login(&self, request: &ClientRequest) -> Result<BuildResponse, Fault> {
-        let mut response = self.pass_through(request.clone(), None).await?;
-        // A reverse proxy's header, such as `X-Real-IP`, can make an anonymous request look like a login. Maven would
-        // return a cookie from the 404 with its further requests, which would then bypass the cache.
-        if response.status == StatusCode::NOT_FOUND {
-            response.headers.remove(SET_COOKIE);
-        }
-        Ok(BuildResponse { response, is_anonymous: false })
+        response.verify_if_empty().await
     }
 
     /// Forwards the client's own request, and returns the response if it redirects within the repository. Gradle follows
@@ -181,25 +147,18 @@ impl Proxy {
     }
 
     /// Records upstream's response if it has left no file in the cache, and purges any record that it contradicts.
-    async fn update_recorded_status(
-        &self,
-        request: &ClientRequest,
-        status: StatusCode,
-        outcome: Outcome,
-        is_anonymous: bool,
-    ) {
-        let is_public_head = request.method == Method::HEAD && is_anonymous;
+    async fn update_recorded_status(&self, request: &ClientRequest, status: StatusCode, outcome: Outcome) {
         let current = match (status.as_u16(), outcome) {
             (_, Outcome::Hit | Outcome::MemoryHit | Outcome::Stale) => return,
             (404 | 410, _) => Some(RecordedStatus::Missing),
-            (200, Outcome::Pass) if is_public_head => Some(RecordedStatus::Exists),
+            (200, Outcome::Pass) if request.method == Method::HEAD => Some(RecordedStatus::Exists),
             _ => None,
         };
         for recorded in RecordedStatus::ALL {
             let Some(url) = recorded.cache_url(&request.key) else { continue };
             if current == Some(recorded) && recorded.is_safe_to_repeat(&request.key) {
                 self.store_record(url).await;
-            } else if recorded == RecordedStatus::Exists && status.is_success() && is_anonymous {
+            } else if recorded == RecordedStatus::Exists && status.is_success() {
                 // The file replaces this node's record. A peer's record is still true.
                 let _ = self.0.store.remove(url.key_hash()).await;
             } else if self.is_cached_in_site(&url).await {

@@ -20,15 +20,15 @@ use http::HeaderMap;
 
 use super::{ClientRequest, Proxy, ProxyResponse};
 use crate::family::classify_url;
-use crate::rules::carries_credentials;
+use crate::rules::may_select_content;
 
 impl Proxy {
     /// Handles a GET or HEAD request for `/by-digest/…`. `request.key` must be the URL under which the file is cached:
     /// the upstream URL from the request, followed by the digest.
     pub async fn handle_by_digest(&self, mut request: ClientRequest) -> ProxyResponse {
-        // Remove the client's credentials, because the file will be cached and served to any client that requests its
-        // digest.
-        let public_headers = request.headers.iter().filter(|(name, _)| !carries_credentials(name));
+        // Remove the client's credentials and unknown headers, because the file will be cached and served to any client
+        // that requests its digest.
+        let public_headers = request.headers.iter().filter(|(name, _)| !may_select_content(name));
         request.headers = public_headers.map(|(name, value)| (name.clone(), value.clone())).collect::<HeaderMap>();
         let downloads = &self.0.downloads;
         if !downloads.is_downloading(&request.key.key_hash())

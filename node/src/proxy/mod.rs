@@ -78,7 +78,7 @@ use crate::rules::build_files::own_label;
 use crate::rules::copies::{Permit, Requirement};
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::{FetchPurpose, carries_credentials, hops};
+use crate::rules::{FetchPurpose, carries_credentials, hops, may_select_content};
 use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, ServedMetadata, WaitingRequest};
 use crate::store::Store;
 use crate::telemetry::{Outcome, Telemetry};
@@ -262,10 +262,12 @@ impl Proxy {
             classification.class = ContentClass::Package;
             classification.family = Some(Family::Python);
         }
-        // A request with credentials bypasses the cache and the peers.
-        let has_credentials = request.headers.keys().any(carries_credentials);
+        // A request with credentials or an unknown header bypasses the cache and the peers. A registry responds only to
+        // a token, so a request without one needs the node's.
+        let is_personal =
+            if classification.family == Some(Family::Containers) { carries_credentials } else { may_select_content };
         let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
-        let is_cacheable_request = is_get_or_head && !has_credentials;
+        let is_cacheable_request = is_get_or_head && !request.headers.keys().any(is_personal);
         if classification.family != Some(Family::Python) && self.0.repos.is_build_file(&request.key) {
             if is_cacheable_request {
                 return Box::pin(self.serve_build_file(request)).await;

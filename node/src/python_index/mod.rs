@@ -9,9 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use http::header::{
-    ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT,
-};
+use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::index_page::{
     INDEX_PAGE_BYTES_MAX, LinkDestination, LinkFragments, PageRewriteError, REWRITTEN_PAGE_BYTES_MAX, decompress_page,
@@ -35,7 +33,7 @@ use crate::rules::copies::Requirement;
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::version::conditional_headers;
-use crate::rules::{hops, packages};
+use crate::rules::{hops, may_select_content, packages};
 use crate::store::{CacheEntry, NewObjectMetadata, Store};
 use crate::telemetry::Outcome;
 use crate::upstream::{Request, UpstreamClient, UpstreamResponse};
@@ -127,9 +125,11 @@ impl PythonIndexPages {
         let headers = hops::cdn_loop_headers(&request.headers);
         let fetch = self.planner.new_fetch(resolved, expected, FetchPurpose::Node);
         let fetch = FetchRequest { cached: cached.clone(), headers, requester: request.requester.clone(), ..fetch };
-        // A response to a request with credentials must not be cached or shared.
-        if let Some(credentials) = request.headers.get(AUTHORIZATION) {
-            let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);
+        // A response to a request with credentials or an unknown header must not be cached or shared. A cookie is the
+        // node's, because the client has the node as its index.
+        let personal = request.headers.iter().filter(|(name, _)| may_select_content(name) && *name != COOKIE);
+        let headers: HeaderMap = personal.map(|(name, value)| (name.clone(), value.clone())).collect();
+        if !headers.is_empty() {
             let response = self.request_page_from_upstream(&fetch, accept, headers).await?;
             return Ok(Some(self.proxy.forward_buffered_response(
                 request,

@@ -4,12 +4,11 @@
 //! One URL can have several cache entries: one for each [`Form`], and a [`RecordedStatus`]. Their URLs end with a query
 //! parameter of the node's own, so they are stored and shared like any other file.
 
-use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderName};
+use http::header::{ACCEPT, ACCEPT_ENCODING};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use percent_encoding::percent_decode_str;
 
 use super::access::Secret;
-use super::variant::vary_members;
 use crate::content::Url;
 use crate::family::{ContentClass, Family, UrlClassification, belongs_to_one_version, classify_url, has_maven_layout};
 
@@ -183,24 +182,6 @@ pub fn without_own_labels(mut url: &str) -> &str {
 fn with_own_label(url: &Url, label: &str) -> Option<Url> {
     let separator = if url.query().is_some() { '&' } else { '?' };
     Url::parse(&format!("{url}{separator}{OWN_PARAMETER}{label}")).ok()
-}
-
-/// Returns whether a request has a header that build tools and proxies do not send by default, and that can therefore be
-/// a gateway's login.
-pub fn has_custom_header(headers: &HeaderMap) -> bool {
-    !headers.keys().all(|name| is_usual_header(name.as_str()))
-}
-
-/// Returns whether upstream states that its response depends on one of the request's custom headers.
-pub fn varies_by_custom_header(request: &HeaderMap, response: &HeaderMap) -> bool {
-    let mut names = vary_members(response).filter_map(|name| HeaderName::from_bytes(name).ok());
-    names.any(|name| request.contains_key(&name) && !is_usual_header(name.as_str()))
-}
-
-fn is_usual_header(name: &str) -> bool {
-    const USUAL_PREFIXES: [&str; 7] = ["accept", "cache-", "if-", "npm-", "pacote-", "proxy-", "x-forwarded-"];
-    const USUAL_NAMES: &str = "cdn-loop connection content-length expires host http2-settings keep-alive pragma range referer te upgrade user-agent via";
-    USUAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || USUAL_NAMES.split(' ').any(|it| it == name)
 }
 
 #[cfg(test)]

@@ -24,7 +24,8 @@
 //! different servers.
 //!
 //! [`Provenance`] describes where the bytes of a download come from, and `reading` what a client may read of them.
-//! [`stale_metadata`] decides when an error is better than a stale copy.
+//! [`stale_metadata`] decides when an error is better than a stale copy, and `request_headers` which requests for
+//! repository content bypass the cache.
 
 pub mod access;
 mod age;
@@ -41,6 +42,7 @@ mod provenance;
 pub mod quirks;
 pub mod ranges;
 pub mod reading;
+mod request_headers;
 pub mod resume;
 mod reuse;
 mod shared_request;
@@ -53,6 +55,7 @@ pub mod version;
 pub use age::{RequestResponseTimes, current_age, freshness_lifetime};
 pub use fetch_plan::{FetchConditions, FetchPlan, FetchPurpose};
 pub use provenance::Provenance;
+pub use request_headers::may_select_content;
 pub use reuse::{CacheDecision, RevalidationFailure, StoredResponse, decide_cached_response_use, permit_after_error};
 pub use shared_request::{carries_credentials, is_conditional_or_partial, shareable_request_headers};
 pub use storing::{

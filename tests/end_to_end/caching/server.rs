@@ -80,9 +80,9 @@ fn fast_path_response_matches_the_normal_response() {
             assert_eq!(response_headers(&mut second, apk), with_keep_alive);
             assert_eq!(response_headers(&mut second, &format!("Connection: keep-alive\r\n{apk}")), expected);
         }
-        // An unknown request header makes the node use its full HTTP server (hyper) instead of the shortcut for
+        // An uncommon request header makes the node use its full HTTP server (hyper) instead of the shortcut for
         // repeated hits.
-        assert_eq!(response_headers(&mut second, "X-Else: 1\r\n"), expected);
+        assert_eq!(response_headers(&mut second, "DNT: 1\r\n"), expected);
         assert_eq!(response_headers(&mut second, apk), with_keep_alive);
         let mut raw = std::net::TcpStream::connect(node.address()).unwrap();
         let get = format!("GET {target} HTTP/1.1\r\nHost: {}\r\n\r\n", node.address());

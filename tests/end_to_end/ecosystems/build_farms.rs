@@ -201,13 +201,18 @@ fn login_in_an_unknown_header_reaches_the_gateway_and_is_not_cached() {
 }
 
 #[test]
-fn login_header_is_forwarded_if_the_anonymous_request_ends_in_a_redirect_loop() {
-    let (origin, site) = start_site(&[], "");
+fn unknown_header_gets_its_own_build_and_leaves_the_cached_one() {
+    let (origin, site) = start_site(&[], "keep_fresh = \"1d\"");
     origin.set_handler(|request| {
-        let page = Page::new(b"PK".into());
-        if request.headers.contains_key("badge") { page } else { page.with_status(302).with_header("Location: /login") }
+        Page::new(if request.headers.contains_key("x-customer") { "PK licensed" } else { "PK trial" }.into())
     });
-    assert_eq!(request(&site[0], "GET", JAR, "Badge: 1").body, b"PK");
+    for path in [JAR, "/tool-1.0-1.noarch.rpm"] {
+        for _ in 0..2 {
+            assert_eq!(request(&site[0], "GET", path, "X-Customer: a").body, b"PK licensed");
+            assert_eq!(request(&site[0], "GET", path, "Npm-Command: ci").body, b"PK trial");
+        }
+    }
+    assert_eq!(origin.requests(JAR).len(), 3);
 }
 
 #[test]
@@ -362,13 +367,11 @@ fn silent_server_counts_as_down_after_requests_for_recorded_404s() {
 }
 
 #[test]
-fn head_request_with_a_custom_header_is_recorded_unless_it_has_needed_that_header() {
+fn head_request_is_recorded_unless_it_has_an_unknown_header() {
     let (origin, site) = start_site(&[], "");
-    origin.set_handler(|request| {
-        let is_allowed = request.path == POM || request.headers.contains_key("x-real-ip");
-        Page::new(b"PK".into()).with_status(if is_allowed { 200 } else { 401 })
-    });
-    let build = || [POM, JAR].map(|path| request(&site[0], "HEAD", path, "X-Real-IP: 192.0.2.1").status);
+    origin.set_handler(|_| Page::new(b"PK".into()));
+    let requests = [(POM, "X-Real-IP: 192.0.2.1"), (JAR, "Badge: 1")];
+    let build = || requests.map(|(path, header)| request(&site[0], "HEAD", path, header).status);
     assert_eq!(build(), [200, 200]);
     origin.set_down(true);
     assert_eq!(build(), [200, 502]);

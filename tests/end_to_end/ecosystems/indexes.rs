@@ -263,6 +263,13 @@ fn links_to_other_hosts_are_not_rewritten_in_a_password_protected_index_page() {
 }
 
 #[test]
+fn unknown_header_reaches_the_index() {
+    let (index, node) = start_index_and_node(Page::new("<a href='/a.whl'>".into()));
+    assert_eq!(get_index_page(&node, &index, &[ACCEPT_JSON, "X-Customer: a"]).status, 200);
+    assert_eq!(index.requests(INDEX_PAGE_PATH)[0].headers["x-customer"], "a");
+}
+
+#[test]
 fn client_that_accepts_only_html_gets_html() {
     let (index, node) = start_index_and_node(Page::new("<html>".into()).with_header("Content-Type: text/html"));
     let html = "application/vnd.pypi.simple.v1+html";
