@@ -15,6 +15,8 @@ use crate::telemetry::Outcome;
 
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 
+const PASSED_THROUGH_SITE: &str = "the request has already passed through a node of this site";
+
 /// Maximum number of proxies in `Via`. No legitimate proxy chain is this long.
 const VIA_ENTRIES_MAX: usize = 32;
 
@@ -24,8 +26,11 @@ pub(crate) struct NodeHeaderIdentity {
     name: String,
     /// The identifier in `CDN-Loop` that all nodes of this site (cluster) share.
     site: String,
-    /// This node's `Via` entry, in the form `1.1 NAME (imirror)`.
+    /// This node's `Via` entry in responses, in the form `1.1 NAME (imirror)`.
     pub(crate) via: HeaderValue,
+    /// The `Via` entry in requests. It has the site's identifier, because a node's name is usually its host name, which
+    /// upstream must not learn.
+    request_via: HeaderValue,
     cdn_loop: HeaderValue,
 }
 
@@ -36,14 +41,15 @@ impl NodeHeaderIdentity {
             HeaderValue::try_from(text)
                 .map_err(|_| Fault::internal("this node's name has characters that are not allowed in an HTTP header"))
         };
-        Ok(Self { via: value(&format!("1.1 {name} (imirror)"))?, cdn_loop: value(&site)?, name: name.to_owned(), site })
+        let via = |name: &str| value(&format!("1.1 {name} (imirror)"));
+        Ok(Self { via: via(name)?, request_via: via(&site)?, cdn_loop: value(&site)?, name: name.to_owned(), site })
     }
 
     /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. Requests that the node makes to fill its cache do
     /// not copy the client's `Via`, because the same Squid can be both the node's client and its parent proxy, and
     /// Squid responds with 403 to a request that has its own name in `Via`. `CDN-Loop` is preserved in every request.
     pub(crate) fn add_via_and_cdn_loop(&self, headers: &mut HeaderMap) {
-        append_via(headers, &self.via);
+        append_via(headers, &self.request_via);
         headers.append(CDN_LOOP, self.cdn_loop.clone());
     }
 
@@ -93,6 +99,7 @@ impl NodeHeaderIdentity {
                 Some(name) if name == self.name => {
                     return loop_error(format!("the request has already passed through this node, {name}"));
                 }
+                Some(name) if name == self.site => return loop_error(PASSED_THROUGH_SITE.to_owned()),
                 Some(name) if is_site_node(name) => {
                     return loop_error(format!("the request comes from {name}, a node of this site"));
                 }
@@ -103,7 +110,7 @@ impl NodeHeaderIdentity {
         let mut cdn =
             headers.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(split_list_members);
         if cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
-            loop_error("the request has already passed through a node of this site".to_owned())
+            loop_error(PASSED_THROUGH_SITE.to_owned())
         } else {
             Ok(())
         }
@@ -197,7 +204,7 @@ mod tests {
         }
         headers.insert(COOKIE, HeaderValue::from_static("secret"));
         let headers = ours.loop_detection_headers(&headers);
-        assert_eq!(headers[VIA], "1.1 a, 1.1 b (c), 1.1 d, 1.1 lab1 (imirror)");
+        assert_eq!(headers[VIA], "1.1 a, 1.1 b (c), 1.1 d, 1.1 imirror-b1946ac92492d234 (imirror)");
         assert!(!headers.contains_key(COOKIE));
         for hidden in [VIA, CDN_LOOP] {
             let mut rest = headers.clone();

@@ -292,9 +292,10 @@ fn runs_of_apt_on_one_workstation_do_not_wait_for_each_other_at_the_server() {
     std::thread::scope(|scope| {
         scope.spawn(|| download(&slow));
         site[0].wait_for(|| !origin.requests(&slow).is_empty());
-        assert_eq!(download(&pool_path("other")).body.len(), 300_000);
+        let response = download(&pool_path("other"));
         origin.release_stalled_responses();
+        assert_eq!(response.body.len(), 300_000);
+        // A workstation that is kept waiting downloads the package itself.
+        assert!(response.header("cache-status").unwrap().starts_with("lab1;"), "{:?}", response.headers);
     });
-    // A workstation that is kept waiting downloads the package itself.
-    assert!(origin.requests(&pool_path("other")).iter().all(|request| request.headers["via"].contains("lab1")));
 }

@@ -245,7 +245,7 @@ fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
         assert_eq!(squid.wait_for_log_entry(&origin.url(escaped), times)[8], "HIER_DIRECT/127.0.0.2");
     }
     assert_eq!(origin.body_bytes_sent("_1_amd64.deb"), body.len());
-    assert!(origin.requests(escaped)[0].headers["via"].contains("lab1 (imirror)"));
+    assert!(origin.requests(escaped)[0].headers["via"].contains("(imirror)"));
     origin.put("/index.html", Page::new(b"hello".to_vec()));
     assert_body(&squid.get(&origin.url("/index.html")), b"hello");
     assert_eq!(squid.wait_for_log_entry(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");

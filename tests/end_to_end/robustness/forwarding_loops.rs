@@ -48,7 +48,9 @@ fn request_that_already_passed_through_the_site_is_refused() {
         assert_eq!(nodes[0].get_with_headers(&origin.url("/index.html"), &[header]).status, 200, "{header}");
     }
     let [package, page] = [DEB_PATH, "/index.html"].map(|path| origin.requests(path)[0].headers.clone());
-    assert_eq!((&*package["via"], &package["cdn-loop"]), ("1.1 lab1 (imirror)", &format!("imirror-{id}")));
+    assert_eq!(package["via"], format!("1.1 imirror-{id} (imirror)"));
+    assert_eq!(package["cdn-loop"], format!("imirror-{id}"));
+    assert!(package.values().all(|value| !value.contains("lab1")), "{package:?}");
     assert!(page["via"].starts_with("1.1 lab7 (imirror), ") && page["cdn-loop"].ends_with(&id), "{page:?}");
 }
 
@@ -191,7 +193,7 @@ fn loop_through_a_squid_rewrite_is_detected() {
     let response = squid.get(&origin.url(DEB_PATH));
     assert_eq!((response.status, response.body == body), (200, true), "{}", body_text(&response));
     assert_eq!(origin.requests(DEB_PATH).len(), 1);
-    assert!(origin.requests(DEB_PATH)[0].headers["via"].contains("lab1 (imirror), 1.1 squid.example.org"));
+    assert!(origin.requests(DEB_PATH)[0].headers["via"].contains("(imirror), 1.1 squid.example.org"));
     let direct =
         request(squid.address(), "GET", &origin.url("/b_1_all.deb"), origin.address(), &["Via: 1.1 lab9 (imirror)"]);
     assert_eq!(direct.status, 404);
