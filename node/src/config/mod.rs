@@ -216,7 +216,7 @@ section! {
         Site other: NonRepositoryContentPolicy = "pass",
             |key| key.parse_string(units::parse_non_repository_policy,
                 "\"pass\" or \"rfc9111\"");
-        /// Serve cached metadata to every client while its mirror fails. dnf, pacman and zypper without a hook then
+        /// Serve cached metadata to every client while its mirror fails. apt, dnf, pacman and zypper without a hook then
         /// miss the updates on their other mirrors, so set this only if each client has one mirror.
         Site always_serve_stale: bool = false, ConfigKeyReader::parse_bool;
     }

@@ -86,6 +86,13 @@ impl Components {
         let mut blocked = self.upstream.routes.blocked_hops();
         blocked.retain(|(hop, ..)| outages.iter().all(|(host, _)| host != hop));
         let mut unreachable = describe(outages, cause_and_details);
+        if let Some((server, end)) = self.upstream.host_health.stale_period().filter(|(_, end)| self.clock.now() < *end)
+        {
+            let note = format!(", so its cached metadata is served until {}; ", end.format_local_to_minute());
+            for line in unreachable.iter_mut().filter(|line| line.starts_with(&format!("{server}: "))) {
+                *line = line.replacen("; ", &note, 1);
+            }
+        }
         unreachable.extend(blocked.into_iter().map(|(hop, fault, server)| {
             format!("{hop}: {}{}{}", cause_and_details(&fault), Health::DETOUR, self.site.node_display_name(server))
         }));

@@ -308,9 +308,10 @@ fn server_downloads_for_a_workstation_only_what_its_rules_permit() {
         });
         site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
         fetch_metadata(&site[1], &origin);
-        assert_eq!(site[1].get(&origin.url(&pool_path("first"))).body.len(), 300_000);
-        let requests = origin.requests(&pool_path("first"));
-        assert!(requests.iter().all(|it| it.headers["via"].contains(downloader)), "{restriction:?}: {requests:?}");
+        let response = site[1].get(&origin.url(&pool_path("first")));
+        assert_eq!(response.body.len(), 300_000);
+        let caches = response.header("cache-status").unwrap();
+        assert!(caches.starts_with(downloader), "{restriction:?}: {caches}");
     }
 }
 

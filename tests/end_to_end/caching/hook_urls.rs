@@ -248,7 +248,7 @@ fn hooks_direct_request_through_a_proxy_never_gets_a_stale_copy() {
     let mark = ["User-Agent: Debian APT-HTTP/1.3 imirror-run/a1"];
     assert_eq!(node.get_with_headers(&url, &mark).status, 200);
     assert_eq!(mirror.requests(RELEASE_PATH)[0].headers["user-agent"], "Debian APT-HTTP/1.3");
-    mirror.set_down(true);
+    mirror.stop_listening();
     assert_eq!([node.get_with_headers(&url, &mark).status, node.get(&url).status], [502, 200]);
 }
 

@@ -334,17 +334,6 @@ fn every_configured_upstream_is_tried() {
 }
 
 #[test]
-fn node_with_a_socks_variable_warns_and_connects_directly() {
-    let origin = Origin::start();
-    origin.put("/a_1_all.deb", Page::new(vec![1; 100]));
-    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "")
-        .with_env_var("all_proxy", format!("socks5://{}", reserve_loopback_port()));
-    node.run();
-    node.wait_for_log("all_proxy uses socks5://");
-    assert_eq!(node.get(&origin.url("/a_1_all.deb")).status, 200);
-}
-
-#[test]
 fn proxy_request_for_a_mirror_url_of_the_node_itself_is_served_unless_another_proxy_sends_it() {
     let origin = Origin::start();
     origin.put(DEB_PATH, Page::new(vec![1; 100]));

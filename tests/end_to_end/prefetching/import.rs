@@ -193,7 +193,7 @@ fn copy_of_the_cache_directory_serves_apt_without_an_uplink() {
     let mut connected = Node::start(&[origin.address()], "");
     download(&connected, "connected");
     connected.stop();
-    origin.set_down(true);
+    origin.stop_listening();
     let mut isolated = Node::new(reserve_loopback_port(), &[origin.address()], "");
     run_command(Command::new("cp").arg("-a").arg(connected.dir().join("cache")).arg(isolated.dir()));
     isolated.run();
