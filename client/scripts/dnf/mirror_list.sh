@@ -8,8 +8,9 @@
 # of `use_list_entry` and `use_only_node`, and $why on failure.
 map_list() {
   is_cacheable "$list" yes list && list_at_node "$list" || return
-  # The node sends dnf's weekly `countme` request, unless the URL forbids it.
-  case $countme:$at in 1:*) ;; *\?*) at="$at&countme=0" ;; *) at="$at?countme=0" ;; esac
+  # The node sends dnf's weekly `countme` request only if the URL has `countme=1`.
+  case $at in *\?*) at="$at&countme=" ;; *) at="$at?countme=" ;; esac
+  case $countme in 1) at=${at}1 ;; *) at=${at}0 ;; esac
   base_urls=$upstream_urls list_on_node=$at
   map_list_within $UPSTREAM_TIMEOUT 10 && return
   # The short timeouts suit a machine without internet access. Before bypassing the cache, allow dnf's own timeout.

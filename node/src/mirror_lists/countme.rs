@@ -2,7 +2,7 @@
 //!
 //! Distributions count their installations through the `countme=N` parameter, which dnf adds to one mirror list request
 //! per week (see `countme` in dnf.conf(5)). A client whose base URL points at this node never requests the mirror list,
-//! so it would not be counted otherwise. A client opts out with `countme=0` in the query of its base URL.
+//! so it would not be counted otherwise. A client opts in with `countme=1` in the query of its base URL.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -377,8 +377,8 @@ impl ClientService {
         }
         let admitted = self.admit_lookup(recorder.client().address, Route::MirrorList, list)?;
         let repo = self.mirror_lists.repository_for_mirror_list(list).await?;
-        let has_opted_out = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "countme=0"));
-        if matches!(rest, "/" | metalink::REPOMD_PATH) && !has_opted_out {
+        let has_opted_in = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "countme=1"));
+        if matches!(rest, "/" | metalink::REPOMD_PATH) && has_opted_in {
             self.countme.send_weekly_countme(
                 list,
                 &admitted,

@@ -117,7 +117,7 @@ fn listed_mirror_list_gets_countme_and_its_unlisted_mirror_is_prefetched() {
     on_restricted_nodes("", |node, proxy| {
         proxy.put(&format!("{LISTED}/list"), Page::new(format!("{UNLISTED}/\n").into_bytes()));
         assert_update_is_prefetched_from_unlisted_host(node, proxy, "/-/list/http/192.0.2.1/list/-");
-        assert_eq!(get(node, "/-/list/http/192.0.2.1/list/-/"), 200);
+        assert_eq!(get(node, "/-/list/http/192.0.2.1/list/-/?countme=1"), 200);
         node.wait_for(|| !proxy.requests(&format!("{LISTED}/list?countme=1")).is_empty());
     });
 }

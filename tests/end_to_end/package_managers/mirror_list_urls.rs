@@ -162,17 +162,21 @@ fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
     mirror.put(&format!("/lab{REPOMD_PATH}"), Page::new(b"root".to_vec()));
     let countme_requests = || lists.requests(&format!("/metalink{MIRROR_LIST_QUERY}&countme=1"));
     let agent = "libdnf (Fedora Linux 43; generic; Linux.x86_64)";
-    let request_repomd = |node: &Node, agent: &str| {
+    let request_with_query = |node: &Node, agent: &str, query: &str| {
         let headers = [format!("User-Agent: {agent}")];
         let response = request(
             &node.address(),
             "GET",
-            &node_path_for_mirror_list(&lists, "/metalink", REPOMD_PATH),
+            &(node_path_for_mirror_list(&lists, "/metalink", REPOMD_PATH) + query),
             "any",
             &[&headers[0]],
         );
         assert_eq!(response.body, b"root");
     };
+    let request_repomd = |node: &Node, agent: &str| request_with_query(node, agent, "&countme=1");
+    // If either request were counted, its user agent would be the one that upstream gets this week.
+    request_with_query(&node, "libdnf (without consent)", "");
+    request_with_query(&node, "libdnf (without consent)", "&countme=0");
     request_repomd(&node, "curl/8.15.0");
     request_repomd(&node, agent);
     node.wait_for(|| countme_requests().len() == 1);
