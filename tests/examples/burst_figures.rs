@@ -77,6 +77,8 @@ fn start_nodes(count: usize, mirror: &Mirror) -> Vec<Node> {
     let addresses: Vec<_> = (0..count).map(|_| reserve_loopback_port()).collect();
     let fill_node = |index| {
         let node = configure_site_node(index, &addresses, &[&mirror.address], "");
+        // In a session of its own, the node shares the CPU with this program instead of with each of its threads.
+        let node = node.wrapped_in(&["setsid"]);
         let mut node = node.with_env_var("IMIRROR_CACHE_SIZE", "20GiB").with_shipped_lease_timeout();
         node.run();
         (0..CACHED_FILE_COUNT).for_each(|file| assert_eq!(node.get(&mirror.cached_url(file)).status, 200));

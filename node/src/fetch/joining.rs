@@ -26,7 +26,7 @@ use super::waiters::FetchWork;
 use super::{
     ActiveDownloads, CachingPolicy, Download, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey, SharedOutcome,
 };
-use crate::os::tasks;
+use crate::os::{tasks, turns};
 use crate::store::Store;
 use crate::upstream::HostHealth;
 
@@ -153,6 +153,9 @@ impl Fetcher {
             Ok(slot) => slot,
             Err(fault) => return FetchOutcome::Failed(fault),
         };
+        if slot.is_some() {
+            turns::wait_for_turn().await;
+        }
         let outcome = work(fetch.clone()).await;
         if let FetchOutcome::Downloading(download) = &outcome {
             download.hold_slot(slot);

@@ -22,4 +22,5 @@ pub mod tasks;
 pub mod terminal;
 #[cfg(test)]
 pub(crate) mod test_process;
+pub mod turns;
 pub mod workers;

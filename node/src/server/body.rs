@@ -16,6 +16,7 @@ use http_body::{Body, Frame, SizeHint};
 use super::meter::ResponseRecorder;
 use crate::fault::{Cause, Fault};
 use crate::fetch::DownloadReader;
+use crate::os::turns;
 use crate::proxy::{Proxy, RemainingBodySegments, ResponseContent, StoredContent};
 use crate::upstream::UpstreamBody;
 
@@ -76,7 +77,8 @@ impl ResponseBody {
         };
         let bytes = match &self.source {
             BodySource::Stored(stored) => stored.blob.try_read_bytes(range, now())?,
-            BodySource::Partial(reader) => reader.bytes_without_waiting(range)?,
+            // The first piece leaves with the headers. Each further one waits for its turn.
+            BodySource::Partial(reader) if self.recorder.sent_bytes() == 0 => reader.bytes_without_waiting(range)?,
             _ => return None,
         };
         self.register_file_for_sendfile();
@@ -224,6 +226,7 @@ async fn read_from_download(
     range: Range<u64>,
 ) -> (BodySource, Result<Option<Bytes>, Fault>) {
     let next = reader.next_chunk(range).await;
+    turns::wait_for_turn().await;
     (BodySource::Partial(reader), next)
 }
 

@@ -136,8 +136,9 @@ const REMEMBERED_OVERSIZED_DOWNLOADS_MAX: usize = 1024;
 /// Maximum number of remembered files that were served without being cached.
 const REMEMBERED_PASSED_ON_FILES_MAX: usize = 16 * 1024;
 
-/// Maximum number of threads that write and hash downloads. Each holds 2 to 3 MiB of memory.
-pub(crate) const WRITER_THREADS_MAX: usize = 16;
+/// Maximum number of threads that write and hash downloads. Under load, more would take the CPU from the threads that
+/// serve clients.
+pub(crate) const WRITER_THREADS_MAX: usize = 8;
 
 /// The store counts as stalled if its writers have had work for this long without completing a single step. A busy disk
 /// completes some step much sooner, and apt and dnf have waited only a third of their timeout by then.

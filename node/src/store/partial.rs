@@ -336,9 +336,14 @@ impl PartialObject {
         self.lock_received_ranges().first_gap(within)
     }
 
-    /// Returns received bytes without copying or blocking. Returns `None` if they have not arrived or if
-    /// [`Self::read_bytes`] must copy them from the file.
+    /// Returns received bytes that can be sent without copying or blocking. Returns `None` if they have not arrived or if
+    /// [`Self::read_bytes`] must read them from the file, as it must for a reader that has fallen far behind.
     pub fn try_read_bytes(&self, range: Range<u64>) -> Option<Bytes> {
+        let is_cached = self.mapping().is_none_or(|mapping| mapping.is_in_page_cache(range.clone()));
+        if is_cached { self.received_bytes(range) } else { None }
+    }
+
+    fn received_bytes(&self, range: Range<u64>) -> Option<Bytes> {
         (self.end_of_received_data_at(range.start) >= range.end).then(|| self.file.try_read_bytes(range))?
     }
 
@@ -351,7 +356,7 @@ impl PartialObject {
             let end = usize::try_from(range.end);
             start.is_ok_and(|start| end.is_ok_and(|end| mapping.has_valid_pages_in_memory(&(start..end))))
         });
-        if is_in_memory { self.try_read_bytes(range) } else { None }
+        if is_in_memory { self.received_bytes(range) } else { None }
     }
 
     /// Returns received bytes that are safe to access directly. Copies them from the file if necessary, which blocks.
@@ -361,6 +366,12 @@ impl PartialObject {
         }
         if self.end_of_received_data_at(range.start) < range.end {
             return Err(Fault::internal("the requested bytes of the download have not arrived yet"));
+        }
+        // A copy would stay in memory until a slow client has read it.
+        if self.mapping().is_some_and(|mapping| mapping.load_into_page_cache(range.clone()).is_ok())
+            && let Some(bytes) = self.bytes_if_in_memory(range.clone())
+        {
+            return Ok(bytes);
         }
         let mut bytes = vec![0; usize::try_from(range.end - range.start).unwrap_or(0)];
         let read = self.ensure_file()?.file.read_exact_at(&mut bytes, range.start);
