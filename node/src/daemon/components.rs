@@ -180,7 +180,7 @@ impl Components {
         )?;
         let fetch = FetchComponents::new(&node);
         let snapshots = RepositorySnapshots::new(&node, &fetch, Some(mirror_lists.clone()));
-        snapshots.load_client_versions(&config.state_dir).await;
+        snapshots.load_after_restart(&config.state_dir).await;
         let proxy = Proxy::new(&node, &fetch, snapshots.clone());
         let registries = RegistryCache::new(&node, &fetch, proxy.clone());
         let python_pages = PythonIndexPages::new(&node, &fetch, proxy.clone());
@@ -378,7 +378,7 @@ impl Components {
         self.statistics.share_and_save_before_leaving().await;
         self.site.leave().await;
         self.statistics.save_traffic_history().await;
-        self.snapshots.save_client_versions(&self.config.state_dir).await;
+        self.snapshots.save_for_restart(&self.config.state_dir).await;
         let store = self.store.clone();
         let _ = tasks::run_blocking("close the store", move || store.close()).await;
         if let Some(log) = self.telemetry.access_log() {

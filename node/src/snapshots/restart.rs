@@ -23,7 +23,7 @@ const STALE_PERIOD_FILE_NAME: &str = "stale-period";
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 impl RepositorySnapshots {
-    pub async fn save_client_versions(&self, state_dir: &Path) {
+    pub async fn save_for_restart(&self, state_dir: &Path) {
         save(state_dir.join(VERSIONS_FILE_NAME), self.0.client_generations.versions_by_address()).await;
         if let Some(period) = self.0.host_health.stale_period() {
             save(state_dir.join(STALE_PERIOD_FILE_NAME), period).await;
@@ -31,7 +31,7 @@ impl RepositorySnapshots {
     }
 
     /// Loads and deletes the files. Without them, some cached packages may be downloaded again.
-    pub async fn load_client_versions(&self, state_dir: &Path) {
+    pub async fn load_after_restart(&self, state_dir: &Path) {
         if let Some(bytes) = take(state_dir.join(VERSIONS_FILE_NAME)).await {
             self.0.client_generations.restore(postcard::from_bytes(&bytes).unwrap_or_default());
         }
