@@ -56,6 +56,7 @@ fn main() {
         let download = |package: usize| {
             let client = package / PACKAGES_PER_CLIENT;
             let [high, low] = u16::try_from(client).unwrap().to_be_bytes();
+            yield_cpu_to_watchers();
             start.wait();
             let stream = connect_from([127, 1, high, low], nodes[client % node_count].address().parse().unwrap());
             mirror.download_and_check(stream, package).inspect_err(|error| eprintln!("p{package}: {error}")).is_ok()
@@ -150,6 +151,7 @@ impl Mirror {
         });
         let server = mirror.clone();
         thread::spawn(move || {
+            yield_cpu_to_watchers();
             for stream in listener.incoming().flatten() {
                 let server = server.clone();
                 thread::spawn(move || server.respond(&stream));
@@ -213,6 +215,11 @@ impl Mirror {
         }
         Ok(())
     }
+}
+
+/// Lowers the priority of this thread and its later children, so that a hit's time is not spent waiting for them.
+fn yield_cpu_to_watchers() {
+    rustix::process::setpriority_process(None, 19).unwrap();
 }
 
 fn package_bytes() -> usize {

@@ -153,10 +153,9 @@ impl Fetcher {
             Ok(slot) => slot,
             Err(fault) => return FetchOutcome::Failed(fault),
         };
-        if slot.is_some() {
-            turns::wait_for_turn().await;
-        }
-        let outcome = work(fetch.clone()).await;
+        let work = pin!(work(fetch.clone()));
+        // A revalidation can still end as a hit.
+        let outcome = if slot.is_some() { turns::take_turns(work).await } else { work.await };
         if let FetchOutcome::Downloading(download) = &outcome {
             download.hold_slot(slot);
         }

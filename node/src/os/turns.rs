@@ -1,38 +1,101 @@
 //! Keeps the work of thousands of misses from filling the runtime's queue, in which hits would wait behind all of it.
 
-use std::sync::LazyLock;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll, Wake, Waker};
 
-use tokio::sync::{mpsc, oneshot};
+use futures_util::task::AtomicWaker;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 
 use super::tasks;
 
-/// This many waiting tasks continue before the runtime looks for other work again.
+/// This many waiting futures are polled before the runtime looks for other work again.
 const TURNS_PER_ROUND: usize = 8;
 
-/// The tasks that wait for their turn, oldest first. A turn is never returned, so no task can keep it from the others.
-static WAITING: LazyLock<mpsc::UnboundedSender<oneshot::Sender<()>>> = LazyLock::new(|| {
-    let (sender, waiting) = mpsc::unbounded_channel();
-    tasks::spawn("hand out turns", hand_out_turns(waiting));
-    sender
-});
+/// How often the runtime polls the sockets after a full round. One poll returns only a few events, and that of a new
+/// request can be behind thousands of others.
+const POLLS_PER_ROUND: usize = 32;
 
-/// Lets other requests run first if many tasks are waiting here. Call this before each expensive step of a miss.
-pub async fn wait_for_turn() {
-    if tasks::is_serving_thread() {
-        let (sender, turn) = oneshot::channel();
-        let _ = WAITING.send(sender);
-        let _ = turn.await;
+/// With more tasks than this waiting for a serving thread, those threads are short of CPU time.
+const QUEUED_TASKS_MAX: usize = 2 * TURNS_PER_ROUND;
+
+static QUEUE: LazyLock<TurnQueue> = LazyLock::new(TurnQueue::start);
+static WAITING_COUNT: AtomicUsize = AtomicUsize::new(0);
+
+/// The futures that have been woken and wait for their turn, oldest first. A turn is never returned, so no future can keep
+/// it from the others.
+#[derive(Clone)]
+struct TurnQueue(mpsc::UnboundedSender<Arc<Participant>>);
+
+struct Participant {
+    queue: TurnQueue,
+    is_queued: AtomicBool,
+    has_turn: AtomicBool,
+    task: AtomicWaker,
+}
+
+/// Runs a part of a miss. Whenever `work` can continue, other requests go first if many misses are waiting.
+pub async fn take_turns<F: Future>(work: Pin<&mut F>) -> F::Output {
+    if tasks::is_serving_thread() { QUEUE.run(work).await } else { work.await }
+}
+
+/// Returns whether the serving threads of `runtime` cannot keep up with their tasks.
+pub fn are_serving_threads_behind(runtime: &Handle) -> bool {
+    WAITING_COUNT.load(Ordering::Relaxed) + runtime.metrics().global_queue_depth() > QUEUED_TASKS_MAX
+}
+
+impl TurnQueue {
+    fn start() -> Self {
+        let (sender, waiting) = mpsc::unbounded_channel();
+        tasks::spawn("hand out turns", hand_out_turns(waiting));
+        Self(sender)
+    }
+
+    async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
+        let participant = Arc::new(Participant {
+            queue: self.clone(),
+            is_queued: AtomicBool::new(false),
+            has_turn: AtomicBool::new(false),
+            task: AtomicWaker::new(),
+        });
+        let waker = Waker::from(participant.clone());
+        waker.wake_by_ref();
+        poll_fn(|cx| {
+            participant.task.register(cx.waker());
+            if participant.has_turn.swap(false, Ordering::AcqRel) {
+                work.as_mut().poll(&mut Context::from_waker(&waker))
+            } else {
+                Poll::Pending
+            }
+        })
+        .await
     }
 }
 
-async fn hand_out_turns(mut waiting: mpsc::UnboundedReceiver<oneshot::Sender<()>>) {
+impl Wake for Participant {
+    fn wake(self: Arc<Self>) {
+        if !self.is_queued.swap(true, Ordering::AcqRel) {
+            WAITING_COUNT.fetch_add(1, Ordering::Relaxed);
+            let _ = self.queue.0.send(self.clone());
+        }
+    }
+}
+
+async fn hand_out_turns(mut waiting: mpsc::UnboundedReceiver<Arc<Participant>>) {
     let mut round = Vec::new();
     while waiting.recv_many(&mut round, TURNS_PER_ROUND).await > 0 {
-        let is_full = round.len() == TURNS_PER_ROUND;
-        for turn in round.drain(..) {
-            let _ = turn.send(());
+        let polls = if round.len() == TURNS_PER_ROUND { POLLS_PER_ROUND } else { 0 };
+        WAITING_COUNT.fetch_sub(round.len(), Ordering::Relaxed);
+        for participant in round.drain(..) {
+            // Reading the flag makes everything visible that has happened before the wake-ups that it has absorbed.
+            participant.is_queued.swap(false, Ordering::AcqRel);
+            participant.has_turn.store(true, Ordering::Release);
+            participant.task.wake();
         }
-        if is_full {
+        for _ in 0..polls {
             // The runtime resumes this task only after it has run the woken tasks and polled the sockets.
             tokio::task::yield_now().await;
         }
@@ -42,27 +105,43 @@ async fn hand_out_turns(mut waiting: mpsc::UnboundedReceiver<oneshot::Sender<()>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use futures_util::FutureExt;
+    use futures_util::future::join_all;
+    use std::pin::pin;
+    use tokio::sync::watch;
 
     #[tokio::test]
-    async fn other_task_runs_after_one_round_of_many_waiting_tasks() {
-        let (sender, waiting) = mpsc::unbounded_channel();
+    async fn other_task_waits_for_one_round_although_many_futures_were_woken_first() {
+        let queue = TurnQueue::start();
+        let (release, released) = watch::channel(false);
         let finished = Arc::new(AtomicUsize::new(0));
-        let misses: Vec<_> = (0..1000)
-            .map(|_| {
-                let (turn_sender, turn) = oneshot::channel();
-                sender.send(turn_sender).unwrap();
-                let finished = finished.clone();
-                tasks::spawn("miss", async move { turn.await.map(|()| finished.fetch_add(1, Ordering::Relaxed)) })
-            })
-            .collect();
-        tasks::spawn("hand out turns", hand_out_turns(waiting));
+        let start_miss = |_| {
+            let queue = queue.clone();
+            let mut released = released.clone();
+            let finished = finished.clone();
+            let work = async move {
+                released.wait_for(|is_released| *is_released).await.unwrap();
+                finished.fetch_add(1, Ordering::Relaxed);
+            };
+            tasks::spawn("miss", async move { queue.run(pin!(work)).await })
+        };
+        let misses: Vec<_> = (0..1000).map(start_miss).collect();
+        tokio::task::yield_now().await;
 
-        let finished_before_hit = tasks::spawn("hit", async move { finished.load(Ordering::Relaxed) }).await.unwrap();
-        assert!(finished_before_hit <= TURNS_PER_ROUND);
-        for (number, miss) in misses.into_iter().enumerate() {
-            assert_eq!(miss.await.unwrap(), Ok(number));
-        }
+        release.send_replace(true);
+        let seen_by_hit = finished.clone();
+        let hit = tasks::spawn("hit", async move { seen_by_hit.load(Ordering::Relaxed) });
+        assert!(hit.await.unwrap() <= TURNS_PER_ROUND);
+        join_all(misses).await;
+        assert_eq!(finished.load(Ordering::Relaxed), 1000);
+    }
+
+    #[tokio::test]
+    async fn futures_that_are_no_longer_polled_keep_nobody_from_a_turn() {
+        let queue = TurnQueue::start();
+        let mut neglected: Vec<_> = (0..100).map(|_| async { queue.run(pin!(async {})).await }.boxed()).collect();
+        neglected.iter_mut().for_each(|future| assert!(future.now_or_never().is_none()));
+
+        assert_eq!(queue.run(pin!(async { 7 })).await, 7);
     }
 }

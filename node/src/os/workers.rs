@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use super::tasks;
+use super::{tasks, turns};
 
 /// A queue of futures that at most `threads_max` threads of the runtime's blocking pool serve. Cloning it is cheap.
 #[derive(Clone)]
@@ -82,10 +82,11 @@ impl WorkerPool {
 
     fn enqueue(&self, job: Arc<Job>) {
         let runtime = job.runtime.clone();
+        let threads_max = self.threads_max_now(&runtime);
         let mut state = self.state.lock();
         state.ready.push_back(job);
         state.progressed_at.get_or_insert_with(real_time);
-        if state.threads < self.threads_max {
+        if state.threads < threads_max {
             state.threads += 1;
             drop(state);
             let pool = self.clone();
@@ -95,19 +96,29 @@ impl WorkerPool {
         }
     }
 
+    /// The kernel shares the CPU equally among threads, so a busy pool would starve the threads that serve clients.
+    fn threads_max_now(&self, runtime: &Handle) -> usize {
+        if turns::are_serving_threads_behind(runtime) {
+            self.threads_max.min(runtime.metrics().num_workers())
+        } else {
+            self.threads_max
+        }
+    }
+
     fn serve_until_idle(&self) {
+        let runtime = Handle::current();
         let mut woken = None;
-        while let Some(job) = self.next_job(woken) {
+        while let Some(job) = self.next_job(woken, self.threads_max_now(&runtime)) {
             woken = job.poll().then_some(job);
         }
     }
 
-    /// Queues the job that was `woken` during its poll, and takes the oldest job. If there is none, the calling thread is
-    /// deregistered and must leave.
-    fn next_job(&self, woken: Option<Arc<Job>>) -> Option<Arc<Job>> {
+    /// Queues the job that was `woken` during its poll, and takes the oldest job. If there is none, or the pool has
+    /// too many threads, the calling thread is deregistered and must leave.
+    fn next_job(&self, woken: Option<Arc<Job>>, threads_max: usize) -> Option<Arc<Job>> {
         let mut state = self.state.lock();
         state.ready.extend(woken);
-        let next = state.ready.pop_front();
+        let next = if state.threads <= threads_max { state.ready.pop_front() } else { None };
         if next.is_none() {
             state.threads -= 1;
         }

@@ -4,7 +4,7 @@
 //! or the network allocates one boxed future.
 
 use std::ops::Range;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -225,8 +225,7 @@ async fn read_from_download(
     mut reader: Box<DownloadReader>,
     range: Range<u64>,
 ) -> (BodySource, Result<Option<Bytes>, Fault>) {
-    let next = reader.next_chunk(range).await;
-    turns::wait_for_turn().await;
+    let next = turns::take_turns(pin!(reader.next_chunk(range))).await;
     (BodySource::Partial(reader), next)
 }
 

@@ -47,6 +47,8 @@
 //! | the places for [disk jobs](tasks::run_disk_job) | a lookup, a read or another single call | the locks above, and the disk | a queue |
 //! | the locks above | a thread of the previous two rows, or of the store | the disk, and the index writer thread | a queue |
 //!
+//! A miss also waits for its turn on the serving threads (`os/turns.rs`), but a turn is not held.
+//!
 //! The writers and the disk jobs are separate, so a hit from the disk does not queue behind downloads. Together they leave
 //! much of the runtime's blocking pool free. The threads that serve clients take none of the locks above, which debug builds
 //! check, so hits from memory and the health check work while the disk has stalled. The queues of the access log and of the
@@ -136,8 +138,7 @@ const REMEMBERED_OVERSIZED_DOWNLOADS_MAX: usize = 1024;
 /// Maximum number of remembered files that were served without being cached.
 const REMEMBERED_PASSED_ON_FILES_MAX: usize = 16 * 1024;
 
-/// Maximum number of threads that write and hash downloads. Under load, more would take the CPU from the threads that
-/// serve clients.
+/// Maximum number of threads that write and hash downloads. The pool uses fewer while the serving threads need the CPU.
 pub(crate) const WRITER_THREADS_MAX: usize = 8;
 
 /// The store counts as stalled if its writers have had work for this long without completing a single step. A busy disk

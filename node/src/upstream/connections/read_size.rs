@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The bytes that one read on each busy connection may take together.
 const TOTAL_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Smaller reads cost too much CPU time. A read of this size does not fill a buffer of 32 KiB.
-const READ_BYTES_MIN: u64 = 28 * 1024;
+/// Smaller reads cost too much CPU time. A read of this size does not fill a buffer of 16 KiB.
+const READ_BYTES_MIN: u64 = 15 * 1024;
 
 static SHARE_COUNT: AtomicU64 = AtomicU64::new(0);
 
