@@ -81,6 +81,7 @@ class Node:
         self.binary, self.directory = binary, directory
         self.certificate, self.config = directory / "upstream.pem", directory / "imirror.toml"
         self.environment = {"IMIRROR_CONFIG": str(self.config), "SSL_CERT_FILE": str(self.certificate)}
+        self.environment["IMIRROR_CLIENTS_WEB_UI"] = "127.0.0.1"
         with socket.create_server(("127.0.0.1", 0)) as unused:
             self.address = f"127.0.0.1:{unused.getsockname()[1]}"
 

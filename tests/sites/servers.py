@@ -117,6 +117,7 @@ def start_parent_proxy(machine: Machine, logs: Path) -> Daemon:
 def start_node(machine: Machine, role: str, size: int, token: str, proxy: str | None, logs: Path) -> Daemon:
     name = machine.host.name
     settings = f'name = "{name}"\nrole = "{role}"\ncache_size = "{size}B"\nsite.token = "{token}"\n'
+    settings += 'clients.web_ui = ["127.0.0.1"]\n'
     machine.write("/run/imirror.toml", settings + (f'upstream.proxy = "http://{proxy}"\n' if proxy else ""))
     access_log = logs / f"{name}-access.log"
     access_log.touch()

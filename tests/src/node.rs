@@ -47,6 +47,8 @@ pub struct Node {
     /// A wrapper command with its arguments, such as `env`, that runs the `imirror` binary.
     wrapper: Vec<String>,
     binary: PathBuf,
+    /// Whether every client sees the details in the web UI and the API, whatever the configuration file contains.
+    shows_details_to_all: bool,
 }
 
 impl Node {
@@ -98,11 +100,18 @@ impl Node {
             host: None,
             wrapper: Vec::new(),
             binary: imirror_binary(),
+            shows_details_to_all: true,
         }
     }
 
     pub fn with_env_var(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.environment.push((name, value.into()));
+        self
+    }
+
+    /// Leaves `[clients] web_ui` to the configuration file, so that clients are visitors by default.
+    pub fn with_visitors(mut self) -> Self {
+        self.shows_details_to_all = false;
         self
     }
 
@@ -181,6 +190,9 @@ impl Node {
         }
         command.env("SSL_CERT_FILE", self.dir.path().join(TRUST_STORE_NAME));
         command.env("TZ", time_zone_at_noon()).env(LEASE_TIMEOUT_VARIABLE, LEASE_TIMEOUT_MS);
+        if self.shows_details_to_all {
+            command.env("IMIRROR_CLIENTS_WEB_UI", "0.0.0.0/0,::/0");
+        }
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
     }

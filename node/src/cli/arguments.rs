@@ -109,7 +109,7 @@ pub(super) enum Command {
     ///
     /// Shows the size of each package, image layer or metadata file, how many nodes have it, how often they have served
     /// it from their caches, and when it was last used.
-    #[command(after_help = "Examples:\n  imirror list vlc\n  imirror list --sort size --limit 20")]
+    #[command(after_help = "Examples:\n  sudo imirror list vlc\n  sudo imirror list --sort size --limit 20")]
     List(readers::ListArgs),
     /// List the clients that were served or refused.
     ///
@@ -120,7 +120,7 @@ pub(super) enum Command {
     ///
     /// The clients that were slow or that bypass the cache follow the list, each with the cause.
     #[command(
-        after_help = "Examples:\n  imirror clients\n  imirror clients pc17\n  imirror clients --system ubuntu --silent",
+        after_help = "Examples:\n  sudo imirror clients\n  sudo imirror clients pc17\n  sudo imirror clients --system ubuntu --silent",
         disable_help_subcommand = true
     )]
     Clients {
@@ -135,7 +135,7 @@ pub(super) enum Command {
     ///
     /// Shows which nodes have the file, where it was downloaded from, who requested it, and why it was not cached or a
     /// stale copy was served. Exits with 1 if nothing matches.
-    #[command(after_help = "Example:\n  imirror why vlc")]
+    #[command(after_help = "Example:\n  sudo imirror why vlc")]
     Why {
         /// A package (`vlc`), a Python project (`numpy`), an image (`alpine:3.20`), a file name or a URL. Letter case
         /// is ignored. If no name matches exactly, names that contain this text are shown.
@@ -216,7 +216,7 @@ pub(super) enum Command {
     ///
     /// Shows how the URL is classified, which nodes have cached it, whether it matches the repository's checksum, and
     /// how the next request for it would be handled.
-    #[command(after_help = "Example:\n  imirror lookup http://example.org/debian/dists/stable/InRelease")]
+    #[command(after_help = "Example:\n  sudo imirror lookup http://example.org/debian/dists/stable/InRelease")]
     Lookup {
         /// The upstream URL, or the URL that clients request from a node.
         url: String,

@@ -13,8 +13,10 @@ use sha2::{Digest, Sha256};
 
 use super::{UsageError, control, install, prompt, request_node_api, site_settings};
 use crate::cluster::discovery::addresses_to_advertise;
+use crate::cluster::web_ui_keys::WebUiSecret;
 use crate::cluster::{identity, site_keys};
 use crate::config::{Config, ConfigError, LoadedConfig};
+use crate::os::clock::Clock;
 use crate::telemetry::status::Status;
 use crate::telemetry::text::quote_for_shell;
 use crate::web::binary::{self, BinaryInfo};
@@ -38,6 +40,8 @@ pub(super) struct SiteInfo {
     token: String,
     /// The command that makes another machine join the site.
     join: String,
+    /// The link that opens the whole web UI. It is available only while the local node is running.
+    web_ui: Option<String>,
     /// The commands that install a node or set up a client on another machine. They contain the local node's address,
     /// so they are available only while that node is running.
     #[serde(flatten)]
@@ -69,6 +73,7 @@ impl SiteInfo {
             id: token.site_id().to_string(),
             key,
             join,
+            web_ui: None,
             token: token_text,
             lines: InstallAndSetupCommands::default(),
             is_workstation: false,
@@ -78,10 +83,10 @@ impl SiteInfo {
 }
 
 pub(super) fn format_site_info(info: &SiteInfo) -> String {
-    let SiteInfo { id, key, token, join, lines, is_workstation, is_proxy_withheld } = info;
-    let mut text = format!(
-        "site    {id}\nkey     {key}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n"
-    );
+    let SiteInfo { id, key, token, join, web_ui, lines, is_workstation, is_proxy_withheld } = info;
+    let mut text = format!("site    {id}\nkey     {key}\ntoken   {token}\n\n");
+    text.extend(web_ui.as_ref().map(|link| format!("This link opens the whole web UI for a day: {link}\n\n")));
+    text += "Anyone who has the token can join the site, so treat it like a password.\n";
     if *is_workstation {
         return format!(
             "{text}To add a machine, copy the imirror binary to it, and run this in the binary's directory:\n\n\
@@ -127,10 +132,15 @@ pub(super) fn create_site(loaded: &LoadedConfig, force: bool) -> anyhow::Result<
 /// Returns the token of this machine's site, with the commands for joining it.
 pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
     let is_workstation = loaded.config.is_workstation();
+    let web_ui_address =
+        request_node_api::<Status>(&loaded.config.socket, "GET", Endpoint::Status.path()).ok().map(|status| {
+            if is_workstation { loaded.config.address_for_own_machine().to_string() } else { status.node.address }
+        });
     match (loaded.token_problem, loaded.config.site.token) {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
         (None, Some(token)) => {
             let mut info = SiteInfo::from_token(&token)?;
+            info.web_ui = web_ui_address.map(|address| web_ui_link(&token, &address));
             if is_workstation {
                 // A workstation serves neither the setup script nor its binary to other machines.
                 info.join = format!("imirror install --workstation --join {}", info.token);
@@ -151,6 +161,11 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
             )
         }
     }
+}
+
+/// Returns a new link that opens the whole web UI of the node at `address`.
+pub(super) fn web_ui_link(token: &Token, address: &str) -> String {
+    WebUiSecret::from_token(token).link(address, Clock::system().now())
 }
 
 /// Returns the option with which a new node finds `node` on a network without multicast.

@@ -88,6 +88,10 @@ pub(super) fn format_status(
         screen.add_blank_line();
         screen.add_list("errors", 2, &errors, |(_, failure)| format_recent_error(failure, now));
     }
+    if status.details_hidden {
+        screen.add_blank_line();
+        screen.add_row("details", "Run this command with sudo to see clients, packages and errors.");
+    }
     screen.text
 }
 

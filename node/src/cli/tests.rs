@@ -330,7 +330,7 @@ own_settings = []                       # default
 
 [clients]
 allow = ["private"]                     # default
-web_ui = ["0.0.0.0/0", "::/0"]          # default
+web_ui = []                             # default
 connect_ports = [443, 8443]             # default
 connect_hosts = []                      # default
 repositories_only = false               # default

@@ -20,3 +20,4 @@ pub mod site_keys;
 pub mod source;
 mod stream_limits;
 pub mod transfer;
+pub mod web_ui_keys;

@@ -12,6 +12,7 @@ use imirror_common::site_key::{InvalidKeySeed, SigningKey, SiteKey};
 use imirror_protocol::token::Token;
 
 use super::identity::write_private_file;
+use super::web_ui_keys::WebUiSecret;
 
 type Seed = [u8; 32];
 
@@ -19,6 +20,8 @@ type Seed = [u8; 32];
 pub struct SiteSigningKeys {
     pub current: SigningKey,
     former: Vec<SigningKey>,
+    /// Belongs only to the current token, so that a token change revokes all links to the web UI.
+    pub web_ui: WebUiSecret,
 }
 
 impl SiteSigningKeys {
@@ -28,7 +31,8 @@ impl SiteSigningKeys {
     ///
     /// See [`SigningKey::from_seed`].
     pub fn from_token(token: &Token) -> Result<Self, InvalidKeySeed> {
-        Ok(Self { current: SigningKey::from_seed(&token.node_list_signing_seed())?, former: Vec::new() })
+        let current = SigningKey::from_seed(&token.node_list_signing_seed())?;
+        Ok(Self { current, former: Vec::new(), web_ui: WebUiSecret::from_token(token) })
     }
 
     /// Loads the signing keys of earlier tokens from `state_dir`, and saves the key of `token` there. The current key

@@ -139,9 +139,9 @@ section! {
         /// The networks that can use this node. "private" includes loopback, RFC 1918, unique local and link-local
         /// addresses, 100.64.0.0/10, this machine, and the IPv6 subnets of an interface whose IPv4 addresses are all private.
         Site allow: Vec<ClientNetwork> = ["private"], ConfigKeyReader::parse_client_networks;
-        /// The networks, among those in allow, that can read the web UI, the monitoring API and the metrics. Health
-        /// checks, setup scripts and lists of nodes stay open to all clients.
-        Site web_ui: Vec<ClientNetwork> = ["0.0.0.0/0", "::/0"], ConfigKeyReader::parse_client_networks;
+        /// The networks, among those in allow, that see clients, repositories, files and errors in the web UI and the
+        /// API without a key. All other clients see only totals, nodes and health.
+        Site web_ui: Vec<ClientNetwork> = [], ConfigKeyReader::parse_client_networks;
         /// The ports to which clients can open CONNECT tunnels. Tunnelled traffic is not cached.
         Site connect_ports: Vec<u16> = [443, 8443], ConfigKeyReader::parse_ports;
         /// Allow CONNECT tunnels only to these hosts, for example ["apt.example.org", "*.example.net"]. An empty list
@@ -467,7 +467,7 @@ impl Clients {
         self.allow.iter().any(|network| network.contains(address))
     }
 
-    pub fn permits_monitoring_by(&self, address: IpAddr) -> bool {
+    pub fn shows_details_to(&self, address: IpAddr) -> bool {
         self.web_ui.iter().any(|network| network.contains(address))
     }
 

@@ -1,6 +1,7 @@
 //! Creates the components of a node at startup, and shuts them down in order.
 
 use std::fs::{File, TryLockError};
+use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -265,16 +266,28 @@ impl Components {
             let name = &self.config.name;
             let address = self.config.address_for_own_machine();
             tracing::info!("imirror {name} is running as a workstation. Web UI: http://{address}/-/");
+            self.print_web_ui_link(&address.to_string());
             return true;
         }
         let own_address = self.own_address();
         let lines =
             service::startup_instructions(&self.config.name, self.config.listen, own_address, &self.public_address());
         lines.iter().for_each(|line| tracing::info!("{line}"));
+        self.print_web_ui_link(&self.public_address());
         if let Some(advice) = self.config.clients.advice_for_own_subnet(own_address) {
             tracing::warn!("{advice}");
         }
         !own_address.is_unspecified()
+    }
+
+    /// Prints the link beside the log, which would redact its key. A service prints none, because other users can read
+    /// the journal, and it is often sent to other machines.
+    fn print_web_ui_link(&self, address: &str) {
+        if std::env::var_os("NOTIFY_SOCKET").is_none() && tracing::enabled!(tracing::Level::INFO) {
+            let link = self.site_keys.web_ui.link(address, self.clock.now());
+            let line = format!("This link opens the whole web UI for a day: {link}\n");
+            let _ = std::io::stderr().write_all(line.as_bytes());
+        }
     }
 
     pub(super) fn peer_discovery_options(&self) -> DiscoveryOptions {

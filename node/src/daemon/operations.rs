@@ -1,7 +1,7 @@
 //! Implements the queries and commands that the command line and the web UI send to the running node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use futures_util::future::BoxFuture;
 
@@ -23,6 +23,7 @@ use crate::telemetry::status::{
 };
 use crate::web::backend::{NodeQueries, OperatorCommands};
 use crate::web::events::EventBroadcaster;
+use crate::web::viewer::Visibility;
 
 /// When clients were refused, the node suggests a `[clients] allow` line that would admit them. At most this many
 /// client addresses are added to that line.
@@ -106,6 +107,7 @@ impl NodeQueries for Components {
             weak_mirrors: self.upstream.host_health.weak_mirrors(),
             settings: self.settings_status(),
             address_tests: self.connection_tests.addresses.lock().clone(),
+            details_hidden: false,
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
         status.slow_clients.iter_mut().for_each(|slow| self.statistics.name_own_machine(&mut slow.client));
@@ -135,12 +137,20 @@ impl NodeQueries for Components {
         self.assess_health().hidden()
     }
 
-    fn metrics(&self) -> BoxFuture<'_, String> {
-        Box::pin(async {
+    fn metrics(&self, visibility: Visibility) -> BoxFuture<'_, String> {
+        Box::pin(async move {
             self.statistics.refresh_server_status_reports().await;
+            let mut status = self.status();
+            if visibility == Visibility::Totals {
+                // A repository's path can be its only protection.
+                for root in status.repos.iter_mut().flat_map(|repo| &mut repo.roots) {
+                    let host = Url::parse(&root.url).map(|url| url.host().to_owned()).unwrap_or_default();
+                    root.url = format!("{host}/{}", self.site_keys.web_ui.pseudonym(&root.url));
+                }
+            }
             metrics::render_metrics(
                 &self.telemetry,
-                &self.status(),
+                &status,
                 &self.health(),
                 self.site.peer_traffic_counters(),
                 self.now(),
@@ -184,6 +194,12 @@ impl NodeQueries for Components {
 
     fn events(&self) -> &EventBroadcaster {
         &self.events
+    }
+
+    fn visibility_for_local_users(&self) -> Visibility {
+        // If loopback is listed, local users can read the details over TCP anyway.
+        let is_listed = self.config.clients.shows_details_to(Ipv4Addr::LOCALHOST.into());
+        if is_listed { Visibility::Details } else { Visibility::Totals }
     }
 
     fn site_keys(&self) -> &SiteSigningKeys {

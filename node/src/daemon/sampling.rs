@@ -35,7 +35,7 @@ pub(super) async fn sample_periodically(components: Arc<Components>, mut stoppin
         components.statistics.sample();
         if components.events.connected_browser_count() > 0 {
             components.refresh_peer_status_reports().await;
-            components.events.broadcast(|| api::live_update_json(&*components));
+            components.events.broadcast(|visibility| api::live_update_json(&*components, visibility));
         } else if components.role.network.is_silent_while_idle {
             let bytes = components.telemetry.traffic_since_start().bytes_to_clients;
             if std::mem::replace(&mut bytes_to_clients, bytes) == bytes {

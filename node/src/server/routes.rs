@@ -46,6 +46,7 @@ use crate::web::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
 use crate::web::resolves::{ConnectionEnds, compare_addresses};
 use crate::web::response::{method_not_allowed, text_response};
 use crate::web::setup;
+use crate::web::viewer::{PresentedKeys, Viewer, Visibility};
 
 /// The resource or service that a request addresses.
 enum Destination {
@@ -59,13 +60,16 @@ enum Destination {
 
 impl ClientService {
     /// Serves a request. Every response outside the fast path passes through here, so that no route can serve upstream's
-    /// content with the node's origin.
+    /// content with the node's origin, or forward the web UI's cookie.
     pub(super) async fn route(
         &self,
         mut request: Request<Option<Incoming>>,
         client: &ClientConnectionState,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
+        if let Some(keys) = PresentedKeys::take_from_cookies(request.headers_mut()) {
+            request.extensions_mut().insert(keys);
+        }
         if let Some(path) = self.path_of_own_mirror_url(request.uri(), request.headers(), client).await {
             *request.uri_mut() = path;
         }
@@ -230,8 +234,9 @@ impl ClientService {
                     }
                     return Ok(self.serve_private_file(file, method, headers, client, recorder).await);
                 }
-                recorder.set_own_page(path.clone());
-                self.serve_own_path(&path, is_own_host, method, headers, client).await
+                // The access log must not contain a key.
+                recorder.set_own_page(PresentedKeys::default().take_from_query(&path));
+                self.serve_own_path(&path, is_own_host, &request, client).await
             }
             ParsedTarget::Server => Ok(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
         }
@@ -242,23 +247,18 @@ impl ClientService {
         &self,
         path: &str,
         is_own_host: bool,
-        method: &Method,
-        headers: &HeaderMap,
+        request: &Request<Option<Incoming>>,
         client: &ClientConnectionState,
     ) -> Result<ProxyResponse, Fault> {
+        let (method, headers) = (request.method(), request.headers());
         let target = EndpointTarget::parse(path);
         if !is_own_host && !target.is_some_and(|target| target.endpoint.is_served_under_any_host_name()) {
             return self.redirect_to_own_address(path, client);
         }
 
         match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
-            Ok(target) if target.is_for_monitoring() && !self.clients.permits_monitoring_by(client.address) => {
-                let text = format!(
-                    "Forbidden\n\nimirror {} does not show this page to {}.\nThe administrator can add this address to \
-                             `[clients] web_ui`.\n",
-                    self.name, client.address
-                );
-                Ok(ProxyResponse::text(StatusCode::FORBIDDEN, text, Outcome::Own))
+            Ok(target) if target.is_for_monitoring() => {
+                Ok(self.serve_monitoring_endpoint(path, target, request, client).await)
             }
             Ok(target) if target.endpoint == Endpoint::Freshness => {
                 let metadata = path.strip_prefix("/-/freshness").and_then(|rest| rest.parse().ok());
@@ -268,6 +268,34 @@ impl ClientService {
             Ok(target) => self.serve_node_endpoint(target, method, headers, client).await,
             Err(refusal) => Ok(into_proxy_response(refusal.into_response())),
         }
+    }
+
+    /// Serves details to an administrator, and totals to a visitor. `target` is the parsed `path`.
+    async fn serve_monitoring_endpoint(
+        &self,
+        path: &str,
+        target: EndpointTarget<'_>,
+        request: &Request<Option<Incoming>>,
+        client: &ClientConnectionState,
+    ) -> ProxyResponse {
+        let mut keys = request.extensions().get::<PresentedKeys>().cloned().unwrap_or_default();
+        let path = keys.take_from_query(path);
+        let target = EndpointTarget { query: path.split_once('?').map(|(_, query)| query), ..target };
+        let is_listed = self.clients.shows_details_to(client.address);
+        let viewer = Viewer::identify(is_listed, keys, &self.queries.site_keys().web_ui, self.clock.now());
+        if target.endpoint == Endpoint::Events {
+            let (head, events) = api::subscribe_to_events(&*self.queries, &viewer);
+            let response = into_proxy_response(head);
+            return ProxyResponse { content: events.map_or(response.content, ResponseContent::Live), ..response };
+        }
+
+        let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
+        let requester = NodeListRequester { address: client.address, local: client.local, host, may_use_login: false };
+        let own_address = requester.node_address_used_by_client();
+        let sender = RequestSender::Client(&own_address, viewer.visibility);
+        let mut response = api::serve_authorised_request(&*self.queries, request.method(), target, sender).await;
+        viewer.set_cookie(response.headers_mut());
+        into_proxy_response(response)
     }
 
     fn redirect_to_own_address(&self, path: &str, client: &ClientConnectionState) -> Result<ProxyResponse, Fault> {
@@ -294,14 +322,6 @@ impl ClientService {
             return Ok(if may_use_login { with_logins_header(response) } else { response });
         }
         Ok(into_proxy_response(match target.endpoint {
-            Endpoint::Events => {
-                let (head, events) = api::subscribe_to_events(&*self.queries);
-                let response = into_proxy_response(head);
-                return Ok(ProxyResponse {
-                    content: events.map_or(response.content, ResponseContent::Live),
-                    ..response
-                });
-            }
             Endpoint::Assets => assets::serve_web_ui_asset(target.subpath(), headers)
                 .unwrap_or_else(|| Refusal::NotFound.into_response()),
             Endpoint::SetupScript => {
@@ -355,7 +375,8 @@ impl ClientService {
             Endpoint::BareSetupScript => setup::serve_setup_script(None).await,
             Endpoint::Binaries => binary::serve_binary_or_install_script(target.subpath(), &own_address).await,
             _ => {
-                api::serve_authorised_request(&*self.queries, method, target, RequestSender::Client(&own_address)).await
+                let sender = RequestSender::Client(&own_address, Visibility::Totals);
+                api::serve_authorised_request(&*self.queries, method, target, sender).await
             }
         }))
     }

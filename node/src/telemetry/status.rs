@@ -13,6 +13,7 @@ mod settings;
 mod site;
 mod slowness;
 mod uplink;
+mod visitors;
 mod why;
 
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ pub use uplink::{MirrorWeakness, ParentProxyCheck, UplinkCheck, WeakMirror};
 pub use why::{Audience, FileStateAndHistory, LogEventKind, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
 /// The complete status of a running node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     pub node: NodeIdentity,
     pub site: SiteStatus,
@@ -93,6 +94,9 @@ pub struct Status {
     /// This node's latest attempts to connect to the other servers as a client would.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub address_tests: Vec<AddressTest>,
+    /// Whether this is the status for a visitor, in which the lists of clients, repositories, files and errors are empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub details_hidden: bool,
 }
 
 /// The number of concurrent downloads that an upstream server or the parent proxy accepts from this node.
@@ -217,12 +221,13 @@ impl Status {
             weak_mirrors: vec![],
             settings: SettingsStatus::default(),
             address_tests: vec![],
+            details_hidden: false,
         }
     }
 }
 
 /// The identity of the node that produced the status.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     pub name: String,
     pub id: String,
@@ -234,7 +239,7 @@ pub struct NodeIdentity {
 }
 
 /// The site that this node belongs to, which is the cluster of nodes that share a token.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct SiteStatus {
     pub id: String,
     pub nodes: Vec<SiteMemberStatus>,

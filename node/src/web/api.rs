@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use http::{Method, Response, StatusCode};
 
@@ -13,21 +14,31 @@ use super::endpoint::{Caller, Endpoint, EndpointTarget, MEMBERS_QUERY, Refusal};
 use super::events::EVENT_STREAMS_MAX;
 use super::queries::{form_parameter, parse_client_query, parse_file_list_query, percent_decode};
 use super::response::{html_response, json_or_error_response, json_response, text_response};
+use super::viewer::{Viewer, Visibility};
 use super::web_ui::{self, ActivityFilter, AutoUpdatingPage, SiteSnapshot};
 use crate::fault::Fault;
 use crate::telemetry::history::ChartTimeSpan;
-use crate::telemetry::status::{Audience, FileListing, Health, SiteMembers, WhyCommandResult};
+use crate::telemetry::status::{Audience, FileListing, Health, SiteMembers, Status, WhyCommandResult};
 
 /// Who sent a request for a page or an API endpoint.
 #[derive(Clone, Copy)]
 pub enum RequestSender<'a> {
     /// An administrator who is connected through the node's privileged Unix socket, the control socket.
     Operator(&'a dyn OperatorCommands),
-    /// Any user of this machine, connected through the public Unix socket. Such a user can read only the information
-    /// that the web UI shows.
+    /// Any user of this machine, connected through the public Unix socket.
     LocalUser,
     /// A network client that reached this node at this `HOST:PORT`.
-    Client(&'a str),
+    Client(&'a str, Visibility),
+}
+
+impl RequestSender<'_> {
+    fn visibility(self, backend: &dyn NodeQueries) -> Visibility {
+        match self {
+            Self::Operator(_) => Visibility::Details,
+            Self::LocalUser => backend.visibility_for_local_users(),
+            Self::Client(_, visibility) => visibility,
+        }
+    }
 }
 
 /// Serves a request for a page or an API endpoint, if `sender` may make it. `target` is the path and the query string.
@@ -40,7 +51,7 @@ pub async fn serve_page_or_api(
     let caller = match sender {
         RequestSender::Operator(_) => Caller::Operator,
         RequestSender::LocalUser => Caller::LocalUser,
-        RequestSender::Client(_) => Caller::Network,
+        RequestSender::Client(..) => Caller::Network,
     };
     match EndpointTarget::parse(target).ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, caller)) {
         Ok(target) => serve_authorised_request(backend, method, target, sender).await,
@@ -55,6 +66,11 @@ pub(crate) async fn serve_authorised_request(
     target: EndpointTarget<'_>,
     sender: RequestSender<'_>,
 ) -> Response<Bytes> {
+    let visibility = sender.visibility(backend);
+    if visibility == Visibility::Totals && target.is_for_monitoring() && !target.has_visitor_view() {
+        return refuse_visitor(backend, target, sender);
+    }
+
     let query = target.query.unwrap_or_default();
     let audience = if matches!(sender, RequestSender::Operator(_)) { Audience::Operator } else { Audience::Visitor };
     match target.endpoint {
@@ -68,15 +84,15 @@ pub(crate) async fn serve_authorised_request(
             };
             let sizes = if page.has_repository_sizes() { backend.repository_sizes().await } else { BTreeMap::new() };
             let filter = if page.has_traffic_chart() { ActivityFilter::parse(query) } else { ActivityFilter::NONE };
-            html_response(with_site_snapshot(backend, |snapshot| {
+            html_response(with_site_snapshot(backend, visibility, |snapshot| {
                 page.render(&SiteSnapshot { repository_sizes: &sizes, filter: &filter, ..*snapshot }, traffic)
             }))
         }
         Endpoint::SetupPage => {
-            let status = backend.status();
+            let status = visible_status(backend, visibility);
             let address = match sender {
                 RequestSender::Operator(_) | RequestSender::LocalUser => &status.node.address,
-                RequestSender::Client(address) => address,
+                RequestSender::Client(address, _) => address,
             };
             html_response(web_ui::setup_page(&status, address, backend.now()))
         }
@@ -122,12 +138,14 @@ pub(crate) async fn serve_authorised_request(
             backend.refresh_peer_status_reports().await;
             match form_parameter(query, "clients").as_deref() {
                 Some("all") => json_response(&backend.status_with_all_clients().await),
-                _ => json_response(&backend.status()),
+                _ => json_response(&visible_status(backend, visibility)),
             }
         }
-        Endpoint::HealthReport => json_response(&backend.health()),
+        Endpoint::HealthReport => json_response(&visible_health(backend, visibility)),
         Endpoint::HealthCheck => health_response(&backend.health()),
-        Endpoint::Metrics => text_response(StatusCode::OK, "text/plain; version=0.0.4", backend.metrics().await),
+        Endpoint::Metrics => {
+            text_response(StatusCode::OK, "text/plain; version=0.0.4", backend.metrics(visibility).await)
+        }
         Endpoint::StoreIds => json_response(&backend.store_ids(query.split('&').map(percent_decode).collect())),
         Endpoint::Lookup => json_or_error_response(backend.lookup(percent_decode(query), audience).await),
         Endpoint::Why => {
@@ -138,6 +156,30 @@ pub(crate) async fn serve_authorised_request(
             _ => Refusal::NotFound.into_response(),
         },
     }
+}
+
+fn visible_status(backend: &dyn NodeQueries, visibility: Visibility) -> Status {
+    if visibility == Visibility::Details { backend.status() } else { backend.status().for_visitors() }
+}
+
+fn visible_health(backend: &dyn NodeQueries, visibility: Visibility) -> Health {
+    if visibility == Visibility::Details { backend.health() } else { backend.health().for_visitors() }
+}
+
+/// Returns the 403 response for a visitor's request for details.
+fn refuse_visitor(backend: &dyn NodeQueries, target: EndpointTarget<'_>, sender: RequestSender<'_>) -> Response<Bytes> {
+    let text = match sender {
+        RequestSender::LocalUser => "only administrators can see clients and files. Run this command with sudo.\n",
+        _ if target.path.split('/').any(|segment| segment == "api") => {
+            "Only administrators can read this. Add this client's address to `[clients] web_ui`, or add the `key` \
+             parameter from the link that `sudo imirror site show` prints on a node.\n"
+        }
+        _ => {
+            let page = web_ui::refusal_page(&backend.status().for_visitors(), target.path, backend.now());
+            return text_response(StatusCode::FORBIDDEN, "text/html; charset=utf-8", page);
+        }
+    };
+    text_response(StatusCode::FORBIDDEN, "text/plain", text)
 }
 
 async fn run_operator_command(
@@ -181,9 +223,17 @@ async fn list_files(backend: &dyn NodeQueries, query: &str, audience: Audience) 
 }
 
 /// Subscribes a browser to the web UI's live updates. Returns the HTTP response and, unless the request is rejected,
-/// the stream of server-sent events that forms its body.
-pub(crate) fn subscribe_to_events(backend: &dyn NodeQueries) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
-    match backend.events().subscribe(|| live_update_json(backend)) {
+/// the stream of server-sent events that forms its body. The stream ends when the viewer's key expires.
+pub(crate) fn subscribe_to_events(
+    backend: &dyn NodeQueries,
+    viewer: &Viewer,
+) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
+    let events = backend.events().subscribe(viewer.visibility, || live_update_json(backend, viewer.visibility));
+    let events = events.map(|events| match viewer.remaining_lifetime() {
+        Some(lifetime) => events.take_until(tokio::time::sleep(lifetime)).boxed(),
+        None => events,
+    });
+    match events {
         Some(events) => (text_response(StatusCode::OK, "text/event-stream", ""), Some(events)),
         None => (
             text_response(
@@ -197,18 +247,24 @@ pub(crate) fn subscribe_to_events(backend: &dyn NodeQueries) -> (Response<Bytes>
 }
 
 /// Returns the JSON of a live update for the web UI, with the site's current state.
-pub fn live_update_json(backend: &dyn NodeQueries) -> String {
-    with_site_snapshot(backend, |snapshot| web_ui::render_live_update_json(snapshot, &backend.latest_traffic_rates()))
+pub fn live_update_json(backend: &dyn NodeQueries, visibility: Visibility) -> String {
+    with_site_snapshot(backend, visibility, |snapshot| {
+        web_ui::render_live_update_json(snapshot, &backend.latest_traffic_rates())
+    })
 }
 
-fn with_site_snapshot(backend: &dyn NodeQueries, render: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
+fn with_site_snapshot(
+    backend: &dyn NodeQueries,
+    visibility: Visibility,
+    render: impl FnOnce(&SiteSnapshot<'_>) -> String,
+) -> String {
     // Read the hourly traffic before the status. The counters keep growing, so in the opposite order the hours could
     // add up to more than the totals in the status.
     let hours = backend.hourly_traffic();
     let five_minutes = &backend.interval_traffic(ChartTimeSpan::Days);
     let ten_seconds = &backend.interval_traffic(ChartTimeSpan::Hour);
-    let status = backend.status();
-    let health = backend.health();
+    let status = visible_status(backend, visibility);
+    let health = visible_health(backend, visibility);
     render(&SiteSnapshot { five_minutes, ten_seconds, ..SiteSnapshot::new(&status, &health, &hours, backend.now()) })
 }
 
@@ -256,7 +312,7 @@ pub(crate) mod tests {
         fn health(&self) -> Health {
             self.health.clone()
         }
-        fn metrics(&self) -> BoxFuture<'_, String> {
+        fn metrics(&self, _: Visibility) -> BoxFuture<'_, String> {
             Box::pin(std::future::ready("imirror_flights 1\n".into()))
         }
         fn now(&self) -> Timestamp {
@@ -282,6 +338,9 @@ pub(crate) mod tests {
         }
         fn events(&self) -> &EventBroadcaster {
             &self.events
+        }
+        fn visibility_for_local_users(&self) -> Visibility {
+            Visibility::Totals
         }
         fn site_keys(&self) -> &SiteSigningKeys {
             static EXAMPLE_SITE_KEYS: std::sync::OnceLock<SiteSigningKeys> = std::sync::OnceLock::new();
@@ -389,8 +448,11 @@ pub(crate) mod tests {
 
     async fn send_request(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let sender =
-            if trusted { RequestSender::Operator(node) } else { RequestSender::Client("lab1.example.org:3142") };
+        let sender = if trusted {
+            RequestSender::Operator(node)
+        } else {
+            RequestSender::Client("lab1.example.org:3142", Visibility::Details)
+        };
         let response = serve_page_or_api(node, &method, path, sender).await;
         assert!(response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().starts_with("default-src 'none'"));
         assert_eq!(response.headers().contains_key(ALLOW), response.status() == StatusCode::METHOD_NOT_ALLOWED);
@@ -482,6 +544,18 @@ pub(crate) mod tests {
         assert!(send_request(&node, "GET", "/-/api/why?vlc", true).await.1.contains("\"client\":\"192.0.2.7\""));
         let (_, page) = send_request(&node, "GET", "/-/why?name=%3Cvcl%3E", false).await;
         assert!(page.contains("&lt;vcl&gt;") && page.contains("No node has cached"), "{page}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn live_updates_end_when_the_key_expires() {
+        let node = FakeNode::default();
+        let secret = &node.site_keys().web_ui;
+        let mut keys = crate::web::viewer::PresentedKeys::default();
+        keys.take_from_query(&secret.link("lab1", node.now()));
+        let viewer = Viewer::identify(false, keys, secret, node.now());
+        let started = tokio::time::Instant::now();
+        subscribe_to_events(&node, &viewer).1.unwrap().count().await;
+        assert_eq!(Some(started.elapsed()), viewer.remaining_lifetime());
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use futures_util::future::BoxFuture;
 
 use super::events::EventBroadcaster;
+use super::viewer::Visibility;
 use crate::cluster::site_keys::SiteSigningKeys;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
@@ -26,7 +27,7 @@ pub trait NodeQueries: Send + Sync {
     /// Returns a client's recent requests and errors at all nodes.
     fn client_activity(&self, client: IpAddr) -> BoxFuture<'_, ClientActivity>;
     fn health(&self) -> Health;
-    fn metrics(&self) -> BoxFuture<'_, String>;
+    fn metrics(&self, visibility: Visibility) -> BoxFuture<'_, String>;
     fn now(&self) -> Timestamp;
     /// Requests a current status report from each of the other nodes. Takes at most a fraction of a second.
     fn refresh_peer_status_reports(&self) -> BoxFuture<'_, ()>;
@@ -42,6 +43,8 @@ pub trait NodeQueries: Send + Sync {
     fn repository_sizes(&self) -> BoxFuture<'_, BTreeMap<String, u64>>;
     /// Returns the event broadcaster for the web UI.
     fn events(&self) -> &EventBroadcaster;
+    /// Returns how much the users of the public socket see.
+    fn visibility_for_local_users(&self) -> Visibility;
     /// Returns the keys that sign the node list.
     fn site_keys(&self) -> &SiteSigningKeys;
     /// Reports the cache state of one URL.

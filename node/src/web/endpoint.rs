@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 
+use super::queries::form_parameter;
 use super::response::{method_not_allowed, text_response};
 use super::web_ui::AutoUpdatingPage;
 
@@ -200,7 +201,7 @@ impl<'a> EndpointTarget<'a> {
         if allowed.split(", ").any(|name| name == method.as_str()) { Ok(self) } else { Err(refusal) }
     }
 
-    /// Returns whether the target reveals what the site does, so that `[clients] web_ui` applies to it.
+    /// Returns whether the target reveals what the site does, so that its response depends on the viewer.
     pub(crate) fn is_for_monitoring(&self) -> bool {
         use Endpoint::*;
         match self.endpoint {
@@ -209,6 +210,17 @@ impl<'a> EndpointTarget<'a> {
             | SetupReport | ProxyPac | Mirrorlist | Metalink | AptMirrors | Freshness | LiveUrlCheck | RunReport
             | Resolves | Tunnels => false,
             _ => true,
+        }
+    }
+
+    /// Returns whether visitors get a response with totals. All other monitoring targets are only for administrators.
+    pub(crate) fn has_visitor_view(&self) -> bool {
+        use Endpoint::*;
+        match self.endpoint {
+            LivePage => AutoUpdatingPage::at_path(self.path).is_some_and(AutoUpdatingPage::has_public_sections),
+            Status => form_parameter(self.query.unwrap_or_default(), "clients").is_none(),
+            SetupPage | Events | HealthReport | History | Metrics => true,
+            _ => false,
         }
     }
 

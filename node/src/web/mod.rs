@@ -11,4 +11,5 @@ pub mod queries;
 pub(crate) mod resolves;
 pub(crate) mod response;
 pub mod setup;
+pub mod viewer;
 pub mod web_ui;

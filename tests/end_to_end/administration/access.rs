@@ -341,18 +341,18 @@ fn server_serves_no_clients_until_it_has_the_sites_restriction() {
 }
 
 #[test]
-fn web_ui_list_closes_the_monitoring_pages_and_nothing_that_clients_need() {
-    let node = Node::start(&[], "[clients]\nweb_ui = ['127.0.0.1']");
+fn only_the_web_ui_list_gets_details_and_all_clients_get_what_they_need() {
+    let mut node = Node::new(reserve_loopback_port(), &[], "[clients]\nweb_ui = ['127.0.0.1']").with_visitors();
+    node.run();
     let get = |client, path| {
         let connection = Connection::from_stream(connect_from(client, node.address().parse().unwrap()));
         request_on_connection(connection, "GET", path, &node.address(), &[])
     };
-    let closed = "/ /-/ /-/files /-/machines /-/why?name=a /-/clients /-/metrics /-/api/status /-/api/status?members&clients=all \
-                  /-/api/health /-/api/history?span=hour /-/api/list /-/api/client?127.0.0.1";
+    let closed = "/-/activity /-/repositories /-/files /-/machines /-/why?name=a /-/api/status?members&clients=all \
+                  /-/api/list /-/api/client?127.0.0.1";
     for path in closed.split(' ') {
         assert_eq!([CLIENT, [127, 0, 0, 1]].map(|client| get(client, path).status), [403, 200], "{path}");
     }
-    assert_eq!(get(CLIENT, "/-/api/events").status, 403);
     let open = "/-/health /-/setup /-/setup.sh /-/program/install /-/proxy.pac /-/mirrorlist/example.org/a /-/machine?a \
                 /-/api/store-ids?a /-/freshness/example.org/dists/a/InRelease /-/tunnels/example.org \
                 /-/resolves/127.0.0.1?127.0.0.1";

@@ -13,3 +13,4 @@ mod site_views;
 mod top;
 mod visitors;
 mod web_ui;
+mod web_ui_keys;

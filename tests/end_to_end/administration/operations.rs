@@ -442,7 +442,9 @@ fn demo_ignores_the_environment_shows_its_web_ui_and_leaves_nothing_behind() {
     let screen = terminal.screen_text();
     assert!(screen.contains("MIRROR") && screen.contains("was verified"), "{screen}");
     let address = screen.split("http://").nth(1).and_then(|url| url.split('/').next()).unwrap();
-    let page = || String::from_utf8(imirror_tests::http::request(address, "GET", "/-/", address, &[]).body).unwrap();
+    let path =
+        format!("/-/?key={}", screen.split_once("?key=").and_then(|(_, rest)| rest.split_whitespace().next()).unwrap());
+    let page = || String::from_utf8(imirror_tests::http::request(address, "GET", &path, address, &[]).body).unwrap();
     imirror_tests::wait::wait_until(|| ["Healthy", "All 3 nodes", ">pc4<"].iter().all(|text| page().contains(text)));
     terminal.press_keys("\x03");
     assert_eq!(terminal.wait_for_exit(), Some(0));

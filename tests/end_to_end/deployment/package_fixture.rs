@@ -263,7 +263,7 @@ impl PackageFixture {
             let message = String::from_utf8_lossy(&output.stderr);
             assert!(!output.status.success() && message.contains("sudo"), "{subcommand}: {message}");
         }
-        for subcommand in ["status", "nodes", "list"] {
+        for subcommand in ["status", "nodes"] {
             self.machine.shell(&format!(
                 "setpriv --reuid 65534 --regid 65534 --clear-groups env HOME=/tmp/person imirror {subcommand}"
             ));

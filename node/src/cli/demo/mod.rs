@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures_util::future::select_all;
 use imirror_common::node_list::{HOST_NAME_HEADER, MACHINE_PATH};
+use imirror_protocol::token::Token;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use socket2::{Domain, Socket, Type};
 use tokio::signal::unix::{SignalKind, signal};
@@ -44,12 +45,14 @@ pub(super) fn run() -> anyhow::Result<()> {
         let mut interrupted = select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv())));
         let dir = tempfile::Builder::new().prefix("imirror-demo-").permissions(PermissionsExt::from_mode(0o700)).tempdir();
         let dir = dir.context("cannot create a temporary directory. Set TMPDIR to a writable directory")?;
+        let token = identity::generate_site_token()?;
+        let token_text = token.to_text();
         let nodes = tokio::select! {
-            nodes = timeout(COMPARISON_TIMEOUT, compare(dir.path())) => nodes.context("the demo did not finish in time")??,
+            nodes = timeout(COMPARISON_TIMEOUT, compare(dir.path(), &token_text)) => nodes.context("the demo did not finish in time")??,
             _ = &mut interrupted => bail!("the demo was interrupted"),
         };
         if io::stdout().is_terminal() {
-            write_stdout(&invitation(&nodes[0], dir.path()))?;
+            write_stdout(&invitation(&nodes[0], dir.path(), &token))?;
             interrupted.await;
         }
         Ok(())
@@ -59,14 +62,14 @@ pub(super) fn run() -> anyhow::Result<()> {
 }
 
 /// Explains how to look at the running site through its `first` node.
-fn invitation(first: &DemoNode, dir: &Path) -> String {
+fn invitation(first: &DemoNode, dir: &Path, token: &Token) -> String {
     let binary = std::env::current_exe().unwrap_or("imirror".into());
     let [binary, socket] =
         [binary, dir.join(NODE_NAMES[0]).with_extension("sock")].map(|it| quote_for_shell(&it.to_string_lossy()));
     format!(
-        "\nAll nodes are running again. Web UI: http://{}/-/\nIn another terminal, try `top`, `status` or `list`:\n  \
+        "\nAll nodes are running again. Web UI:\n{}\nIn another terminal, try `top`, `status` or `list`:\n  \
          {binary} --socket {socket} top\nPress Ctrl-C to stop the nodes and delete their files.\n",
-        first.address
+        super::site::web_ui_link(token, &first.address.to_string())
     )
 }
 
@@ -78,7 +81,7 @@ pub(super) fn run_node(config: LoadedConfig) -> anyhow::Result<()> {
 }
 
 /// Runs the three upgrades, prints their results, and returns the nodes after restarting the stopped one.
-async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
+async fn compare(dir: &Path, token: &str) -> anyhow::Result<Vec<DemoNode>> {
     let mirror = Mirror::start().context("cannot start the mirror on 127.0.0.1")?;
     let size: u64 = mirror.packages.iter().map(|package| package.content.len() as u64).sum();
     write_stdout(&format!(
@@ -89,9 +92,8 @@ async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
     let direct = upgrade(&mirror, &[mirror.address]).await?;
 
     write_stdout(&format!("\n2. They use three empty nodes ({}). Each file comes from:\n", NODE_NAMES.join(", ")))?;
-    let token = identity::generate_site_token()?.to_text();
     let mut nodes = Vec::new();
-    nodes::start_missing_nodes(dir, mirror.address, &token, &mut nodes).await?;
+    nodes::start_missing_nodes(dir, mirror.address, token, &mut nodes).await?;
     let addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
     let cold = upgrade(&mirror, &addresses).await?;
 
@@ -121,7 +123,7 @@ async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
     if cfg!(debug_assertions) {
         write_stdout("This binary is not optimised. Nodes are faster with `cargo run --release -- demo`.\n")?;
     }
-    nodes::start_missing_nodes(dir, mirror.address, &token, &mut nodes).await?;
+    nodes::start_missing_nodes(dir, mirror.address, token, &mut nodes).await?;
     let addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
     tasks::run_blocking("name the demo's clients", move || addresses.into_iter().try_for_each(identify_clients))
         .await??;

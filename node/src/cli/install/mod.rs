@@ -488,6 +488,7 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
         }
         (address, next_step)
     };
+    let web_ui = token.map_or_else(|| format!("http://{address}/-/"), |token| site::web_ui_link(token, &address));
     let role = if loaded.config.is_workstation() { "workstation" } else { "service" };
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
     let findings = doctor::run_checks(&loaded.config);
@@ -496,7 +497,7 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
     format!(
         "imirror {} is installed and running as a {role}{site}.\n{notes}\
          {next_step}\n\
-         Web UI:           http://{address}/-/\n\
+         Web UI:           {web_ui}\n\
          Uninstall:        sudo imirror uninstall\n{}",
         imirror_common::build::version_with_commit(),
         problems.concat(),

@@ -133,7 +133,8 @@ fn header_line(model: &ViewState, now: Timestamp, theme: Theme) -> Line<'static>
     let node = &snapshot.status.node;
     let rest =
         format!("  imirror {}  {}  up {}  ", node.version, node.address, format_duration(now.since(node.started)));
-    Line::from(vec![Span::styled(node.name.clone(), BOLD), Span::raw(rest), state])
+    let note = Span::raw(if snapshot.status.details_hidden { "  (details need sudo)" } else { "" });
+    Line::from(vec![Span::styled(node.name.clone(), BOLD), Span::raw(rest), state, note])
 }
 
 /// Returns the warning lines for problems that need an administrator's attention.

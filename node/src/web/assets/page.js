@@ -6,6 +6,13 @@
   const RETRY_MS = 15_000;
   const CHART_RELOAD_MS = 10_000;
 
+  // The node has put the key into a cookie. Remove it from the address bar, where others could see or copy it.
+  const address = new URL(location.href);
+  if (address.searchParams.has("key")) {
+    address.searchParams.delete("key");
+    history.replaceState(null, "", address);
+  }
+
   // ---- Copy buttons ----
 
   // Copies a command to the clipboard. The Clipboard API requires HTTPS, so use `execCommand`, which also works over

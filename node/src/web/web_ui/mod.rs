@@ -28,7 +28,7 @@ use crate::telemetry::text::format_rough_duration;
 pub use activity_filter::ActivityFilter;
 pub(super) use clients::clients_page;
 pub(super) use files::{files_page, render_why_page};
-use markup::{Markup, html};
+use markup::{Markup, html, render_copyable_command, render_small_print};
 pub(super) use setup::setup_page;
 use table::TABLE_ROWS_MAX;
 
@@ -87,6 +87,14 @@ struct Section {
     id: &'static str,
     heading: Heading,
     render: fn(&SiteSnapshot<'_>) -> Markup,
+    /// Whether visitors see this section.
+    is_public: bool,
+}
+
+impl Section {
+    fn body(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
+        if snapshot.status.details_hidden && !self.is_public { Markup::default() } else { (self.render)(snapshot) }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -99,7 +107,11 @@ enum Heading {
 }
 
 const fn page_section(id: &'static str, heading: Heading, render: fn(&SiteSnapshot<'_>) -> Markup) -> Section {
-    Section { id, heading, render }
+    Section { id, heading, render, is_public: false }
+}
+
+const fn public_section(id: &'static str, heading: Heading, render: fn(&SiteSnapshot<'_>) -> Markup) -> Section {
+    Section { id, heading, render, is_public: true }
 }
 
 use Heading::{Linked, Plain, Unseen};
@@ -108,19 +120,22 @@ const OVERVIEW_PAGE: AutoUpdatingPage = AutoUpdatingPage {
     path: "/-/",
     title: "Overview",
     sections: &[
-        page_section("state", Unseen("State of the site"), overview::render_site_health),
-        page_section("start", Plain("Set up the first client"), overview::render_initial_setup_instructions),
-        page_section(
+        public_section("state", Unseen("State of the site"), overview::render_site_health),
+        public_section("start", Plain("Set up the first client"), overview::render_initial_setup_instructions),
+        public_section(
             "month",
             Linked("Internet traffic saved", "/-/savings", "Details"),
             savings_chart::render_total_savings_and_chart,
         ),
-        page_section(
+        public_section(
             "map",
             Linked("Traffic today", "/-/site", "All nodes"),
             nodes::diagram::render_site_diagram_preview,
         ),
-        page_section("figures", Unseen("Key figures"), overview::render_summary_statistics),
+        public_section("figures", Unseen("Key figures"), overview::render_summary_statistics),
+        public_section("visitor", Plain("Details for administrators"), |snapshot| {
+            if snapshot.status.details_hidden { render_instructions_for_visitors() } else { Markup::default() }
+        }),
         page_section(
             "slow",
             Linked("Slow downloads", "/-/activity#rates", "Upstream rates"),
@@ -166,9 +181,9 @@ static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
         path: "/-/site",
         title: "Nodes",
         sections: &[
-            page_section("nodes", Unseen("All nodes"), nodes::node_table),
-            page_section("zones", Plain("Zones and link speeds"), nodes::zone_table),
-            page_section("map", Plain("Traffic today"), nodes::diagram::render_full_site_diagram),
+            public_section("nodes", Unseen("All nodes"), nodes::node_table),
+            public_section("zones", Plain("Zones and link speeds"), nodes::zone_table),
+            public_section("map", Plain("Traffic today"), nodes::diagram::render_full_site_diagram),
         ],
     },
     AutoUpdatingPage {
@@ -176,8 +191,8 @@ static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
         title: "Savings",
         sections: &[
             page_section("servers", Plain("By upstream host"), savings::render_savings_by_server),
-            page_section("days", Plain("By day"), savings::render_savings_by_day),
-            page_section("hours", Plain("Today by hour"), savings::render_savings_by_hour),
+            public_section("days", Plain("By day"), savings::render_savings_by_day),
+            public_section("hours", Plain("Today by hour"), savings::render_savings_by_hour),
         ],
     },
     AutoUpdatingPage {
@@ -212,6 +227,10 @@ impl AutoUpdatingPage {
         AUTO_UPDATING_PAGES.iter().find(|page| page.path == path)
     }
 
+    pub(super) fn has_public_sections(&self) -> bool {
+        self.sections.iter().any(|section| section.is_public)
+    }
+
     pub(super) fn has_traffic_chart(&self) -> bool {
         self.path == ACTIVITY_PAGE.path
     }
@@ -233,10 +252,27 @@ impl AutoUpdatingPage {
         let content = html!(
             "{}{}<noscript><p class=note>Reload the page to update the numbers.</p></noscript>",
             chart_and_form,
-            self.sections.iter().map(|it| render_section(it.id, it.heading, (it.render)(snapshot))).collect::<Markup>()
+            self.sections.iter().map(|it| render_section(it.id, it.heading, it.body(snapshot))).collect::<Markup>()
         );
         render_page(snapshot.status, snapshot.now, self.path, self.title, content)
     }
+}
+
+/// Renders the page that a visitor gets instead of the administrators' page at `path`.
+pub(super) fn refusal_page(status: &Status, path: &str, now: Timestamp) -> String {
+    let content = html!("<section>{}</section>", render_instructions_for_visitors());
+    render_page_with_updates(status, now, path, "Only for administrators", content, false)
+}
+
+fn render_instructions_for_visitors() -> Markup {
+    html!(
+        "<p>Only administrators see clients, repositories, files and errors. To see them, run this command on a node, \
+         and open the link that it prints:</p>{}{}",
+        render_copyable_command("sudo imirror site show"),
+        render_small_print(html!(
+            "A link expires after a day. The networks in <code>[clients] web_ui</code> need no link."
+        )),
+    )
 }
 
 /// Renders a section whose `body` `page.js` replaces during live updates. A section with an empty body is hidden.
@@ -270,7 +306,7 @@ struct LiveUpdateEvent<'a> {
 
 /// Renders the current contents of the Overview page as the JSON of a server-sent event.
 pub fn render_live_update_json(snapshot: &SiteSnapshot<'_>, recent: &TrafficRateSeries) -> String {
-    let sections = OVERVIEW_PAGE.sections.iter().map(|section| (section.id, (section.render)(snapshot))).collect();
+    let sections = OVERVIEW_PAGE.sections.iter().map(|section| (section.id, section.body(snapshot))).collect();
     let up = format_rough_duration(snapshot.now.since(snapshot.status.node.started));
     serde_json::to_string(&LiveUpdateEvent { sections, up, recent }).unwrap_or_default()
 }
@@ -278,10 +314,21 @@ pub fn render_live_update_json(snapshot: &SiteSnapshot<'_>, recent: &TrafficRate
 /// Renders a complete HTML page, with the page header and footer around `content`. `path` selects the navigation link
 /// that is marked as current.
 fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content: Markup) -> String {
+    let is_live = AutoUpdatingPage::at_path(path).is_some() || path == clients::CLIENT_LIST_URL_PATH;
+    render_page_with_updates(status, now, path, title, content, is_live)
+}
+
+fn render_page_with_updates(
+    status: &Status,
+    now: Timestamp,
+    path: &str,
+    title: &str,
+    content: Markup,
+    is_live: bool,
+) -> String {
     let link = |(target, text): (&str, &str)| {
         html!("<a href={}{}>{}</a>", target, (target == path).then_some(" aria-current=page"), text)
     };
-    let is_live = AutoUpdatingPage::at_path(path).is_some() || path == clients::CLIENT_LIST_URL_PATH;
     let is_overview = path == OVERVIEW_PAGE.path;
     html!(
         "<!doctype html>\n<html lang=en><head><meta charset=utf-8>\

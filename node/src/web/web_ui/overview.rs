@@ -132,7 +132,11 @@ pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
     let tiles = [
         tile("Saved today", format_bytes(today.bytes_saved), sent),
         tile("Requests today", format_number(today.requests), hit_ratio),
-        tile("Clients today", clients_today, known_clients),
+        if snapshot.status.details_hidden {
+            Markup::default()
+        } else {
+            tile("Clients today", clients_today, known_clients)
+        },
         tile("Disk space used", format_bytes(bytes), cached_files),
     ];
     html!("<dl class=tiles>{}</dl>", Markup::from_iter(tiles))

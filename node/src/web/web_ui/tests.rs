@@ -70,7 +70,7 @@ fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_reque
     assert_contains(
         &page,
         &[
-            &markup::render_copyable_command(&crate::web::setup::setup_command("192.0.2.1:3142")).into_string(),
+            &render_copyable_command(&crate::web::setup::setup_command("192.0.2.1:3142")).into_string(),
             "Another site was found",
         ],
     );
