@@ -111,10 +111,11 @@ impl FileMapping {
             return self.is_mapped();
         }
         let page = rustix::param::page_size() as u64;
+        let is_loaded = |at| usize::try_from(at).is_ok_and(|at| self.has_valid_pages_in_memory(&(at..at + 1)));
         match self.count_cached_pages(&range) {
-            Some(cached) => cached >= range.end.div_ceil(page) - range.start / page,
-            None => page_cache_probe_offsets(range)
-                .all(|at| usize::try_from(at).is_ok_and(|at| self.has_valid_pages_in_memory(&(at..at + 1)))),
+            // The count includes pages that are still being read. Files are read in order, so the last page is among them.
+            Some(cached) => cached >= range.end.div_ceil(page) - range.start / page && is_loaded(range.end - 1),
+            None => page_cache_probe_offsets(range).all(is_loaded),
         }
     }
 
