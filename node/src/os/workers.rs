@@ -29,8 +29,8 @@ pub struct WorkerPool {
 struct PoolState {
     ready: VecDeque<Arc<Job>>,
     threads: usize,
-    /// When a poll last ended, or else when the pool last ceased to be idle. `None` while it is idle.
-    progressed_at: Option<Instant>,
+    /// When each of the running polls began, oldest first.
+    polls: Vec<Instant>,
 }
 
 struct Job {
@@ -75,9 +75,9 @@ impl WorkerPool {
         !self.state.lock().ready.is_empty()
     }
 
-    /// Returns for how long the pool has had work without completing a single poll.
-    pub fn time_without_progress(&self) -> Duration {
-        self.state.lock().progressed_at.map_or(Duration::ZERO, |at| at.elapsed())
+    /// Returns for how long the oldest running poll has occupied its thread.
+    pub fn longest_running_poll(&self) -> Duration {
+        self.state.lock().polls.first().map_or(Duration::ZERO, Instant::elapsed)
     }
 
     fn enqueue(&self, job: Arc<Job>) {
@@ -85,7 +85,6 @@ impl WorkerPool {
         let threads_max = self.threads_max_now(&runtime);
         let mut state = self.state.lock();
         state.ready.push_back(job);
-        state.progressed_at.get_or_insert_with(real_time);
         if state.threads < threads_max {
             state.threads += 1;
             drop(state);
@@ -107,23 +106,31 @@ impl WorkerPool {
 
     fn serve_until_idle(&self) {
         let runtime = Handle::current();
-        let mut woken = None;
-        while let Some(job) = self.next_job(woken, self.threads_max_now(&runtime)) {
-            woken = job.poll().then_some(job);
+        while let Some((job, started_at)) = self.next_job(self.threads_max_now(&runtime)) {
+            let is_woken = job.poll();
+
+            let mut state = self.state.lock();
+            if let Some(index) = state.polls.iter().position(|at| *at == started_at) {
+                state.polls.remove(index);
+            }
+            if is_woken {
+                state.ready.push_back(job);
+            }
         }
     }
 
-    /// Queues the job that was `woken` during its poll, and takes the oldest job. If there is none, or the pool has
-    /// too many threads, the calling thread is deregistered and must leave.
-    fn next_job(&self, woken: Option<Arc<Job>>, threads_max: usize) -> Option<Arc<Job>> {
+    /// Takes the oldest job, and returns it with the start of its poll. If there is none, or the pool has too many threads,
+    /// the calling thread is deregistered and must leave.
+    fn next_job(&self, threads_max: usize) -> Option<(Arc<Job>, Instant)> {
         let mut state = self.state.lock();
-        state.ready.extend(woken);
         let next = if state.threads <= threads_max { state.ready.pop_front() } else { None };
-        if next.is_none() {
+        let Some(job) = next else {
             state.threads -= 1;
-        }
-        state.progressed_at = (state.threads > 0).then(real_time);
-        next
+            return None;
+        };
+        let started_at = real_time();
+        state.polls.push(started_at);
+        Some((job, started_at))
     }
 }
 
@@ -222,23 +229,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_blocked_job_counts_as_a_lack_of_progress() {
-        let workers = WorkerPool::new(1);
+    async fn blocked_poll_is_reported_although_other_jobs_succeed_and_a_waiting_job_is_not() {
+        let workers = WorkerPool::new(2);
         let (unblock, blocked) = std::sync::mpsc::channel::<()>();
         let (resume, waiting) = oneshot::channel::<()>();
         let job = workers.spawn("test", async move {
             blocked.recv().unwrap();
             waiting.await
         });
-        while workers.time_without_progress().is_zero() {
+        while workers.longest_running_poll().is_zero() {
             tokio::task::yield_now().await;
         }
+        let blocked_for = workers.longest_running_poll();
+        workers.spawn("test", async {}).await.unwrap();
+        assert!(workers.longest_running_poll() >= blocked_for);
 
         unblock.send(()).unwrap();
         while workers.state.lock().threads > 0 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(workers.time_without_progress(), Duration::ZERO);
+        assert_eq!(workers.longest_running_poll(), Duration::ZERO);
         resume.send(()).unwrap();
         assert_eq!(job.await, Ok(Ok(())));
     }

@@ -43,6 +43,7 @@
 //! | download leases, and streams to a peer (`cluster/`) | a fetch or a download | upstream, or a peer's download | the next source, after a deadline |
 //! | lanes at a host, and then at the parent proxy (`upstream/limits/`) | a request and its body | upstream, and the writers | a queue for each client |
 //! | name lookups, signature checks and the patching of an index | a blocking thread | the resolver, the CPU or the disk | a queue |
+//! | the places for [syncing and resuming](run_long_job) | a download or its hashing job, without a thread | a disk job | a queue |
 //! | the threads of the [writers](Store::writers) | one poll of a download or of its hashing job | the locks above, and the disk | a queue, or no caching if [stalled](Store::stall_fault) |
 //! | the places for [disk jobs](tasks::run_disk_job) | a lookup, a read or another single call | the locks above, and the disk | a queue |
 //! | the locks above | a thread of the previous two rows, or of the store | the disk, and the index writer thread | a queue |
@@ -99,6 +100,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::io::Errno;
 use serde::Serialize;
+use tokio::sync::Semaphore;
 
 pub use admission::WritePurpose;
 pub use blob::{Blob, VerifiedBytesLocation};
@@ -139,10 +141,10 @@ const REMEMBERED_OVERSIZED_DOWNLOADS_MAX: usize = 1024;
 const REMEMBERED_PASSED_ON_FILES_MAX: usize = 16 * 1024;
 
 /// Maximum number of threads that write and hash downloads. The pool uses fewer while the serving threads need the CPU.
-pub(crate) const WRITER_THREADS_MAX: usize = 8;
+const WRITER_THREADS_MAX: usize = 8;
 
-/// The store counts as stalled if its writers have had work for this long without completing a single step. A busy disk
-/// completes some step much sooner, and apt and dnf have waited only a third of their timeout by then.
+/// The store counts as stalled while one step of a writer has taken this long. Writers sync no file, so a disk that is only
+/// busy needs much less, and apt and dnf have waited only a third of their timeout by then.
 const STALL_TIME_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
@@ -379,10 +381,10 @@ impl Store {
         &self.0.writers
     }
 
-    /// Returns an error while the writers make no progress. A new download would then wait for as long as they do.
+    /// Returns an error while a writer is stuck. A new download would probably get stuck too.
     pub fn stall_fault(&self) -> Option<Fault> {
         let detail = "writes to the cache have stalled, so new files are served without being cached. Check the disk";
-        let is_stalled = self.0.writers.time_without_progress() >= STALL_TIME_MIN;
+        let is_stalled = self.0.writers.longest_running_poll() >= STALL_TIME_MIN;
         is_stalled.then(|| Fault::new(Cause::Disk { detail: detail.into() }))
     }
 
@@ -471,6 +473,18 @@ fn check_cache_dir_lock_result(locked: rustix::io::Result<()>, dir: &Path) -> Re
             Ok(())
         }
     }
+}
+
+/// Like [`run_blocking`], for a download's work that can take long on a healthy disk, such as syncing its file. Only a few
+/// such jobs run at once, so that they leave the other places to hits.
+pub(crate) async fn run_long_job<T: Send + 'static>(
+    name: &'static str,
+    work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
+) -> Result<T, Fault> {
+    static PLACES: Semaphore = Semaphore::const_new(32);
+    // Acquiring cannot fail, because the semaphore is never closed.
+    let _place = PLACES.acquire().await;
+    run_blocking(name, work).await
 }
 
 pub(crate) async fn run_blocking<T: Send + 'static>(

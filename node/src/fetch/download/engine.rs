@@ -194,7 +194,7 @@ impl DownloadEngine {
                 tracing::debug!(%url, %fault, "an uncached response ended early")
             }
         }
-        download.finish(outcome);
+        download.finish(outcome).await;
     }
 
     /// Creates the download for `file`. Also returns the response, unless the download is a stream, which keeps it.

@@ -3,12 +3,12 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 use super::Download;
 use crate::fault::Fault;
 use crate::os::workers::WorkerPool;
-use crate::store::{PartialObject, WRITER_THREADS_MAX};
+use crate::store::{PartialObject, run_long_job};
 
 /// Content larger than this many bytes is hashed by a job of its own. For smaller content, the job costs more than it
 /// saves.
@@ -19,9 +19,6 @@ const BYTES_PER_WAKEUP: u64 = 256 * 1024;
 
 /// The hashing job lets other jobs use its thread after this many bytes.
 const BYTES_PER_TURN_MAX: u64 = 4 * 1024 * 1024;
-
-/// The places for saving a download's progress. That syncs the file, which must leave most threads to other downloads.
-static JOURNAL_UPDATES: Semaphore = Semaphore::const_new(WRITER_THREADS_MAX / 4);
 
 /// Hashes a download's bytes while they are still in memory. Reading them back from the file would add half the cost of
 /// computing BLAKE3.
@@ -80,11 +77,9 @@ impl DownloadHasher {
         let result = self.writers.spawn("hash", async move {
             while wakeup_receiver.recv().await.is_some() {
                 hash_in_turns(&partial).await?;
-                // Without a free place, a later wake-up saves the progress.
-                if partial.is_journal_update_due()
-                    && let Ok(_place) = JOURNAL_UPDATES.try_acquire()
-                {
-                    partial.update_journal()?;
+                if partial.is_journal_update_due() {
+                    let partial = partial.clone();
+                    run_long_job("save a download's progress", move || partial.update_journal()).await?;
                 }
                 tokio::task::yield_now().await;
             }

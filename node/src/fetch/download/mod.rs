@@ -77,7 +77,7 @@ use crate::os::clock::Timestamp;
 use crate::rules::copies::CopyFacts;
 use crate::rules::packages::is_plain_file;
 use crate::rules::{FileVersion, Provenance};
-use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
+use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, run_long_job};
 use crate::telemetry::status;
 use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
@@ -562,7 +562,7 @@ impl Download {
 
     /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept
     /// for resuming or discarded. Blocks on the disk.
-    fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
+    async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
         if let Err(fault) = &outcome {
             // Resuming cannot fix these errors. A failing disk is included, because bytes that it cannot read now
             // will be unreadable next time too. A full disk is not.
@@ -572,7 +572,8 @@ impl Download {
             );
             // An interrupted body of unknown length cannot be resumed, because the missing range is unknown.
             let cannot_resume = cannot_resume || self.partial.total_length().is_none();
-            if cannot_resume || self.partial.suspend().is_err() {
+            let partial = self.partial.clone();
+            if cannot_resume || run_long_job("suspend a download", move || partial.suspend()).await.is_err() {
                 self.partial.discard();
             }
         }

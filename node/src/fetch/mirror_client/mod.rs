@@ -26,7 +26,7 @@ use crate::rules::version::{
     FileVersion, VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response,
 };
 use crate::rules::{RequestResponseTimes, packages, resume};
-use crate::store::{CacheEntry, PartialObject, Store};
+use crate::store::{CacheEntry, PartialObject, Store, run_long_job};
 use crate::upstream::{HostHealth, UpstreamClient, UpstreamResponse};
 use race::MirrorRace;
 
@@ -246,9 +246,8 @@ pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest)
     if !fetch.plan.may_resume() || fetch.cached.is_some() || !can_resume {
         return None;
     }
-    let writers = store.writers();
     let store = store.clone();
-    let partial = writers.spawn("resume a download", async move { store.resume_download(key) }).await.ok()??;
+    let partial = run_long_job("resume a download", move || Ok(store.resume_download(key))).await.ok()??;
     let headers = partial.version_identifiers().headers;
     let is_version_identified = match fetch.caching {
         CachingPolicy::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
