@@ -280,7 +280,7 @@ impl DownloadEngine {
             reader_requests: ReaderRequests::default(),
             rests: Mutex::default(),
             upstream_supplier: OnceLock::new(),
-            slot: OnceLock::new(),
+            slot: Mutex::default(),
         };
         download.record_version_of(&response.supplier);
         if destination != Destination::Stream {

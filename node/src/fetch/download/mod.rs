@@ -138,7 +138,7 @@ pub struct Download {
     rests: Mutex<BTreeMap<KeyHash, RestState>>,
     /// See [`Self::upstream_supplier`].
     upstream_supplier: OnceLock<Arc<str>>,
-    slot: OnceLock<DownloadSlot>,
+    slot: Mutex<Option<DownloadSlot>>,
 }
 
 /// One attempt to fill a download's file. The download starts over if the content turns out to be wrong.
@@ -210,10 +210,11 @@ impl Download {
         is_trusted.then_some(total)
     }
 
-    /// Keeps the `slot` of the fetch that has found this download until the last reader has left, unless it has one.
+    /// Keeps the `slot` of the fetch that has found this download until the file is complete, unless it already has one.
     pub(crate) fn hold_slot(&self, slot: Option<DownloadSlot>) {
-        if let Some(slot) = slot {
-            let _ = self.slot.set(slot);
+        let mut held = self.slot.lock();
+        if held.is_none() && self.committed_cache_entry().is_none() {
+            *held = slot;
         }
     }
 
@@ -603,6 +604,8 @@ impl Download {
             Err(fault) if is_caching_failure(&fault) => Ending::StoreFailed(fault),
             Err(fault) => Ending::Failed(fault),
         });
+        // After a failure, the readers continue with streams of their own.
+        self.slot.lock().take_if(|_| self.committed_cache_entry().is_some());
         self.updates.notify_waiters();
     }
 }
