@@ -87,18 +87,18 @@ async fn bytes_received_with_headers_are_readable_immediately() {
 async fn body_of_unknown_length_passes_its_limit_only_for_a_claimed_reader() {
     let length = usize::try_from(UNREAD_UNKNOWN_LENGTH_BYTES_MAX).unwrap() + (4 << 20);
     let head = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{length:x}\r\n");
-    for is_unclaimed in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
-        let (node, starter) = node_caching_in(&dir);
-        let message = [head.as_bytes(), &vec![7; length], b"\r\n0\r\n\r\n"].concat();
-        let download =
-            start_package_download(&starter, raw_upstream_response(&node.upstream.client, message).await).await;
-        let mut reader = download.unprotected_reader();
-        reader.set_unclaimed(is_unclaimed);
-        download.keep_running();
+    let dir = tempfile::tempdir().unwrap();
+    let (node, starter) = node_caching_in(&dir);
+    let message = [head.as_bytes(), &vec![7; length], b"\r\n0\r\n\r\n"].concat();
+    let download = start_package_download(&starter, raw_upstream_response(&node.upstream.client, message).await).await;
+    let mut reader = download.unprotected_reader();
+    reader.set_unclaimed(true);
+    download.keep_running();
 
-        assert_eq!(download.wait_until_stored().await.is_none(), is_unclaimed);
-    }
+    download.wait_until(|| (!download.should_continue() || download.ending.get().is_some()).then_some(())).await;
+    assert!(download.ending.get().is_none());
+    reader.set_unclaimed(false);
+    assert_eq!(download.wait_until_stored().await.unwrap().size, length as u64);
 }
 
 /// Reads the request headers and returns the start of the requested range, if any.

@@ -39,7 +39,7 @@ impl Download {
         let needed_again = self.wait_until(|| (self.should_continue() && !self.is_abandoned()).then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
-        let may_be_endless = self.partial.total_length().is_none() && self.has_had_readers();
+        let may_be_endless = self.partial.total_length().is_none() && self.has_had_readers() && !self.has_readers();
         let timeout = if may_be_endless { UNREAD_UNKNOWN_LENGTH_TIMEOUT } else { UNREAD_DOWNLOAD_TIMEOUT };
         tokio::time::timeout(timeout, needed_again)
             .await
