@@ -9,7 +9,6 @@ use imirror::config::CacheSize;
 use imirror::content::Url;
 use imirror::family::classify_url;
 use imirror::os::clock::Clock;
-use imirror::os::tasks;
 use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
 
 use super::url;
@@ -32,7 +31,7 @@ pub(super) fn fill_store(dir: &Path, objects: u64) {
                 // can leave gaps.
                 let numbers =
                     (stored.saturating_sub(100_000)..objects).skip(worker as usize).step_by(WORKER_COUNT as usize);
-                tasks::run_on_own_thread("fill", async move {
+                store.clone().writers().spawn("fill", async move {
                     for number in numbers.filter(|_| stored < objects) {
                         put_object(&store, number).await;
                         if number % 50_000 == 0 {
