@@ -43,7 +43,7 @@
 //! | download leases, and streams to a peer (`cluster/`) | a fetch or a download | upstream, or a peer's download | the next source, after a deadline |
 //! | lanes at a host, and then at the parent proxy (`upstream/limits/`) | a request and its body | upstream, and the writers | a queue for each client |
 //! | name lookups, signature checks and the patching of an index | a blocking thread | the resolver, the CPU or the disk | a queue |
-//! | the places for [syncing and resuming](run_long_job) | a download or its hashing job, without a thread | a disk job | a queue |
+//! | the places for syncing and resuming (`run_long_job`) | a download or its hashing job, without a thread | a disk job | a queue |
 //! | the threads of the [writers](Store::writers) | one poll of a download or of its hashing job | the locks above, and the disk | a queue, or no caching if [stalled](Store::stall_fault) |
 //! | the places for [disk jobs](tasks::run_disk_job) | a lookup, a read or another single call | the locks above, and the disk | a queue |
 //! | the locks above | a thread of the previous two rows, or of the store | the disk, and the index writer thread | a queue |
