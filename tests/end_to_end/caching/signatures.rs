@@ -47,6 +47,11 @@ fn get(node: &Node, origin: &Origin, path: &str) -> Response {
     node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"])
 }
 
+/// Requests a file under the repository's name. Only such a client gets the last valid version instead of an error.
+fn get_by_name(node: &Node, path: &str) -> Response {
+    node.request("GET", &path.replacen("/d/", "/lab/", 1), &node.address(), &["Cache-Control: max-age=0"])
+}
+
 #[test]
 #[ignore = "needs gpg"]
 fn inline_signed_metadata_is_served_only_if_it_verifies() {
@@ -71,8 +76,9 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
         release_file_text(3).into_bytes(),
     ] {
         publish_file(&origin, IN_RELEASE_PATH, 3, bad);
-        let response = get(&node, &origin, IN_RELEASE_PATH);
+        let response = get_by_name(&node, IN_RELEASE_PATH);
         assert_eq!((response.status, &response.body), (200, &good.body), "the last valid version is served");
+        assert_eq!(get(&node, &origin, IN_RELEASE_PATH).status, 502, "the client can try its next mirror");
     }
     let errors = node.request("GET", "/-/api/health", &node.address(), &[]).body;
     assert!(String::from_utf8(errors).unwrap().contains("signature"), "the mirror is reported");
@@ -142,7 +148,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
         {
             publish_file(&origin, IN_RELEASE_PATH, day + 1, bad);
             assert_eq!(
-                get(&node, &origin, IN_RELEASE_PATH).body,
+                get_by_name(&node, IN_RELEASE_PATH).body,
                 good.body,
                 "{program}: the last valid version is served"
             );
@@ -178,7 +184,7 @@ fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
         [key.sign_detached_binary(&release_file_text(1)), key.sign_detached_binary(&release_file_text(2))].concat(),
     );
     publish_file(&origin, RELEASE_PATH, 2, release_file_text(2));
-    assert_eq!(get(&node, &origin, RELEASE_PATH).body, release_file_text(1).into_bytes());
+    assert_eq!(get_by_name(&node, RELEASE_PATH).body, release_file_text(1).into_bytes());
 }
 
 #[test]
