@@ -38,11 +38,6 @@ pub struct MetadataListing {
 }
 
 impl MetadataListing {
-    /// Returns the digests of all package indexes, such as `Packages.xz`, that this metadata lists.
-    pub fn package_index_digests(&self) -> impl Iterator<Item = &Digest> {
-        self.package_indexes.iter().filter_map(|path| Some(&self.files.get(path)?.digest)).chain(&self.own_digest)
-    }
-
     /// Returns all relative paths of the file with `digest`, including its `by-hash` path if the repository has one.
     pub(crate) fn paths_with_digest<'l>(&'l self, digest: &'l Digest) -> impl Iterator<Item = String> + 'l {
         let paths = self.files.iter().filter(move |(_, checksum)| checksum.digest == *digest).map(|(path, _)| path);

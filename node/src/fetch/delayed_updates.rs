@@ -18,13 +18,6 @@ const DELAYED_UPDATES_MAX: usize = 4096;
 pub(crate) enum UpdateDelayReason {
     /// Upstream's version is older than the cached version, because a mirror lags or upstream has rolled back.
     Older,
-    /// A package index that the new top-level metadata (`InRelease`, `repomd.xml`) lists is missing upstream.
-    MissingFiles,
-    /// The download of a package index that the new top-level metadata lists has failed.
-    Unfinished,
-    /// The new top-level metadata lists a file that is unavailable but is not a package index. Most clients do not need
-    /// such files.
-    Optional,
     /// A web page was sent instead of the file, perhaps by a captive portal.
     WebPage,
     /// A web page was sent instead of the file over HTTPS, so the page came from upstream itself and not from a captive
@@ -37,10 +30,7 @@ impl UpdateDelayReason {
     pub(crate) fn longest_delay(self) -> Duration {
         match self {
             Self::Older | Self::WebPage => Duration::from_secs(5 * 60),
-            // A mirror that is synchronising usually has the remaining files shortly.
-            Self::MissingFiles | Self::OwnServerWebPage => Duration::from_secs(20),
-            Self::Unfinished => Duration::from_secs(30),
-            Self::Optional => Duration::from_secs(8),
+            Self::OwnServerWebPage => Duration::from_secs(20),
         }
     }
 }
@@ -61,7 +51,7 @@ impl DelayedUpdates {
     /// Returns whether to keep serving the cached version instead of upstream's different version. The first call
     /// starts the time limit for this reason. The limit starts again if the cached version has been revalidated
     /// (`confirmed_at`) since then.
-    pub(crate) fn should_delay_update(
+    pub(super) fn should_delay_update(
         &self,
         key: KeyHash,
         delay_reason: UpdateDelayReason,
@@ -84,10 +74,6 @@ impl DelayedUpdates {
     pub(crate) fn has_affected_client(&self, key: KeyHash, client: IpAddr, confirmed_at: Timestamp) -> bool {
         self.affected_clients.get(&(key, client)).is_some_and(|at| at >= confirmed_at)
     }
-
-    pub(crate) fn reset_delay(&self, key: KeyHash, delay_reason: UpdateDelayReason) {
-        self.started_at.remove(&(key, delay_reason));
-    }
 }
 
 #[cfg(test)]
@@ -97,12 +83,7 @@ mod tests {
     #[test]
     fn update_delay_ends_at_time_limit_and_restarts_after_revalidation() {
         let key = KeyHash::of(b"a");
-        for delay_reason in [
-            UpdateDelayReason::Older,
-            UpdateDelayReason::MissingFiles,
-            UpdateDelayReason::Unfinished,
-            UpdateDelayReason::Optional,
-        ] {
+        for delay_reason in [UpdateDelayReason::Older, UpdateDelayReason::OwnServerWebPage] {
             let delayed_updates = DelayedUpdates::new();
             let limit = u64::try_from(delay_reason.longest_delay().as_millis()).unwrap();
             let is_delayed = |confirmed_at, now| {

@@ -149,7 +149,7 @@ impl MirrorOrder {
     }
 
     /// Makes `fetch` prefer the mirror that has sent `entry`, a version of the metadata with the cache URL `top_level`.
-    pub(crate) fn prefer_mirror_of_metadata(&self, fetch: &mut FetchRequest, top_level: &Url, entry: &CacheEntry) {
+    fn prefer_mirror_of_metadata(&self, fetch: &mut FetchRequest, top_level: &Url, entry: &CacheEntry) {
         let mirrors = self.repos.resolve(top_level).sources;
         if let Some(supplier) = find_supplier(&entry.head.headers, &mirrors) {
             // A name that contains a digest has the same content on every mirror, so the usual order applies.

@@ -49,7 +49,7 @@ pub(crate) enum FetchOutcome {
     Revalidated,
     /// The cache has changed since the caller's lookup, so the caller should look again.
     AlreadyStored,
-    /// Keep serving the cached version, because upstream's version is older or lists a file that upstream lacks.
+    /// Keep serving the cached version, because upstream's version is older.
     UpstreamOlder,
     /// The stored version has been replaced by this newer cache entry.
     Replaced(Arc<CacheEntry>),
@@ -86,7 +86,7 @@ impl FetchOutcome {
             Self::Downloading(download) => format!("the file is arriving from {}", download.source_name()),
             Self::Revalidated => "the cached copy is current".into(),
             Self::AlreadyStored => "another request has just cached the file".into(),
-            Self::UpstreamOlder => "the cached copy stays, because the mirror's version is older or incomplete".into(),
+            Self::UpstreamOlder => "the cached copy stays, because the mirror's version is older".into(),
             Self::Replaced(_) => "a new version has replaced the cached copy".into(),
             Self::Stale(fault) => format!("the cached copy is unconfirmed: {fault}"),
             Self::SmallResponse(response) => format!("status {} is forwarded", response.status),
@@ -164,8 +164,7 @@ pub(crate) struct NewTopLevelMetadata {
     pub(crate) lease: UpstreamAccessLeases,
 }
 
-/// The mirror or peer that sent new top-level metadata. The signature and the listed files are fetched from the same
-/// source.
+/// The mirror or peer that sent new top-level metadata. The signature is fetched from the same source.
 #[derive(Clone)]
 pub(crate) enum MetadataSource {
     Mirror(Url),

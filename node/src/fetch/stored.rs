@@ -274,7 +274,7 @@ impl StoredCopies {
         self.store.lookup(key).await.ok()?
     }
 
-    /// Returns whether a new version of this file must wait until its signature and listed files are checked, instead
+    /// Returns whether a new version of this file must wait until its signature and its date are checked, instead
     /// of being streamed to clients at once. This applies to top-level metadata (`InRelease`, `repomd.xml`) that is
     /// already in use or whose signature must be verified.
     pub(super) async fn needs_staged_metadata_update(&self, fetch: &FetchRequest) -> bool {

@@ -18,8 +18,8 @@ const KEPT_MIRRORS_MAX: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct HookRun {
     pub id: u64,
-    /// Whether the hook queries the run's report, and can therefore warn of a held-back update.
-    pub accepts_held_update: bool,
+    /// Whether the run covers only one Release file, as with apt. The hook then queries the run's report for a redirect.
+    pub is_for_one_file: bool,
 }
 
 /// A request for one of these URLs. Under its `run`, the hook can query what the client has received.
@@ -84,12 +84,12 @@ fn parse_early(text: &str) -> Result<HookTarget, Fault> {
 /// Splits `run-RUN/REST` or `command-RUN/REST`.
 fn split_run(text: &str) -> Option<(HookRun, &str)> {
     let (first, rest) = text.split_once('/')?;
-    let (accepts_held_update, number) = match first.split_once('-')? {
+    let (is_for_one_file, number) = match first.split_once('-')? {
         ("run", number) => (true, number),
         ("command", number) => (false, number),
         _ => return None,
     };
-    Some((HookRun { id: parse_run(number)?, accepts_held_update }, rest))
+    Some((HookRun { id: parse_run(number)?, is_for_one_file }, rest))
 }
 
 fn parse_expecting(text: &str) -> Result<HookTarget, Fault> {
@@ -154,7 +154,7 @@ mod tests {
             Some(Ok(HookTarget::Live { url, run, has_timeout })) => {
                 format!("live {:?} {url}{}", run.map(|run| run.id), if has_timeout { "" } else { " without timeout" })
             }
-            Some(Ok(HookTarget::Early { url, run })) => format!("early {} {} {url}", run.id, run.accepts_held_update),
+            Some(Ok(HookTarget::Early { url, run })) => format!("early {} {} {url}", run.id, run.is_for_one_file),
             Some(Ok(HookTarget::Expecting { url, digest })) => format!("expect {} {url}", &digest.hex()[..2]),
             Some(Ok(HookTarget::Kept { urls, run, since })) => {
                 let since = since.map(|seconds| format!("since {seconds} ")).unwrap_or_default();

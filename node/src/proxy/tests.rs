@@ -21,8 +21,6 @@ const PACKAGES_PATH: &str = "/d/dists/s/main/binary-amd64/Packages";
 /// Upstream responds with 503 for a file that has this body.
 const BODY_THAT_TRIGGERS_503: &str = "busy";
 
-const OTHER_INDEX_PATH: &str = "/d/dists/s/contrib/binary-amd64/Packages";
-
 /// A node and its only upstream server. `files` maps each path to its modification day and its body.
 pub(super) struct ProxyWithUpstream {
     pub(super) proxy: Proxy,
@@ -183,41 +181,6 @@ async fn web_page_replaces_cached_metadata_only_after_a_delay() {
     assert_eq!(lab.modification_day_served(PACKAGES_PATH).await, Some(1), "the cached generation is still served");
     lab.publish_repository(3, &[PACKAGES_PATH]);
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3), "upstream has recovered");
-}
-
-#[tokio::test]
-async fn missing_index_delays_new_metadata_for_limited_time() {
-    let lab = ProxyWithUpstream::new().await;
-    lab.publish_repository(1, &[PACKAGES_PATH, OTHER_INDEX_PATH]);
-    for path in [RELEASE_PATH, PACKAGES_PATH, OTHER_INDEX_PATH] {
-        assert_eq!(lab.modification_day_served(path).await, Some(1));
-    }
-    let remove_upstream_file = |path: &str| lab.files.lock().remove(path);
-    lab.publish_repository(2, &[PACKAGES_PATH, OTHER_INDEX_PATH]);
-    remove_upstream_file(OTHER_INDEX_PATH);
-    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(1), "the mirror may still be syncing the index");
-    lab.clock.advance(UpdateDelayReason::MissingFiles.longest_delay());
-    assert_eq!(
-        (
-            lab.modification_day_served(RELEASE_PATH).await,
-            lab.modification_day_served(PACKAGES_PATH).await,
-            lab.modification_day_served(OTHER_INDEX_PATH).await
-        ),
-        (Some(2), Some(2), None)
-    );
-    lab.publish_repository(3, &[PACKAGES_PATH, OTHER_INDEX_PATH]);
-    remove_upstream_file(OTHER_INDEX_PATH);
-    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3), "the index is known to be missing");
-
-    // Upstream has the package index, but its content does not match the checksum in the new `InRelease`.
-    let list = lab.files.lock()[PACKAGES_PATH].clone();
-    lab.publish_repository(4, &[PACKAGES_PATH, OTHER_INDEX_PATH]);
-    lab.files.lock().insert(PACKAGES_PATH.to_owned(), (3, list.1 + "\n"));
-    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3));
-    lab.clock.advance(UpdateDelayReason::MissingFiles.longest_delay());
-    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3));
-    lab.clock.advance(UpdateDelayReason::Unfinished.longest_delay());
-    assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(4));
 }
 
 #[tokio::test]

@@ -329,17 +329,15 @@ impl ClientService {
         self.confirmed_or_redirect(request, url, run, attempt).await
     }
 
-    /// Returns whether a limit on concurrent requests can explain the result. An update is also held back if the mirror
-    /// refuses one of its indexes. An attempt that took long is final, because the client would time out during another.
+    /// Returns whether a limit on concurrent requests can explain the result. An attempt that took long is final, because
+    /// the client would time out during another.
     fn may_be_caused_by_overlap(&self, request: &ClientRequest, attempt: &MirrorAttempt) -> bool {
         if attempt.period.end().since(*attempt.period.start()) >= SILENT_MIRROR {
             return false;
         }
-        attempt.response.as_ref().is_ok_and(|response| {
-            response.may_indicate_server_overload()
-                || is_unconfirmed(request, response)
-                || self.is_update_held_back(request, response, *attempt.period.start())
-        })
+        let is_refusal =
+            |response: &ProxyResponse| response.may_indicate_server_overload() || is_unconfirmed(request, response);
+        attempt.response.as_ref().is_ok_and(is_refusal)
     }
 
     /// Returns the result that was set aside for `request`, after waiting for it if necessary.
@@ -350,7 +348,7 @@ impl ClientService {
         run_in_url: Option<HookRun>,
     ) -> Option<EarlyResponse> {
         // dnf names its cache after the URL, which therefore cannot contain the run.
-        let run_in_user_agent = || Some(HookRun { id: run_of_request(&request.headers)?, accepts_held_update: false });
+        let run_in_user_agent = || Some(HookRun { id: run_of_request(&request.headers)?, is_for_one_file: false });
         let run = run_in_url.or_else(run_in_user_agent)?;
         if !can_be_requested_early(url) {
             return None;
@@ -423,7 +421,7 @@ mod tests {
     fn key(machine: u8, id: u64, file: &str) -> EarlyKey {
         (
             IpAddr::from([192, 0, 2, machine]),
-            HookRun { id, accepts_held_update: false },
+            HookRun { id, is_for_one_file: false },
             KeyHash::of(file.as_bytes()),
             Method::GET,
         )

@@ -28,7 +28,7 @@ const REVALIDATED_AT_HEADER: &str = "imirror-revalidated-at";
 
 impl ClientService {
     /// Revalidates the cached metadata that the node serves at `target`. Responds with 502 and `stale` if that fails,
-    /// with 409 and `pending` if the node holds back a new version, with `updated` if `client` last received an older
+    /// with `updated` if `client` last received an older
     /// version than the node now serves, and with `current` otherwise. A file that is not cached cannot be stale, and is
     /// not fetched. `Location` names the other server to which upstream has last redirected the file.
     pub(super) async fn report_freshness(
@@ -76,13 +76,10 @@ impl ClientService {
             needs_new_confirmation: false,
             requester,
         };
-        let started_at = self.clock.now();
         let outcome = if may_be_stale { self.proxy.handle(request, None).await.outcome } else { Outcome::Hit };
         let (status, text) = match outcome {
             // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
             Outcome::Stale => (StatusCode::BAD_GATEWAY, "stale\n"),
-            // With 502, every client would go to the inconsistent mirror itself.
-            _ if self.snapshots.has_held_update(&key, started_at) => (StatusCode::CONFLICT, "pending\n"),
             // The apt hooks of earlier releases bypass the node after this response.
             _ if self.snapshots.has_client_outdated_version(client, &key) => (StatusCode::OK, "updated\n"),
             _ => (StatusCode::OK, "current\n"),

@@ -138,7 +138,7 @@ impl ClientService {
         };
 
         // apt has a run for each Release file, and requests the indexes by other URLs on the same connection.
-        if let Some(run) = run.filter(|run| !run.accepts_held_update) {
+        if let Some(run) = run.filter(|run| !run.is_for_one_file) {
             request.extensions_mut().insert(run);
         }
         let file = self.file_on_mirror(url.clone());
@@ -195,7 +195,6 @@ impl ClientService {
         attempt: MirrorAttempt,
     ) -> ProxyResponse {
         let redirect = |reason| redirect_to_mirror(url, reason);
-        let started_at = *attempt.period.start();
         let response = match attempt.response {
             Ok(response) => response,
             Err(reason) => return redirect(reason),
@@ -215,14 +214,9 @@ impl ClientService {
             return redirect("the mirror has not confirmed the cached copy");
         }
 
-        let is_held_back = self.is_update_held_back(request, &response, started_at);
-        let Some(HookRun { id: run, accepts_held_update: true }) = run else {
-            return if is_held_back { redirect("the mirror has an incomplete update") } else { response };
-        };
-        if is_held_back {
-            self.run_reports.record(run, RunEvent::Held(url));
-        }
-        if let Some(target) = &self.upstreams.release_redirects().target_of(&request.key) {
+        if let Some(HookRun { id: run, is_for_one_file: true }) = run
+            && let Some(target) = &self.upstreams.release_redirects().target_of(&request.key)
+        {
             self.run_reports.record(run, RunEvent::Moved { url, target });
         }
         response

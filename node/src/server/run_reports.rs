@@ -23,8 +23,6 @@ const LINES_PER_RESPONSE_MAX: usize = 64;
 pub(super) enum RunEvent<'a> {
     /// The run has received a stale copy.
     Kept(&'a Url),
-    /// The run has received the previous version, because the node holds an update back.
-    Held(&'a Url),
     /// Upstream has redirected the Release file to another server.
     Moved { url: &'a Url, target: &'a Url },
 }
@@ -36,7 +34,6 @@ impl RunReports {
     pub(super) fn record(&self, run: u64, event: RunEvent<'_>) {
         let (word, urls) = match event {
             RunEvent::Kept(url) => ("kept", url.to_string()),
-            RunEvent::Held(url) => ("held", url.to_string()),
             RunEvent::Moved { url, target } => ("moved", format!("{url} {target}")),
         };
         let line = if urls.len() < LINE_BYTES_MAX { format!("{word} {urls}\n") } else { format!("{word}\n") };

@@ -12,7 +12,6 @@ use super::client::ClientService;
 use super::run_reports::RunEvent;
 use crate::content::{Url, is_same_origin};
 use crate::family::is_maven_version_list;
-use crate::os::clock::Timestamp;
 use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::{ResolvedUrl, root};
 use crate::rules::access::Route;
@@ -101,7 +100,6 @@ impl ClientService {
             early_probe.await;
             std::future::pending::<Infallible>().await
         };
-        let started_at = self.clock.now();
         let response = tokio::select! {
             response = self.proxy.handle(request.clone(), None) => response,
             never = probe_if_late => match never {},
@@ -111,11 +109,6 @@ impl ClientService {
             return ProxyResponse::from_reason(StatusCode::BAD_GATEWAY, UNCONFIRMED_METALINK_MESSAGE);
         }
         if !is_unconfirmed(&request, &response) {
-            if let Some(run) = run
-                && self.is_update_held_back(&request, &response, started_at)
-            {
-                self.run_reports.record(run, RunEvent::Held(named));
-            }
             return response;
         }
         let may_be_stale = match (stale_copy_use, uplink.await) {
@@ -149,16 +142,6 @@ impl ClientService {
         let repo = self.repos.find_by_repomd_url(&request.key);
         let Some((digest, repo)) = request.stated_digest.as_ref().zip(repo) else { return false };
         response.delivers_file() && (response.outcome == Outcome::Stale || repo.metalink_lacks(digest))
-    }
-
-    /// Returns whether `response` is the previous version, because the mirror lacks a file that its update lists.
-    pub(super) fn is_update_held_back(
-        &self,
-        request: &ClientRequest,
-        response: &ProxyResponse,
-        started_at: Timestamp,
-    ) -> bool {
-        response.outcome == Outcome::RefreshUnmodified && self.snapshots.has_held_update(&request.key, started_at)
     }
 
     async fn uplink_state(&self, request: &ClientRequest) -> UplinkState {

@@ -4,7 +4,6 @@
 use futures_util::future::join_all;
 
 use super::RepositorySnapshots;
-use super::consistency::DOWNLOADED_INDEX_BYTES_MAX;
 use crate::content::Url;
 use crate::fetch::FetchRequest;
 use crate::os::tasks;
@@ -13,6 +12,8 @@ use crate::repository::{ListedFile, list, package_request_url};
 
 /// How many of a version's new packages are checked before it is served.
 const CHECKED_PACKAGES_MAX: usize = 8;
+
+const DOWNLOADED_INDEX_BYTES_MAX: u64 = 64 * 1024;
 
 impl RepositorySnapshots {
     /// Returns whether the mirrors lack the package index of the metadata `body`. If that index is small, also checks

@@ -8,7 +8,6 @@
 mod checksums;
 mod client_roots;
 mod confirmations;
-mod consistency;
 mod fallback;
 mod imported;
 mod index_loading;
@@ -38,9 +37,9 @@ use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::fetch::{
-    ActiveDownloads, ChecksumMismatches, DelayedUpdates, DownloadStarter, FetchComponents, FetchOutcome, FetchPlanner,
-    FetchRequest, Fetcher, FilePrefetcher, IntegrityChecker, MirrorClient, MirrorOrder, NodeHandles, PeerFetcher,
-    PrefetchThrottle, ResponseEvaluator, SharedOutcome, SourceFetcher, StoredCopies, UsableCopy, VersionFinder,
+    ActiveDownloads, ChecksumMismatches, DownloadStarter, FetchComponents, FetchOutcome, FetchPlanner, FetchRequest,
+    Fetcher, FilePrefetcher, IntegrityChecker, MirrorClient, MirrorOrder, NodeHandles, PeerFetcher, PrefetchThrottle,
+    ResponseEvaluator, SharedOutcome, SourceFetcher, StoredCopies, UsableCopy, VersionFinder,
 };
 use crate::mirror_lists::MirrorListRefresher;
 use crate::os::clock::{Clock, Timestamp};
@@ -64,9 +63,6 @@ pub(crate) use signatures::SignatureOutcome;
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
 const REMEMBERED_VALID_SIGNATURES_MAX: usize = 4096;
 
-/// Maximum number of top-level metadata files for which the node remembers that it has held back an update.
-const REMEMBERED_HELD_UPDATES_MAX: usize = 4096;
-
 /// Maximum number of concurrent signature verification processes.
 const CONCURRENT_SIGNATURE_CHECKS_MAX: usize = 2;
 
@@ -86,7 +82,6 @@ struct RepositorySnapshotsInner {
     generations: Arc<MetadataGenerations>,
     downloads: ActiveDownloads,
     checksum_mismatches: Arc<ChecksumMismatches>,
-    delayed_updates: Arc<DelayedUpdates>,
     hops: Arc<NodeHeaderIdentity>,
     telemetry: Arc<Telemetry>,
     clock: Clock,
@@ -111,8 +106,6 @@ struct RepositorySnapshotsInner {
     rechecks: rechecks::RecheckSchedule,
     index_load_attempts: index_loading::IndexLoadAttempts,
     unverified_requests: index_loading::UnverifiedRequests,
-    /// When each top-level metadata file was last kept in service because its next generation was incomplete.
-    held_updates: Cache<KeyHash, Timestamp>,
     /// Held while the top-level metadata with this key is switched to a downloaded version.
     switch_locks: Cache<KeyHash, Arc<Mutex<()>>>,
     /// When the mirrors were last searched in the background for the version of `repomd.xml` with this key.
@@ -138,7 +131,6 @@ impl RepositorySnapshots {
             generations: node.generations.clone(),
             downloads: node.downloads.clone(),
             checksum_mismatches: node.checksum_mismatches.clone(),
-            delayed_updates: node.delayed_updates.clone(),
             hops: node.hops.clone(),
             telemetry: node.telemetry.clone(),
             clock: node.clock.clone(),
@@ -161,7 +153,6 @@ impl RepositorySnapshots {
             rechecks: rechecks::RecheckSchedule::new(),
             index_load_attempts: index_loading::IndexLoadAttempts::default(),
             unverified_requests: index_loading::UnverifiedRequests::new(),
-            held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
             switch_locks: Cache::new(TRACKED_REPOSITORIES_MAX),
             version_searches: Cache::new(TRACKED_REPOSITORIES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
@@ -264,7 +255,7 @@ impl RepositorySnapshots {
     }
 
     /// Checks for newer top-level metadata, unless a node of the site has checked within `age`, and prefetches the new
-    /// versions of the files that clients use.
+    /// versions of the files that clients use, apart from the package indexes.
     ///
     /// # Errors
     /// Fails if upstream is unreachable or does not send valid metadata. The cached version then stays in use.
@@ -281,7 +272,7 @@ impl RepositorySnapshots {
         }
         let fetch = self.0.planner.new_prefetch(self.0.repos.resolve(top_level), expected, age, throttle);
         // Do not share this fetch with client requests, which may require a fresher result than `age` allows.
-        match self.fetch_without_collapsing(FetchRequest { cached, ..fetch }).await {
+        match self.fetch_without_collapsing(FetchRequest { cached: cached.clone(), ..fetch }).await {
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => return Err(fault),
             FetchOutcome::Downloading(download) => {
                 if let Some(entry) = download.wait_until_stored().await {
@@ -290,7 +281,29 @@ impl RepositorySnapshots {
             }
             _ => {}
         }
+
+        // The package indexes come last, so that an outage meanwhile is bridged with the previous, complete generation.
+        let changes = cached.and_then(|previous| self.0.generations.files_changed_since(&key, &previous.object.0));
+        for change in changes.into_iter().flatten().filter(|change| !change.is_package_index) {
+            if self.was_requested_by_client(&change.old).await
+                && let Err(fault) = self.prefetch_package_index(&change.new, throttle).await
+            {
+                tracing::info!(url = %change.new.url, %fault, "the prefetcher cannot get a file that new metadata lists");
+            }
+        }
         Ok(())
+    }
+
+    /// Returns whether a client has requested `file`. Such a file is cached under its URL or its `by-hash` URL, whereas
+    /// the node's own downloads are cached only under their digests.
+    async fn was_requested_by_client(&self, file: &ListedFile) -> bool {
+        for url in [Some(&file.url), file.by_hash_url().as_ref()].into_iter().flatten() {
+            let entry = self.0.store.lookup(url.key_hash()).await.unwrap_or_default();
+            if entry.is_some_and(|entry| entry.digest.as_ref() == Some(&file.checksum.digest)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Downloads and parses a package index that the top-level metadata lists.

@@ -2,8 +2,8 @@
 //! (`InRelease`, `repomd.xml`), with the package indexes that it lists.
 //!
 //! New top-level metadata is downloaded under a temporary key, so that the old version stays available. The new version
-//! is served unless its signature is invalid, it comes from a lagging mirror that no hook has named, or the mirror lacks
-//! a file that it lists (`consistency.rs`). If the repository has a metalink, `metalinks.rs` chooses the version.
+//! is served unless its signature is invalid, or it comes from a lagging mirror that no hook has named. If the repository
+//! has a metalink, `metalinks.rs` chooses the version.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,9 +18,8 @@ use crate::family::MetadataListing;
 use crate::fault::Fault;
 use crate::fetch::{
     Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, SharedFetchKey,
-    SourceOutcome, UpdateDelayReason, head_with_merged_etags, is_caching_failure,
+    SourceOutcome, head_with_merged_etags, is_caching_failure,
 };
-use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::root;
 use crate::rules::version::VersionOrder;
@@ -77,18 +76,6 @@ impl RepositorySnapshots {
         }
     }
 
-    /// Records that the mirror lacks a file that the new version of `top_level` lists. The returned outcome makes the node
-    /// keep serving the old version.
-    fn hold_update(&self, top_level: &Url) -> FetchOutcome {
-        self.0.held_updates.insert(top_level.key_hash(), self.0.clock.now());
-        FetchOutcome::UpstreamOlder
-    }
-
-    /// Returns whether a fetch has found the next generation of `top_level` incomplete at or after the time `since`.
-    pub(crate) fn has_held_update(&self, top_level: &Url, since: Timestamp) -> bool {
-        self.0.held_updates.get(&top_level.key_hash()).is_some_and(|held_at| held_at >= since)
-    }
-
     /// Downloads the new top-level metadata `next` and starts to serve it, or joins the request that is already doing so.
     pub(super) async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
         let NewTopLevelMetadata { mut download, from, mut lease } = next;
@@ -138,15 +125,10 @@ impl RepositorySnapshots {
         while generations.is_being_replaced(&top_level) && timeout_at(deadline, parsed.changed()).await.is_ok() {}
     }
 
-    /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first, or
-    /// the mirror has just been inconsistent.
+    /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first.
     fn streamable_next_version(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let download = self.0.downloads.find_joinable(&next_version_key(fetch))?;
-        let recently = self.0.clock.now().earlier_by(UpdateDelayReason::Unfinished.longest_delay());
-        (fetch.plan.may_pass_through()
-            && fetch.needed.expected.digest().is_none()
-            && !self.has_held_update(&fetch.url, recently))
-        .then_some(download)
+        (fetch.plan.may_pass_through() && fetch.needed.expected.digest().is_none()).then_some(download)
     }
 
     /// Switches to new top-level metadata. If the store cannot cache the metadata, it is passed through, because
@@ -224,7 +206,7 @@ impl RepositorySnapshots {
             return Ok(FetchOutcome::Replaced(served));
         }
 
-        // Check the new metadata's age and listed files. Metadata that cannot be parsed is served without these checks.
+        // Check the new metadata's age. Metadata that cannot be parsed is served without this check.
         if let (Some(listing), Some(cached)) = (listing, &fetch.cached) {
             let is_older = generations.is_older_than_served_metadata(url, &listing);
             if is_older && !accepts_older_version(fetch, from) && !self.is_withdrawn(fetch, from, cached).await {
@@ -234,9 +216,6 @@ impl RepositorySnapshots {
                     self.0.host_health.record_weakness(mirror, MirrorWeakness::Lagging);
                 }
                 return Ok(FetchOutcome::UpstreamOlder);
-            }
-            if self.should_wait_for_mirror(fetch, from, cached, entry, &listing).await {
-                return Ok(self.hold_update(url));
             }
             if root::has_separate_package_indexes(url) {
                 self.keep_as_fallback(url, cached).await;

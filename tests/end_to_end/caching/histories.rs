@@ -303,9 +303,7 @@ fn newer_metadata_whose_index_is_out_of_reach_gives_way_to_the_previous_version(
     let current = Origin::start();
     let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", current.url("/d"), lagging.url("/d"));
     let node = Node::start(&[lagging.address(), current.address()], &config);
-    // The index must be large, because a node downloads a small one together with the top-level metadata.
-    let names: Vec<_> = (0..700).map(|n| format!("p{n}")).collect();
-    let packages: Vec<_> = names.iter().map(|name| (name.as_str(), name.as_bytes())).collect();
+    let packages = [("a", &b"a package"[..]), ("b", b"another package")];
     [&lagging, &current].into_iter().for_each(|origin| publish_deb_repository(origin, 1, &packages));
     let history = History { mirror: lagging, site: vec![node], path: String::new() };
     history.refresh();

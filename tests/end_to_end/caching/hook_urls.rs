@@ -139,24 +139,6 @@ fn live_url_forwards_a_403_for_an_optional_file_only_while_the_mirror_serves_the
 }
 
 #[test]
-fn held_back_update_is_served_only_to_a_run_that_can_learn_of_it() {
-    let mirror = Origin::start();
-    let node = Node::start(&[mirror.address()], "");
-    publish_deb_repository(&mirror, 1, &[("a", b"first build")]);
-    let previous = mirror.page(RELEASE_PATH).body;
-    fetch_metadata(&node, &mirror);
-    node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
-    let get_with_run = || node.get(&format!("/-/live/run-a1/{}{RELEASE_PATH}", mirror.address())).body;
-    assert_eq!((get_with_run(), report(&node, "a1")), (previous.to_vec(), String::new()));
-
-    publish_deb_repository(&mirror, 2, &[("a", b"second build")]);
-    mirror.remove(PACKAGES_PATH);
-    assert_eq!(get_with_run(), *previous);
-    assert_redirects_to(&get_live(&node, &mirror, RELEASE_PATH), &mirror.url(RELEASE_PATH));
-    assert_eq!(report(&node, "a1"), format!("held {}\n", mirror.url(RELEASE_PATH)));
-}
-
-#[test]
 fn run_learns_where_its_release_file_was_redirected() {
     let [redirector, mirror] = [(); 2].map(|()| Origin::start());
     let node = Node::start(&["127.0.0.1"], "");

@@ -67,18 +67,6 @@ fn begin_slow_refresh(node: &Node, origin: &Origin) -> Vec<u8> {
 }
 
 #[test]
-fn streamed_metadata_of_an_inconsistent_mirror_is_held_back_from_later_clients() {
-    let (origin, node) = start_on_first_day();
-    let old_release = origin.page(RELEASE_PATH).body;
-    publish_deb_repository(&origin, 2, &[("only", b"a package in a small index")]);
-    origin.remove(PACKAGES_PATH);
-    begin_slow_refresh(&node, &origin);
-    origin.release_stalled_responses();
-    node.wait_for_log("serving the previous metadata");
-    assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, *old_release);
-}
-
-#[test]
 fn slow_top_level_metadata_is_streamed() {
     let (origin, node) = start_on_first_day();
     publish(&origin, 2);
@@ -89,7 +77,7 @@ fn slow_top_level_metadata_is_streamed() {
 }
 
 #[test]
-fn new_metadata_costs_no_request_for_its_large_index() {
+fn new_metadata_costs_no_request_for_its_index() {
     let (origin, node) = start_on_first_day();
     publish(&origin, 2);
     assert!(serves_current(&node, &origin, RELEASE_PATH));

@@ -9,7 +9,6 @@ use imirror_tests::metadata::{
 };
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::site::start_site_with_config;
 use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
 
 /// A client that sends all requests on one connection, as apt does.
@@ -108,29 +107,21 @@ fn clients_with_different_metadata_each_get_their_own_build_of_a_hot_package() {
 }
 
 #[test]
-fn new_release_file_is_held_back_until_its_package_index_is_available() {
+fn syncing_mirror_fails_only_until_it_has_the_index_of_its_new_release_file() {
     let origin = Origin::start();
-    let first = pseudo_random_bytes(1, 50_000);
-    let second = pseudo_random_bytes(2, 50_000);
-    publish_deb_repository(&origin, 1, &[("hello", &first)]);
+    publish_deb_repository(&origin, 1, &[("hello", b"first")]);
     let node = Node::start(&[origin.address()], "");
     let mut client = Client::connect(&node);
     let (old, _) = client.get_release(&origin);
     client.get_packages(&origin, &old);
 
-    // Publish new top-level metadata before its package index.
-    let index = node.get(&origin.url(PACKAGES_PATH)).body;
-    publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    origin.put(PACKAGES_PATH, Page::new(index));
-    for _ in 0..2 {
-        assert_eq!(client.get_release(&origin), (old.clone(), 1));
-        client.get_packages(&origin, &old);
-    }
-    publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    let (new, day) = client.get_release(&origin);
-    assert_eq!(day, 2);
-    assert_eq!(client.get_packages(&origin, &new), sha256_hex(&second));
-    assert!(client.get(&origin, &pool_path("hello")).body == second);
+    publish_deb_repository(&origin, 2, &[("hello", b"second")]);
+    let index = origin.page(PACKAGES_PATH);
+    origin.remove(PACKAGES_PATH);
+    assert_eq!(client.get_release(&origin).1, 2);
+    assert_eq!(client.get(&origin, PACKAGES_PATH).status, 404);
+    origin.put(PACKAGES_PATH, index);
+    assert!(new_client_gets_updated_repository(&node, &origin, b"second"));
 }
 
 #[test]
@@ -156,7 +147,7 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
     std::thread::scope(|scope| {
         let refresh = scope.spawn(|| new_client_gets_updated_repository(&node, &origin, &second));
-        node.wait_for(|| origin.requests(PACKAGES_PATH).len() == 2);
+        node.wait_for(|| origin.download_count(RELEASE_PATH) == 2);
         let only_cached = node.get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: only-if-cached"]);
         assert!(String::from_utf8(only_cached.body).unwrap().contains(&old));
         let moved = pipe.with_extension("moved");
@@ -210,28 +201,6 @@ fn client_keeps_its_metadata_version_after_a_304_and_a_later_head_request() {
     assert!(new_client_gets_updated_repository(&node, &origin, &second));
     assert_eq!(request_release("HEAD", "Accept: */*"), 200);
     assert_eq!(slow.get_packages(&origin, &old), sha256_hex(&first), "the client still has the first generation");
-}
-
-#[test]
-fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
-    let origin = Origin::start();
-    let first = pseudo_random_bytes(1, 50_000);
-    let second = pseudo_random_bytes(2, 50_000);
-    publish_deb_repository(&origin, 1, &[("hello", &first)]);
-    let mut site = start_site_with_config(2, &origin, "[freshness]\nmetadata = \"2s\"\n");
-    site.iter().for_each(|node| fetch_metadata(node, &origin));
-    publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    fetch_metadata(&site[0], &origin);
-    let [release, index] = [RELEASE_PATH, PACKAGES_PATH].map(|path| site[0].get(&origin.url(path)).body);
-    // Upstream replaces the package index at the same path.
-    origin.put(PACKAGES_PATH, Page::new(vec![b'x'; index.len()]));
-    // The first node keeps revalidating upstream, and the second node gets the result from it on demand.
-    site[1].wait_for(|| {
-        site[0].get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: no-cache"]);
-        site[1].get(&origin.url(RELEASE_PATH)).body == release
-    });
-    site[0].kill();
-    assert!(site[1].get_with_headers(&origin.url(PACKAGES_PATH), &["Cache-Control: max-age=0"]).body == index);
 }
 
 #[test]
@@ -308,69 +277,6 @@ fn update_is_withdrawn_only_by_the_mirror_that_supplied_it() {
     }
 }
 
-/// Clients of two nodes each use two mirrors while the repository is continuously republished. One mirror at a time
-/// updates the top-level metadata, then the package, and finally the index.
-#[test]
-fn clients_never_get_a_mix_of_two_repository_versions() {
-    const PUBLICATION_DAY_COUNT: u8 = 28;
-    let origins = [Origin::start(), Origin::start()];
-    let body = |day: u8| pseudo_random_bytes(u64::from(day), 20_000);
-    for origin in &origins {
-        publish_deb_repository(origin, 1, &[("hello", &body(1))]);
-    }
-    let bases: Vec<_> = origins.iter().map(|origin| format!("\"{}\"", origin.url("/d"))).collect();
-    let repo_config = format!("[repos.lab]\nupstreams = [{}]\n", bases.join(", "));
-    let allow = [origins[0].address(), origins[1].address()];
-    let nodes = [Node::start(&allow, &repo_config), Node::start(&allow, &repo_config)];
-    // Let each node cache consistent metadata first. A node serves the last consistent version while a mirror is being
-    // updated, so it must have one.
-    for node in &nodes {
-        let mut client = Client::connect(node);
-        let (digest, _) = client.get_release(&origins[0]);
-        client.get_packages(&origins[0], &digest);
-    }
-    let is_over = std::sync::atomic::AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        for (i, node) in nodes.iter().cycle().take(4).enumerate() {
-            let origin = &origins[i % 2];
-            let is_over = &is_over;
-            scope.spawn(move || {
-                let mut client = Client::connect(node);
-                let mut latest = 0;
-                while !is_over.load(std::sync::atomic::Ordering::SeqCst) {
-                    let (digest, day) = client.get_release(origin);
-                    assert!(day >= latest, "the generation went back from {latest} to {day}");
-                    latest = day;
-                    assert_eq!(client.get_packages(origin, &digest), sha256_hex(&body(day)));
-                }
-            });
-        }
-        for day in 2..=PUBLICATION_DAY_COUNT {
-            for origin in &origins {
-                let index = origin.page(PACKAGES_PATH);
-                publish_deb_repository(origin, day, &[("hello", &body(day))]);
-                let new = origin.page(PACKAGES_PATH);
-                origin.put(PACKAGES_PATH, index);
-                // Wait until a client has requested the new top-level metadata while its index is still missing.
-                let release_requests =
-                    || origins.iter().map(|origin| origin.requests(RELEASE_PATH).len()).sum::<usize>();
-                let before = release_requests();
-                nodes[0].wait_for(|| release_requests() > before);
-                origin.put(PACKAGES_PATH, new);
-            }
-        }
-        is_over.store(true, std::sync::atomic::Ordering::SeqCst);
-    });
-    // Check for the last version only after all clients have finished. While another client's update is in progress, a
-    // node serves the version that it has cached.
-    for (node, origin) in nodes.iter().zip(&origins) {
-        let mut client = Client::connect(node);
-        let (digest, day) = client.get_release(origin);
-        assert_eq!(day, PUBLICATION_DAY_COUNT);
-        assert_eq!(client.get_packages(origin, &digest), sha256_hex(&body(day)));
-    }
-}
-
 #[test]
 fn newer_metadata_from_another_mirror_is_served_when_the_requested_mirror_lags() {
     let lagging = Origin::start();
@@ -390,103 +296,26 @@ fn newer_metadata_from_another_mirror_is_served_when_the_requested_mirror_lags()
     assert_eq!((day, client.get_packages(&lagging, &digest)), (3, sha256_hex(&body(3))));
 }
 
-/// Publishes a version of the repository with one package index for each of the given components.
-fn publish_indexes(origin: &Origin, day: u8, indexes: &[(&str, Misbehaviour)]) {
-    let mut release = format!("Suite: stable\nDate: {} UTC\nSHA256:\n", http_date(day));
-    let modified = format!("{} GMT", http_date(day));
-    for (component, misbehaviour) in indexes {
-        let index = format!("Package: p{day}\nFilename: pool/{component}\n");
-        let path = format!("{component}/binary-amd64/Packages");
-        release += &format!(" {} {} {path}\n", sha256_hex(index.as_bytes()), index.len());
-        let page = Page::new(index.into_bytes()).with_last_modified(&modified);
-        origin.put(&package_index_path(component), page.with_misbehaviour(misbehaviour.clone()));
-    }
-    origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
-}
-
-fn package_index_path(component: &str) -> String {
-    format!("/d/dists/stable/{component}/binary-amd64/Packages")
-}
-
 #[test]
-fn indexes_of_a_new_release_file_are_requested_concurrently() {
-    let origin = Origin::start();
-    let components = ["main", "contrib", "extra"];
-    let indexes = components.map(package_index_path);
-    let publish = |day: u8, misbehaviour: Misbehaviour| {
-        publish_indexes(&origin, day, &components.map(|component| (component, misbehaviour.clone())))
-    };
-    publish(1, Misbehaviour::None);
-    let node = Node::start(&[origin.address()], "");
-    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
-    assert_eq!(get(RELEASE_PATH).status, 200);
-    indexes.iter().for_each(|path| assert_eq!(get(path).status, 200));
-    publish(2, Misbehaviour::NoResponse);
-    std::thread::scope(|scope| {
-        scope.spawn(|| get(RELEASE_PATH));
-        // All indexes are requested before any of the responses has arrived.
-        node.wait_for(|| indexes.iter().all(|path| origin.requests(path).len() == 2));
-        origin.release_stalled_responses();
-    });
-    node.wait_for(|| get(RELEASE_PATH).body == *origin.page(RELEASE_PATH).body);
-}
-
-#[test]
-fn index_requested_only_once_is_not_prefetched() {
+fn prefetcher_downloads_a_changed_file_only_if_a_client_has_requested_its_previous_version() {
     let origin = Origin::start();
     let contents = "/d/dists/stable/main/Contents-amd64";
-    let publish = |day: u8, misbehaviour: Misbehaviour| {
-        publish_indexes(&origin, day, &[("main", Misbehaviour::None)]);
-        let index = format!("bin/p{day} admin/p{day}\n").into_bytes();
-        let mut release = String::from_utf8(origin.page(RELEASE_PATH).body.to_vec()).unwrap();
-        release += &format!(" {} {} main/Contents-amd64\n", sha256_hex(&index), index.len());
-        let modified = format!("{} GMT", http_date(day));
-        origin.put(contents, Page::new(index).with_last_modified(&modified).with_misbehaviour(misbehaviour));
-        origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
-    };
     let node = Node::start(&[origin.address()], "");
-    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]).body;
-    let update = |paths: &[&str]| paths.iter().for_each(|path| assert_eq!(get(path), *origin.page(path).body));
-    publish(1, Misbehaviour::None);
-    update(&[RELEASE_PATH, &package_index_path("main"), contents]);
-    publish(2, Misbehaviour::None);
-    update(&[RELEASE_PATH, &package_index_path("main")]);
-    for day in 3..6 {
-        publish(day, Misbehaviour::NoResponse);
-        update(&[RELEASE_PATH, &package_index_path("main")]);
-    }
-    assert_eq!(origin.requests(contents).len(), 1);
-}
-
-#[test]
-fn unused_index_is_no_longer_fetched_and_delays_nothing() {
-    let origin = Origin::start();
-    let publish =
-        |day: u8, extra: Misbehaviour| publish_indexes(&origin, day, &[("main", Misbehaviour::None), ("extra", extra)]);
-    let node = Node::start(&[origin.address()], "");
-    let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]).body;
-    let update = |components: &[&str]| {
-        assert_eq!(get(RELEASE_PATH), *origin.page(RELEASE_PATH).body);
-        components.iter().for_each(|component| {
-            assert_eq!(get(&package_index_path(component)), *origin.page(&package_index_path(component)).body)
-        });
+    let publish = |day: u8| {
+        publish_deb_repository(&origin, day, &[("hello", &[day])]);
+        let body = format!("bin/p{day} admin/p{day}\n").into_bytes();
+        let page = origin.page(RELEASE_PATH);
+        let line = format!(" {} {} main/Contents-amd64\n", sha256_hex(&body), body.len());
+        let release = Page::new([&page.body, line.as_bytes()].concat());
+        origin.put(RELEASE_PATH, release.with_last_modified(&format!("{} GMT", http_date(day))));
+        origin.put(contents, Page::new(body));
     };
-    publish(1, Misbehaviour::None);
-    update(&["main", "extra"]);
-    publish(2, Misbehaviour::None);
-    update(&["main"]);
-    assert_eq!(origin.requests(&package_index_path("extra")).len(), 2, "a recently requested index is prefetched");
-    for day in 3..10 {
-        publish(day, Misbehaviour::None);
-        update(&["main"]);
+    publish(1);
+    fetch_metadata(&node, &origin);
+    assert_eq!(node.get(&origin.url(contents)).status, 200);
+    for day in 2..=3 {
+        publish(day);
+        run_command(&mut node.command(&["prefetch", "run"]));
+        assert_eq!((origin.download_count(PACKAGES_PATH), origin.download_count(contents)), (day.into(), 2));
     }
-    let fetched = origin.requests(&package_index_path("extra")).len();
-    assert!(fetched < 6, "{fetched} times");
-    // The client gets the new top-level metadata immediately, as it would from upstream.
-    publish(10, Misbehaviour::NoResponse);
-    update(&["main"]);
-    assert_eq!(origin.requests(&package_index_path("extra")).len(), fetched);
-    // A client that requests the unused index again still gets it.
-    publish(11, Misbehaviour::None);
-    update(&["main", "extra"]);
 }

@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Page};
-use imirror_tests::sha256_hex;
 
 use super::fixtures::HooksFixture;
 
@@ -32,20 +31,9 @@ pub(super) fn wait_for_live_status(lab: &HooksFixture, path: &str, status: u16) 
     lab.node.wait_for(|| lab.node.get(&format!("/-/live/{}{path}", lab.origin.address())).status == status);
 }
 
-/// Returns a newer version of a Release file whose package indexes the mirror does not have yet.
-fn with_unpublished_indexes(metadata: &Page) -> Page {
-    let words = str::from_utf8(&metadata.body).unwrap().split_inclusive(' ');
-    let change_digest = |word: &str| match word.split_at_checked(64) {
-        Some((hex, rest)) if hex.bytes().all(|byte| byte.is_ascii_hexdigit()) => sha256_hex(hex.as_bytes()) + rest,
-        _ => word.to_owned(),
-    };
-    let text: String = words.map(change_digest).collect();
-    Page::new(text.into_bytes()).with_last_modified("Mon, 01 Dec 2025 10:00:00 GMT")
-}
-
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_is_incomplete() {
+fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails() {
     let lab = HooksFixture::new("dash");
     for (command, path) in REFRESH_COMMANDS {
         let refresh = || lab.client.sh(&format!("{command} 2>&1"));
@@ -54,15 +42,6 @@ fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_i
         let before = direct_downloads();
         let output = refresh();
         assert!(direct_downloads() == before && !output.contains(STALE_WARNING), "{command}: {output}");
-
-        // Only this repository overwrites its index under the same name, which makes the node check it.
-        if path.ends_with("InRelease") {
-            lab.origin.put(path, with_unpublished_indexes(&page));
-            wait_for_live_status(&lab, path, 302);
-            let output = refresh();
-            assert_eq!(output.matches("not fully cached yet").count(), 1, "{command}: {output}");
-            assert_eq!(direct_downloads(), before, "{command}: {output}");
-        }
 
         lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::FailsForNodes));
         wait_for_live_status(&lab, path, 302);

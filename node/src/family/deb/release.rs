@@ -101,7 +101,8 @@ mod tests {
     fn release_with_only_sha512_provides_index_digests() {
         let text = format!("Suite: s\nSHA512:\n {} 5 main/binary-amd64/Packages.bz2\n", "b".repeat(128));
         let listing = parse_release(text.as_bytes()).unwrap();
-        let algorithms: Vec<_> = listing.package_index_digests().map(Digest::algorithm).collect();
+        let algorithms: Vec<_> =
+            listing.package_indexes.iter().map(|path| listing.files[path].digest.algorithm()).collect();
         assert_eq!(algorithms, [Algorithm::Sha512]);
     }
 

@@ -40,20 +40,6 @@ impl TopLevelMetadata {
 }
 
 impl MetadataGenerations {
-    /// Returns the files that `next`, a new version of the top-level metadata at `url`, changes. A package index appears
-    /// once for each of its retained versions. Any other file appears only with its current version, so that a file that
-    /// one client has requested once does not count as in use for long.
-    pub fn files_changed_by_new_metadata(&self, url: &Url, next: &MetadataListing) -> Vec<ChangedFile> {
-        let state = self.read_state();
-        let Some(top_level) = state.top_level_metadata(url) else { return Vec::new() };
-        let mut by_generation = top_level.generations.iter().map(|old| top_level.changes(&old.listing, next));
-        let mut changes = by_generation.next().unwrap_or_default();
-        let indexes: BTreeSet<Url> =
-            changes.iter().filter(|it| it.is_package_index).map(|it| it.new.url.clone()).collect();
-        changes.extend(by_generation.flatten().filter(|change| indexes.contains(&change.new.url)));
-        changes
-    }
-
     /// Returns the versions of the file at `url` in the same format that the retained generations list, newest first. The
     /// file itself need not be listed, because the prefetcher requests it before its metadata is served.
     pub fn versions_of_file(&self, url: &Url) -> Vec<ListedFile> {
