@@ -39,7 +39,6 @@ mod start;
 mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
-mod version_search;
 mod waiters;
 mod zchunk;
 mod zones;
@@ -77,7 +76,6 @@ pub(crate) use rfc9111::{Rfc9111Fetcher, Rfc9111Outcome};
 pub(crate) use silence::SilenceWatch;
 pub(crate) use start::DownloadStarter;
 pub(crate) use stored::{StoredCopies, UsableCopy, facts_of_entry, head_with_merged_etags};
-pub(crate) use version_search::{FoundVersion, VersionFinder, VersionRank, VersionSearch};
 
 use attempts::AttemptStarter;
 use known_version::KnownVersionFetcher;
@@ -100,7 +98,6 @@ pub struct FetchComponents {
     pub(crate) peers: Arc<PeerFetcher>,
     pub(crate) mirror_client: Arc<MirrorClient>,
     pub(crate) evaluator: Arc<ResponseEvaluator>,
-    pub(crate) version_finder: Arc<VersionFinder>,
     pub(crate) source_fetcher: Arc<SourceFetcher>,
     pub(crate) fetcher: Arc<Fetcher>,
     pub(crate) supplier: Arc<PeerSupplier>,
@@ -131,7 +128,6 @@ impl FetchComponents {
         let mirror_client = MirrorClient::new(node, &mirror_order, &silence, &known_versions, &zchunk);
         let evaluator = ResponseEvaluator::new(node, &copies, &purger, &starter, &concurrent_versions);
         let mirrors = MirrorFetcher::new(node, &mirror_order, &zones, &mirror_client, &evaluator);
-        let version_finder = VersionFinder::new(node, &mirror_order, &starter, &evaluator);
         let revalidator = Revalidator::new(node, &mirror_order, &silence, &mirror_client);
 
         let peer_stage = PeerStageRunner::new(node, &copies, &starter, &peers, &zones, &evaluator, &revalidator);
@@ -164,7 +160,6 @@ impl FetchComponents {
             peers,
             mirror_client,
             evaluator,
-            version_finder,
             source_fetcher,
             fetcher,
             supplier,

@@ -11,6 +11,7 @@ use imirror_protocol::wire::BoundedVec;
 
 use super::concurrent_versions::ConcurrentVersions;
 use super::leases::UpstreamAccessLeases;
+use super::mirror_client::listed_version::FoundVersion;
 use super::mirror_client::{MirrorResponse, read_small_response, unverifiable_status_error};
 use super::purge::Purger;
 use super::start::DownloadStarter;
@@ -263,6 +264,16 @@ impl ResponseEvaluator {
             ResponseKind::Error => results.read_error_response(fetch, source, received.response).await,
         }
         None
+    }
+
+    /// Continues `fetch`, which must expect the version in `found`, as if its own request had returned that version.
+    pub(crate) async fn evaluate_found_version(&self, fetch: &FetchRequest, found: FoundVersion) -> SourceOutcome {
+        let sources = self.starter.sources_for(fetch);
+        let mut results = MirrorResults::default();
+        match self.evaluate_mirror_response(fetch, &sources, &found.mirror, found.response, &mut results).await {
+            Some(outcome) => outcome,
+            None => self.outcome_after_all_mirrors(fetch, &sources, results).await,
+        }
     }
 
     /// Applies the `headers` of a 304 to the cached version, unless a concurrent fetch has made that unnecessary.

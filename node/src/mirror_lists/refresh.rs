@@ -175,14 +175,6 @@ impl MirrorListRefresher {
         }
     }
 
-    /// Returns whether [`Self::refresh_for_client`] would now start a download from a working server.
-    pub fn would_download(&self, repo: &KnownRepository, stated: &Digest) -> bool {
-        let age_max = age_max(repo, Some(stated));
-        let is_due =
-            |attempts: &MirrorListFetchAttempts| attempts.last.is_none_or(|at| self.clock.now().since(at) >= age_max);
-        self.refresh_failure(repo).is_none() && repo.attempts.try_lock().is_ok_and(|attempts| is_due(&attempts))
-    }
-
     /// Returns why the repository's mirror list may be outdated: its last refresh has failed, or its server is down.
     pub fn refresh_failure(&self, repo: &KnownRepository) -> Option<Fault> {
         repo.mirror_list_error().or_else(|| self.host_health.known_outage_error(repo.mirror_list_url()?))

@@ -20,13 +20,6 @@ impl<'a, T> HedgedAttempts<'a, T> {
         Self { head_start, waiting: attempts.into_iter().collect(), started: FuturesUnordered::new() }
     }
 
-    /// Lets the first `count` attempts start together.
-    pub fn starting_with(mut self, count: usize) -> Self {
-        // The wait for the first result starts one more.
-        self.started.extend(self.waiting.drain(..count.min(self.waiting.len()).saturating_sub(1)));
-        self
-    }
-
     /// Returns the result of whichever attempt finishes next, or `None` when all have finished. A further call means
     /// that the caller could not use the previous result, so that call starts the next waiting attempt immediately.
     pub async fn next(&mut self) -> Option<T> {

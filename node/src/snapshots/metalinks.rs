@@ -1,48 +1,22 @@
 //! Chooses the version of `repomd.xml` for a repository whose metalink lists the valid versions.
 
 use std::sync::Arc;
-use std::time::Duration;
-
-use tokio::sync::oneshot;
 
 use super::RepositorySnapshots;
-use crate::family::classify_url;
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, FoundVersion, SourceOutcome, VersionRank, VersionSearch};
-use crate::os::tasks;
+use crate::fetch::{FetchOutcome, FetchRequest, SourceOutcome};
 use crate::repository::ExpectedChecksum;
 use crate::repository::metalink::RepomdVersions;
 use crate::store::CacheEntry;
-
-/// A search asks this many mirrors at once, so that one lagging or silent mirror costs no time.
-const FIRST_MIRRORS: usize = 2;
-
-/// For this long after a search, a refresh asks only one mirror, as dnf does. The metalink itself counts for as long.
-const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(60);
+use crate::telemetry::status::MirrorWeakness;
 
 impl RepositorySnapshots {
-    /// Refreshes the metalink for a client that has stated the newest version in its own. If the site lacks that version,
-    /// a search will follow, so it begins meanwhile and is returned. Only the node's metalink judges its results.
-    pub(super) async fn refresh_metalink_during_search(&self, fetch: &FetchRequest) -> Option<VersionSearch> {
-        let stated = ExpectedChecksum { digest: fetch.stated_digest.clone()?, size: None };
-        let (lists, repo) = self.mirror_list_of(&fetch.url)?;
-        let newest = fetch.clone().with_checksum(&stated);
-        let needs_search = repo.repomd_versions_from_metalink().is_some()
-            && lists.would_download(&repo, &stated.digest)
-            && !self.is_on_peer(&newest)
-            && self.find_newest_cached(fetch, std::slice::from_ref(&stated)).await.is_none();
-        let search = needs_search.then(|| self.begin_search(&newest));
-        fetch.requester.run_local_task(lists.refresh_for_client(&repo, Some(&stated.digest))).await;
-        search
-    }
-
-    /// Fetches the newest valid version of `repomd.xml` that the site or the first mirrors have. The first mirror's
-    /// version beats another mirror's newer one whose files are missing. `search` is one that has already begun.
+    /// Fetches the newest version of `repomd.xml` if the site has it. Otherwise a mirror is asked, because a cached
+    /// alternate confirms nothing. Its version is served unless the node has a newer valid one.
     pub(super) async fn fetch_repomd_listed_in_metalink(
         &self,
         fetch: FetchRequest,
         permitted: &RepomdVersions,
-        search: Option<VersionSearch>,
     ) -> FetchOutcome {
         let valid: Vec<_> =
             permitted.digests_and_sizes().map(|(digest, size)| ExpectedChecksum { digest, size }).collect();
@@ -50,40 +24,38 @@ impl RepositorySnapshots {
             return FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"));
         };
         let cached = self.find_newest_cached(&fetch, &valid).await;
-        let (client_is_served, _serving) = oneshot::channel();
         if let Some((0, entry)) = &cached {
             return self.use_cached_repomd(&fetch, entry).await;
         }
-        if self.is_on_peer(&newest) {
+        if newest.plan.may_use_peers() && self.0.site.is_available_from_peers(&newest.key) {
             return self.register_repomd(self.fetch_file_or_switch_metadata(newest).await).await;
         }
-        let cached_rank = cached.as_ref().map(|(rank, _)| *rank);
-        let search = search.unwrap_or_else(|| self.begin_search(&newest));
-        let found = self.search_mirrors(search, &newest, &valid, cached_rank, client_is_served).await;
-        match (found, cached) {
-            (Ok(found), Some((rank, entry))) if rank <= found.rank => self.use_cached_repomd(&fetch, &entry).await,
-            (Ok(found), _) => self.use_found_repomd(fetch, &valid, found).await,
-            (Err(fault), _) => outcome_of_failure(&fetch, fault),
+
+        let found = match self.0.mirror_client.find_listed_version(&newest, &valid).await {
+            Ok(found) => found,
+            Err(fault) if fetch.cached.is_some() => return FetchOutcome::Stale(fault),
+            Err(fault) => return FetchOutcome::Failed(fault),
+        };
+        if let Some((rank, entry)) = cached.filter(|(rank, _)| *rank <= found.rank) {
+            if rank < found.rank {
+                self.0.host_health.record_weakness(&found.mirror, MirrorWeakness::Lagging);
+            }
+            return self.use_cached_repomd(&fetch, &entry).await;
         }
+        let fetch = fetch.with_checksum(&valid[found.rank]);
+        let outcome = match self.0.evaluator.evaluate_found_version(&fetch, found).await {
+            SourceOutcome::Final(outcome) => outcome,
+            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
+        };
+        self.register_repomd(outcome).await
     }
 
-    fn is_on_peer(&self, version: &FetchRequest) -> bool {
-        version.plan.may_use_peers() && self.0.site.is_available_from_peers(&version.key)
-    }
-
-    fn is_search_due(&self, newest: &FetchRequest) -> bool {
-        self.0.version_searches.get(&newest.key).is_none_or(|at| self.0.clock.now().since(at) >= SEARCH_INTERVAL_MIN)
-    }
-
-    fn begin_search(&self, newest: &FetchRequest) -> VersionSearch {
-        self.0.version_finder.begin_search(newest, if self.is_search_due(newest) { FIRST_MIRRORS } else { 1 })
-    }
-
+    /// Returns the first of the `valid` versions that is cached, and its place in that list.
     async fn find_newest_cached(
         &self,
         fetch: &FetchRequest,
         valid: &[ExpectedChecksum],
-    ) -> Option<(VersionRank, Arc<CacheEntry>)> {
+    ) -> Option<(usize, Arc<CacheEntry>)> {
         for (rank, checksum) in valid.iter().enumerate() {
             let expected = fetch.needed.expected.clone().with_checksum(checksum);
             if let Some(entry) = self.0.copies.find_cached_entry(&fetch.url, &expected).await {
@@ -91,58 +63,6 @@ impl RepositorySnapshots {
             }
         }
         None
-    }
-
-    /// Returns a valid version without delay. The search for the one that `newest` expects continues in the background,
-    /// unless there has just been one. It switches to a newer version once `client_is_served` is closed.
-    async fn search_mirrors(
-        &self,
-        mut search: VersionSearch,
-        newest: &FetchRequest,
-        valid: &[ExpectedChecksum],
-        cached_rank: Option<VersionRank>,
-        mut client_is_served: oneshot::Sender<()>,
-    ) -> Result<FoundVersion, Fault> {
-        let now = self.0.clock.now();
-        let is_due = self.is_search_due(newest);
-        let (mut found, newer) = search.find_without_delay(valid, cached_rank).await?;
-        if let Some(newer) = newer
-            && !self.is_found_incomplete(newest, &newer.body).await
-        {
-            found = newer;
-        }
-        if is_due && found.rank > 0 {
-            self.0.version_searches.insert(newest.key, now);
-            let snapshots = self.clone();
-            let fetch = newest.clone();
-            let valid = valid.to_vec();
-            tasks::spawn("search for newer metadata", async move {
-                if let Some(found) = search.finish().await
-                    && !snapshots.is_found_incomplete(&fetch, &found.body).await
-                {
-                    // Two switches of one repository must not overlap, so the client's own comes first.
-                    client_is_served.closed().await;
-                    let expected = classify_url(&fetch.url).expected_content();
-                    let cached = snapshots.0.copies.find_cached_entry(&fetch.url, &expected).await;
-                    snapshots.use_found_repomd(FetchRequest { cached, ..fetch }, &valid, found).await;
-                }
-            });
-        }
-        Ok(found)
-    }
-
-    async fn use_found_repomd(
-        &self,
-        fetch: FetchRequest,
-        valid: &[ExpectedChecksum],
-        found: FoundVersion,
-    ) -> FetchOutcome {
-        let fetch = fetch.with_checksum(&valid[found.rank]);
-        let outcome = match self.0.version_finder.fetch_found_version(&fetch, found).await {
-            SourceOutcome::Final(outcome) => outcome,
-            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
-        };
-        self.register_repomd(outcome).await
     }
 
     /// Makes `entry`, which may be cached under another URL, the version at the URL of `fetch`.
@@ -177,8 +97,4 @@ impl RepositorySnapshots {
         self.0.store.link_url_and_digest(&entry).await;
         outcome
     }
-}
-
-fn outcome_of_failure(fetch: &FetchRequest, fault: Fault) -> FetchOutcome {
-    if fetch.cached.is_some() { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) }
 }

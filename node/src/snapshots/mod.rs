@@ -12,7 +12,6 @@ mod fallback;
 mod imported;
 mod index_loading;
 mod metalinks;
-mod missing_files;
 mod package_signatures;
 mod patches;
 mod rechecks;
@@ -39,7 +38,7 @@ use crate::fault::Fault;
 use crate::fetch::{
     ActiveDownloads, ChecksumMismatches, DownloadStarter, FetchComponents, FetchOutcome, FetchPlanner, FetchRequest,
     Fetcher, FilePrefetcher, IntegrityChecker, MirrorClient, MirrorOrder, NodeHandles, PeerFetcher, PrefetchThrottle,
-    ResponseEvaluator, SharedOutcome, SourceFetcher, StoredCopies, UsableCopy, VersionFinder,
+    ResponseEvaluator, SharedOutcome, SourceFetcher, StoredCopies, UsableCopy,
 };
 use crate::mirror_lists::MirrorListRefresher;
 use crate::os::clock::{Clock, Timestamp};
@@ -93,7 +92,6 @@ struct RepositorySnapshotsInner {
     peers: Arc<PeerFetcher>,
     mirror_client: Arc<MirrorClient>,
     evaluator: Arc<ResponseEvaluator>,
-    version_finder: Arc<VersionFinder>,
     source_fetcher: Arc<SourceFetcher>,
     fetcher: Arc<Fetcher>,
     file_prefetcher: Arc<FilePrefetcher>,
@@ -108,8 +106,6 @@ struct RepositorySnapshotsInner {
     unverified_requests: index_loading::UnverifiedRequests,
     /// Held while the top-level metadata with this key is switched to a downloaded version.
     switch_locks: Cache<KeyHash, Arc<Mutex<()>>>,
-    /// When the mirrors were last searched in the background for the version of `repomd.xml` with this key.
-    version_searches: Cache<KeyHash, Timestamp>,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
@@ -142,7 +138,6 @@ impl RepositorySnapshots {
             peers: fetch.peers.clone(),
             mirror_client: fetch.mirror_client.clone(),
             evaluator: fetch.evaluator.clone(),
-            version_finder: fetch.version_finder.clone(),
             source_fetcher: fetch.source_fetcher.clone(),
             fetcher: fetch.fetcher.clone(),
             file_prefetcher: fetch.file_prefetcher.clone(),
@@ -154,7 +149,6 @@ impl RepositorySnapshots {
             index_load_attempts: index_loading::IndexLoadAttempts::default(),
             unverified_requests: index_loading::UnverifiedRequests::new(),
             switch_locks: Cache::new(TRACKED_REPOSITORIES_MAX),
-            version_searches: Cache::new(TRACKED_REPOSITORIES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
             patching_slot: Semaphore::new(1),
@@ -179,10 +173,14 @@ impl RepositorySnapshots {
 
     /// Fetches a file without joining a concurrent fetch of the same key.
     async fn fetch_without_collapsing(&self, fetch: FetchRequest) -> FetchOutcome {
-        let search = self.refresh_metalink_during_search(&fetch).await;
+        if let Some(stated) = &fetch.stated_digest
+            && let Some((lists, repo)) = self.mirror_list_of(&fetch.url)
+        {
+            fetch.requester.run_local_task(lists.refresh_for_client(&repo, Some(stated))).await;
+        }
         let repo = self.0.repos.find_by_repomd_url(&fetch.url);
         if let Some(permitted) = repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
-            return self.fetch_repomd_listed_in_metalink(fetch, &permitted, search).await;
+            return self.fetch_repomd_listed_in_metalink(fetch, &permitted).await;
         }
         self.fetch_file_or_switch_metadata(fetch).await
     }

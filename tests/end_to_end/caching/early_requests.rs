@@ -310,20 +310,6 @@ fn digest_from_the_clients_metalink_selects_repomd_for_that_client_alone() {
 }
 
 #[test]
-fn stated_version_that_the_site_lacks_is_requested_together_with_the_metalink() {
-    let lab = MetalinkFixture::new();
-    let second = lab.publish(2);
-    lab.mirror.put("/metalink", lab.mirror.page("/metalink").with_misbehaviour(Misbehaviour::NoResponse));
-    std::thread::scope(|scope| {
-        let response = scope.spawn(|| lab.get_repomd(Some(&second)));
-        lab.node.wait_for(|| ["/metalink", REPOMD_PATH].map(|path| lab.mirror.requests(path).len()) == [2, 2]);
-        lab.mirror.release_stalled_responses();
-        assert_eq!(response.join().unwrap().body, second);
-    });
-    assert_eq!(lab.mirror.requests(REPOMD_PATH).len(), 2);
-}
-
-#[test]
 fn client_is_left_to_its_mirrors_if_the_nodes_metalink_lacks_its_stated_version() {
     for misbehaviour in [Misbehaviour::None, Misbehaviour::FailsForNodes] {
         let lab = MetalinkFixture::new();

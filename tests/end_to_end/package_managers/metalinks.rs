@@ -212,22 +212,21 @@ fn served_repomd(node: &Node) -> Vec<u8> {
 }
 
 #[test]
-fn alternate_version_is_served_after_one_search_and_blames_no_mirror() {
-    let (mirrors, node) = start_after_push([1; 4]);
+fn alternate_version_costs_one_request_for_each_refresh_and_blames_no_mirror() {
+    let (mirrors, node) = start_after_push([1; 3]);
     (0..3).for_each(|_| assert_eq!(served_repomd(&node), repomd_of_day(1)));
-    // The search downloads the file once from each mirror, and each later refresh downloads it from one mirror.
-    node.wait_for(|| mirrors.iter().map(|mirror| mirror.download_count(REPOMD_PATH)).sum::<usize>() == 4 + 2);
-    node.wait_for(|| node.status()["weak_mirrors"].is_null());
+    assert_eq!(mirrors.each_ref().map(|mirror| mirror.download_count(REPOMD_PATH)), [3, 0, 0]);
+    assert!(node.status()["weak_mirrors"].is_null());
     assert!(!String::from_utf8(get(&node, "/-/api/health").body).unwrap().contains("checksum_mismatches"));
 }
 
 #[test]
-fn client_does_not_wait_for_a_later_mirror_whose_newer_version_the_next_client_gets() {
-    let (mirrors, node) = start_after_push([1, 1, 2]);
-    mirrors[2].put(REPOMD_PATH, mirrors[2].page(REPOMD_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+fn push_arrives_when_the_first_mirror_has_it_and_then_needs_no_request() {
+    let (mirrors, node) = start_after_push([1, 2]);
     assert_eq!(served_repomd(&node), repomd_of_day(1));
-    mirrors[2].release_stalled_responses();
-    node.wait_for(|| served_repomd(&node) == repomd_of_day(2));
+    publish_day(&mirrors[0], 2);
+    (0..2).for_each(|_| assert_eq!(served_repomd(&node), repomd_of_day(2)));
+    assert_eq!(mirrors.each_ref().map(|mirror| mirror.download_count(REPOMD_PATH)), [2, 0]);
 }
 
 #[test]
@@ -239,27 +238,7 @@ fn silent_or_outdated_first_mirror_does_not_hide_the_newest_version() {
     }
 }
 
-#[test]
-fn newest_version_is_kept_if_its_mirror_responds_after_the_client_was_served() {
-    let (mirrors, node) = start_after_push([2, 1]);
-    mirrors[0].put(REPOMD_PATH, mirrors[0].page(REPOMD_PATH).with_misbehaviour(Misbehaviour::NoResponse));
-    assert_eq!(served_repomd(&node), repomd_of_day(1));
-    mirrors[0].release_stalled_responses();
-    node.wait_for(|| mirrors[0].body_bytes_sent(REPOMD_PATH) > 0);
-    mirrors[0].remove(REPOMD_PATH);
-    node.wait_for(|| served_repomd(&node) == repomd_of_day(2));
-}
-
 const FILES_OF_SECOND_DAY: [&str; 2] = ["/repodata/2-primary.xml", "/a-2-1.noarch.rpm"];
-
-#[test]
-fn incomplete_version_on_the_second_mirror_does_not_replace_that_of_the_first() {
-    for path in FILES_OF_SECOND_DAY {
-        let (mirrors, node) = start_after_push([1, 2]);
-        mirrors[1].remove(&format!("/r{path}"));
-        (0..2).for_each(|_| assert_eq!(served_repomd(&node), repomd_of_day(1), "{path}"));
-    }
-}
 
 #[test]
 fn missing_file_does_not_withdraw_the_served_version() {

@@ -81,7 +81,7 @@ fn only_repomd_versions_listed_in_the_metalink_are_served() {
     put(&one, wrong);
     put(&two, first);
     assert_eq!(repomd(&node), "first");
-    // The metalink now lists a new `repomd.xml`. The node serves the previous version until a mirror has the new one.
+    // The metalink now lists a new `repomd.xml`. The node serves the previous version while the first valid mirror has it.
     lists.put(&list, metalink_page(&[second, first], &mirrors));
     node.signal("-HUP");
     node.wait_for(|| lists.requests(&list).len() >= 2);

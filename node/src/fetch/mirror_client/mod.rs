@@ -1,6 +1,7 @@
 //! Builds and sends the requests of a fetch to its mirrors. It returns their responses, and starts no download.
 
 pub(super) mod first_byte;
+pub(super) mod listed_version;
 pub(super) mod race;
 
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use crate::rules::version::{
 };
 use crate::rules::{RequestResponseTimes, packages, resume};
 use crate::store::{CacheEntry, PartialObject, Store, run_long_job};
+use crate::telemetry::Telemetry;
 use crate::upstream::{HostHealth, UpstreamClient, UpstreamResponse};
 use race::MirrorRace;
 
@@ -52,6 +54,7 @@ pub(crate) struct MirrorClient {
     host_health: Arc<HostHealth>,
     upstreams: Arc<UpstreamClient>,
     hops: Arc<NodeHeaderIdentity>,
+    telemetry: Arc<Telemetry>,
     clock: Clock,
     mirror_order: Arc<MirrorOrder>,
     silence: Arc<SilenceWatch>,
@@ -71,6 +74,7 @@ impl MirrorClient {
             host_health: node.upstream.host_health.clone(),
             upstreams: node.upstream.client.clone(),
             hops: node.hops.clone(),
+            telemetry: node.telemetry.clone(),
             clock: node.clock.clone(),
             mirror_order: mirror_order.clone(),
             silence: silence.clone(),
@@ -193,25 +197,34 @@ impl MirrorClient {
         fetch: &FetchRequest,
         method: &Method,
     ) -> Result<(UpstreamResponse, Url), Fault> {
-        let mut last_error = Fault::internal("no upstream URL is known for this file");
+        let request_from = |mirror: Url| async move {
+            let response = self.upstreams.fetch(fetch.upstream_request(method.clone(), &mirror, &self.hops)).await?;
+            if response.status.is_server_error() {
+                return Err(Fault::from_http_status(mirror.authority(), response.status, &response.headers));
+            }
+            Ok((response, mirror))
+        };
+        self.race_mirrors(fetch, request_from).await
+    }
+
+    /// Tries the mirrors of `fetch` in their order, and returns the first success or else the last error.
+    async fn race_mirrors<T, F>(&self, fetch: &FetchRequest, request_from: impl Fn(Url) -> F) -> Result<T, Fault>
+    where
+        F: Future<Output = Result<T, Fault>> + Send,
+    {
         let mirrors = self.mirror_order.order_by_health(fetch.sources.clone(), fetch);
         let mut requests = Vec::new();
-        for url in &mirrors {
-            let request = fetch.upstream_request(method.clone(), url, &self.hops);
-            requests.push(async move { (self.upstreams.fetch(request).await, url) }.boxed());
+        for mirror in &mirrors {
+            requests.push(request_from(mirror.clone()).map(move |result| (mirror, result)).boxed());
         }
 
         let mut race = MirrorRace::new(&self.mirror_order, &self.host_health, &self.clock, fetch, &mirrors);
-        let mut responses = HedgedAttempts::new(timeouts::DEADLINE, requests);
-        loop {
-            let next = responses.next_with_timer(|_| race.wait_until_next_is_due()).await;
-            let Some((response, url)) = next else { break };
-            race.record_result(url, response.as_ref().ok().map(|response| response.status));
-            match response {
-                Ok(response) if response.status.is_server_error() => {
-                    last_error = Fault::from_http_status(url.authority(), response.status, &response.headers);
-                }
-                Ok(response) => return Ok((response, url.clone())),
+        let mut results = HedgedAttempts::new(timeouts::DEADLINE, requests);
+        let mut last_error = Fault::internal("no upstream URL is known for this file");
+        while let Some((mirror, result)) = results.next_with_timer(|_| race.wait_until_next_is_due()).await {
+            race.record_result(mirror, result.is_ok().then_some(StatusCode::OK));
+            match result {
+                Ok(found) => return Ok(found),
                 Err(fault) => last_error = fault,
             }
         }

@@ -3,7 +3,6 @@
 //! A client waits for its own mirror as it would without a node. Once that mirror has responded, the others get only
 //! until the deadline. A client of a repository's name has no mirror of its own, and waits for the whole search.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
@@ -23,12 +22,14 @@ const USUAL_TIMEOUT: Duration = Timeouts::PACKAGE_MANAGER_DEFAULTS.head;
 /// What the requests for one file have shown about their mirrors so far.
 pub(in crate::fetch) struct MirrorRace<'a> {
     mirror_order: &'a MirrorOrder,
-    host_health: &'a Arc<HostHealth>,
+    host_health: &'a HostHealth,
     clock: &'a Clock,
     fetch: &'a FetchRequest,
     times_out_at: Instant,
     first: Option<&'a Url>,
-    pending: PendingMirrors,
+    began_at: Timestamp,
+    /// The mirrors without a result, in the order in which they are asked.
+    pending: Vec<Url>,
     /// The mirrors that have responded with anything but a temporary failure.
     responded: Vec<&'a Url>,
     /// When the client stops waiting, once only optional mirrors are left.
@@ -38,7 +39,7 @@ pub(in crate::fetch) struct MirrorRace<'a> {
 impl<'a> MirrorRace<'a> {
     pub(in crate::fetch) fn new(
         mirror_order: &'a MirrorOrder,
-        host_health: &'a Arc<HostHealth>,
+        host_health: &'a HostHealth,
         clock: &'a Clock,
         fetch: &'a FetchRequest,
         mirrors: &'a [Url],
@@ -50,15 +51,21 @@ impl<'a> MirrorRace<'a> {
             fetch,
             times_out_at: Instant::now() + USUAL_TIMEOUT,
             first: mirrors.first(),
-            pending: PendingMirrors::new(host_health, clock.now(), mirrors),
+            began_at: clock.now(),
+            pending: mirrors.to_vec(),
             responded: Vec::new(),
             deadline: None,
         }
     }
 
-    /// Records the status from `mirror`, or `None` for a failure.
+    /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
+    /// is silent. That must be recorded now, because its request is usually dropped before it times out.
     pub(in crate::fetch) fn record_result(&mut self, mirror: &'a Url, status: Option<StatusCode>) {
-        self.pending.record_result(mirror, status);
+        let Some(index) = self.pending.iter().position(|it| it == mirror) else { return };
+        self.pending.remove(index);
+        if status.is_some() {
+            self.pending[..index].iter().for_each(|earlier| self.host_health.record_silence(earlier, self.began_at));
+        }
         if status.is_some_and(|status| !is_temporary_failure(status)) {
             self.responded.push(mirror);
         }
@@ -71,7 +78,7 @@ impl<'a> MirrorRace<'a> {
             // One silent mirror must not use up the time of the next.
             return requester.wait_until_late(DEADLINE - NEW_CONNECTION).await;
         }
-        let Some(first) = self.first.filter(|first| self.pending.mirrors.contains(first)) else {
+        let Some(first) = self.first.filter(|first| self.pending.contains(first)) else {
             return requester.wait_until_late(DEADLINE).await;
         };
         if self.fetch.deciding_mirror() != Some(first) && !self.mirror_order.may_be_scanning(first, self.fetch) {
@@ -88,13 +95,13 @@ impl<'a> MirrorRace<'a> {
 
     /// Starts the deadline if the client needs none of the pending mirrors. Call this after each unusable result.
     pub(in crate::fetch) async fn review_pending_mirrors(&mut self) {
-        if self.deadline.is_some() || self.pending.mirrors.is_empty() || self.awaits_own_mirror() {
+        if self.deadline.is_some() || self.pending.is_empty() || self.awaits_own_mirror() {
             return;
         }
 
         let fetch = self.fetch;
         let has_result = fetch.own_mirror().or(fetch.sources.first()).is_some_and(|it| self.responded.contains(&it));
-        let mut awaited: Vec<&Url> = self.pending.mirrors.iter().collect();
+        let mut awaited: Vec<&Url> = self.pending.iter().collect();
         if has_result {
             awaited.retain(|mirror| !self.host_health.has_weakness(mirror, MirrorWeakness::Silent));
         }
@@ -118,7 +125,7 @@ impl<'a> MirrorRace<'a> {
     pub(in crate::fetch) async fn wait_until_given_up(&self) -> (usize, Fault) {
         // Requests wait as long as their clients do, so a silent mirror would otherwise hold back another's response.
         let has_response = !self.responded.is_empty() && !self.awaits_own_mirror();
-        let Some(mirror) = self.pending.mirrors.first() else { return std::future::pending().await };
+        let Some(mirror) = self.pending.first() else { return std::future::pending().await };
         match self.deadline {
             Some(deadline) => sleep_until(deadline).await,
             None if has_response => self.fetch.requester.wait_until_late(USUAL_TIMEOUT).await,
@@ -126,34 +133,11 @@ impl<'a> MirrorRace<'a> {
         }
 
         tracing::debug!(url = %self.fetch.url, %mirror, "no longer waiting for another mirror");
-        let waited = self.clock.now().since(self.pending.began_at);
-        (self.pending.mirrors.len(), no_response_fault(mirror, waited))
+        let waited = self.clock.now().since(self.began_at);
+        (self.pending.len(), no_response_fault(mirror, waited))
     }
 
     fn awaits_own_mirror(&self) -> bool {
-        self.fetch.own_mirror().is_some_and(|own| self.pending.mirrors.contains(own))
-    }
-}
-
-/// The mirrors without a result, in the order in which they are asked.
-pub(in crate::fetch) struct PendingMirrors {
-    host_health: Arc<HostHealth>,
-    began_at: Timestamp,
-    mirrors: Vec<Url>,
-}
-
-impl PendingMirrors {
-    pub(in crate::fetch) fn new(host_health: &Arc<HostHealth>, began_at: Timestamp, mirrors: &[Url]) -> Self {
-        Self { host_health: host_health.clone(), began_at, mirrors: mirrors.to_vec() }
-    }
-
-    /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
-    /// is silent. That must be recorded now, because its request is usually dropped before it times out.
-    pub(in crate::fetch) fn record_result(&mut self, mirror: &Url, status: Option<StatusCode>) {
-        let Some(index) = self.mirrors.iter().position(|it| it == mirror) else { return };
-        self.mirrors.remove(index);
-        if status.is_some() {
-            self.mirrors[..index].iter().for_each(|earlier| self.host_health.record_silence(earlier, self.began_at));
-        }
+        self.fetch.own_mirror().is_some_and(|own| self.pending.contains(own))
     }
 }
