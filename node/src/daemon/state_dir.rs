@@ -8,8 +8,10 @@ use crate::os::data_dirs::STATE_FILE_NAMES;
 
 /// Fails if no node has used `dir`, and it has a file with a name that a node writes, such as `history`.
 pub(super) fn check_for_foreign_files(dir: &Path) -> anyhow::Result<()> {
-    // A node writes its keys before its other files. Either key file can be deleted to get a new key.
-    if dir.join("node.key").exists() || dir.join("site.keys").exists() {
+    // A node writes its keys before its other files. Either key file can be deleted to get a new key. Site keys are
+    // random bytes, and so never text.
+    let has_site_keys = fs::read(dir.join("site.keys")).is_ok_and(|keys| str::from_utf8(&keys).is_err());
+    if dir.join("node.key").exists() || has_site_keys {
         return Ok(());
     }
     for name in STATE_FILE_NAMES {
@@ -47,6 +49,8 @@ mod tests {
         assert!(!is_accepted_with("peers", "Ann\n"));
         assert!(is_accepted_with("peers", "192.0.2.1:3142\n") && is_accepted_with("token", "secret"));
         assert!(!is_accepted_with("history", "text"));
-        assert!(is_accepted_with("site.keys", "keys"));
+        assert!(!is_accepted_with("site.keys", "text"));
+        fs::write(dir.path().join("site.keys"), [0xff; 32]).unwrap();
+        assert!(check_for_foreign_files(dir.path()).is_ok());
     }
 }

@@ -49,13 +49,26 @@ fn find_foreign_file(dir: &Path, kind: DirectoryKind) -> Option<PathBuf> {
         }
         let is_harmless = if kind.is_own_file(&name) {
             // A running node writes to `catalogue/` before it notices that its directory has been emptied.
-            kind == DirectoryKind::Catalogue || is_left_by_interrupted_start(&path)
+            if kind == DirectoryKind::Catalogue {
+                is_from_catalogue(&path)
+            } else {
+                is_left_by_interrupted_start(&path)
+            }
         } else {
             // Any subdirectory of the cache can be a mount point.
             kind == DirectoryKind::Cache || name == "lost+found"
         };
         if is_harmless { None } else { Some(path) }
     })
+}
+
+/// Most names in `catalogue/` contain a digest. The other files are empty lists, or list URLs.
+fn is_from_catalogue(path: &Path) -> bool {
+    const ORDINARY_NAME_BYTES_MAX: usize = 32;
+    const URL_OFFSET_MAX: usize = 8;
+    let starts_with_url = |bytes: &[u8]| bytes.windows(4).take(URL_OFFSET_MAX).any(|window| window == b"http");
+    let has_digest = path.file_name().is_some_and(|name| name.len() > ORDINARY_NAME_BYTES_MAX);
+    has_digest || read_sample(path).is_some_and(|bytes| matches!(bytes[..], [] | [0]) || starts_with_url(&bytes))
 }
 
 /// The first start writes only empty files and the format marker before the directory counts as a cache. A power cut
@@ -98,7 +111,7 @@ mod tests {
     async fn directory_with_foreign_data_is_refused_and_unchanged() {
         let object = format!("objects/ab/{}", "ab".repeat(32));
         let names = ["format", "lock", "clean", "scrub", "index.redb", "partial/1.new", "catalogue/a.pdf", &object];
-        for name in names.into_iter().chain(["private-store/lock", "objects.unusable/a"]) {
+        for name in names.into_iter().chain(["private-store/lock", "catalogue/roots", "objects.unusable/a"]) {
             let dir = tempfile::tempdir().unwrap();
             let path = write(dir.path(), name, "the only copy");
             let error = Store::open(example_store_options(&dir, &Clock::system())).err().unwrap().to_string();
