@@ -1,8 +1,9 @@
 //! Checks from its first bytes whether a response body can be the requested file. `Content-Type` is unreliable, because
 //! servers mislabel files and captive portals mislabel their login pages.
 
+use super::images::is_architecture_name;
 use super::url_path::UrlPath;
-use super::{Family, MagicNumber};
+use super::{Family, MagicNumber, classify_url};
 use crate::content::Url;
 
 /// Magic numbers of file types that are not specific to a package family.
@@ -37,6 +38,47 @@ pub fn first_bytes_match_file_type(url: &Url, first_bytes: &[u8]) -> bool {
         known_types.into_iter().find(|(suffixes, _)| suffixes.iter().any(|suffix| url_path.name.ends_with(suffix)));
     let is_at_start = |magic: &&[u8]| first_bytes.iter().zip(magic.iter()).all(|(actual, expected)| actual == expected);
     magic_numbers.is_none_or(|(_, magic_numbers)| magic_numbers.iter().any(is_at_start)) && !is_html(first_bytes)
+}
+
+/// A kind of repository file whose name is also common for private files, such as `users.db` and `secret.asc`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AmbiguousFile {
+    PackageDatabase,
+    PublicKeyOrSignature,
+}
+
+impl AmbiguousFile {
+    /// Returns `None` if the URL alone shows whether the file belongs to a repository.
+    pub fn of_url(url: &Url) -> Option<Self> {
+        let url_path = UrlPath::from_url(url);
+        let name = url_path.name.to_ascii_lowercase();
+        match name.rsplit_once('.')?.1 {
+            "db" | "files" if !url_path.dirs().any(is_architecture_name) => Some(Self::PackageDatabase),
+            "asc" | "gpg" | "pgp" if !classify_url(url).class.is_repository_content() => {
+                Some(Self::PublicKeyOrSignature)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether a file of this kind can start with `first_bytes`.
+    pub fn can_start_with(self, first_bytes: &[u8]) -> bool {
+        match self {
+            Self::PackageDatabase => {
+                let compressions = [&b"\x1f\x8b"[..], b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd", b"BZh", b"\x04\x22\x4d\x18"];
+                // An empty tar archive has only zeros in its first block.
+                let is_tar = first_bytes.get(257..262) == Some(b"ustar") || first_bytes.starts_with(&[0; 512]);
+                is_tar || compressions.iter().any(|magic| first_bytes.starts_with(magic))
+            }
+            Self::PublicKeyOrSignature => {
+                let text = String::from_utf8_lossy(first_bytes);
+                let label = text.split_once("-----BEGIN PGP ").map_or("", |(_, label)| label);
+                // These are the tags of a signature packet and of a public key packet, in the old and the new format.
+                let is_binary = matches!(first_bytes.first(), Some(0x88..=0x8a | 0xc2 | 0x98..=0x9a | 0xc6));
+                is_binary || label.starts_with("PUBLIC KEY") || label.starts_with("SIGNATURE")
+            }
+        }
+    }
 }
 
 /// Returns whether `first_bytes` is the start of an HTML or XHTML page.
@@ -123,6 +165,26 @@ mod tests {
                 !first_bytes_match_file_type(&Url::parse(&format!("http://example.org{path}")).unwrap(), first_bytes),
                 "{path} {first_bytes:?}"
             );
+        }
+    }
+
+    #[test]
+    fn bytes_decide_about_a_file_with_an_ambiguous_name() {
+        for (path, first_bytes, expected) in [
+            ("/users.db", &b"SQLite format 3\0"[..], Some(false)),
+            ("/repo/lab.db", b"\x1f\x8b\x08", Some(true)),
+            ("/repo/lab.files", &[0; 1024], Some(true)),
+            ("/core/os/x86_64/core.db", b"", None),
+            ("/repo/lab.db.sig", b"", None),
+            ("/notes.asc", b"Salaries", Some(false)),
+            ("/key.ASC", b"-----BEGIN PGP PRIVATE KEY BLOCK-----", Some(false)),
+            ("/key.asc", b"pub 4096R\n\n-----BEGIN PGP PUBLIC KEY BLOCK-----", Some(true)),
+            ("/key.gpg", b"\x99\x02\x0d\x04", Some(true)),
+            ("/key.gpg", b"\x95\x07\x18\x04", Some(false)),
+            ("/dists/stable/Release.gpg", b"", None),
+        ] {
+            let kind = AmbiguousFile::of_url(&Url::parse(&format!("http://example.org{path}")).unwrap());
+            assert_eq!(kind.map(|kind| kind.can_start_with(first_bytes)), expected, "{path}");
         }
     }
 

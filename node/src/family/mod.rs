@@ -47,7 +47,7 @@ pub use display_name::{display_name, package_or_image_name};
 pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
 pub use listing::{MetadataListing, by_hash_path, index_identity};
-pub use magic::{first_bytes_match_file_type, is_html};
+pub use magic::{AmbiguousFile, first_bytes_match_file_type, is_html};
 pub use maven::{has_maven_layout, is_maven_version_list};
 pub use name_pattern::SearchPattern;
 pub use naming::{file_name_has_version, package_arch_from_path, package_name_from_path, package_name_with_arch};

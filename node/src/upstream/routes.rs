@@ -213,12 +213,22 @@ impl Routes {
             return Ok(());
         }
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        let own_addresses: Vec<IpAddr> = net::interface_networks().iter().map(|network| network.addr()).collect();
-        if !destination::is_internal_address(address.ip(), &own_addresses) {
+        if !is_internal(address.ip()) {
             return Ok(());
         }
         let verdict = self.access_rules.decide(Step::SendToInternalAddress { host, address, reach });
         verdict.inspect_err(|reason| self.refusals.record(host, reason))
+    }
+
+    /// Returns the address of the server that has responded on `hop`, if it is known to be internal.
+    pub(super) fn internal_server(url: &Url, hop: &NextHop) -> Option<SocketAddr> {
+        let address = match (hop, destination::classify_host(url.host())) {
+            (NextHop::Peer(_), _) => return None,
+            (NextHop::Direct(address), _) => *address,
+            (_, HostSyntax::Address(ip)) => SocketAddr::new(ip, url.port()),
+            _ => return None,
+        };
+        Some(address).filter(|address| is_internal(address.ip()))
     }
 
     /// Checks that a request with this `reach` can use a connection that another request has opened.
@@ -380,6 +390,11 @@ impl Routes {
     pub(super) fn remove_blocked_hop(&self, host: &str, port: u16) {
         self.blocked.lock().remove(&self.first_hop_name(host, port));
     }
+}
+
+fn is_internal(address: IpAddr) -> bool {
+    let own_addresses: Vec<IpAddr> = net::interface_networks().iter().map(|network| network.addr()).collect();
+    destination::is_internal_address(address.to_canonical(), &own_addresses)
 }
 
 /// Explains why an address is blocked and, if possible, how to allow it.

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt, ready};
-use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING};
+use http::header::{
+    CONTENT_ENCODING, CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING,
+};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use imirror_protocol::download::timeouts::NEW_CONNECTION;
 use parking_lot::Mutex;
@@ -112,7 +114,7 @@ impl HttpTransport {
     pub(super) async fn send(&self, request: Request, sender: Sender) -> Result<UpstreamResponse, Fault> {
         let (request, body) = self.prepare(request, sender)?;
         let exchange = self.exchange(&request, body).await?;
-        self.validate(request, exchange)
+        self.validate(request, exchange).await
     }
 
     /// Sends one request with `credentials`, and follows no redirect. The request leaves no record of its host, and its
@@ -135,7 +137,7 @@ impl HttpTransport {
             request.tls = Some(tls.clone());
         }
         let exchange = self.exchange(&request, None).await?;
-        self.validate(request, exchange)
+        self.validate(request, exchange).await
     }
 
     /// Checks that `request` may be sent, and builds its head. Returns its body separately.
@@ -195,7 +197,11 @@ impl HttpTransport {
     }
 
     /// Checks that the response in `exchange` matches `request`, and puts its body under the rate limit.
-    pub(super) fn validate(&self, request: OutgoingRequest<'_>, exchange: Exchange) -> Result<UpstreamResponse, Fault> {
+    pub(super) async fn validate(
+        &self,
+        request: OutgoingRequest<'_>,
+        exchange: Exchange,
+    ) -> Result<UpstreamResponse, Fault> {
         let Exchange { response, hop, tickets } = exchange;
         if let NextHop::Direct(address) = hop {
             self.host_health.record_address_response(&request.host, address);
@@ -217,10 +223,28 @@ impl HttpTransport {
         let status = request.validator.check(&request.host, parts.status, &mut headers)?;
 
         let rate = if let NextHop::Peer(_) = hop { &self.detour_rate_limiter } else { &self.rate_limiter };
-        let body = UpstreamBody::new(source, &headers, tickets, request.host, rate.clone(), request.timeouts.stall);
+        let body =
+            UpstreamBody::new(source, &headers, tickets, request.host.clone(), rate.clone(), request.timeouts.stall);
         strip_hop_by_hop(&mut headers);
         headers.remove(ERROR_FROM_HOST);
-        Ok(UpstreamResponse { status, headers, body, url: request.url, via: hop })
+        let mut response = UpstreamResponse { status, headers, body, url: request.url, via: hop };
+        if request.head.method() == Method::GET && status.is_success() {
+            self.check_internal_file(&request.access, &mut response).await?;
+        }
+        Ok(response)
+    }
+
+    /// Refuses a file from an internal address that only has the name of a repository file, such as `users.db`.
+    async fn check_internal_file(&self, access: &Admitted, response: &mut UpstreamResponse) -> Result<(), Fault> {
+        let url = &response.url;
+        let Some(kind) = self.routes.access_rules().required_internal_file(access, url) else { return Ok(()) };
+        let Some(server) = Routes::internal_server(url, &response.via) else { return Ok(()) };
+        // A range or a content coding would let the client choose the first bytes.
+        let is_plain_file = response.status == StatusCode::OK && !response.headers.contains_key(CONTENT_ENCODING);
+        if is_plain_file && kind.can_start_with(&response.body.peek_first_chunk().await?) {
+            return Ok(());
+        }
+        self.routes.check_reach(url.host(), server, InternalReach::Nowhere).map_err(Fault::forbidden)
     }
 
     /// Sends an idempotent request without a body on a connection of its own. `ticket` is the request's place in the

@@ -54,6 +54,15 @@ fn internal_server_gets_only_requests_for_repository_files_until_it_is_allowed()
         let status = run_command(&mut node.command(&["status"]));
         assert!(status.contains("refused a request for 10.30.0.2"), "{status}");
 
+        for (path, content, status) in
+            [("/users.db", &b"SQLite format 3\0"[..], 403), ("/lab.db", b"\x1f\x8b\x08", 200)]
+        {
+            intranet.put(path, Page::new(content.to_vec()));
+            for headers in [&[][..], &["Cookie: a=b"]] {
+                assert_eq!(node.get_with_headers(&intranet.url(path), headers).status, status, "{path} {headers:?}");
+            }
+        }
+
         intranet.put("/pool/c_1_all.deb", redirect_to(intranet.url("/storage/1")));
         intranet.put("/storage/1", Page::new(PACKAGE.to_vec()));
         assert_eq!(node.get(&intranet.url("/pool/c_1_all.deb")).body, PACKAGE);

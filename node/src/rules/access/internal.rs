@@ -9,7 +9,7 @@ use http::Method;
 
 use super::{AccessRules, Admitted, Route, is_private_address, normalise};
 use crate::content::{Url, is_same_origin};
-use crate::family::{ContentClass, Family, RegistryPath, classify_url};
+use crate::family::{AmbiguousFile, ContentClass, Family, RegistryPath, classify_url};
 use crate::rules::build_files::may_leave_its_directory;
 use crate::telemetry::text::matches_wildcard_pattern;
 
@@ -86,6 +86,14 @@ impl AccessRules {
             Some(Referral::Redirect { server: Some(server), .. }) => InternalReach::OnlyAt(*server),
             _ => InternalReach::Nowhere,
         }
+    }
+
+    /// Returns the kind of file that an internal address must send, if `url` alone does not show a repository file.
+    pub fn required_internal_file(&self, admitted: &Admitted, url: &Url) -> Option<AmbiguousFile> {
+        if admitted.facts().route == Route::Private || self.is_in_named_repository(url) {
+            return None;
+        }
+        AmbiguousFile::of_url(url)
     }
 
     /// Returns the reach of a client's tunnel to `host`. A wildcard in `[clients] connect_hosts` opens no internal host.

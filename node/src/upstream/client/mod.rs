@@ -208,7 +208,7 @@ impl UpstreamClient {
         } else {
             self.transport.exchange(&request, body).await?
         };
-        self.transport.validate(request, exchange)
+        self.transport.validate(request, exchange).await
     }
 }
 
