@@ -1,5 +1,5 @@
 //! Tests the current binary against the fixture of each earlier release, which `tests/releases/add.py` has written with
-//! that release's binary.
+//! that release's binary. The data of every release must open, but only the latest release's names must still work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -72,6 +72,10 @@ fn releases() -> impl Iterator<Item = Release> {
         let release = serde_json::from_slice(&std::fs::read(dir.join("release.json")).unwrap()).unwrap();
         Release { dir, ..release }
     })
+}
+
+fn latest_release() -> Release {
+    releases().last().unwrap()
 }
 
 fn get(node: &Node, target: &str) -> Response {
@@ -156,13 +160,9 @@ fn assert_serves_files(node: &Node, files: &[CachedFile]) {
 
 #[test]
 fn released_subcommands_and_flags_are_in_the_help() {
-    let mut commands: BTreeMap<String, Names> = BTreeMap::new();
-    for (command, names) in releases().flat_map(|release| release.commands) {
-        commands.entry(command).or_default().extend(names);
-    }
-    // This subcommand was hidden, and the pacman wrappers that called it also work without it.
-    commands.remove("client relay");
-    for (command, released) in commands {
+    // The manual does not describe the subcommands that only the setup script and the hooks call.
+    let is_documented = |command: &String| !command.starts_with("client ") || command == "client exec";
+    for (command, released) in latest_release().commands.into_iter().filter(|(command, _)| is_documented(command)) {
         let output = Command::new(imirror_binary()).args(command.split_whitespace()).arg("--help").output().unwrap();
         let help = String::from_utf8_lossy(&output.stdout);
         assert!(help.contains(&format!("Usage: imirror {command}")), "{command}: {output:?}");
@@ -190,16 +190,17 @@ fn released_configuration_keys_and_values_are_valid() {
 
 #[test]
 fn released_metrics_and_json_fields_are_reported() {
-    for release in releases() {
-        let mut node = release.unpack_node();
-        node.run();
-        release.files.iter().for_each(|file| drop(get(&node, &file.target)));
-        node.get("http://mirror.example.org/missing_1_all.deb");
-        get(&node, "/-/setup-report?cached=2&proxy=1");
-        wait_for_names("/-/metrics", &release.metrics, || metric_names(&node));
-        for JsonQuery { query, fields } in &release.queries {
-            wait_for_names(query, fields, || json_fields(&query_json(&node, query), ""));
-        }
+    let release = latest_release();
+    let mut node = release.unpack_node();
+    node.run();
+    release.files.iter().for_each(|file| drop(get(&node, &file.target)));
+    node.get("http://mirror.example.org/missing_1_all.deb");
+    get(&node, "/-/setup-report?cached=2&proxy=1");
+    wait_for_names("/-/metrics", &release.metrics, || metric_names(&node));
+    for JsonQuery { query, mut fields } in release.queries {
+        // This undocumented field was a copy of `download`.
+        fields.retain(|field| !field.ends_with(".flight"));
+        wait_for_names(&query, &fields, || json_fields(&query_json(&node, &query), ""));
     }
 }
 
@@ -211,7 +212,7 @@ fn released_json_fields_of_a_running_download_are_reported() {
     let node = Node::start(&[origin.address()], "");
     let mut client = Connection::open(&node.address());
     client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(path), origin.address()));
-    let released = releases().flat_map(|release| release.download_fields).collect();
+    let released = latest_release().download_fields;
     wait_for_names("flights", &released, || json_fields(&node.status()["flights"], ""));
 }
 
@@ -219,6 +220,6 @@ fn released_json_fields_of_a_running_download_are_reported() {
 #[ignore = "needs user namespaces"]
 fn released_json_fields_of_the_doctor_are_reported() {
     let output = Node::new(reserve_loopback_port(), &[], "").doctor_with_arguments(&["--json"]);
-    let released = releases().flat_map(|release| release.doctor_fields).collect();
+    let released = latest_release().doctor_fields;
     assert_has_names("doctor", &released, &json_fields(&serde_json::from_slice(&output.stdout).unwrap(), ""));
 }

@@ -28,7 +28,7 @@ FIXTURES = SOURCE / "tests/fixtures/releases"
 TIMEOUT_SECONDS = 60
 CONFIG = f"""[freshness]
 other = "rfc9111"
-[helper]
+[prefetch]
 prepopulate = ["tool"]
 [repos.fedora]
 upstreams = ["https://{HOST}/fedora"]

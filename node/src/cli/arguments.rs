@@ -339,7 +339,7 @@ pub(super) enum Command {
     #[command(after_help = "Examples:\n  sudo imirror doctor\n  sudo imirror doctor --strict")]
     Doctor {
         /// Also exit with 4 on warnings, such as an unreachable upstream host or a node that is down.
-        #[arg(long, alias = "fail-on-warnings")]
+        #[arg(long)]
         strict: bool,
         #[command(flatten)]
         output: OutputFormat,

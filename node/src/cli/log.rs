@@ -51,108 +51,11 @@ pub(super) fn init_logging(filter: Option<&str>) -> anyhow::Result<()> {
 /// treat a misspelled level as a module name and log only that module, which would silence the node. As a result, a
 /// module outside imirror must be written with a level, as in `quinn=trace`.
 fn parse_log_filter(filter: &str) -> Option<Targets> {
-    let filter =
-        translate_former_module_names(&strip_span_selectors(if filter.trim().is_empty() { "info" } else { filter }));
+    let directives: Vec<&str> = filter.split(',').map(str::trim).filter(|directive| !directive.is_empty()).collect();
     let is_selected =
-        |word: &str| word.contains('=') || word.starts_with("imirror") || word.parse::<LevelFilter>().is_ok();
-    filter.split(',').all(is_selected).then(|| filter.parse().ok())?
-}
-
-/// Removes span and field selectors in brackets, which older imirror versions accepted, from a log filter. A filter
-/// directive that had a selector then applies to all events of its module.
-fn strip_span_selectors(filter: &str) -> String {
-    let mut parts = filter.split('[');
-    let module = parts.next().unwrap_or_default();
-    let rest = parts.map(|part| part.split_once(']').map_or("", |(_, rest)| rest));
-    std::iter::once(module).chain(rest).collect()
-}
-
-/// Former module names that are still accepted in log filters, each with the modules that replaced it.
-const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
-    ("classify", &["family"]),
-    ("cluster::noise", &["cluster::packet_filter"]),
-    ("daemon::countme", &["mirror_lists::countme"]),
-    ("daemon::metalinks", &["mirror_lists::refresh"]),
-    ("daemon::names", &["statistics::usage"]),
-    ("daemon::parts", &["daemon::components"]),
-    ("daemon::recorder", &["statistics::recorder"]),
-    ("daemon::site_records", &["statistics::records"]),
-    ("daemon::statistics", &["statistics::usage"]),
-    // This line must follow the lines for the modules in `daemon`, because the first match applies.
-    ("daemon", &["daemon", "mirror_lists", "statistics"]),
-    ("door", &["server"]),
-    ("download", &["fetch"]),
-    ("fetch::answer", &["fetch::response"]),
-    ("fetch::download::multi_peer", &["fetch::download::receiver"]),
-    ("fetch::download::pump", &["fetch::download::pump", "fetch::download::receiver"]),
-    ("fetch::download::steering", &["fetch::download::receiver"]),
-    ("fetch::first_byte", &["fetch::mirror_client::first_byte"]),
-    ("fetch::forget", &["fetch::purge"]),
-    ("fetch::late_peers", &["fetch::miss::late_peers"]),
-    ("fetch::mirror_race", &["fetch::mirror_client::race"]),
-    ("fetch::multi_source", &["fetch::download::receiver"]),
-    ("fetch::peers", &["fetch::peers", "fetch::peer_stage"]),
-    ("fetch::pump", &["fetch::download::receiver", "fetch::download::engine", "fetch::start"]),
-    ("fetch::relay", &["fetch::download::stream"]),
-    ("fetch::shared", &["fetch::rfc9111"]),
-    ("fetch::transfer", &["fetch::download::transfer", "fetch::download::receiver"]),
-    ("flight", &["fetch"]),
-    ("helper", &["prefetch"]),
-    ("indexes", &["python_index"]),
-    ("journey", &["proxy", "fetch", "snapshots"]),
-    ("ledger", &["telemetry"]),
-    ("origin", &["fetch"]),
-    ("registries::passed", &["fetch::download::stream"]),
-    ("repos", &["repository"]),
-    ("repository::generations::folder", &["repository::generations::storage"]),
-    ("repository::generations::learning", &["repository::generations::parsing"]),
-    ("server::page", &["web::web_ui"]),
-    ("store::place", &["store::location"]),
-    ("store::room", &["store::capacity"]),
-    ("upstream::access", &["upstream::routes"]),
-    ("upstream::attempt", &["upstream::transport"]),
-    ("upstream::connect", &["upstream::connections::connect"]),
-    ("upstream::destination", &["upstream::connections::destination"]),
-    ("upstream::detour", &["upstream::connections::detour"]),
-    ("upstream::dial", &["upstream::connections::dial"]),
-    ("upstream::dispatch", &["upstream::limits::dispatch"]),
-    ("upstream::exchange", &["upstream::http_versions::exchange"]),
-    ("upstream::file_refusal", &["upstream::limits::file_refusal"]),
-    ("upstream::health", &["upstream::host_health::outages", "upstream::uplink_checks::recovery"]),
-    ("upstream::host_health::outages", &["upstream::host_health::outages", "upstream::uplink_checks::recovery"]),
-    // This line must follow the lines for the modules in `host_health`.
-    ("upstream::host_health", &["upstream::host_health", "upstream::uplink_checks"]),
-    ("upstream::http2", &["upstream::http_versions::http2"]),
-    ("upstream::limiter", &["upstream::limits::limiter"]),
-    ("upstream::limits::repository_pauses", &["upstream::host_health::repository_pauses"]),
-    ("upstream::order", &["upstream::limits::order"]),
-    ("upstream::parent", &["upstream::connections::parent"]),
-    ("upstream::parent_limit", &["upstream::connections::parent_limit"]),
-    ("upstream::pipelining", &["upstream::http_versions::pipelining"]),
-    ("upstream::pool", &["upstream::connections::pool"]),
-    ("upstream::queue", &["upstream::limits::queue"]),
-    ("upstream::records", &["upstream::host_health::records"]),
-    ("upstream::registries", &["upstream::client::registries"]),
-    ("upstream::repetition", &["upstream::client::repetition"]),
-    ("upstream::repository_pauses", &["upstream::host_health::repository_pauses"]),
-    ("upstream::requester", &["upstream::limits::requester"]),
-    ("upstream::resolve", &["upstream::connections::resolve"]),
-    ("upstream::stream", &["upstream::connections::stream"]),
-    ("upstream::tls", &["upstream::connections::tls"]),
-    ("upstream::weaknesses", &["upstream::host_health::weaknesses"]),
-];
-
-fn translate_former_module_names(filter: &str) -> String {
-    let directives = filter.split(',').map(str::trim).filter(|directive| !directive.is_empty());
-    let directives = directives.flat_map(|directive| {
-        let replaced = FORMER_MODULE_NAMES.iter().find_map(|(former, current)| {
-            let rest = directive.strip_prefix("imirror::")?.strip_prefix(former)?;
-            let is_whole_name = rest.is_empty() || rest.starts_with([':', '=']);
-            is_whole_name.then(|| current.iter().map(|name| format!("imirror::{name}{rest}")).collect())
-        });
-        replaced.unwrap_or_else(|| vec![directive.to_owned()])
-    });
-    directives.collect::<Vec<_>>().join(",")
+        |word: &&str| word.contains('=') || word.starts_with("imirror") || word.parse::<LevelFilter>().is_ok();
+    let filter = if directives.is_empty() { "info".to_owned() } else { directives.join(",") };
+    directives.iter().all(is_selected).then(|| filter.parse().ok())?
 }
 
 /// Returns whether standard error is connected to the systemd journal. The presence of `JOURNAL_STREAM` is not enough,
@@ -269,68 +172,14 @@ mod tests {
 
     #[test]
     fn misspelled_log_level_is_rejected() {
-        for filter in ["", "warn", "OFF", "imirror", "info,imirror::flight=debug", "warn,quinn=trace", "info,"] {
+        for filter in ["", "warn", "OFF", "imirror", "info,imirror::fetch=debug", "warn, quinn=trace", "info,"] {
             assert!(parse_log_filter(filter).is_some(), "{filter:?}");
         }
-        for filter in ["waring", "info,debgu", "imirror=waring", "flight"] {
+        for filter in ["waring", "info,debgu", "imirror=waring", "fetch"] {
             assert!(parse_log_filter(filter).is_none(), "{filter:?}");
         }
         let output = init_logging(Some("waring")).unwrap_err().to_string();
         assert!(output.starts_with("--log waring: expected error, warn, info, debug, trace or off"), "{output}");
-    }
-
-    #[test]
-    fn former_module_names_in_filters_are_translated() {
-        for (filter, expected) in [
-            ("info,imirror::flight=debug", "info,imirror::fetch=debug"),
-            ("imirror::indexes=debug", "imirror::python_index=debug"),
-            ("imirror::store::room=debug", "imirror::store::capacity=debug"),
-            ("imirror::journey=trace", "imirror::proxy=trace,imirror::fetch=trace,imirror::snapshots=trace"),
-            ("warn,imirror::flights=info,quinn::door=info", "warn,imirror::flights=info,quinn::door=info"),
-        ] {
-            assert_eq!(translate_former_module_names(filter), expected);
-        }
-        for (filter, expected) in [
-            ("info, imirror::flight=debug,", "info,imirror::fetch=debug"),
-            ("info,imirror::store[{url,key}]=debug,hyper[send{n=1}]=trace", "info,imirror::store=debug,hyper=trace"),
-        ] {
-            assert_eq!(parse_log_filter(filter), expected.parse().ok(), "{filter}");
-        }
-    }
-
-    #[test]
-    fn former_upstream_filters_select_the_same_messages() {
-        for (name, module, is_selected) in [
-            ("connect", "connections::connect", true),
-            ("connect", "connections::pool", false),
-            ("connections", "connections::pool", true),
-            ("detour::race", "connections::detour::race", true),
-            ("health", "host_health::outages", true),
-            ("health", "host_health::records", false),
-            ("health", "uplink_checks::recovery", true),
-            ("host_health", "host_health::weaknesses", true),
-            ("host_health", "uplink_checks::recovery", true),
-            ("host_health::outages", "uplink_checks::recovery", true),
-            ("host_health::weaknesses", "uplink_checks::recovery", false),
-            ("http2", "http_versions::http2", true),
-            ("limiter", "limits::limiter::refusals", true),
-            ("registries", "client::registries", true),
-            ("repetition", "client::repetition", true),
-            // A filter selects every module whose path starts with its text.
-            ("parent", "connections::parent_limit", true),
-        ] {
-            let filter = parse_log_filter(&format!("info,imirror::upstream::{name}=debug")).unwrap();
-            let target = format!("imirror::upstream::{module}");
-            assert_eq!(filter.would_enable(&target, &Level::DEBUG), is_selected, "{name}: {module}");
-        }
-    }
-
-    #[test]
-    fn former_module_names_map_to_existing_modules() {
-        for name in FORMER_MODULE_NAMES.iter().flat_map(|(_, present)| *present) {
-            let module = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(name.replace("::", "/"));
-            assert!(module.is_dir() || module.with_extension("rs").is_file(), "{name}");
-        }
     }
 
     #[test]

@@ -243,8 +243,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let loaded = load_config_to_show(&settings)?;
             print_config_warnings(&loaded);
             warn_of_pending_restart(&loaded);
-            let settings = loaded.settings_with_former_keys();
-            print_text_or_json(&settings, output, |_| screen::format_configuration(&loaded.settings, &loaded))?;
+            print_text_or_json(&loaded.settings, output, |_| screen::format_configuration(&loaded.settings, &loaded))?;
         }
         Command::Config { command: Some(ConfigCommand::Check { .. }), output } => check_config(&load()?, output)?,
         Command::Config { command: Some(ConfigCommand::Example), .. } => {

@@ -6,7 +6,7 @@ use clap::parser::ValueSource;
 
 use super::arguments::{Arguments, Command, ConfigCommand, SiteCommand};
 use super::overrides;
-use crate::config::keys::{current_name, is_covered_by};
+use crate::config::keys::is_covered_by;
 
 /// The global options that a subcommand uses.
 struct UsedOptions {
@@ -93,7 +93,7 @@ pub(super) fn find(matches: &ArgMatches, arguments: &Arguments) -> Vec<String> {
     let mut unused: Vec<String> = global.chain(own).filter(is_given).map(option_name).collect();
     let used_keys = used.keys.map(|keys| Vec::from_iter(keys.iter().map(ToString::to_string)));
     for (flag, key, _) in overrides(&arguments.settings).map(|it| it.settings).unwrap_or_default() {
-        if used_keys.as_ref().is_some_and(|used| !is_covered_by(&current_name(&key), used)) {
+        if used_keys.as_ref().is_some_and(|used| !is_covered_by(&key, used)) {
             unused.push(if flag == "--set" { format!("--set {key}") } else { flag });
         }
     }

@@ -51,23 +51,6 @@ fn split_key_in_group(name: &str) -> Option<(&'static SectionGroup, &str, &str)>
     Some((split_group(section)?.0, section, key))
 }
 
-/// The sections that have been renamed, each with its former and its current name. The former names remain valid.
-const RENAMED_SECTIONS: [(&str, &str); 1] = [("helper", "prefetch")];
-
-/// Returns the name of a section or key with the current name of its section.
-pub fn current_name(name: &str) -> String {
-    RENAMED_SECTIONS.iter().find_map(|(former, current)| rename_section(name, former, current)).unwrap_or(name.into())
-}
-
-/// Returns the former name of a key, if its section has been renamed.
-pub fn former_name(name: &str) -> Option<String> {
-    RENAMED_SECTIONS.iter().find_map(|(former, current)| rename_section(name, current, former))
-}
-
-fn rename_section(name: &str, from: &str, to: &str) -> Option<String> {
-    name.strip_prefix(from).filter(|rest| rest.is_empty() || rest.starts_with('.')).map(|rest| format!("{to}{rest}"))
-}
-
 /// Returns all keys except those under `repos.NAME` and `logins.NAME`.
 pub fn all_keys() -> impl Iterator<Item = &'static Key> {
     KEYS_BY_SECTION.into_iter().flatten()
@@ -146,9 +129,9 @@ pub fn keys_in_section(name: &str) -> Vec<String> {
     }
 }
 
-/// Returns the current name of a key or a section, or `None` if there is no such key or section.
+/// Returns `None` if there is no such key or section.
 pub(super) fn parse_key_or_section(name: &str) -> Option<String> {
-    Some(current_name(name)).filter(|name| find_key(name).is_some() || !keys_in_section(name).is_empty())
+    Some(name.to_owned()).filter(|name| find_key(name).is_some() || !keys_in_section(name).is_empty())
 }
 
 /// Returns whether `names` contains `key` or one of the sections to which that key belongs.

@@ -62,12 +62,6 @@ impl LoadedConfig {
     pub fn check_node_can_start(&self) -> Result<(), ConfigError> {
         self.token_problem.clone().map_or(Ok(()), |problem| Err(ConfigError(vec![problem])))
     }
-
-    /// Returns `settings`, followed by a copy of each renamed setting under its former key, which scripts may look for.
-    pub fn settings_with_former_keys(&self) -> Vec<DisplayedSetting> {
-        let former = |it: &DisplayedSetting| Some(DisplayedSetting { key: keys::former_name(&it.key)?, ..it.clone() });
-        self.settings.iter().cloned().chain(self.settings.iter().filter_map(former)).collect()
-    }
 }
 
 /// All problems that were found in an invalid configuration.

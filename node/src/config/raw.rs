@@ -154,13 +154,8 @@ impl RawSettings {
     pub fn read_environment_variables(&mut self, variables: &BTreeMap<String, String>) {
         const VARIABLES_WITHOUT_CONFIG_KEY: [&str; 5] =
             ["IMIRROR_BIN", "IMIRROR_COMMIT", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
-        let names = |key: &'static Key| {
-            keys::former_name(key.name)
-                .into_iter()
-                .chain([key.name.into()])
-                .map(move |name| (keys::environment_variable_name(&name), key))
-        };
-        let valid_keys: BTreeMap<String, &Key> = keys::all_keys().flat_map(names).collect();
+        let valid_keys: BTreeMap<String, &Key> =
+            keys::all_keys().map(|key| (keys::environment_variable_name(key.name), key)).collect();
         for (variable, text) in variables.iter().filter(|(name, _)| name.starts_with("IMIRROR_")) {
             match valid_keys.get(variable) {
                 Some(key) => self.read_flag_or_variable(key.name, text, SettingOrigin::Variable(variable.clone())),
@@ -184,7 +179,6 @@ impl RawSettings {
     /// Adds one setting from an environment variable or a command-line flag. The value can be TOML or plain text, with
     /// commas between list items.
     pub fn read_flag_or_variable(&mut self, name: &str, text: &str, origin: SettingOrigin) {
-        let name = &keys::current_name(name);
         let Some(key) = keys::find_key(name) else {
             let message = match &keys::keys_in_section(name)[..] {
                 [] => unknown_key_message(name),
@@ -215,7 +209,9 @@ impl TomlReader<'_> {
         for (name, value) in table {
             let at = name.span().start;
             let full_name = match section {
-                "" => keys::current_name(name.get_ref()),
+                // Configuration files of releases before 0.9.0 have this name for the section.
+                "" if name.get_ref() == "helper" => "prefetch".to_owned(),
+                "" => name.get_ref().to_string(),
                 section => format!("{section}.{}", name.get_ref()),
             };
             let group = keys::find_group(section);

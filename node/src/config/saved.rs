@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn only_the_named_keys_change_and_no_password_is_shown() {
-        let first = merge("", &[("upstream.proxy", r"ann\b:se@sa'me@example.org:3128"), ("helper.enabled", "yes")]);
+        let first = merge("", &[("upstream.proxy", r"ann\b:se@sa'me@example.org:3128"), ("prefetch.enabled", "yes")]);
         assert_eq!(first.added[1].1, r#"upstream.proxy = "http://(secret)@example.org:3128""#);
         let second = merge(&first.toml, &[("prefetch.enabled", "no")]);
         assert_eq!((second.added.len(), &second.toml), (1, &first.toml.replace("true", "false")));

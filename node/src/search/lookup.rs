@@ -75,7 +75,6 @@ impl FileSearch {
             stored,
             copies_elsewhere: self.count_peers_with_file(&resolved.key),
             nodes,
-            flight: download.clone(),
             download,
             would: next_action,
             sources: resolved.sources.iter().map(|source| without_own_labels(source.as_str()).to_owned()).collect(),

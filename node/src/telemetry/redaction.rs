@@ -70,7 +70,7 @@ hide! {
     PrefetcherStatus { doing, current, missing }
     RecentFailure { what, why }
     Health { degraded, unreachable, skipped_mirrors, checksum_mismatches, logins, refused_hosts }
-    UrlLookupResult { url, key, download, flight, would, sources, said }
+    UrlLookupResult { url, key, download, would, sources, said }
     ChecksumInRepositoryMetadata { root }
     PrefetchPackageStatus { url, error }
     ImportProgress { refused, error }

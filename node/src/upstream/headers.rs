@@ -88,12 +88,7 @@ pub fn original_parallelism(headers: &HeaderMap) -> Parallelism {
         // The sender is a proxy, which may have many clients.
         return Parallelism::Unchanged;
     }
-    let manager = headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
-    match (split_user_agent(headers), manager.map(|manager| manager.name)) {
-        (Some((_, count)), _) => Parallelism::Stated(count.get()),
-        (None, Some("dnf" | "pacman")) => Parallelism::PossiblyRaised,
-        (None, _) => Parallelism::Unchanged,
-    }
+    split_user_agent(headers).map_or(Parallelism::Unchanged, |(_, count)| Parallelism::Stated(count.get()))
 }
 
 /// Reduces the headers of a failed request to those that the node sends when it later probes whether the host is up
@@ -205,8 +200,8 @@ mod tests {
     fn parallelism_is_read_from_the_user_agent_and_not_sent_upstream() {
         for (agent, expected, sent) in [
             ("libdnf (Fedora) imirror-parallel/3", Parallelism::Stated(3), "libdnf (Fedora)"),
-            ("pacman/7 imirror-parallel/0", Parallelism::PossiblyRaised, "pacman/7"),
-            ("pacman/7 imirror-run/0a1b", Parallelism::PossiblyRaised, "pacman/7"),
+            ("pacman/7 imirror-parallel/0", Parallelism::Unchanged, "pacman/7"),
+            ("pacman/7 imirror-run/0a1b", Parallelism::Unchanged, "pacman/7"),
             ("pacman/7 imirror-run/0a1b imirror-parallel/5", Parallelism::Stated(5), "pacman/7"),
             ("curl/8", Parallelism::Unchanged, "curl/8"),
         ] {

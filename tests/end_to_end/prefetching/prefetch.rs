@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use super::fixtures::get;
 
-const PREFETCHER_CONFIG: &str = "[helper]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
+const PREFETCHER_CONFIG: &str = "[prefetch]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
 
 /// Waits until the prefetcher has downloaded `packages` packages completely.
 fn wait_for_prefetcher(node: &Node, packages: u64) {
@@ -309,7 +309,7 @@ fn prefetcher_resumes_after_a_restart() {
     fetch_metadata(&node, &origin);
     node.wait_for(|| node.status()["helper"]["current"]["bytes"].as_u64().is_some_and(|bytes| bytes > 0));
     node.stop();
-    let mut restarted = node.with_env_var("IMIRROR_HELPER_RATE_LIMIT", "0");
+    let mut restarted = node.with_env_var("IMIRROR_PREFETCH_RATE_LIMIT", "0");
     restarted.run();
     wait_for_prefetcher(&restarted, 1);
     let requests = origin.requests(&pool_path("vlc", 1));

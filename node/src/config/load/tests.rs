@@ -481,16 +481,9 @@ fn drop_ins_beside_a_named_file_are_ignored_with_a_warning() {
 }
 
 #[test]
-fn helper_is_an_alias_of_the_prefetch_section() {
+fn file_with_the_former_name_of_the_prefetch_section_loads() {
     let loaded = load_from_text("[helper]\nenabled = true\n[prefetch]\npopular = false").unwrap();
     assert!(loaded.config.prefetch.enabled && !loaded.config.prefetch.popular && loaded.warnings.is_empty());
-    let enabled = loaded.settings_with_former_keys().into_iter().filter(|it| it.value.as_deref() == Some("true"));
-    let enabled: Vec<String> = enabled.map(|setting| setting.key).collect();
-    assert!(["prefetch.enabled", "helper.enabled"].iter().all(|key| enabled.contains(&(*key).into())), "{enabled:?}");
-    let mut raw = RawSettings::default();
-    raw.read_environment_variables(&[("IMIRROR_HELPER_RATE_LIMIT".into(), "0".into())].into());
-    raw.read_flag_or_variable("helper.popular", "false", SettingOrigin::Flag("--set".into()));
-    assert_eq!(raw.settings.keys().collect::<Vec<_>>(), ["prefetch.popular", "prefetch.rate_limit"]);
     assert!(load_from_text("[helpers]\nenabled = true").is_err());
 }
 

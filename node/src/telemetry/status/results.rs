@@ -23,8 +23,6 @@ pub struct UrlLookupResult {
     pub nodes: Vec<String>,
     /// The running download of this file, if any. A new request would be served from that download.
     pub download: Option<DownloadProgress>,
-    /// A copy of `download`, under the name that the field had in the first release.
-    pub flight: Option<DownloadProgress>,
     /// A description of how a request for the URL would be served now, and why.
     pub would: String,
     /// The upstream servers that would be tried, in order.

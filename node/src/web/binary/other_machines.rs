@@ -14,9 +14,6 @@ use parking_lot::Mutex;
 use super::target::canonical_target;
 use super::{BINARY_NAME_PREFIX, BinaryInfo, sha256_hex};
 
-/// Existing log filters select this module by its released name.
-const LOG_TARGET: &str = "imirror::server::binary::other_machines";
-
 /// The maximum size of an imirror binary that the node serves. Larger files are ignored, because the setup script
 /// refuses to download them.
 const MAX_BINARY_BYTES: u64 = 512 << 20;
@@ -70,7 +67,7 @@ impl BinaryDirectory {
     pub(super) fn describe_binaries(&self) -> Vec<BinaryInfo> {
         let describe = |(architecture, path): (String, PathBuf)| {
             let sha256 = self.with_current_checksum(&path, |file| Ok(file.sha256.clone()));
-            let warn = |error: &_| tracing::warn!(target: LOG_TARGET, "cannot read {}: {error}", path.display());
+            let warn = |error: &_| tracing::warn!("cannot read {}: {error}", path.display());
             let sha256 = sha256.inspect_err(warn).ok()?;
             Some(BinaryInfo::new(&architecture, &sha256))
         };

@@ -48,8 +48,6 @@ impl ClientId {
 pub enum Parallelism {
     /// A hook has raised the number, and states the original value.
     Stated(u8),
-    /// A hook of an earlier version may have raised the number without stating the original value.
-    PossiblyRaised,
     /// The tool sends the node as many requests as it would send upstream.
     Unchanged,
 }
@@ -146,14 +144,12 @@ impl Client {
 
     /// After a refusal, limits a client with unusually many requests to its other lanes. Returns whether it did.
     pub(super) fn lower_ceiling(&mut self, are_others_refused: bool) -> bool {
-        if self.due_requests.unsigned_abs() <= USUAL_PARALLELISM {
+        let others = self.due_lanes().count().saturating_sub(1);
+        let is_unusual = self.due_requests.unsigned_abs() > USUAL_PARALLELISM;
+        if !is_unusual || !are_others_refused || others == 0 || self.parallelism != Some(Parallelism::Unchanged) {
             return false;
         }
-        self.ceiling = match (self.due_lanes().count().saturating_sub(1), self.parallelism) {
-            (others @ 1.., Some(Parallelism::PossiblyRaised)) => Some(others.min(USUAL_PARALLELISM)),
-            (others @ 1.., Some(Parallelism::Unchanged)) if are_others_refused => Some(others),
-            _ => return false,
-        };
+        self.ceiling = Some(others);
         true
     }
 }

@@ -22,7 +22,6 @@ const MEDIUM: File = File { bytes: 300_000, ..TINY };
 /// A download of one minute.
 const LARGE: File = File { bytes: 60_000_000, ..TINY };
 const MISSING: File = File { is_missing: true, ..MEDIUM };
-const EARLIER_DNF_HOOK: Tool = Tool::Parallel { original: 3, raised: 15, parallelism: Parallelism::PossiblyRaised };
 
 fn plan(tool: Tool, start: Millis, files: &[File]) -> ClientPlan {
     ClientPlan { tool, files: files.to_vec(), active: start..Millis::MAX, pause: None }
@@ -41,15 +40,14 @@ fn send(limiter: &mut HostLimiter, profile: RequestProfile, waiters: &[Waiter]) 
 
 #[test]
 fn single_client_keeps_its_raised_concurrency_without_further_connections() {
-    for (tool, window) in [(Tool::Apt, 29), (DNF, 15), (EARLIER_DNF_HOOK, 15), (PACMAN, 32)] {
+    for (tool, window) in [(Tool::Apt, 29), (DNF, 15), (PACMAN, 32)] {
         for has_http2 in [false, true] {
             let outcome = run_with_node(&Mirror { has_http2, ..MIRROR }, &[plan(tool, 0, &[TINY; 300])]);
             assert!(
                 outcome.clients[0].ended_at <= MIRROR.round_trip * (300_u64.div_ceil(window) + 3),
                 "{tool:?}: {outcome:?}"
             );
-            let expected = if tool == EARLIER_DNF_HOOK { CONNECTIONS_MAX } else { tool.direct_connections() };
-            assert_eq!(outcome.peak_connections, expected, "{tool:?}");
+            assert_eq!(outcome.peak_connections, tool.direct_connections(), "{tool:?}");
         }
     }
 }
@@ -104,7 +102,7 @@ fn pipeline_carries_one_signature_at_a_time() {
 
 #[test]
 fn client_that_exceeds_the_limit_of_a_mirror_gets_all_files() {
-    for tool in [Tool::Apt, EARLIER_DNF_HOOK, Tool::without_hook(30)] {
+    for tool in [Tool::Apt, Tool::without_hook(30)] {
         for (connections_max, files) in [(1, &[MEDIUM; 30][..]), (3, &[TINY; 30]), (3, &[MEDIUM; 30]), (3, &[LARGE; 9])]
         {
             let outcome = run_with_node(&Mirror { connections_max, ..MIRROR }, &[plan(tool, 0, files)]);
