@@ -12,14 +12,13 @@
 //! 4. The source at the front is measured, and is replaced by one that proves clearly faster ([`crate::comparison`]).
 //!    Silence is not a rate, so a source that was left for its silence is tried again.
 //!
-//! Further transfers serve readers that are far ahead, and split a file among several holders. Only [`Attempts`] can give
-//! a silent or slow mirror another request.
+//! The file is written in order. Only [`Attempts`] can give a silent or slow mirror another request.
 //!
 //! | file | job |
 //! |---|---|
 //! | `interface.rs` | what the scheduler's caller reports and carries out |
 //! | `scheduler.rs` | the set of transfers, and rules 1 and 3 |
-//! | `scheduler/parallel.rs` | rule 2, and the other transfers that run beside the one at the front |
+//! | `scheduler/parallel.rs` | rule 2, and the further attempts at a mirror |
 //! | `scheduler/waiting_clients.rs` | rule 2 behind a relay, and for the clients of other mirrors |
 //! | `scheduler/steering.rs` | rule 4 |
 //! | `attempts.rs` | when the same mirror gets a further request, and which request wins |

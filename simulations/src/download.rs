@@ -193,7 +193,6 @@ impl Download {
                     standing: Standing::Joined,
                     is_overdue: true,
                 })),
-                has_peer_readers: self.has_peer_readers,
                 is_queued: false,
                 is_throttled: replica_of.is_some(),
             };

@@ -132,12 +132,7 @@ impl FetchRequest {
 
     /// Describes the requester as a reader of the whole file.
     pub(crate) fn as_reader(&self) -> ReaderDescription<'_> {
-        ReaderDescription {
-            url: &self.url,
-            sources: &self.sources,
-            expected: &self.needed.expected,
-            range_request: None,
-        }
+        ReaderDescription { url: &self.url, sources: &self.sources, expected: &self.needed.expected }
     }
 
     /// Returns this fetch for a client that has requested the upstream URL `requested`. That URL's mirror is asked first.

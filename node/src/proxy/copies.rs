@@ -45,12 +45,6 @@ impl Proxy {
         } else {
             self.look_up_and_serve(request, needed).await
         };
-        let result = match result {
-            Ok(response) if response.is_withheld_range() => {
-                Box::pin(self.await_verification_or_forward(request, needed, response)).await
-            }
-            result => result,
-        };
         let status = status_of(&result);
         if status == StatusCode::NOT_MODIFIED {
             self.0.snapshots.wait_for_arriving_top_level(&request.key).await;
@@ -200,20 +194,22 @@ impl Proxy {
             Some((stored, Some(permit))) => return Ok(self.respond_from_cache(request, stored, permit, Outcome::Hit)),
             copy => copy.map(|(stored, _)| stored),
         };
-        let respond_from = |download: &Arc<Download>, outcome| {
-            let permit = judge(needed, download.facts()).permit()?;
-            self.respond_from_running_download(request, &needed.expected, download, permit, outcome)
-        };
         if (request.method == Method::GET || needed.directives.only_if_cached)
-            && let Some(response) = download.and_then(|it| respond_from(&it, Outcome::Collapsed))
+            && let Some(download) = download
+            && let Some(permit) = judge(needed, download.facts()).permit()
+            && let Some(result) = self.serve_download(request, needed, &download, permit, Outcome::Collapsed).await
         {
             tracing::debug!(url = %request.url, "joined a running download");
-            return Ok(response);
+            return result;
         }
         if needed.directives.only_if_cached {
-            let download = self.0.peers.fetch_only_from_peers(&self.fetch_for(request, needed)).await;
-            let response = download.and_then(|it| respond_from(&it, Outcome::PeerHit));
-            return Ok(response.unwrap_or_else(|| ProxyResponse::only_if_cached_miss(request)));
+            if let Some(download) = self.0.peers.fetch_only_from_peers(&self.fetch_for(request, needed)).await
+                && let Some(permit) = judge(needed, download.facts()).permit()
+                && let Some(result) = self.serve_download(request, needed, &download, permit, Outcome::PeerHit).await
+            {
+                return result;
+            }
+            return Ok(ProxyResponse::only_if_cached_miss(request));
         }
         if cached.is_none() && request.method == Method::HEAD {
             return self.respond_to_head(request, needed).await;
@@ -371,7 +367,7 @@ impl Proxy {
                         } else {
                             outcome_of_download(&download, has_joined, was_cached)
                         };
-                        self.respond_from_running_download(request, &needed.expected, &download, permit, outcome)
+                        self.serve_download(request, needed, &download, permit, outcome).await.transpose()?
                     }
                     None => self.serve_most_likely_build(request, needed).await,
                 };

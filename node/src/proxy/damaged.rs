@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, Method, StatusCode};
+use http::{Method, StatusCode};
 
 use super::Proxy;
 use crate::family::VersionSelector;
@@ -12,7 +12,6 @@ use crate::fetch::{
     default_request_headers,
 };
 use crate::repository::ResolvedUrl;
-use crate::rules::reading::ReaderDescription;
 use crate::rules::version::VersionOrder;
 use crate::rules::{FetchPurpose, FileVersion};
 use crate::store::CacheEntry;
@@ -26,8 +25,11 @@ impl Proxy {
         let damage = Fault::new(Cause::Corrupt { object: entry.object.to_string().into() });
         self.0.store.remove_if_damaged(entry, &damage).await;
         let fetch = self.replacement_fetch_for(entry);
-        let running = self.0.downloads.find_joinable(&entry.key);
-        let reader = match running.and_then(|download| open_replacement(&download, &fetch)) {
+        let joined = match self.0.downloads.find_joinable(&entry.key) {
+            Some(download) => open_replacement(&download, &fetch).await,
+            None => None,
+        };
+        let reader = match joined {
             Some(reader) => reader,
             None => self.fetch_replacement(entry, fetch).await?,
         };
@@ -53,12 +55,12 @@ impl Proxy {
 
     async fn fetch_replacement(&self, entry: &CacheEntry, mut fetch: FetchRequest) -> Result<DownloadReader, Fault> {
         let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
-        // There is no response if another request has stored the content again, or is downloading it from a source that
-        // this client must not read.
+        // There is no response if another request has stored the content again, or if the download cannot serve
+        // this client.
         let response = if fetch.needed.expected.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
             match self.0.snapshots.fetch(fetch.clone()).await.outcome {
-                FetchOutcome::Downloading(download) => match open_replacement(&download, &fetch) {
+                FetchOutcome::Downloading(download) => match open_replacement(&download, &fetch).await {
                     Some(reader) => return Ok(reader),
                     None => None,
                 },
@@ -71,9 +73,10 @@ impl Proxy {
             (fetch.caching, fetch.headers) =
                 (CachingPolicy::Rfc9111(Rfc9111FetchState::default()), default_request_headers());
             match self.0.rfc9111.fetch_non_repository_content(&fetch).await.outcome {
-                Rfc9111Outcome::Downloading(download) => {
-                    return open_replacement(&download, &fetch).ok_or_else(unavailable);
-                }
+                Rfc9111Outcome::Downloading(download) => match open_replacement(&download, &fetch).await {
+                    Some(reader) => return Ok(reader),
+                    None => None,
+                },
                 Rfc9111Outcome::Failed(fault) => return Err(fault),
                 Rfc9111Outcome::Unshared(response, StatusCode::OK) => response.lock().take(),
                 Rfc9111Outcome::StartAgain | Rfc9111Outcome::Bypass => None,
@@ -96,9 +99,9 @@ impl Proxy {
     }
 }
 
-/// Opens `download` for a response that has already begun. Such a response reads only a part of the download, like a
-/// range request, and therefore needs a reliable length.
-fn open_replacement(download: &Arc<Download>, fetch: &FetchRequest) -> Option<DownloadReader> {
-    let opened = download.open(ReaderDescription { range_request: Some(&HeaderMap::new()), ..fetch.as_reader() })?;
-    opened.total.map(|_| opened.reader)
+/// Opens `download` for a response that has already begun. Such a response reads only a part of the file, like a range
+/// request, and therefore waits until the file is complete.
+async fn open_replacement(download: &Arc<Download>, fetch: &FetchRequest) -> Option<DownloadReader> {
+    let opened = download.open(fetch.as_reader())?;
+    download.wait_until_stored().await.map(|_| opened.reader)
 }

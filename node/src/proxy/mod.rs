@@ -12,10 +12,11 @@
 //! 1. `serve_with_mismatch_retry` determines the request's [`Requirement`], and retries after a checksum mismatch.
 //!    If the client has stated a digest, `stated_digest.rs` first looks for a copy that has it.
 //! 2. `serve_and_count` counts the request, so that the site knows which files are popular.
-//! 3. `serve_with_fallbacks` replaces an upstream error with a likely copy from within the site. `withheld_ranges.rs`
-//!    replaces a range that waits too long for its download.
+//! 3. `serve_with_fallbacks` replaces an upstream error with a likely copy from within the site.
 //! 4. `look_up_and_serve` looks for a stored copy or a running download. A hit ends here.
 //! 5. `fetch_and_serve` revalidates the stored copy, or fetches the file from a peer or from upstream.
+//!
+//! The last two stages serve a running download through `unfinished.rs`, which forwards a range if the file is incomplete.
 
 mod buffering;
 mod build_files;
@@ -42,7 +43,7 @@ mod select;
 pub mod spelling;
 mod stated_digest;
 pub mod target;
-mod withheld_ranges;
+mod unfinished;
 
 use std::borrow::Cow;
 use std::pin::pin;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE, RANGE};
+use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_protocol::NodeId;
 
@@ -14,7 +14,7 @@ use crate::fault::Fault;
 use crate::fetch::{AcceptedOffer, Download, OpenedDownload};
 use crate::rules::conditional::{self, PreconditionResult};
 use crate::rules::copies::{Permit, Requirement, UpstreamResult, after_revalidation, judge};
-use crate::rules::ranges::{RequestedRanges, requested_ranges};
+use crate::rules::ranges::{RequestedRanges, partial_length, requested_ranges};
 use crate::rules::reading::ReaderDescription;
 use crate::rules::resume::ContentRange;
 use crate::rules::{self, cross_server};
@@ -71,8 +71,7 @@ impl ClientRequest {
 
     /// Describes this request's client as a reader of `expected`.
     pub(super) fn as_reader<'a>(&'a self, expected: &'a ExpectedContent) -> ReaderDescription<'a> {
-        let range_request = self.headers.contains_key(RANGE).then_some(&self.headers);
-        ReaderDescription { url: &self.key, sources: &self.sources, expected, range_request }
+        ReaderDescription { url: &self.key, sources: &self.sources, expected }
     }
 }
 
@@ -105,7 +104,8 @@ impl Proxy {
         })
     }
 
-    /// Serves a download while it arrives. Returns `None` if this client must not get the download's unverified bytes.
+    /// Serves a download while it arrives. Returns `None` if this client must not get the download's unverified bytes,
+    /// which also applies to every client that requests only a part of them.
     pub(super) fn respond_from_running_download(
         &self,
         request: &ClientRequest,
@@ -115,7 +115,15 @@ impl Proxy {
         outcome: Outcome,
     ) -> Option<ProxyResponse> {
         let request = &*request.limited_by(permit);
+        let is_complete = download.committed_cache_entry().is_some();
         let OpenedDownload { head, total, reader } = download.open(request.as_reader(expected))?;
+        if !is_complete
+            && request.method == Method::GET
+            && partial_length(&request.headers, &head.headers, total).is_some()
+        {
+            return None;
+        }
+
         // Add the time since the download started to upstream's `Age`.
         let age = || rules::current_age(&head.headers, download.started, self.0.clock.now()).as_secs();
         let age = head.headers.contains_key(AGE).then(age);
@@ -129,14 +137,9 @@ impl Proxy {
         let headers = response_headers_from_cached(&head, &self.0.hops.via, age, cache_status);
         let selected = apply_conditions_and_ranges(request, &head, total, headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
-        let reads_all = selected.segments.is_some() && selected.status != StatusCode::PARTIAL_CONTENT;
-        let class = download.object_metadata().class;
-        if !reads_all
-            && class != ContentClass::Package
-            && (class.is_repository_content() || selected.segments.is_none())
-        {
+        if selected.segments.is_none() && download.object_metadata().class != ContentClass::Package {
             // A download stops while no client reads it. A later client could then resume it, and get a version that is
-            // outdated by then. The node also needs the whole of an index of which clients read only the changed chunks.
+            // outdated by then.
             download.keep_running();
         }
         reader.register_client(&request.requester);
@@ -276,6 +279,8 @@ fn select_parts(
 
 #[cfg(test)]
 mod tests {
+    use http::header::RANGE;
+
     use super::*;
     use crate::content::Url;
     use crate::upstream::Requester;

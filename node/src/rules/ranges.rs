@@ -30,6 +30,16 @@ pub fn requested_ranges(request: &HeaderMap, content: &HeaderMap, total: Option<
     }
 }
 
+/// Returns the number of bytes that `request` selects, if those are only a part of the content. `bytes=0-` selects all of it.
+pub fn partial_length(request: &HeaderMap, content: &HeaderMap, total: Option<u64>) -> Option<u64> {
+    let total = total.unwrap_or(u64::MAX);
+    match requested_ranges(request, content, Some(total)) {
+        RequestedRanges::One(range) if range != (0..total) => Some(range.end - range.start),
+        RequestedRanges::Several(ranges) => Some(ranges.iter().map(|range| range.end - range.start).sum()),
+        _ => None,
+    }
+}
+
 /// Parses a `Range` header for content of `length` bytes.
 pub fn parse_range_header(header: &str, length: u64) -> RequestedRanges {
     let Some(set) = header.trim().strip_prefix("bytes=") else { return RequestedRanges::Whole };
@@ -112,6 +122,24 @@ mod tests {
             matches!(parse_range_header(&many(256), 1000), RequestedRanges::Several(ranges) if ranges.len() == 256)
         );
         assert_eq!(parse_range_header(&many(257), 1000), RequestedRanges::Whole);
+    }
+
+    #[test]
+    fn only_ranges_that_omit_bytes_have_a_partial_length() {
+        let header_map = super::super::header_map;
+        for (range, total, expected) in [
+            ("bytes=0-", Some(100), None),
+            ("bytes=0-", None, None),
+            ("bytes=0-99", Some(100), None),
+            ("bytes=100-", Some(100), None),
+            ("bytes=0-99", None, Some(100)),
+            ("bytes=1-", Some(100), Some(99)),
+            ("bytes=0-9,-10", Some(100), Some(20)),
+        ] {
+            assert_eq!(partial_length(&header_map(&[("range", range)]), &HeaderMap::new(), total), expected, "{range}");
+        }
+        let outdated = header_map(&[("range", "bytes=1-"), ("if-range", "\"old\"")]);
+        assert_eq!(partial_length(&outdated, &header_map(&[("etag", "\"new\"")]), Some(100)), None);
     }
 
     proptest! {

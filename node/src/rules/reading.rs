@@ -2,12 +2,7 @@
 
 use std::borrow::Cow;
 
-use http::HeaderMap;
-use http::header::RANGE;
-
-use super::conditional::if_range_allows_range;
 use super::cross_server::{self, UnverifiedDownload};
-use super::ranges::{RequestedRanges, requested_ranges};
 use super::{CachedResponseHead, Provenance};
 use crate::content::{Url, is_same_origin};
 use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
@@ -20,8 +15,6 @@ pub struct ReaderDescription<'a> {
     /// The upstream URLs that the request or the node's configuration names, in order of preference.
     pub sources: &'a [Url],
     pub expected: &'a ExpectedContent,
-    /// The request's headers if the client has requested byte ranges. Their `If-Range` decides whether it gets them.
-    pub range_request: Option<&'a HeaderMap>,
 }
 
 /// The state of a download when a client is about to read it.
@@ -31,8 +24,6 @@ pub struct DownloadFacts<'a> {
     pub head: &'a CachedResponseHead,
     /// The length in bytes, unless it is unknown or only an untrusted peer has stated it.
     pub trusted_total: Option<u64>,
-    /// The offset before which all bytes have arrived.
-    pub first_missing_offset: u64,
     /// Whether the download has a digest that only one sequence of bytes matches.
     pub has_exact_digest: bool,
     /// The upstream URLs that the download tries if its source fails.
@@ -60,12 +51,6 @@ pub struct ReaderProtections {
     pub falls_back: bool,
     /// Whether the reader briefly waits for the file to be verified, so that it can use upstream if the file is wrong.
     pub holds_back: bool,
-    /// Whether the client reads only a part of the file, which withholding the file's end does not protect. It gets no
-    /// unverified bytes at all once an untrusted peer has supplied any.
-    pub reads_only_part: bool,
-    /// Whether that part may stop before the end of the file. The response could then be complete before the digest has
-    /// exposed a mixture of two versions, so the client waits for the verification if a mixture is possible.
-    pub may_skip_end: bool,
 }
 
 /// Returns what `reader` gets from `download`. Returns `None` if the reader must wait until the download has been
@@ -89,26 +74,8 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     };
     let falls_back = own_url.is_some() && (has_other_mirror || has_foreign_source || holds_back);
 
-    // The client gets the whole file instead of ranges if the length is unknown.
-    let reads_only_part = total.is_some()
-        && reader.range_request.is_some_and(|request| {
-            if_range_allows_range(request, &head.headers) && !follows_download(request, &head.headers, download)
-        });
-    let may_skip_end = reads_only_part && !reader.range_request.is_some_and(requests_rest_of_file);
-    let protections = ReaderProtections { has_other_mirror, falls_back, holds_back, reads_only_part, may_skip_end };
+    let protections = ReaderProtections { has_other_mirror, falls_back, holds_back };
     Some(ReadPermission { head, total, protections })
-}
-
-/// Returns whether `request` selects the rest of the file from an offset that the download has reached. Its client reads
-/// like a client of the whole file, and the withheld end of the file protects both in the same way.
-fn follows_download(request: &HeaderMap, content: &HeaderMap, download: DownloadFacts<'_>) -> bool {
-    let RequestedRanges::One(range) = requested_ranges(request, content, download.trusted_total) else { return false };
-    range.start <= download.first_missing_offset && Some(range.end) == download.trusted_total
-}
-
-/// Returns whether `request` has a single range with an open end, as when a client resumes its download.
-fn requests_rest_of_file(request: &HeaderMap) -> bool {
-    request.get(RANGE).is_some_and(|range| range.as_bytes().ends_with(b"-") && !range.as_bytes().contains(&b','))
 }
 
 fn should_hold_back(provenance: &Provenance, expected: &ExpectedContent) -> bool {
@@ -134,12 +101,8 @@ mod tests {
             let checksum = ExpectedChecksum { digest: Digest::new(Algorithm::Sha256, &[1; 32]).unwrap(), size: None };
             ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Exact(checksum, origin) }
         });
-        let no_condition = HeaderMap::new();
-        let old_version = header_map(&[("if-range", "\"old\"")]);
-        let apt = ReaderDescription { url: &own[0], sources: &own, expected: &listed, range_request: None };
+        let apt = ReaderDescription { url: &own[0], sources: &own, expected: &listed };
         let by_digest = ReaderDescription { expected: &claimed, ..apt };
-        let ranges = ReaderDescription { range_request: Some(&no_condition), ..apt };
-        let outdated_ranges = ReaderDescription { range_request: Some(&old_version), ..apt };
         let elsewhere = ReaderDescription { url: &other[0], sources: &other, ..apt };
 
         let head = CachedResponseHead { status: http::StatusCode::OK, headers: header_map(&[("etag", "\"new\"")]) };
@@ -147,7 +110,6 @@ mod tests {
             unverified: UnverifiedDownload { url: &own[0], provenance, total: Some(9), has_failed_before: false },
             head: &head,
             trusted_total: Some(9),
-            first_missing_offset: 1,
             has_exact_digest: true,
             mirrors: &own,
             current_mirror: None,
@@ -156,39 +118,21 @@ mod tests {
         let [copy, relayed, foreign, untrusted] = provenances.each_ref().map(from_peer);
         let upstream = DownloadFacts { current_mirror: Some(&own[0]), ..relayed };
         for (reader, download, expected) in [
-            (apt, upstream, Some((false, false, false, false))),
-            (apt, copy, Some((false, false, false, false))),
-            (apt, relayed, Some((false, true, false, false))),
-            (apt, DownloadFacts { has_exact_digest: false, ..relayed }, Some((false, false, false, false))),
-            (apt, foreign, Some((false, true, false, false))),
+            (apt, upstream, Some((false, false, false))),
+            (apt, copy, Some((false, false, false))),
+            (apt, relayed, Some((false, true, false))),
+            (apt, DownloadFacts { has_exact_digest: false, ..relayed }, Some((false, false, false))),
+            (apt, foreign, Some((false, true, false))),
             (by_digest, foreign, None),
-            (elsewhere, upstream, Some((true, true, false, false))),
-            (elsewhere, relayed, Some((true, true, false, false))),
-            (elsewhere, copy, Some((true, true, false, false))),
-            (apt, untrusted, Some((false, true, true, false))),
-            (by_digest, untrusted, Some((false, false, false, false))),
-            (ranges, untrusted, Some((false, true, true, true))),
-            (ranges, upstream, Some((false, false, false, true))),
-            (ranges, DownloadFacts { trusted_total: None, ..untrusted }, Some((false, true, true, false))),
-            (outdated_ranges, untrusted, Some((false, true, true, false))),
+            (elsewhere, upstream, Some((true, true, false))),
+            (elsewhere, relayed, Some((true, true, false))),
+            (elsewhere, copy, Some((true, true, false))),
+            (apt, untrusted, Some((false, true, true))),
+            (by_digest, untrusted, Some((false, false, false))),
         ] {
             let protections = permit_reading(reader, download).map(|it| it.protections);
-            let found = protections.map(|it| (it.has_other_mirror, it.falls_back, it.holds_back, it.reads_only_part));
+            let found = protections.map(|it| (it.has_other_mirror, it.falls_back, it.holds_back));
             assert_eq!(found, expected, "{reader:?}, {download:?}");
-        }
-        for (range, expected) in [
-            ("bytes=1-", (false, false)),
-            ("bytes=1-8", (false, false)),
-            ("bytes=1-7", (true, true)),
-            ("bytes=0-0,2-8", (true, true)),
-            ("bytes=2-", (true, false)),
-            ("bytes=2-8", (true, true)),
-            ("bytes=2-5,99-", (true, true)),
-        ] {
-            let request = header_map(&[("range", range)]);
-            let reader = ReaderDescription { range_request: Some(&request), ..apt };
-            let protections = permit_reading(reader, upstream).unwrap().protections;
-            assert_eq!((protections.reads_only_part, protections.may_skip_end), expected, "{range}");
         }
         assert_eq!([apt, elsewhere].map(|reader| permit_reading(reader, upstream).unwrap().head.headers.len()), [1, 0]);
     }

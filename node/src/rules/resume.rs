@@ -6,7 +6,7 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, DATE, ETAG, IF_RANGE, LAST_
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::quirks;
-use super::version::{FileVersion, VersionOrder, date_header};
+use super::version::{FileVersion, date_header};
 use crate::fault::{Cause, Fault};
 
 /// How many already downloaded bytes are fetched again when a download resumes from another mirror. They are compared
@@ -130,14 +130,6 @@ pub fn continues_same_version(version: FileVersion<'_>, from: u64, status: Statu
     let request = RangeRequest { from, headers: HeaderMap::new() };
     status == StatusCode::PARTIAL_CONTENT
         && locate_response_body_in_file(version, &request, "", status, headers, true).is_ok()
-}
-
-/// Returns whether the `headers` of a further response identify `version` without the help of a digest. `same_source` says
-/// whether the headers of `version` come from that server too.
-pub fn has_same_validators(version: FileVersion<'_>, headers: &HeaderMap, same_source: bool) -> bool {
-    let ours = FileVersion { digest: None, ..version };
-    strong_validator(ours.headers).is_some()
-        && ours.compare(FileVersion { headers, ..ours }, same_source) == VersionOrder::Same
 }
 
 /// Returns a validator that is allowed in `If-Range`: a strong entity tag, or else `Last-Modified` if it is strong (RFC

@@ -331,10 +331,6 @@ impl PeerTransferService {
         }
         let RequestedByteRange { start: mut offset, end } =
             request.spans.first().copied().unwrap_or(RequestedByteRange { start: 0, end: u64::MAX });
-        // A request for all the rest comes from a peer that follows this download, and waits if it is ahead.
-        if end < u64::MAX {
-            reader.request_early(offset..end);
-        }
         while offset < end {
             let range = offset..end.min(offset.saturating_add(PEER_WRITE_BYTES_MAX));
             let mut next = pin!(reader.next_chunk(range));

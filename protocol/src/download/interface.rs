@@ -100,8 +100,6 @@ pub struct Circumstances {
     pub is_awaited: bool,
     /// The clients and peers that wait for the download, apart from those that have named another mirror.
     pub clients: Vec<WaitingClient>,
-    /// Whether a peer reads the download.
-    pub has_peer_readers: bool,
     /// Whether the unanswered requests to mirrors are waiting in one of this node's queues.
     pub is_queued: bool,
     /// Whether this node slows the download down on purpose.
@@ -113,10 +111,8 @@ pub struct Circumstances {
 pub enum Purpose {
     /// The transfer continues the download at its first missing byte.
     Front,
-    /// Another holder takes a part of the file from a slow or silent holder. It must have the same cached object.
-    Share,
-    /// A reader waits for a range far beyond the first missing byte.
-    Reader,
+    /// Another holder gets the same request as a silent holder. It must have the same cached object.
+    Backup,
     /// A better source takes over as soon as it responds.
     Replacement,
     /// The bytes are only timed, and then discarded.
@@ -182,8 +178,6 @@ pub enum Event {
     Assigned(Assignment),
     /// The coordinator has responded to a request for the lease. It names this peer, or else upstream.
     LeaseResponse(Option<NodeId>),
-    /// A reader waits for this range.
-    Wanted(Range<u64>),
 }
 
 /// Why a download discards its bytes.

@@ -1,7 +1,7 @@
 //! The set of a download's transfers. This file keeps a transfer at the front, and ends the transfers that are not
 //! needed any more.
 
-use alloc::collections::{BTreeSet, VecDeque};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::ops::Range;
 use core::time::Duration;
@@ -19,7 +19,6 @@ mod parallel;
 mod steering;
 mod waiting_clients;
 
-use parallel::RateWindow;
 use steering::Steering;
 use waiting_clients::RestRace;
 
@@ -36,7 +35,8 @@ pub struct Scheduler {
     properties: DownloadProperties,
     /// The hash of each mirror's origin, and its role.
     mirrors: Vec<(Key, MirrorRole)>,
-    /// The ranges that have not arrived, ascending and disjoint. An unknown end is `u64::MAX`.
+    /// The ranges that have not arrived, ascending and disjoint. An unknown end is `u64::MAX`. Only a resumed file can
+    /// have several.
     missing: Vec<Range<u64>>,
     transfers: Vec<Transfer>,
     next_id: u64,
@@ -59,8 +59,6 @@ pub struct Scheduler {
     suppliers: BTreeSet<Source>,
     /// The sources that have sent wrong content.
     wrong_content_sources: BTreeSet<Source>,
-    /// The ranges that readers wait for, or `None` once such a request has failed.
-    wanted: Option<VecDeque<Range<u64>>>,
     restarts: usize,
     has_progressed: bool,
     /// When the front last advanced. After a wait that was not the source's fault, the next poll sets it.
@@ -88,18 +86,17 @@ struct Transfer {
     is_reported_silent: bool,
     has_delivered: bool,
     is_second_attempt: bool,
-    rate: RateWindow,
     race: Option<RestRace>,
 }
 
 impl Transfer {
     /// Returns whether the download relies on this transfer for its range.
     const fn supplies(&self) -> bool {
-        matches!(self.purpose, Purpose::Front | Purpose::Share | Purpose::Reader)
+        matches!(self.purpose, Purpose::Front | Purpose::Backup)
     }
 
     const fn is_from_holder(&self) -> bool {
-        matches!(self.body, Some(Body::Peer { is_holder: true, .. })) || matches!(self.purpose, Purpose::Share)
+        matches!(self.body, Some(Body::Peer { is_holder: true, .. })) || matches!(self.purpose, Purpose::Backup)
     }
 }
 
@@ -130,7 +127,6 @@ impl Scheduler {
             not_for_parallel_use: BTreeSet::new(),
             suppliers: BTreeSet::new(),
             wrong_content_sources: BTreeSet::new(),
-            wanted: Some(VecDeque::new()),
             restarts: 0,
             has_progressed: false,
             advanced_at: None,
@@ -211,7 +207,6 @@ impl Scheduler {
         comparison: &mut SourceComparison,
     ) -> Option<Range<u64>> {
         let index = self.index_of(id)?;
-        let front = self.front();
         let transfer = &mut self.transfers[index];
         transfer.at = transfer.at.saturating_add(count);
         transfer.heard_at = now;
@@ -227,10 +222,8 @@ impl Scheduler {
             self.deadline = now;
         }
 
-        let start = transfer.range.start;
-        let gap_end = self.missing.iter().find(|gap| gap.contains(&start))?.end;
-        let new = start.min(transfer.at)..transfer.at.min(gap_end);
-        transfer.rate.record(count);
+        let gap = self.missing.first_mut().filter(|gap| gap.start == transfer.range.start)?;
+        let new = gap.start.min(transfer.at)..transfer.at.min(gap.end);
         self.has_progressed = true;
         if new.is_empty() {
             self.measure(now, count, comparison);
@@ -238,12 +231,11 @@ impl Scheduler {
         }
         transfer.range.start = new.end;
         transfer.has_delivered = true;
-        self.suppliers.insert(transfer.source);
-        if front == Some(start) && transfer.purpose != Purpose::Reader {
-            let source = transfer.source;
-            self.record_progress_at_front(now, source);
-        }
-        remove_range(&mut self.missing, &new);
+        gap.start = new.end;
+        self.missing.retain(|gap| !gap.is_empty());
+        let source = transfer.source;
+        self.suppliers.insert(source);
+        self.record_progress_at_front(now, source);
         if is_racing {
             // The rival stays open until the race is decided, and repeats these bytes.
             for rival in self.transfers.iter_mut().filter(|it| self.attempts.open().any(|attempt| attempt == it.id.0)) {
@@ -288,10 +280,9 @@ impl Scheduler {
 
     /// Ends each transfer that has delivered its range, or whose next byte another transfer has delivered.
     fn end_overtaken_transfers(&mut self, now: Instant) {
-        let is_needed =
-            |range: &Range<u64>| !range.is_empty() && self.missing.iter().any(|gap| gap.contains(&range.start));
+        let front = self.front();
         let count = self.transfers.len();
-        self.transfers.retain(|transfer| !transfer.supplies() || is_needed(&transfer.range));
+        self.transfers.retain(|it| !it.supplies() || (!it.range.is_empty() && Some(it.range.start) == front));
         if self.transfers.len() < count {
             self.deadline = now;
         }
@@ -315,7 +306,7 @@ impl Scheduler {
             Event::Assigned(assignment) => {
                 self.awaits_assignment = false;
                 if self.search.record_assignment(assignment) {
-                    self.transfers.retain(|it| matches!(it.purpose, Purpose::Reader | Purpose::VerifiedRest));
+                    self.transfers.retain(|it| it.purpose == Purpose::VerifiedRest);
                     self.source = None;
                     // The silence of the former source must not count against the new one.
                     self.advanced_at = None;
@@ -325,7 +316,6 @@ impl Scheduler {
                 self.awaits_lease = false;
                 self.search.record_lease_response(peer.map(|peer| (peer, self.search.key())));
             }
-            Event::Wanted(range) => return self.queue_wanted_range(now, range),
         }
         self.deadline = now;
     }
@@ -334,7 +324,6 @@ impl Scheduler {
         let Some(index) = self.index_of(id) else { return };
         if !self.is_start_acceptable(&self.transfers[index], at) {
             let refused = self.transfers.remove(index);
-            self.wanted.take_if(|_| refused.purpose == Purpose::Reader);
             self.not_for_parallel_use.insert(refused.source);
             return;
         }
@@ -368,7 +357,6 @@ impl Scheduler {
         self.attempts.end(id.0, true);
         match (purpose, source) {
             (Purpose::Trial, _) => return self.end_trial(now, comparison),
-            (Purpose::Reader, _) => return self.wanted = None,
             // The bytes of a failed rest are lost, so another request would download them again.
             (Purpose::VerifiedRest, _) if !failure.is_outage || at > range.start => {
                 return self.not_for_parallel_use.extend([source]);
@@ -425,7 +413,7 @@ impl Scheduler {
                 Some(_) => {}
             }
             if let Some(source) = self.source {
-                self.open(now, source, self.up_to_next_transfer(gap), Purpose::Front);
+                self.open(now, source, gap, Purpose::Front);
             }
         }
         if may_change_source {
@@ -545,7 +533,6 @@ impl Scheduler {
             is_reported_silent: false,
             has_delivered: false,
             is_second_attempt: false,
-            rate: RateWindow::starting_at(now),
             race: None,
         });
         id
@@ -576,12 +563,6 @@ impl Scheduler {
     /// Returns the transfers that are to deliver the first missing byte, oldest first.
     fn at_front(&self) -> impl Iterator<Item = &Transfer> {
         self.transfers.iter().filter(|transfer| transfer.supplies() && Some(transfer.range.start) == self.front())
-    }
-
-    /// Shortens `range`, so that it does not run into the range of another transfer.
-    fn up_to_next_transfer(&self, range: Range<u64>) -> Range<u64> {
-        let starts = self.transfers.iter().filter(|it| it.supplies()).map(|transfer| transfer.range.start);
-        range.start..starts.filter(|start| *start > range.start).fold(range.end, u64::min)
     }
 
     /// Returns the number of missing bytes, or `None` if the file's length is unknown.
@@ -618,13 +599,5 @@ impl Scheduler {
 
     fn is_idle(&self, source: Source) -> bool {
         self.transfers.iter().all(|transfer| transfer.source != source)
-    }
-}
-
-/// Removes `bytes`, which must lie within one of the `ranges`.
-fn remove_range(ranges: &mut Vec<Range<u64>>, bytes: &Range<u64>) {
-    if let Some(index) = ranges.iter().position(|range| range.contains(&bytes.start)) {
-        let parts = [ranges[index].start..bytes.start, bytes.end..ranges[index].end];
-        ranges.splice(index..=index, parts.into_iter().filter(|part| !part.is_empty()));
     }
 }

@@ -125,7 +125,6 @@ fn byte_range_of_a_forged_copy_is_never_served() {
     let response = site[0].get_with_headers(&url, &["Range: bytes=1000-1999"]);
     assert!(response.status == 206 && response.body == genuine[1000..2000], "{}", site[0].log());
     assert!(bytes_from_peers(&site[0]) > 0);
-    site[0].wait_for_log("does not match the digest");
 }
 
 /// Starts a workstation with a peer that needs twice the deadline to send `offered` as the package `hello`. Upstream has
@@ -166,12 +165,13 @@ fn ranges_of_a_slow_peers_copy_cause_no_request_for_the_whole_file() {
 }
 
 #[test]
-fn range_of_a_slow_peers_copy_is_served_while_upstream_is_down() {
+fn range_that_cannot_be_forwarded_waits_for_a_slow_peers_copy() {
     let origin = Origin::start();
     let genuine = pseudo_random_bytes(1, 130_000);
     let (node, _peer) = start_workstation_with_slow_peer(&origin, &genuine, &genuine);
     origin.set_down(true);
-    let response = node.get_with_headers(&origin.url(&pool_path("hello")), &["Range: bytes=1000-1999"]);
+    let headers = ["Range: bytes=1000-1999", "Cache-Control: only-if-cached"];
+    let response = node.get_with_headers(&origin.url(&pool_path("hello")), &headers);
     assert!(response.complete && response.body == genuine[1000..2000], "{}", node.log());
 }
 
@@ -207,10 +207,12 @@ fn size_that_only_a_peer_states_never_reaches_the_client() {
     let url = origin.url(&path);
     let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), trickles: true, ..PeerBehaviour::default() };
     let _liar = start_faulty_peer(&site[0], &url, &forged, behaviour);
-    let response = site[0].get_with_headers(&url, &["Range: bytes=200000-"]);
+    let response = site[0].get(&url);
     // The length is missing only if the node has accepted the peer's offer, because upstream states its length.
     assert_eq!((response.status, response.header("content-length")), (200, None), "{}", site[0].log());
     assert!(!response.complete || response.body == genuine);
+    let resumed = site[0].get_with_headers(&url, &["Range: bytes=200000-"]);
+    assert!(resumed.status == 206 && resumed.body == genuine[200_000..], "{}", site[0].log());
 }
 
 #[test]

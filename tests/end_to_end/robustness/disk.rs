@@ -3,7 +3,7 @@
 
 use std::process::{Command, Output};
 
-use imirror_tests::http::{Connection, request};
+use imirror_tests::http::request;
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
@@ -169,30 +169,6 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
         node.log()
     );
     node.wait_for_objects(5);
-}
-
-#[test]
-#[ignore = "needs user namespaces"]
-fn unordered_range_requests_get_correct_bytes_when_the_disk_becomes_full() {
-    let (origin, node) = start_node_with_small_disk("size=32m");
-    let body = pseudo_random_bytes(1, 20_000_000);
-    origin.put("/a_1.deb", Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1000)));
-    let url = origin.url("/a_1.deb");
-    let mut client = Connection::open(&node.address());
-    let ranges = "Range: bytes=900000-900099,50000-50099";
-    client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n{ranges}\r\n\r\n", origin.address()));
-    assert_eq!(client.read_head().unwrap().0, 206);
-    node.namespace().shell("dd if=/dev/zero bs=1M of=\"$1\"/filler 2>/dev/null || :", &node.dir().join("cache"));
-    origin.put("/a_1.deb", Page::new(body.clone()));
-    origin.release_stalled_responses();
-    for start in [900_000, 50_000] {
-        let head = format!("bytes {start}-{}/20000000\r\n\r\n", start + 99);
-        let mut text = Vec::new();
-        while !text.ends_with(head.as_bytes()) {
-            text.extend(client.read(1));
-        }
-        assert_eq!(client.read(100), body[start..start + 100], "{start}");
-    }
 }
 
 #[test]

@@ -262,25 +262,6 @@ fn digest_mismatch_after_retries_is_blamed_on_the_mirror() {
 }
 
 #[test]
-fn range_far_ahead_of_a_stalled_download_is_served_without_waiting() {
-    let (origin, node) = start_origin_and_node();
-    let body = pseudo_random_bytes(1, 8_000_000);
-    let page = Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000));
-    origin.put(RPM_PATH, page.clone());
-    let url = origin.url(RPM_PATH);
-    let mut whole = send_request(&node, &url, "");
-    whole.read_head().unwrap();
-    assert_eq!(whole.read(1_000_000), body[..1_000_000]);
-    // New upstream requests succeed from here on, while the first one remains stalled.
-    origin.put(RPM_PATH, Page::new(body.clone()));
-    let part = node.get_with_headers(&url, &["Range: bytes=6000000-6999999"]);
-    assert_eq!(part.status, 206);
-    assert!(part.complete && part.body == body[6_000_000..7_000_000]);
-    origin.release_stalled_responses();
-    assert!(whole.read(7_000_000) == body[1_000_000..]);
-}
-
-#[test]
 fn shutdown_during_downloads_is_clean() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "connections_per_host = 20\n");

@@ -54,7 +54,7 @@ pub(super) const CROWDS: &[&str] = &[
     "crowd_mixed/outage/large/url/3_servers",
     "crowd_connection,crowd_other_mirror/no_headers,half_body/package/url/server,3_servers",
     "crowd_connection/trickle/package,unlisted/url/server",
-    "crowd_ranges/start,rest/large/url/3_servers,3_workstations",
+    "crowd_ranges/start,end/large/url/3_servers,3_workstations",
 ];
 
 pub(super) const SLOW_UPSTREAM: &[&str] = &[
@@ -316,8 +316,8 @@ fn crowd_with_two_mirrors(cell: &mut Scenario, client: Client, fault: &str) {
 /// Each client requests a closed range of a long download, as dnf does for the header of a zchunk file and for its chunks.
 fn crowd_with_ranges(cell: &mut Scenario, client: Client, part: &str) {
     let length = cell.repository.content(client.file, Version::Old).unwrap().len();
-    let stops_at = Some(if part == "rest" { length } else { 20_000 });
-    let client = Client { resumes_at: Some(100), stops_at, ..client };
+    let start = if part == "end" { length - 20_000 } else { 100 };
+    let client = Client { resumes_at: Some(start), stops_at: Some(start + 20_000), ..client };
     cell.clients = vec![Client { resumes_at: None, stops_at: None, ..client.predecessor(0, Own) }, client];
     multiply_last_client(cell, 1.3);
     stretch_download(cell, client.file, 20);

@@ -70,9 +70,8 @@ pub(super) struct Supplier {
     pub(super) log_name: Arc<str>,
     /// The hashes of the cached copy, if the supplier is a peer that has the whole file.
     pub(super) block_hashes: Option<Arc<BlockHashes>>,
-    /// Whether the response is known to have only the version that the download's headers describe, even before a digest
-    /// has been checked. A relay's response never is, because the relay may have resumed its download elsewhere.
-    pub(super) has_confirmed_version: bool,
+    /// Whether most bytes come from an earlier version in the cache.
+    pub(super) is_assembled: bool,
 }
 
 impl Supplier {
@@ -91,14 +90,12 @@ pub(super) struct OpenResponse {
 }
 
 impl OpenResponse {
-    /// `mirror` is the requested URL if the body comes from upstream. `is_same_version` says whether the response's
-    /// headers identify the download's version.
+    /// `mirror` is the requested URL if the body comes from upstream.
     pub(super) fn new(
         body: DownloadSource,
         provenance: Provenance,
         mirror: Option<&Url>,
         position: BodyPositionInFile,
-        is_same_version: bool,
     ) -> Self {
         let supplier = match &body {
             DownloadSource::Peer(peer) => Supplier {
@@ -106,7 +103,7 @@ impl OpenResponse {
                 peer: Some(peer.peer()),
                 mirror: None,
                 block_hashes: peer.block_hashes().cloned(),
-                has_confirmed_version: is_same_version && peer.block_hashes().is_some(),
+                is_assembled: false,
                 host: peer.name().into(),
                 log_name: SquidHierarchy::Sibling(peer.name()).to_string().into(),
             },
@@ -114,7 +111,7 @@ impl OpenResponse {
                 provenance,
                 peer: None,
                 block_hashes: None,
-                has_confirmed_version: is_same_version,
+                is_assembled: response.body.is_assembled(),
                 mirror: mirror.cloned(),
                 host: response.url.host().into(),
                 log_name: response.via.to_string().into(),
@@ -140,16 +137,12 @@ impl Download {
         purpose: Purpose,
         check: VersionCheck,
     ) -> Result<OpenResponse, Fault> {
-        let response = match source {
-            RangeSource::Peer(peer, key) => self.open_range_at_peer(*peer, key, range, purpose).await?,
+        match source {
+            RangeSource::Peer(peer, key) => self.open_range_at_peer(*peer, key, range, purpose).await,
             RangeSource::Mirror(mirror, requester) => {
-                self.open_range_at_mirror(mirror, requester.clone(), range, check).await?
+                self.open_range_at_mirror(mirror, requester.clone(), range, check).await
             }
-        };
-        if purpose != Purpose::Trial {
-            self.record_version_of(&response.supplier);
         }
-        Ok(response)
     }
 
     /// Describes a response to the scheduler.
@@ -195,12 +188,12 @@ impl Download {
         if self.destination.is_replica() && !self.has_readers() {
             range.end = self.wait_for_replication_limit(&range).await;
         }
-        // An open end tells a peer which is behind this node that it need not fetch the range early.
-        if purpose != Purpose::Reader && Some(range.end) == self.partial.total_length() {
+        // A peer of release 0.15.0 that is behind this node would fetch a closed range early.
+        if Some(range.end) == self.partial.total_length() {
             range.end = u64::MAX;
         }
         // A peer in a chain has the same digest, but may not know the hash of a file that it is still downloading.
-        let may_be_relay = purpose != Purpose::Share;
+        let may_be_relay = purpose != Purpose::Backup;
         let known = if may_be_relay && self.sources.chain().is_some() {
             KnownContentHashes::Nothing
         } else {
@@ -222,10 +215,8 @@ impl Download {
         let provenance = check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
             .filter(|provenance| self.may_add_bytes_from(provenance))
             .ok_or_else(|| peer_unavailable_error(peer))?;
-        let is_same_version = is_copy_of(self.expected_object_id(), &offer)
-            || resume::has_same_validators(version, &offer.metadata.head.headers, false);
         let position = BodyPositionInFile { at: range.start, total: None };
-        Ok(OpenResponse::new(DownloadSource::Peer(Box::new(body)), provenance, None, position, is_same_version))
+        Ok(OpenResponse::new(DownloadSource::Peer(Box::new(body)), provenance, None, position))
     }
 
     /// Returns whether the clients that are already reading may get bytes with this `provenance`. Of the servers that
@@ -274,9 +265,8 @@ impl Download {
         if range.start < overlap && is_same_host && version.definitely_differs_from(theirs, false) {
             return Err(Fault::new(Cause::Changed { host: url.host().into() }));
         }
-        let is_same_version = resume::has_same_validators(self.content_version(), headers, is_same_server);
         let body = DownloadSource::Upstream(Box::new(response));
-        Ok(OpenResponse::new(body, Provenance::OwnServer, Some(url), position, is_same_version))
+        Ok(OpenResponse::new(body, Provenance::OwnServer, Some(url), position))
     }
 
     /// Returns the hashes that a peer's response must match: those of the file's 64 KiB blocks if they are known, or

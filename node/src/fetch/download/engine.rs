@@ -11,6 +11,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::active::StartingDownload;
 use super::connect::{OpenResponse, ReportedHashes};
+use super::forwarded_ranges::ForwardedRanges;
 use super::pump::run_download;
 use super::rates::SourceRates;
 use super::reader_requests::ReaderRequests;
@@ -25,7 +26,7 @@ use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
 use crate::rules::Provenance;
 use crate::rules::cross_server::UnverifiedDownload;
-use crate::rules::resume::{self, BodyPositionInFile};
+use crate::rules::resume::BodyPositionInFile;
 use crate::store::{PartialObject, Store};
 use crate::telemetry::Telemetry;
 use crate::upstream::{HostHealth, HostLimits, Routes, Timeouts, UpstreamClient, UpstreamResponse};
@@ -240,14 +241,7 @@ impl DownloadEngine {
         options.withhold_tail |= partial.metadata().digest.is_some();
         let position = BodyPositionInFile { at: partial.end_of_received_data_at(0), total: None };
         let has_earlier_bytes = partial.received_byte_count() > 0;
-        let is_same_version = match &source {
-            DownloadSource::Upstream(rest) if position.at > 0 => {
-                resume::has_same_validators(partial.version_identifiers(), &rest.headers, true)
-            }
-            _ => true,
-        };
-        let response =
-            OpenResponse::new(source, provenance.clone(), sources.mirrors().first(), position, is_same_version);
+        let response = OpenResponse::new(source, provenance.clone(), sources.mirrors().first(), position);
         let download = Download {
             engine: self.clone(),
             partial,
@@ -264,6 +258,7 @@ impl DownloadEngine {
             suppliers: Mutex::new(Suppliers {
                 current: response.supplier.clone(),
                 are_several: has_earlier_bytes,
+                has_several_responses: has_earlier_bytes,
                 untrusted_peers: BTreeMap::new(),
                 provenance,
             }),
@@ -271,18 +266,16 @@ impl DownloadEngine {
             updates: Notify::new(),
             reader_left: Notify::new(),
             readers: AtomicUsize::new(0),
-            peer_readers: AtomicUsize::new(0),
             unclaimed_readers: AtomicUsize::new(0),
             attempt: Mutex::default(),
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
-            has_unconfirmed_version: AtomicBool::new(false),
+            forwarded_ranges: ForwardedRanges::default(),
             reader_requests: ReaderRequests::default(),
             rests: Mutex::default(),
             upstream_supplier: OnceLock::new(),
             slot: Mutex::default(),
         };
-        download.record_version_of(&response.supplier);
         if destination != Destination::Stream {
             return Ok((Arc::new(download), Some(response)));
         }

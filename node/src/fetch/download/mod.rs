@@ -12,6 +12,7 @@
 //! | write | `pump.rs` fills and commits the file; `rests.rs` completes it from a later client's mirror |
 //! | read | `open.rs` admits the readers, `reader.rs` serves a client, and `relay.rs` serves a peer |
 //! | bypass the file | `stream.rs` gives one client a receiver of its own |
+//! | pause | `unread.rs` stops a download for which nobody waits, and `forwarded_ranges.rs` lets a client's range go first |
 
 mod active;
 mod connect;
@@ -19,6 +20,7 @@ mod continuation;
 mod destination;
 mod engine;
 mod first_peer;
+mod forwarded_ranges;
 mod hasher;
 mod open;
 mod parameters;
@@ -42,7 +44,6 @@ mod write_buffer;
 mod writer;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -71,7 +72,7 @@ pub use throttle::PrefetchThrottle;
 
 use crate::cluster::site::DownloadLease;
 use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, classify_url};
+use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::rules::copies::CopyFacts;
@@ -81,13 +82,13 @@ use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, run_l
 use crate::telemetry::status;
 use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
-use reader_requests::{ReaderRequest, ReaderRequests};
+use forwarded_ranges::ForwardedRanges;
+use reader_requests::ReaderRequests;
 use rests::RestState;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content. Once a client has waited until the deadline, only
-/// the last byte is withheld, because the client would take a slow tail for silence. A client that has requested only a
-/// range from its own mirror then gets that byte too.
+/// the last byte is withheld, because the client would take a slow tail for silence.
 pub const WITHHELD_TAIL_BYTES: u64 = 64 * 1024;
 
 /// A download counts as too slow if it averages fewer bytes per second than this after `SLOW_DOWNLOAD_GRACE_PERIOD`.
@@ -123,16 +124,13 @@ pub struct Download {
     /// Notified only when a reader leaves, so that waiting for that costs nothing while bytes arrive.
     reader_left: Notify,
     readers: AtomicUsize,
-    /// How many of the readers are other nodes.
-    peer_readers: AtomicUsize,
     /// How many of the readers are [unclaimed](DownloadReader::set_unclaimed).
     unclaimed_readers: AtomicUsize,
     attempt: Mutex<Attempt>,
     had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     is_too_slow: AtomicBool,
-    /// Whether any supplier [may have another version](Self::may_have_other_version).
-    has_unconfirmed_version: AtomicBool,
+    forwarded_ranges: ForwardedRanges,
     reader_requests: ReaderRequests,
     /// What the mirrors of later clients have sent, by the hash of the file's URL on each.
     rests: Mutex<BTreeMap<KeyHash, RestState>>,
@@ -168,6 +166,8 @@ struct Suppliers {
     current: Arc<Supplier>,
     /// Whether there has been more than one, so that wrong content cannot be attributed.
     are_several: bool,
+    /// Whether the bytes come from more than one response, so that only the digest shows whether they are one version.
+    has_several_responses: bool,
     /// The untrusted peers among the suppliers, with their names.
     untrusted_peers: BTreeMap<NodeId, Arc<str>>,
     /// The provenance of the least trusted supplier.
@@ -236,7 +236,7 @@ impl Download {
     }
 
     /// Returns the mirror whose response has started the download, or else the one that it would ask first.
-    pub(super) fn first_mirror(&self) -> Option<&Url> {
+    pub(crate) fn first_mirror(&self) -> Option<&Url> {
         self.sources.mirrors().first()
     }
 
@@ -283,7 +283,9 @@ impl Download {
             // The peers could not serve this client, so the next client would need the uplink too.
             self.partial.keep();
         }
-        let Suppliers { current, are_several, untrusted_peers, provenance } = &mut *self.suppliers.lock();
+        let Suppliers { current, are_several, has_several_responses, untrusted_peers, provenance } =
+            &mut *self.suppliers.lock();
+        *has_several_responses |= !Arc::ptr_eq(current, supplier);
         provenance.add_source(&supplier.provenance);
         if let Some(peer) = supplier.peer
             && supplier.provenance.is_untrusted_peer()
@@ -295,7 +297,9 @@ impl Download {
         *are_several |= (current.peer, &current.mirror) != (supplier.peer, &supplier.mirror);
         if is_current {
             *current = supplier.clone();
-            *are_several &= self.partial.received_byte_count() > 0;
+            let has_bytes = self.partial.received_byte_count() > 0;
+            *are_several &= has_bytes;
+            *has_several_responses &= has_bytes;
         }
     }
 
@@ -305,13 +309,12 @@ impl Download {
         (!suppliers.are_several).then(|| suppliers.current.clone())
     }
 
-    /// Returns whether the file has bytes, and all of them are one version from one of `mirrors`. A client of these
-    /// mirrors would get the same bytes without a node.
-    fn has_sole_supplier_among(&self, mirrors: &[Url]) -> bool {
-        let mirror = self.sole_supplier().and_then(|supplier| supplier.mirror.clone());
-        mirror.is_some_and(|mirror| mirrors.contains(&mirror))
-            && self.partial.received_byte_count() > 0
-            && !self.may_mix_versions()
+    /// Returns whether the file has bytes, and all of them come from one response of the first mirror. A client of that
+    /// mirror would get the same bytes without a node.
+    fn is_one_response_of_first_mirror(&self) -> bool {
+        let is_from_first =
+            self.sole_supplier().is_some_and(|it| it.mirror.is_some() && it.mirror.as_ref() == self.first_mirror());
+        is_from_first && self.partial.received_byte_count() > 0 && !self.suppliers.lock().has_several_responses
     }
 
     /// Reports that the content from `supplier` does not match the expected digest.
@@ -342,25 +345,6 @@ impl Download {
     /// Returns whether the download's file can have bytes from an untrusted peer that have not been verified.
     fn has_unverified_peer_bytes(&self) -> bool {
         self.suppliers.lock().provenance.is_untrusted_peer() && self.committed_cache_entry().is_none()
-    }
-
-    /// Returns whether only the digest can show that the bytes from `supplier` fit the others. Other or missing validators
-    /// do not stop a download that has a digest, because each server behind one host name can have its own.
-    fn may_have_other_version(&self, supplier: &Supplier) -> bool {
-        // No mirror replaces a file whose URL contains its digest.
-        !supplier.has_confirmed_version
-            && self.content_version().digest.is_some()
-            && classify_url(&self.object_metadata().url).digest.is_none()
-    }
-
-    /// Records that bytes from `supplier` are about to be used.
-    fn record_version_of(&self, supplier: &Supplier) {
-        self.has_unconfirmed_version.fetch_or(self.may_have_other_version(supplier), Ordering::Relaxed);
-    }
-
-    /// Returns whether the file may contain parts of two versions. That is possible until its digest is verified.
-    fn may_mix_versions(&self) -> bool {
-        self.has_unconfirmed_version.load(Ordering::Relaxed) && self.committed_cache_entry().is_none()
     }
 
     /// Returns the BLAKE3 hash (object ID) that the content must have, if a peer that has the complete file has
@@ -428,13 +412,6 @@ impl Download {
         }
     }
 
-    /// Tells the scheduler that a reader waits for `range`, unless that range is next anyway.
-    fn request_early(&self, range: Range<u64>) {
-        if range.start > self.partial.end_of_received_data_at(0) {
-            self.reader_requests.add(ReaderRequest::Range(range));
-        }
-    }
-
     /// Records whether the download is too slow to finish.
     fn check_minimum_rate(&self) {
         let elapsed = self.engine.clock.now().since(self.started);
@@ -466,8 +443,8 @@ impl Download {
         self.readers.load(Ordering::Relaxed) > 0
     }
 
-    fn has_peer_readers(&self) -> bool {
-        self.peer_readers.load(Ordering::Relaxed) > 0
+    fn has_claimed_readers(&self) -> bool {
+        self.readers.load(Ordering::Relaxed) > self.unclaimed_readers.load(Ordering::Relaxed)
     }
 
     /// Returns whether the download should continue. A package does not pause without readers, because it is likely to
@@ -476,7 +453,7 @@ impl Download {
         let received = self.partial.received_byte_count();
         let total = self.partial.total_length();
         if total.is_none() && received > self.options.listed_size.unwrap_or(UNREAD_UNKNOWN_LENGTH_BYTES_MAX) {
-            return self.readers.load(Ordering::Relaxed) > self.unclaimed_readers.load(Ordering::Relaxed);
+            return self.has_claimed_readers();
         }
         // Commit a download that has all its bytes even if no client reads it. New requests wait for that commit
         // before they start to read, so pausing until a client reads would deadlock.

@@ -54,7 +54,6 @@ impl Download {
             unverified: self.engine.describe_unverified(&metadata.url, &provenance, metadata.total, digest),
             head: &metadata.head,
             trusted_total: self.trusted_total_len(),
-            first_missing_offset: self.partial.end_of_received_data_at(0),
             has_exact_digest: metadata.has_byte_exact_digest(),
             mirrors: self.sources.mirrors(),
             current_mirror: current_mirror.as_ref(),

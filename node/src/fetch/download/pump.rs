@@ -105,6 +105,7 @@ async fn write_while_needed(
             biased;
             end = write_deliveries(download, receiver, &mut writer) => Some(end),
             () = download.wait_until_in_the_way() => None,
+            () = download.wait_until_yielding_to_range() => None,
             fault = download.wait_until_abandoned_in_queue() => Some(Err(fault)),
         };
         writer.write_all()?;
@@ -112,6 +113,7 @@ async fn write_while_needed(
             return end;
         }
         receiver.stop();
+        download.wait_while_yielding_to_range().await;
         download.wait_for_reader().await?;
     }
 }

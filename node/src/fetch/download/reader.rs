@@ -8,8 +8,6 @@ use bytes::Bytes;
 use imirror_protocol::download::timeouts;
 use tokio::time::Instant;
 
-use super::connect::Supplier;
-use super::reader_requests::ReaderRequest;
 use super::rests::{Rest, RestState};
 use super::stream::UncachedStream;
 use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
@@ -21,6 +19,9 @@ use crate::store::run_blocking;
 use crate::upstream::Requester;
 
 /// A cursor over the content of a download. Dropping the cursor tells the download that this reader has left.
+///
+/// Only the withheld end of the file protects a reader from wrong bytes. A client that needs just a part must therefore
+/// wait until the download is complete.
 pub struct DownloadReader {
     pub download: Arc<Download>,
     /// A direct stream from a peer or upstream, which this reader uses once the shared download cannot serve it.
@@ -37,24 +38,7 @@ pub struct DownloadReader {
     withheld_bytes: u64,
     /// Until this time, the reader gets no bytes unless the download has ended.
     held_back_until: Option<Instant>,
-    /// Set if the client reads only a part of the file, which withholding the file's last bytes does not protect. The
-    /// value has the upstream URLs from the client's request.
-    urls_for_partial_read: Option<Vec<Url>>,
-    /// Whether the client's range may stop before the end of the file. Such a client waits for the digest check if the
-    /// mirror may have replaced the file.
-    may_skip_end: bool,
-    /// What such a client has got so far.
-    read_version: ReadVersion,
     is_unclaimed: bool,
-}
-
-/// The version of the bytes that a reader has returned.
-enum ReadVersion {
-    Nothing,
-    /// The version that the download's headers describe.
-    Confirmed,
-    /// Only this response is known to have that version.
-    OnlyFrom(Arc<Supplier>),
 }
 
 /// Where a reader finds its next bytes.
@@ -75,25 +59,17 @@ impl DownloadReader {
         // Wake the download, because some downloads pause while no client reads them.
         download.updates.notify_waiters();
         let response = download.unread_response.lock().take();
-        let response =
-            response.filter(|it| !(protections.may_skip_end && download.may_have_other_version(&it.supplier)));
-        let mut direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
-        if protections.may_skip_end
-            && let Some(stream) = &mut direct_stream
-        {
-            stream.disregard_digest_for_resumption();
-        }
+        let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
 
         let other_mirrors = if protections.has_other_mirror { urls } else { &[] };
         for url in other_mirrors {
-            download.reader_requests.add(ReaderRequest::Mirror(url.clone()));
+            download.reader_requests.add(url.clone());
         }
 
         let held_back_until = protections.holds_back.then(|| {
             let age = download.engine.clock.now().since(download.started);
             Instant::now() + timeouts::DEADLINE.saturating_sub(age)
         });
-        let urls_for_partial_read = protections.reads_only_part.then(|| urls.to_vec());
         Self {
             download,
             direct_stream,
@@ -103,9 +79,6 @@ impl DownloadReader {
             accepts_mismatch: false,
             withheld_bytes: WITHHELD_TAIL_BYTES,
             held_back_until,
-            urls_for_partial_read,
-            may_skip_end: protections.may_skip_end,
-            read_version: ReadVersion::Nothing,
             is_unclaimed: false,
         }
     }
@@ -124,70 +97,8 @@ impl DownloadReader {
         }
     }
 
-    /// Returns whether the client's range has no open end, and must wait until the download has been verified.
-    pub(crate) fn is_withheld_range(&self) -> bool {
-        self.may_skip_end && self.must_withhold_all_bytes()
-    }
-
-    fn must_withhold_all_bytes(&self) -> bool {
-        if self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes() {
-            return true;
-        }
-        self.may_skip_end && self.download.may_mix_versions()
-    }
-
-    /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server. A part
-    /// of a long download waits only until the deadline, unless the client already has some of its bytes.
-    async fn next_verified_chunk(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
-        let can_start_elsewhere = self.may_skip_end && !matches!(self.read_version, ReadVersion::Confirmed);
-        if can_start_elsewhere {
-            self.download.is_complete_by(Instant::now() + timeouts::DEADLINE).await;
-        } else {
-            self.download.wait_for_completion().await;
-        }
-        if self.download.committed_cache_entry().is_some() {
-            let end = self.download.partial.end_of_received_data_at(range.start);
-            if end <= range.start {
-                return Ok(None);
-            }
-            return self.read_from_file(range.start..end.min(range.end), needs_memory).await.map(Some);
-        }
-
-        // The mirror may have replaced the file, so a new request could add bytes of another version to the response.
-        if let Some(Ending::Failed(fault)) = self.download.ending.get()
-            && !can_start_elsewhere
-            && (self.download.may_mix_versions() || !self.unverified_rests.is_empty())
-        {
-            return Err(fault.clone());
-        }
-        let urls = self.urls_for_partial_read.as_deref().unwrap_or_default();
-        let fault = Fault::internal("the download could not be verified, and upstream did not send the range");
-        let mut stream = UncachedStream::from_fallback_urls(&self.download, urls, range.start, fault).await?;
-        // A digest check would include the download's own bytes before the range, which may be wrong.
-        stream.skip_digest_check();
-        self.continue_with(stream, range).await
-    }
-
-    async fn continue_with(&mut self, mut stream: UncachedStream, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        if self.may_skip_end {
-            stream.disregard_digest_for_resumption();
-        }
+    async fn continue_with(&mut self, stream: UncachedStream, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
-    }
-
-    /// Records where the latest bytes have come from, and fails if they may belong to another version than the earlier ones.
-    fn check_version_of_latest_bytes(&mut self) -> Result<(), Fault> {
-        let supplier = self.direct_stream.as_ref().and_then(|stream| stream.supplier());
-        let doubtful = supplier.filter(|supplier| self.download.may_have_other_version(supplier));
-        self.read_version = match (&self.read_version, doubtful) {
-            (ReadVersion::Nothing | ReadVersion::Confirmed, None) => ReadVersion::Confirmed,
-            (ReadVersion::Nothing, Some(supplier)) if supplier.peer.is_none() => {
-                ReadVersion::OnlyFrom(supplier.clone())
-            }
-            (ReadVersion::OnlyFrom(earlier), Some(supplier)) if Arc::ptr_eq(earlier, supplier) => return Ok(()),
-            _ => return Err(Fault::new(Cause::Changed { host: (*self.download.source_host()).into() })),
-        };
-        Ok(())
     }
 
     /// Lets the reader receive the whole content despite a digest mismatch, provided that the content comes from one of
@@ -220,11 +131,11 @@ impl DownloadReader {
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn bytes_without_waiting(&self, range: Range<u64>) -> Option<Bytes> {
         let reads_only_file = self.direct_stream.is_none() && self.unverified_rests.is_empty();
-        if !reads_only_file || self.may_skip_end || self.held_back_until.is_some() || self.must_withhold_all_bytes() {
+        if !reads_only_file || self.held_back_until.is_some() {
             return None;
         }
         let end = self.download.readable_end_offset(range.start, self.withheld_bytes).min(range.end);
-        if end <= range.start || self.must_withhold_all_bytes() {
+        if end <= range.start {
             return None;
         }
         self.download.partial.try_read_bytes(range.start..end)
@@ -232,20 +143,12 @@ impl DownloadReader {
 
     /// Waits for the next bytes of `range`. Returns `None` at the end of the content.
     pub async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        self.next_checked_chunk(range, false).await
+        self.next_chunk_with_fallback(range, false).await
     }
 
     /// Like `next_chunk`, for a caller that reads the bytes itself instead of passing them to `sendfile`.
     pub async fn next_chunk_in_memory(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        self.next_checked_chunk(range, true).await
-    }
-
-    async fn next_checked_chunk(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
-        let chunk = self.next_chunk_with_fallback(range, needs_memory).await?;
-        if self.may_skip_end && chunk.is_some() {
-            self.check_version_of_latest_bytes()?;
-        }
-        Ok(chunk)
+        self.next_chunk_with_fallback(range, true).await
     }
 
     async fn next_chunk_with_fallback(
@@ -256,9 +159,6 @@ impl DownloadReader {
         self.direct_stream.take_if(|stream| !stream.can_continue_at(range.start));
         if let Some(stream) = &mut self.direct_stream {
             return stream.next_chunk(range).await;
-        }
-        if self.must_withhold_all_bytes() {
-            return Box::pin(self.next_verified_chunk(range, needs_memory)).await;
         }
         if let Some(deadline) = self.held_back_until {
             self.download.is_complete_by(deadline).await;
@@ -272,10 +172,6 @@ impl DownloadReader {
         let arrived = self.wait_for_bytes_and_read(range.clone(), needs_memory).await;
         if self.direct_stream.is_some() {
             return arrived;
-        }
-        // The download may have switched to a peer while this reader was waiting.
-        if self.must_withhold_all_bytes() {
-            return Box::pin(self.next_verified_chunk(range, needs_memory)).await;
         }
         match arrived {
             Ok(bytes) => Ok(bytes),
@@ -313,18 +209,10 @@ impl DownloadReader {
             if let Ok(next) = tokio::time::timeout(timeouts::DEADLINE, next).await {
                 return next;
             }
-            let received_end = download.partial.end_of_received_data_at(range.start);
-            if received_end > range.start && !download.has_all_bytes() {
-                let has_tail = download.partial.total_length() == Some(received_end);
-                self.withheld_bytes = if has_tail && self.reads_part_from_own_mirror() { 0 } else { 1 };
+            if download.partial.end_of_received_data_at(range.start) > range.start && !download.has_all_bytes() {
+                self.withheld_bytes = 1;
             }
         }
-    }
-
-    /// Returns whether the client has requested a range, and all received bytes are those of a direct request. Such a
-    /// client does not wait for the digest check, which needs the bytes before its range too.
-    fn reads_part_from_own_mirror(&self) -> bool {
-        self.urls_for_partial_read.as_ref().is_some_and(|urls| self.download.has_sole_supplier_among(urls))
     }
 
     /// Reads received bytes of the download's file. Its digest does not cover what the client has read from a rest, so
@@ -376,7 +264,7 @@ impl DownloadReader {
         let is_accepted_mismatch = accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. });
         let stream = if !is_accepted_mismatch {
             stream_directly_after_failure(download, &self.fallback_urls, range.start, fault).await?
-        } else if !download.has_sole_supplier_among(download.sources.mirrors().get(..1).unwrap_or_default()) {
+        } else if !download.is_one_response_of_first_mirror() {
             // A client may get a file with the wrong digest only as its own mirror has it. The download's file is
             // empty, or may combine two sources or two versions. The first mirror must therefore send it again.
             stream_without_digest_check(download, range.start, self.withheld_bytes, fault).await?
@@ -422,7 +310,6 @@ fn find_next_bytes(
         });
     }
 
-    download.request_early(range.clone());
     other_mirrors.iter().find_map(|mirror| {
         let state = download.rests.lock().get(mirror).cloned()?;
         let RestState::Shared(rest) = state else { return Some(NextBytes::OwnStream) };

@@ -1,7 +1,6 @@
-//! Passes the needs of a download's readers to its scheduler.
+//! Passes the mirrors that a download's later clients have named to its scheduler.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -11,23 +10,14 @@ use crate::content::Url;
 /// Maximum number of requests that wait for the scheduler. A reader whose request is dropped is only served later.
 const QUEUED_REQUESTS_MAX: usize = 256;
 
-/// A range or a mirror that a reader asks the scheduler to consider.
-#[derive(PartialEq)]
-pub(super) enum ReaderRequest {
-    /// The reader waits for this range, which starts beyond the first missing byte.
-    Range(Range<u64>),
-    /// The reader's client has named this mirror, which the download does not use.
-    Mirror(Url),
-}
-
 #[derive(Default)]
 pub(super) struct ReaderRequests {
-    queue: Mutex<VecDeque<ReaderRequest>>,
+    queue: Mutex<VecDeque<Url>>,
     added: Notify,
 }
 
 impl ReaderRequests {
-    pub(super) fn add(&self, request: ReaderRequest) {
+    pub(super) fn add(&self, request: Url) {
         let mut queue = self.queue.lock();
         if queue.len() < QUEUED_REQUESTS_MAX && !queue.contains(&request) {
             queue.push_back(request);
@@ -35,7 +25,7 @@ impl ReaderRequests {
         }
     }
 
-    pub(super) async fn next(&self) -> ReaderRequest {
+    pub(super) async fn next(&self) -> Url {
         loop {
             if let Some(request) = self.queue.lock().pop_front() {
                 return request;

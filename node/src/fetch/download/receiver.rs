@@ -20,7 +20,6 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::connect::{OpenResponse, RangeSource, VersionCheck};
 use super::rates::origin_key;
-use super::reader_requests::ReaderRequest;
 use super::rests::{RestProgress, RestState, RestTransfer};
 use super::sources::{Mirror, SiteResponse};
 use super::transfer::{BodyEvent, Chunk, Transfer, TransferOptions};
@@ -84,7 +83,7 @@ enum Report {
     Body(BodyEvent),
     Rest(Result<RestProgress, Fault>),
     Site(Option<SiteResponse>),
-    ReaderRequest(ReaderRequest),
+    ReaderRequest(Url),
 }
 
 impl Receiver {
@@ -291,7 +290,6 @@ impl Receiver {
             has_readers: download.has_readers(),
             is_awaited: download.is_awaited(),
             clients: if self.is_stream { Vec::new() } else { download.options.requester.waiting_clients() },
-            has_peer_readers: download.has_peer_readers(),
             is_queued: download.options.requester.is_queued(),
             is_throttled: download.is_throttled(),
         };
@@ -441,8 +439,7 @@ impl Receiver {
             (Report::Rest(progress), Job::Transfer(id, _)) => self.handle_rest_progress(id, progress),
             (Report::Body(_) | Report::Response(_) | Report::Rest(_), _) => {}
             (Report::Site(response), _) => self.handle_site_response(response),
-            (Report::ReaderRequest(ReaderRequest::Range(range)), _) => self.report(Event::Wanted(range)),
-            (Report::ReaderRequest(ReaderRequest::Mirror(url)), _) => self.record_client_of(url),
+            (Report::ReaderRequest(url), _) => self.record_client_of(url),
         }
         Ok(None)
     }

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,18 +36,12 @@ pub enum RelayFailure {
 
 impl PeerReader {
     pub(super) fn new(download: &Arc<Download>) -> Self {
-        download.peer_readers.fetch_add(1, Ordering::Relaxed);
         Self { restarts: download.restart_count(), reader: download.unprotected_reader() }
     }
 
     /// Returns the download that is being relayed.
     pub fn download(&self) -> &Download {
         &self.reader.download
-    }
-
-    /// Has `range` fetched at once if the download is still far from it.
-    pub fn request_early(&self, range: Range<u64>) {
-        self.download().request_early(range);
     }
 
     /// Waits for the next bytes of `range`, and returns them in memory. Returns `None` at the end of the content.
@@ -95,11 +88,5 @@ impl PeerReader {
             }
         };
         download.wait_until(check).await
-    }
-}
-
-impl Drop for PeerReader {
-    fn drop(&mut self) {
-        self.download().peer_readers.fetch_sub(1, Ordering::Relaxed);
     }
 }

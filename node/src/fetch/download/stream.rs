@@ -109,8 +109,10 @@ impl UncachedStream {
     }
 
     fn set_verifier(&mut self, verifier: Option<StreamVerifier>) {
-        if verifier.is_none() {
-            self.disregard_digest_for_resumption();
+        // Without a digest check, the validators decide which source may continue. No mirror replaces a file whose URL
+        // contains its digest.
+        if verifier.is_none() && classify_url(&self.download.object_metadata().url).digest.is_none() {
+            self.receiver.disregard_digest();
         }
         self.verifier = verifier;
     }
@@ -123,18 +125,6 @@ impl UncachedStream {
     pub(super) fn skip_digest_check(&mut self) {
         self.set_verifier(None);
         self.has_unverifiable_start = false;
-    }
-
-    /// Makes the validators decide which source may continue, for a client that stops before the digest is checked.
-    pub(super) fn disregard_digest_for_resumption(&mut self) {
-        if classify_url(&self.download.object_metadata().url).digest.is_none() {
-            self.receiver.disregard_digest();
-        }
-    }
-
-    /// Returns the supplier of the latest bytes.
-    pub(super) fn supplier(&self) -> Option<&Arc<Supplier>> {
-        self.supplier.as_ref()
     }
 
     /// Returns whether the next read may start at `offset`. The stream cannot seek backwards. If nothing has been read

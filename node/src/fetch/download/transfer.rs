@@ -63,8 +63,8 @@ impl Transfer {
         purpose: Purpose,
         options: TransferOptions,
     ) -> Self {
-        let is_assembled = matches!(&response.body, DownloadSource::Upstream(it) if it.body.is_assembled());
-        let is_whole_uplink = !matches!(purpose, Purpose::Trial | Purpose::Reader) && response.supplier.peer.is_none();
+        let is_assembled = response.supplier.is_assembled;
+        let is_whole_uplink = purpose != Purpose::Trial && response.supplier.peer.is_none();
         let options = TransferOptions {
             counts_bytes: (options.counts_bytes || purpose == Purpose::Trial) && !is_assembled,
             measures_uplink: options.measures_uplink && is_whole_uplink && !is_assembled,

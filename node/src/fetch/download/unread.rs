@@ -19,7 +19,7 @@ const UNREAD_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a download of unknown length waits for a new reader after the last one has left.
 const UNREAD_UNKNOWN_LENGTH_TIMEOUT: Duration = Duration::from_secs(1);
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Download {
     pub(super) fn is_awaited(&self) -> bool {

@@ -64,7 +64,7 @@ pub(in crate::upstream) struct UpstreamWork {
     is_unanswered_second_attempt: AtomicBool,
     /// The upstream URLs that have responded with an older version than the cached one.
     older_sources: Mutex<BTreeSet<KeyHash>>,
-    became_due: Notify,
+    waiter_changed: Notify,
     waiter_removed: Notify,
 }
 
@@ -288,9 +288,18 @@ impl<A> Requester<A> {
 
     /// Waits until the client has received the responses that come before this one in its pipeline.
     pub async fn wait_until_due(&self) {
+        self.wait_for_waiter(|| !self.is_early()).await;
+    }
+
+    /// Waits until the client's [presence](Self::presence) has ended.
+    pub async fn wait_until_gone(&self) {
+        self.wait_for_waiter(|| self.interest.lock().waiter.is_none()).await;
+    }
+
+    async fn wait_for_waiter(&self, condition: impl Fn() -> bool) {
         loop {
-            let changed = self.work.became_due.notified();
-            if !self.is_early() {
+            let changed = self.work.waiter_changed.notified();
+            if condition() {
                 return;
             }
             changed.await;
@@ -374,7 +383,7 @@ impl<A> Requester<A> {
         let Interest { waiter, works, .. } = &mut *self.interest.lock();
         let old = std::mem::replace(waiter, change(*waiter));
         works.iter().for_each(|work| work.replace_waiter(old, *waiter));
-        self.work.became_due.notify_waiters();
+        self.work.waiter_changed.notify_waiters();
     }
 
     /// Returns whether the requester's own work, or work that it has joined, is only waiting for its turn.

@@ -125,19 +125,15 @@ impl Scheduler {
     }
 
     fn own_alternatives(&self, circumstances: &Circumstances) -> Vec<Source> {
-        let compares_holders = if self.search.predecessor().is_some() {
+        let holders: Vec<_> = match self.source {
             // The tracker chooses among the peers for a follower, until it has no repair left.
-            circumstances.has_turn_to_compare
-        } else {
-            match self.source {
-                // A lone reader already reads from several holders.
-                Some(Source::Peer(_)) => !self.may_split(circumstances),
-                // An untrusted peer could spoil a response that is under way.
-                _ => self.properties.trusts_peers,
-            }
+            _ if self.search.predecessor().is_some() && !circumstances.has_turn_to_compare => Vec::new(),
+            _ if self.search.predecessor().is_some() => self.idle_holders(circumstances).collect(),
+            // An untrusted peer could spoil a response that is under way.
+            Some(Source::Mirror(_)) | None if !self.properties.trusts_peers => Vec::new(),
+            _ => self.further_holders(circumstances).collect(),
         };
-        let holder_count = if compares_holders { COMPARED_HOLDERS_MAX } else { 0 };
-        let holders = self.idle_holders(circumstances).take(holder_count);
+        let holders = holders.into_iter().take(COMPARED_HOLDERS_MAX);
         holders.map(Source::Peer).chain(self.mirrors_with_role(MirrorRole::Own)).collect()
     }
 
@@ -272,7 +268,7 @@ impl Scheduler {
                 self.ask_site(SiteRequest::RequestLease { broken: Some(former) });
             }
         }
-        self.transfers.retain(|other| !matches!(other.purpose, Purpose::Front | Purpose::Share));
+        self.transfers.retain(|other| !other.supplies());
         self.transfers.push(transfer);
         self.end_overtaken_transfers(now);
     }

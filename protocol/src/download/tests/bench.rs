@@ -74,7 +74,6 @@ pub(super) struct Bench {
     pub(super) joined_clients: u64,
     /// The rate at which a prefetch or the client of a stream takes the bytes.
     pub(super) own_rate: u64,
-    pub(super) wanted: Option<Range<u64>>,
 }
 
 #[derive(Debug, Default)]
@@ -120,7 +119,7 @@ impl Bench {
             trusts_peers: true,
             is_behind_proxy: false,
         };
-        Self { size, servers: servers.into(), properties, joined_clients: 0, own_rate: u64::MAX, wanted: None }
+        Self { size, servers: servers.into(), properties, joined_clients: 0, own_rate: u64::MAX }
     }
 
     /// Runs the download. Panics if it breaks a rule that holds for every download.
@@ -149,7 +148,6 @@ impl Bench {
             has_wrong_bytes: false,
             outcome: Outcome { sent: alloc::vec![0; self.servers.len()], ..Outcome::default() },
         };
-        self.wanted.iter().for_each(|range| run.report(Event::Wanted(range.clone())));
         while run.carry_out_actions() && run.advance() {
             assert!(run.outcome.time < 86_400_000, "the download never ends: {self:?}");
         }
@@ -226,9 +224,9 @@ impl Run<'_> {
         let is_permitted = match purpose {
             Purpose::Trial => role != Some(MirrorRole::Fallback),
             Purpose::Replacement => role.is_none_or(|role| role == MirrorRole::Own),
-            Purpose::Share => role.is_none(),
+            Purpose::Backup => role.is_none(),
             Purpose::VerifiedRest => role == Some(MirrorRole::OtherClients),
-            Purpose::Front | Purpose::Reader => role != Some(MirrorRole::OtherClients),
+            Purpose::Front => role != Some(MirrorRole::OtherClients),
         };
         assert!(is_permitted && !range.is_empty(), "{purpose:?} for {range:?} at {role:?}");
         let range = if ignores_ranges { 0..self.bench.size } else { range.start..range.end.min(self.bench.size) };
@@ -304,10 +302,7 @@ impl Run<'_> {
             self.scheduler.record_bytes(self.now(), id, count, &mut self.comparison).filter(|it| !it.is_empty())
         {
             assert!(connection.range.start - count <= new.start && new.end <= connection.range.start);
-            assert!(
-                self.bench.properties.kind == DownloadKind::Shared || new.start == self.received,
-                "bytes are out of order"
-            );
+            assert_eq!(new.start, self.received, "bytes are out of order");
             self.received += new.end - new.start;
             self.has_wrong_bytes |= server.lies;
             self.unrenewed_since = self.unrenewed_since.or(Some(time)).filter(|_| self.lease != HeldLease::None);
