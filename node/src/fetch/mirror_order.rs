@@ -204,11 +204,11 @@ impl MirrorOrder {
             return None;
         }
         let listed = match signed_package(&fetch.url) {
-            Some(package) => &generations.listed_versions(&package, &classify_url(&package), |_| None),
+            Some(package) => &generations.listed_versions(&package, &classify_url(&package)),
             None => &fetch.needed.listed,
         };
-        let build_of_client = listed.for_client.as_ref().or(listed.guess.as_ref());
-        let expects_current_build = build_of_client.is_none() || build_of_client == listed.current.as_ref();
+        let is_current = |stated: &Digest| listed.current.as_ref().is_some_and(|current| current.digest == *stated);
+        let expects_current_build = fetch.stated_digest.as_ref().is_none_or(is_current);
         if listed.has_several_builds() && expects_current_build { listed.top_level.clone() } else { None }
     }
 }

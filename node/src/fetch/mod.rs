@@ -4,8 +4,8 @@
 //!
 //! Each component has its own file, and can use only the state and the components in its fields.
 //!
-//! This module does not track which metadata version each client has. It returns a new version of top-level metadata
-//! (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`, and the caller decides when to serve it.
+//! This module returns a new version of top-level metadata (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`,
+//! and the caller decides when to serve it.
 
 mod attempts;
 mod concurrent_versions;

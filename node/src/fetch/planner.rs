@@ -121,7 +121,7 @@ impl FetchPlanner {
         directives: RequestDirectives,
     ) -> Requirement {
         let listed = if expected.class == ContentClass::Package && expected.digest().is_none() {
-            self.generations.listed_versions(url, &classify_url(url), |_| None)
+            self.generations.listed_versions(url, &classify_url(url))
         } else {
             ListedVersions::default()
         };

@@ -31,7 +31,7 @@ impl Proxy {
         (!sources.is_empty()).then_some(ResolvedUrl { key, sources })
     }
 
-    /// Looks up a package in the client's metadata by its path alone, for a mirror from which no metadata has been
+    /// Looks up a package in the client's repositories by its path alone, for a mirror from which no metadata has been
     /// fetched. Returns the expected digest and size, or `None` if the metadata lists no digest for the path or several
     /// different digests, or if the node has an outdated package index of the requested repository.
     pub(super) fn expected_content_by_path(
@@ -44,7 +44,8 @@ impl Proxy {
             return None;
         }
         let client = request.client?;
-        let mut checksums = self.0.snapshots.checksums_by_path(&request.key, client).into_iter();
+        let mut checksums =
+            self.0.snapshots.checksums_by_path(&request.key, client).into_iter().map(|(_, checksum)| checksum);
         let checksum = checksums.next()?;
         // Two repositories can use one path for different files. An outdated package index cannot rule that out.
         let is_unambiguous = checksums.all(|other| other.digest == checksum.digest)

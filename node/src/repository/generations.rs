@@ -36,7 +36,6 @@ use crate::content::Url;
 use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::family::{MetadataListing, by_hash_path};
 use crate::telemetry::status;
-pub use listed::ClientGeneration;
 use pages::IndexPageDigests;
 use parsing::ActiveParses;
 pub use parsing::MetadataParseJob;
@@ -45,7 +44,7 @@ pub use paths::package_request_url;
 use paths::{directory_prefixes, percent_decode, percent_encoded_suffix};
 pub use standing::Standing;
 pub use state::TRACKED_REPOSITORIES_MAX;
-use state::{GenerationsState, MetadataGeneration, TopLevelMetadata};
+use state::{GenerationsState, TopLevelMetadata};
 use storage::MetadataDir;
 pub use succession::PendingReplacement;
 pub use view::{RepositoryView, smallest_indexes_for_arch};
@@ -205,24 +204,20 @@ impl MetadataGenerations {
         others.filter(|other| other != url).take(ALTERNATIVE_MIRRORS_MAX).collect()
     }
 
-    /// Finds expected checksums for a package on an unknown mirror by matching the end of its URL against the package
-    /// paths in the repository metadata that the client received. `served_top_level` maps the URL of top-level metadata
-    /// to the client's version.
-    pub fn checksums_by_path_suffix(
-        &self,
-        url: &Url,
-        served_top_level: impl Fn(&Url) -> Option<ContentId>,
-    ) -> Vec<ExpectedChecksum> {
+    /// Finds checksums for a package on an unknown mirror by matching the end of its URL against the package paths in the
+    /// retained versions of the top-level metadata that `is_used` selects. Each result has the URL of that metadata.
+    pub fn checksums_by_path_suffix(&self, url: &Url, is_used: impl Fn(&Url) -> bool) -> Vec<(Url, ExpectedChecksum)> {
         let state = self.read_state();
         let paths: Vec<String> =
             directory_prefixes(url).filter_map(|base| percent_decode(&url.as_str()[base.len()..])).collect();
-        let generations = state.all_top_level_metadata().filter_map(|(_, top_level_url, top_level)| {
-            top_level.generation_with_hash(served_top_level(top_level_url))
-        });
-        let find_checksum = |generation: &MetadataGeneration| {
-            paths.iter().rev().find_map(|path| generation.package_at_path(path)?.1.checksum())
-        };
-        generations.filter_map(find_checksum).collect()
+        let mut found = Vec::new();
+        for (_, top_level_url, top_level) in state.all_top_level_metadata().filter(|(_, url, _)| is_used(url)) {
+            for generation in &top_level.generations {
+                let checksum = paths.iter().rev().find_map(|path| generation.package_at_path(path)?.1.checksum());
+                found.extend(checksum.map(|checksum| (top_level_url.clone(), checksum)));
+            }
+        }
+        found
     }
 
     /// Returns the status of every known repository, together with the base URL of its packages.
@@ -272,7 +267,7 @@ impl MetadataGenerations {
 
     /// Returns the publisher's date in the version `object` of the top-level metadata at `url`, in seconds since 1970.
     pub fn publication_time(&self, url: &Url, object: &ContentId) -> Option<u64> {
-        self.read_state().top_level_metadata(url)?.generation_with_hash(Some(*object))?.listing.published
+        self.read_state().top_level_metadata(url)?.generation_with_hash(*object)?.listing.published
     }
 
     /// Calls `visit` on the top-level metadata of the repositories that may contain `url` and returns the first result.

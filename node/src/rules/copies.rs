@@ -3,7 +3,7 @@
 //!
 //! **Either a digest makes the content certain, or upstream decides**, within the limits of a [`FreshnessPolicy`].
 //!
-//! A digest is certain if the URL contains it, or if the client's metadata lists it and the package was not recently
+//! A digest is certain if the URL contains it, or if the current metadata lists it and the package was not recently
 //! rebuilt under its name. Any other copy needs a *confirmation*: upstream has sent the copy, or has revalidated it.
 //!
 //! 1. [`requirement`] derives what a request needs from its URL, its headers and the repository's metadata.
@@ -11,7 +11,7 @@
 //! 3. [`after_revalidation`] decides about a copy once upstream has confirmed it, or has failed to do so.
 //!
 //! Every response from a copy requires a [`Permit`]. For repository content, only this module creates one. A guess, such
-//! as the metadata that the client's address last received, confirms nothing. It only chooses among the site's copies if
+//! as the newest of several listed builds, confirms nothing. It only chooses among the site's copies if
 //! upstream fails.
 
 pub mod damage;
@@ -65,8 +65,8 @@ fn certain_checksum<'a>(
     directives: RequestDirectives,
     listed: &'a ListedVersions,
 ) -> Option<&'a ExpectedChecksum> {
-    if listed.for_client.is_some() && !listed.is_disputed {
-        return listed.for_client.as_ref();
+    if listed.for_refresh.is_some() && !listed.is_disputed {
+        return listed.for_refresh.as_ref();
     }
     let current = listed.current.as_ref();
     // Firmware and boot loaders read no metadata.
@@ -79,7 +79,8 @@ fn certain_checksum<'a>(
         // The node may not contact upstream, and so cannot find out whether its top-level metadata is current.
         ContentClass::MutableMetadata if directives.only_if_cached => None,
         ContentClass::Package | ContentClass::MutableMetadata => current,
-        ContentClass::ImmutableMetadata | ContentClass::Other => current.or(listed.guess.as_ref()),
+        ContentClass::ImmutableMetadata | ContentClass::Other if listed.has_several_builds() => current,
+        ContentClass::ImmutableMetadata | ContentClass::Other => listed.newest(),
     }
 }
 
@@ -207,11 +208,7 @@ pub fn after_revalidation(needed: &Requirement, copy: CopyFacts<'_>, upstream: U
     match (judge(needed, copy), upstream) {
         (Verdict::Serve(permit), _) => Some(permit),
         (Verdict::Revalidate, UpstreamResult::Confirmed) => Some(Permit { is_stale: false }),
-        (Verdict::Revalidate, UpstreamResult::Unconfirmed) => {
-            let agrees_with_guess =
-                needed.listed.guess.as_ref().is_none_or(|it| Some(&it.digest) == copy.version.digest);
-            agrees_with_guess.then_some(Permit { is_stale: true })
-        }
+        (Verdict::Revalidate, UpstreamResult::Unconfirmed) => Some(Permit { is_stale: true }),
         (Verdict::Verify(_) | Verdict::Refuse, _) => None,
     }
 }
@@ -327,8 +324,7 @@ impl Requirement {
 
     /// Returns what to look for within the site if upstream cannot decide, because it fails or has deleted the package.
     pub fn fallback(&self) -> Option<Self> {
-        let ListedVersions { guess, current, retained, .. } = &self.listed;
-        let checksum = guess.as_ref().or(current.as_ref()).or(retained.first().map(|(checksum, _)| checksum))?;
+        let checksum = self.listed.newest()?;
         let is_undecided = self.expected.class == ContentClass::Package && self.expected.digest().is_none();
         if !is_undecided || self.directives.only_if_cached {
             return None;
@@ -363,12 +359,13 @@ impl Requirement {
 
     /// Returns whether the same request from any other client has the same requirement.
     pub fn is_same_for_all_clients(&self) -> bool {
-        let ListedVersions { for_client, current, .. } = &self.listed;
+        let ListedVersions { for_refresh, current, .. } = &self.listed;
         if self.expected.may_change() || self.is_guess {
             return false;
         }
-        let expects_the_only_build = for_client == current && !self.listed.has_several_builds();
-        for_client.is_none() || expects_the_only_build
+        // An index that has changed has another version in the fallback for outages.
+        let is_changed_index = self.expected.class == ContentClass::MutableMetadata && self.listed.has_several_builds();
+        !is_changed_index && (for_refresh.is_none() || for_refresh == current)
     }
 
     /// Returns how long a confirmation of `copy` lasts.

@@ -11,11 +11,8 @@ use crate::os::clock::Timestamp;
 /// The checksums that the retained generations of a repository list for one URL.
 #[derive(Debug, Clone, Default)]
 pub struct ListedVersions {
-    /// The checksum in the generation that the client is known to have.
-    pub for_client: Option<ExpectedChecksum>,
-    /// The checksum in the generation that the client's address last received. Another machine may share that address,
-    /// and the client may have refreshed elsewhere since.
-    pub guess: Option<ExpectedChecksum>,
+    /// For a metadata file that is part of a refresh, the checksum in the stored top-level metadata that the node serves.
+    pub for_refresh: Option<ExpectedChecksum>,
     /// The checksum in the current generation, unless its index has not been parsed or its indexes disagree.
     pub current: Option<ExpectedChecksum>,
     /// Whether the current indexes disagree, so that one of them is wrong.
@@ -28,7 +25,7 @@ pub struct ListedVersions {
     pub arrived_at: Timestamp,
     /// Whether clients are receiving still newer metadata, which has not been parsed yet.
     pub is_being_replaced: bool,
-    /// Whether the cached file differs from the one that the client's metadata lists for its path on another mirror.
+    /// Whether the cached file differs from one that the client's repositories list for its path on another mirror.
     pub differs_on_other_mirror: bool,
     /// A counter that increases whenever a new lookup may have another result.
     pub change_count: u64,
@@ -38,6 +35,11 @@ impl ListedVersions {
     /// Returns whether the retained generations list different content for the URL.
     pub fn has_several_builds(&self) -> bool {
         self.retained.iter().any(|(checksum, _)| !checksum.agrees_with(&self.retained[0].0))
+    }
+
+    /// Returns the current checksum, or else the newest one that is retained.
+    pub(super) fn newest(&self) -> Option<&ExpectedChecksum> {
+        self.current.as_ref().or(self.retained.first().map(|(checksum, _)| checksum))
     }
 
     /// Returns the checksum that a cached copy must match before upstream's validators may confirm it.

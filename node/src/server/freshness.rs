@@ -28,8 +28,7 @@ const REVALIDATED_AT_HEADER: &str = "imirror-revalidated-at";
 
 impl ClientService {
     /// Revalidates the cached metadata that the node serves at `target`. Responds with 502 and `stale` if that fails,
-    /// with `updated` if `client` last received an older
-    /// version than the node now serves, and with `current` otherwise. A file that is not cached cannot be stale, and is
+    /// and with `current` otherwise. A file that is not cached cannot be stale, and is
     /// not fetched. `Location` names the other server to which upstream has last redirected the file.
     pub(super) async fn report_freshness(
         &self,
@@ -80,8 +79,6 @@ impl ClientService {
         let (status, text) = match outcome {
             // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
             Outcome::Stale => (StatusCode::BAD_GATEWAY, "stale\n"),
-            // The apt hooks of earlier releases bypass the node after this response.
-            _ if self.snapshots.has_client_outdated_version(client, &key) => (StatusCode::OK, "updated\n"),
             _ => (StatusCode::OK, "current\n"),
         };
         let mut response = ProxyResponse::text(status, text, Outcome::Own);

@@ -1,21 +1,24 @@
 //! Brings the metadata that decides a client's request up to date, and passes it to the rule in `rules/copies.rs`. Also
 //! decides what to require when upstream's content does not match a checksum.
 
-use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
 use imirror_protocol::download::timeouts;
 use tokio::time::{Instant, timeout_at};
 
+use super::clients::Refresh;
+use super::fallback::fallback_key;
 use super::{ClientConnection, RepositorySnapshots};
 use crate::content::{KeyHash, Url};
+use crate::family::pdiff::locate_patch_list;
 use crate::family::{ContentClass, ExpectedContent, UrlClassification, checksum_file_url, classify_url};
 use crate::fetch::{Download, FileMismatch};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::{ExpectedChecksum, root};
 use crate::rules::copies::{Requirement, requirement};
+use crate::rules::listed_versions::ListedVersions;
 use crate::rules::packages::RequestDirectives;
 use crate::store::CacheEntry;
 
@@ -64,7 +67,7 @@ impl RepositorySnapshots {
             self.refresh_installer_checksums(url, classification, request.deadline).await;
         } else if !directives.only_if_cached {
             if classification.digest.is_none()
-                && let Some(top_level) = self.0.generations.listed_versions(url, classification, |_| None).top_level
+                && let Some(top_level) = self.0.generations.listed_versions(url, classification).top_level
             {
                 self.confirm_top_level_metadata(&top_level, classification.class, request).await;
             }
@@ -96,26 +99,63 @@ impl RepositorySnapshots {
         }
         // A machine that is being installed may never have read the checksum file that its address once received.
         let client = if classification.is_installer { None } else { client };
-        let generation = |top_level: &Url| self.0.client_generations.generation(client?, top_level, class, now);
-        let mut listed = self.0.generations.listed_versions_after_parsing(url, classification, generation).await;
-        if class == ContentClass::MutableMetadata && listed.retained.is_empty() {
-            listed.for_client = Box::pin(self.checksum_of_patch(url, generation)).await;
+        let mut listed = self.0.generations.listed_versions_after_parsing(url, classification).await;
+        if class != ContentClass::Package
+            && let Some(client) = client
+        {
+            Box::pin(self.apply_refresh(url, classification, client, &mut listed)).await;
         }
         if class == ContentClass::Package && classification.digest.is_none() && listed.retained.is_empty() {
             listed.differs_on_other_mirror = self.is_cached_package_outdated(url, client).await;
         }
-        if class != ContentClass::Package
-            && listed.for_client.is_some()
-            && let Some(client) = client
-            && let Some(top_level) = &listed.top_level
-            && let Some(object) = self.0.client_generations.get(client, top_level)
-        {
-            self.0.rechecks.record_acceptance(object);
-        }
         requirement(url, classification, directives, listed, self.0.planner.freshness_policy_for(url), now)
     }
 
-    /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.
+    /// Sets the checksum in `listed` that the metadata file at `url` must have if it belongs to a refresh by `client`. A
+    /// patch has its checksum in the list of patches.
+    async fn apply_refresh(
+        &self,
+        url: &Url,
+        classification: &UrlClassification,
+        client: ClientConnection,
+        listed: &mut ListedVersions,
+    ) {
+        let Some(top_level) = &listed.top_level else {
+            if let Some((list_url, name)) = locate_patch_list(url) {
+                let classification = classify_url(&list_url);
+                let mut list = self.0.generations.listed_versions(&list_url, &classification);
+                Box::pin(self.apply_refresh(&list_url, &classification, client, &mut list)).await;
+                listed.for_refresh = self.checksum_of_patch(&list_url, list.for_refresh, name).await;
+            }
+            return;
+        };
+        let Some(refresh) = self.0.refreshes.of_request(client, top_level, classification.class, self.0.clock.now())
+        else {
+            return;
+        };
+        let Some(served) = self.top_level_of_refresh(top_level, Some(refresh)).await else {
+            // The client's mirror may still have the previous files, so it decides.
+            if classification.class == ContentClass::MutableMetadata {
+                *listed = ListedVersions::default();
+            }
+            return;
+        };
+        listed.for_refresh = self.0.generations.checksum_in_version(url, classification, served.object.0);
+        self.0.rechecks.record_acceptance(served.object.0);
+    }
+
+    /// Returns the stored top-level metadata that the other files of `refresh` must match. Returns `None` if the node has
+    /// switched to another version since.
+    pub(super) async fn top_level_of_refresh(&self, url: &Url, refresh: Option<Refresh>) -> Option<Arc<CacheEntry>> {
+        if let Some(Refresh::Fallback(_)) = refresh {
+            return self.0.store.lookup(fallback_key(url)).await.ok()?;
+        }
+        let current = self.0.copies.lookup_after_commit(url).await?;
+        let is_replaced = self.0.generations.is_being_replaced(url) || refresh.is_some_and(|it| it.precedes(&current));
+        (!is_replaced).then_some(current)
+    }
+
+    /// Returns whether a cached package differs from a digest that the client's repositories list for the same path.
     /// This detects a stale package from a mirror whose own metadata the node has not seen, even when the package's age
     /// and length look right.
     async fn is_cached_package_outdated(&self, url: &Url, client: Option<ClientConnection>) -> bool {
@@ -124,18 +164,19 @@ impl RepositorySnapshots {
             return false;
         };
         let checksums = client.map(|client| self.checksums_by_path(url, client)).unwrap_or_default();
-        let Some(first) = checksums.first() else { return false };
+        let Some((_, first)) = checksums.first() else { return false };
         let hashed_entry = self.0.store.entry_with_digest(&entry, first.digest.algorithm()).await;
         hashed_entry.is_ok_and(|hashed_entry| {
-            checksums.iter().any(|checksum| hashed_entry.digest.as_ref() != Some(&checksum.digest))
+            checksums.iter().any(|(_, checksum)| hashed_entry.digest.as_ref() != Some(&checksum.digest))
         })
     }
 
-    /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
-    /// host.
-    pub(crate) fn checksums_by_path(&self, url: &Url, client: ClientConnection) -> Vec<ExpectedChecksum> {
-        let generations = &self.0.generations;
-        generations.checksums_by_path_suffix(url, |top_level| self.0.client_generations.get(client, top_level))
+    /// Returns the checksums that are listed for the package at this path on any host, each with the URL of its top-level
+    /// metadata. Only the repositories of the client's address count, because anybody can publish the same paths.
+    pub(crate) fn checksums_by_path(&self, url: &Url, client: ClientConnection) -> Vec<(Url, ExpectedChecksum)> {
+        self.0
+            .generations
+            .checksums_by_path_suffix(url, |top_level| self.0.refreshes.of_address(client, top_level).is_some())
     }
 
     /// Returns whether upstream's content for an uncached package did not match the expected checksum.
@@ -192,8 +233,8 @@ impl RepositorySnapshots {
 
     /// Returns whether the top-level metadata with the key `top_level` is current enough for a package request.
     pub(crate) fn is_top_level_confirmed(&self, top_level: KeyHash, client: ClientConnection, now: Timestamp) -> bool {
-        self.0.refreshes.is_done(client, top_level, now)
-            || self.0.client_generations.is_on_connection(client, top_level)
+        self.0.revalidations.is_done(client, top_level, now)
+            || self.0.refreshes.on_connection(client, top_level).is_some()
     }
 
     /// Revalidates `top_level` before its checksums decide a request for a file of this `class`, unless the client has
@@ -206,16 +247,16 @@ impl RepositorySnapshots {
     ) {
         let now = self.0.clock.now();
         if let Some(client) = request.client
-            && !self.0.client_generations.is_same_run(client, top_level, class, now)
+            && self.0.refreshes.of_request(client, top_level, class, now).is_none()
         {
             let revalidation = self.revalidate_for_client(top_level.clone(), request, now);
-            self.0.refreshes.revalidate_if_due(client, top_level.key_hash(), now, revalidation).await;
+            self.0.revalidations.revalidate_if_due(client, top_level.key_hash(), now, revalidation).await;
         }
     }
 
     /// Revalidates `top_level` in a separate task, and waits until the deadline unless upstream has just been silent.
     async fn revalidate_for_client(&self, top_level: Url, request: WaitingRequest<'_>, now: Timestamp) {
-        let is_unresponsive = self.0.refreshes.is_upstream_unresponsive(&top_level, now);
+        let is_unresponsive = self.0.revalidations.is_upstream_unresponsive(&top_level, now);
         let snapshots = self.clone();
         let mirror = request.named_mirror.cloned();
         let late_at = Instant::now() + timeouts::DEADLINE;
@@ -225,7 +266,7 @@ impl RepositorySnapshots {
                 pin!(snapshots.revalidate_top_level_on_mirror_of(&top_level, mirror.as_ref(), directives));
             let responded = timeout_at(late_at, &mut revalidation).await;
             let now = snapshots.0.clock.now();
-            snapshots.0.refreshes.record_revalidation_result(&top_level, responded == Ok(true), now);
+            snapshots.0.revalidations.record_revalidation_result(&top_level, responded == Ok(true), now);
             if responded.is_err() {
                 revalidation.await;
             }
@@ -270,16 +311,10 @@ impl RepositorySnapshots {
     /// Returns the name of the most recently requested configured repository whose top-level metadata this client has.
     pub(crate) fn repository_used_by_client(&self, client: ClientConnection) -> Option<String> {
         let views = self.0.generations.repository_views().into_iter();
-        let used = views.filter(|view| self.0.client_generations.get(client, &view.url).is_some());
+        let used = views.filter(|view| self.0.refreshes.of_address(client, &view.url).is_some());
         let repositories = used
             .filter_map(|used| Some((used.requested_at, self.0.repos.configured_name_for_url(&used.url)?.to_owned())));
         repositories.max().map(|(_, name)| name)
-    }
-
-    /// Returns whether the version of `top_level` that was last served to the address `client` has been replaced.
-    pub(crate) fn has_client_outdated_version(&self, client: IpAddr, top_level: &Url) -> bool {
-        let served = self.0.client_generations.version_for_address(client, top_level);
-        served.is_some_and(|served| self.0.generations.is_earlier_version(top_level, &served))
     }
 
     /// Waits briefly until the top-level metadata at `url` is cached, if it is small and still arriving. A client that has
@@ -295,13 +330,13 @@ impl RepositorySnapshots {
 
     /// Records that the client `to` has received the response for `url` that was prepared for `from`.
     pub(crate) fn copy_served_version(&self, url: &Url, from: ClientConnection, to: ClientConnection) {
-        self.0.client_generations.copy(url, from, to, self.0.clock.now());
+        self.0.refreshes.copy(url, from, to);
     }
 
     /// Records that `url` has just been revalidated for `client`, whose packages therefore need no further revalidation.
     pub(crate) async fn record_revalidation_for(&self, client: ClientConnection, url: &Url) {
         let now = self.0.clock.now();
-        self.0.refreshes.revalidate_if_due(client, url.key_hash(), now, async {}).await;
+        self.0.revalidations.revalidate_if_due(client, url.key_hash(), now, async {}).await;
     }
 
     /// Records that a client received or revalidated top-level metadata, because the client will next request the files
@@ -318,10 +353,14 @@ impl RepositorySnapshots {
         }
         let now = self.0.clock.now();
         self.0.generations.record_metadata_request(url, now);
-        let record_version = |object| self.0.client_generations.record(client, url, object, now);
+        let refresh = match top_level {
+            ServedMetadata::Stored(entry) if entry.key == fallback_key(url) => Refresh::Fallback(now),
+            ServedMetadata::Stored(_) => Refresh::Stored(now),
+            ServedMetadata::Partial(_) | ServedMetadata::PassedThrough => Refresh::Arriving(now),
+        };
+        self.0.refreshes.record(client, url, refresh);
         match top_level {
             ServedMetadata::Stored(entry) => {
-                record_version(Some(entry.object.0));
                 // Parse the metadata again if the stored result of parsing it has been lost from disk.
                 let Some(parse_job) = self.0.generations.reparse_job_if_parsed_form_lost(url, entry.object.0) else {
                     return;
@@ -335,7 +374,6 @@ impl RepositorySnapshots {
                 });
             }
             ServedMetadata::Partial(download) if !download.could_not_be_cached() => {
-                let record = self.0.client_generations.record_arriving(client, url, download.clone(), now);
                 let snapshots = self.clone();
                 let download = download.clone();
                 let top_level = url.clone();
@@ -343,7 +381,6 @@ impl RepositorySnapshots {
                 tasks::spawn("record served metadata", async move {
                     let _replacement = replacement;
                     download.wait_for_completion().await;
-                    record.settle();
                     if download.could_not_be_cached() {
                         snapshots.0.generations.remove_top_level_metadata(&top_level);
                     }
@@ -352,7 +389,6 @@ impl RepositorySnapshots {
             // The client gets metadata that the node has not cached and so cannot parse. Discard the parsed older
             // version, because its checksums may be outdated.
             ServedMetadata::Partial(_) | ServedMetadata::PassedThrough => {
-                record_version(None);
                 self.0.generations.remove_top_level_metadata(url);
             }
         }

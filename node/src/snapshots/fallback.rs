@@ -60,6 +60,6 @@ impl RepositorySnapshots {
     }
 }
 
-fn fallback_key(url: &Url) -> KeyHash {
+pub(super) fn fallback_key(url: &Url) -> KeyHash {
     KeyHash::of(format!("previous {url}").as_bytes())
 }

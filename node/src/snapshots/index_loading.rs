@@ -156,7 +156,7 @@ impl RepositorySnapshots {
     /// does not require the digest waits only for an index that is no larger than its package.
     pub(super) async fn load_index_that_lists(&self, url: &Url, request: WaitingRequest<'_>, demand: IndexDemand) {
         let generations = &self.0.generations;
-        if generations.listed_versions_after_parsing(url, &classify_url(url), |_| None).await.current.is_some() {
+        if generations.listed_versions_after_parsing(url, &classify_url(url)).await.current.is_some() {
             return;
         }
         let Some(first) = generations.unparsed_indexes_for_package(url).into_iter().next() else { return };

@@ -1,12 +1,12 @@
-//! Tracks which metadata each client has and which checksums that metadata lists, and decides when to serve the next
-//! version. `fetch/` does the downloading.
+//! Decides which version of a repository's metadata the node serves, and which checksums therefore apply to a request.
+//! `fetch/` does the downloading.
 //!
-//! A client that has fetched top-level metadata (`InRelease`, `repomd.xml`) goes on to request the files that this
-//! exact version lists. The top-level metadata and those files form one snapshot of the repository. This module
-//! identifies clients by connection and does not handle their HTTP requests.
+//! A client that has fetched top-level metadata (`InRelease`, `repomd.xml`) goes on to request the files that it lists.
+//! The top-level metadata and those files form one snapshot of the repository. This module does not know which snapshot
+//! a client has: where that matters, upstream decides. It does not handle HTTP requests.
 
 mod checksums;
-mod client_roots;
+mod clients;
 mod confirmations;
 mod fallback;
 mod imported;
@@ -41,7 +41,7 @@ use crate::fetch::{
     ResponseEvaluator, SharedOutcome, SourceFetcher, StoredCopies, UsableCopy,
 };
 use crate::mirror_lists::MirrorListRefresher;
-use crate::os::clock::{Clock, Timestamp};
+use crate::os::clock::Clock;
 use crate::repository::{
     KnownRepositories, KnownRepository, ListedFile, MetadataGenerations, TRACKED_REPOSITORIES_MAX, metalink, root,
 };
@@ -51,11 +51,11 @@ use crate::rules::packages::RequestDirectives;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
 use crate::upstream::{HostHealth, UplinkChecks, UpstreamClient};
-use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
+use clients::{ClientRefreshes, MetadataRevalidationLimiter};
 use signatures::read_metadata_into_memory;
 
 pub(crate) use checksums::{ChecksumMismatchDecision, ServedMetadata, WaitingRequest};
-pub use client_roots::ClientConnection;
+pub use clients::ClientConnection;
 pub use imported::imported_package_url;
 pub(crate) use signatures::SignatureOutcome;
 
@@ -65,8 +65,7 @@ const REMEMBERED_VALID_SIGNATURES_MAX: usize = 4096;
 /// Maximum number of concurrent signature verification processes.
 const CONCURRENT_SIGNATURE_CHECKS_MAX: usize = 2;
 
-/// Serves each client the package indexes and packages that match the version of the repository metadata that it
-/// received. Cheap to clone.
+/// Keeps the metadata of repositories current, and derives the requirements of requests from it. Cheap to clone.
 #[derive(Clone)]
 pub struct RepositorySnapshots(Arc<RepositorySnapshotsInner>);
 
@@ -98,8 +97,8 @@ struct RepositorySnapshotsInner {
     /// Without a refresher, the mirror lists in `repos` are used as they are.
     mirror_lists: Option<Arc<MirrorListRefresher>>,
 
-    client_generations: ClientMetadataVersions,
-    refreshes: MetadataRevalidationLimiter,
+    refreshes: ClientRefreshes,
+    revalidations: MetadataRevalidationLimiter,
     confirmations: confirmations::MirrorConfirmations,
     rechecks: rechecks::RecheckSchedule,
     index_load_attempts: index_loading::IndexLoadAttempts,
@@ -142,8 +141,8 @@ impl RepositorySnapshots {
             fetcher: fetch.fetcher.clone(),
             file_prefetcher: fetch.file_prefetcher.clone(),
             mirror_lists,
-            client_generations: ClientMetadataVersions::new(),
-            refreshes: MetadataRevalidationLimiter::new(),
+            refreshes: ClientRefreshes::new(),
+            revalidations: MetadataRevalidationLimiter::new(),
             confirmations: confirmations::MirrorConfirmations::default(),
             rechecks: rechecks::RecheckSchedule::new(),
             index_load_attempts: index_loading::IndexLoadAttempts::default(),

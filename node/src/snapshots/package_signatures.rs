@@ -69,24 +69,20 @@ impl RepositorySnapshots {
     }
 
     /// Returns the database that lists `package`, and the listed checksum. pacman reads the database only from its first
-    /// mirror, so that of `client` applies to a mirror whose own database is unknown.
+    /// mirror, so that of `client` applies to a mirror whose own database is unknown, unless the package was rebuilt.
     fn find_database_of_package(
         &self,
         package: &Url,
         client: Option<ClientConnection>,
     ) -> Option<(Url, ExpectedChecksum)> {
         let generations = &self.0.generations;
-        let listed = generations.listed_versions(package, &classify_url(package), |_| None);
+        let listed = generations.listed_versions(package, &classify_url(package));
         if let Some(found) = listed.top_level.zip(listed.current) {
             return Some(found);
         }
-        let client = client?;
-        generations.repository_views().into_iter().find_map(|view| {
-            let version = self.0.client_generations.get(client, &view.url)?;
-            let checksum =
-                generations.checksums_by_path_suffix(package, |url| (*url == view.url).then_some(version)).pop()?;
-            Some((view.url, checksum))
-        })
+        let mut listings = self.checksums_by_path(package, client?).into_iter();
+        let (database, checksum) = listings.next()?;
+        listings.all(|(other, listed)| other != database || listed == checksum).then_some((database, checksum))
     }
 
     async fn cache_as_substitute(&self, entry: &Arc<CacheEntry>, substitute: Url) {

@@ -14,12 +14,12 @@ use http::HeaderMap;
 use super::RepositorySnapshots;
 use super::signatures::read_metadata_into_memory;
 use crate::content::{Digest, KeyHash, Url};
-use crate::family::pdiff::{ListedPatch, PatchList, locate_patch_list, locate_patched_index};
+use crate::family::pdiff::{ListedPatch, PatchList, locate_patched_index};
 use crate::family::{ContentClass, classify_url};
 use crate::fetch::FetchRequest;
 use crate::os::tasks;
 use crate::repository::patching::{PATCH_BYTES_MAX, apply_patches};
-use crate::repository::{ClientGeneration, ExpectedChecksum, ListedFile};
+use crate::repository::{ExpectedChecksum, ListedFile};
 use crate::rules::packages;
 use crate::store::{Blob, CacheEntry, NewObjectMetadata, PartialObject, WritePurpose};
 
@@ -32,17 +32,15 @@ const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 const SEARCHED_LIST_BYTES_MAX: u64 = 256 * 1024;
 
 impl RepositorySnapshots {
-    /// If `url` is a patch, returns its checksum in the cached list of the generation that the client is known to have.
+    /// Returns the checksum of the patch `name` in the cached list that has the checksum `list`.
     pub(super) async fn checksum_of_patch(
         &self,
-        url: &Url,
-        client_generation: impl Fn(&Url) -> Option<ClientGeneration>,
+        list_url: &Url,
+        list: Option<ExpectedChecksum>,
+        name: &str,
     ) -> Option<ExpectedChecksum> {
-        let (list_url, name) = locate_patch_list(url)?;
-        let classification = classify_url(&list_url);
-        let listed = self.0.generations.listed_versions(&list_url, &classification, client_generation);
-        let expected = classification.expected_content().with_checksum(&listed.for_client?);
-        let entry = self.0.copies.find_cached_entry(&list_url, &expected).await?;
+        let expected = classify_url(list_url).expected_content().with_checksum(&list?);
+        let entry = self.0.copies.find_cached_entry(list_url, &expected).await?;
         if entry.size > SEARCHED_LIST_BYTES_MAX {
             return None;
         }

@@ -123,7 +123,7 @@ impl RepositorySnapshots {
         if !is_unparsable && root::is_own_package_index(url) {
             return false;
         }
-        let is_repeated = self.0.client_generations.get(client, url) == Some(object);
+        let is_repeated = self.0.refreshes.of_address(client, url).is_some_and(|it| !it.precedes(cached));
         // A small file is often unsigned, so that a client accepts it despite damage.
         let is_proven = cached.size > SMALL_FILE_BYTES_MAX && self.0.rechecks.accepted.get(&object).is_some();
         let may_have_failed = is_repeated && is_package_manager && !is_proven;

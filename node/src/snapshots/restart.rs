@@ -1,6 +1,6 @@
 //! Keeps two records across a restart.
 //!
-//! * Which metadata each address has. A client can name a new mirror for each package, and only that record then shows
+//! * Which repositories each address uses. A client can name a new mirror for each package, and only that record then shows
 //!   which cached package it needs.
 //! * When the stale metadata of an unreachable host is last served, so that a restart does not begin a new period.
 //!
@@ -8,23 +8,29 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
 use super::RepositorySnapshots;
+use crate::content::KeyHash;
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 
-const VERSIONS_FILE_NAME: &str = "client-versions";
+const REPOSITORIES_FILE_NAME: &str = "client-versions";
 const STALE_PERIOD_FILE_NAME: &str = "stale-period";
 
 /// This is more than a full table needs.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
+/// An address and the key of its top-level metadata. The last field is unused, and keeps the released file format.
+type RepositoryRecord = (IpAddr, KeyHash, [u8; 32]);
+
 impl RepositorySnapshots {
     pub async fn save_for_restart(&self, state_dir: &Path) {
-        save(state_dir.join(VERSIONS_FILE_NAME), self.0.client_generations.versions_by_address()).await;
+        let records = self.0.refreshes.repositories_by_address().map(|(address, key)| (address, key, [0; 32]));
+        save(state_dir.join(REPOSITORIES_FILE_NAME), records.collect::<Vec<RepositoryRecord>>()).await;
         if let Some(period) = self.0.host_health.stale_period() {
             save(state_dir.join(STALE_PERIOD_FILE_NAME), period).await;
         }
@@ -32,8 +38,10 @@ impl RepositorySnapshots {
 
     /// Loads and deletes the files. Without them, some cached packages may be downloaded again.
     pub async fn load_after_restart(&self, state_dir: &Path) {
-        if let Some(bytes) = take(state_dir.join(VERSIONS_FILE_NAME)).await {
-            self.0.client_generations.restore(postcard::from_bytes(&bytes).unwrap_or_default());
+        if let Some(bytes) = take(state_dir.join(REPOSITORIES_FILE_NAME)).await {
+            for (address, key, _) in postcard::from_bytes::<Vec<RepositoryRecord>>(&bytes).unwrap_or_default() {
+                self.0.refreshes.restore(address, key);
+            }
         }
         if let Some(bytes) = take(state_dir.join(STALE_PERIOD_FILE_NAME)).await {
             self.0.host_health.restore_stale_period(postcard::from_bytes(&bytes).ok());

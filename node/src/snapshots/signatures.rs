@@ -1,14 +1,15 @@
 //! Handles the signatures of top-level metadata. If a repository has a keyring, only metadata signed by one of the
 //! keyring's keys is served.
 //!
-//! A detached signature is cached under a key derived from the content that it signs, so each client gets the signature
-//! that matches its own version of the metadata.
+//! A detached signature is cached under a key derived from the content that it signs, so the current metadata and the
+//! fallback for outages each have their own.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use http::{Method, StatusCode};
 
+use super::clients::Refresh;
 use super::{ClientConnection, RepositorySnapshots};
 use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::{ContentClass, is_html};
@@ -18,7 +19,7 @@ use crate::fetch::{
 };
 use crate::os::tasks;
 use crate::repository::signature::{MetadataSignature, verify_metadata_signature};
-use crate::repository::{ClientGeneration, ContentId, root};
+use crate::repository::{ContentId, root};
 use crate::rules::copies::{UpstreamResult, judge};
 use crate::rules::packages;
 use crate::rules::supplier::find_supplier;
@@ -28,7 +29,7 @@ use crate::upstream::Request;
 
 /// The result of a request for a detached signature.
 pub(crate) enum SignatureOutcome {
-    /// The cached signature of the client's version of the metadata.
+    /// The cached signature of the stored metadata.
     Paired(Arc<CacheEntry>, UpstreamResult, Outcome),
     Fetched(SharedOutcome),
 }
@@ -53,7 +54,7 @@ impl RepositorySnapshots {
             if keyring.is_none() && cached_signature.is_none() {
                 return Ok(());
             }
-            // Keep the previous signature for clients that still have the previous metadata.
+            // Keep the previous signature for the fallback.
             if let (Some(cached_signature), Some(old)) =
                 (cached_signature, self.0.generations.current_metadata_hash(url))
             {
@@ -185,9 +186,9 @@ impl RepositorySnapshots {
         Ok(())
     }
 
-    /// Returns the detached signature that matches the client's version of the metadata at `top_level`, if that version
-    /// is known. The signature of the current version is revalidated with `fetch`, because upstream may publish it
-    /// late, replace it or delete it. The signature of an older version is served from the cache.
+    /// Returns the detached signature of the stored metadata at `top_level`, unless that has been replaced during the
+    /// client's refresh. The signature is revalidated with `fetch`, because upstream may publish it late, replace it or
+    /// delete it. That of the fallback for outages is served from the cache.
     pub(crate) async fn find_signature(
         &self,
         top_level: &Url,
@@ -197,21 +198,14 @@ impl RepositorySnapshots {
         use SignatureOutcome::{Fetched, Paired};
         let store = &self.0.store;
         let url = fetch.url.clone();
-        let generations = &self.0.generations;
-        let mut current = generations.current_metadata_hash(top_level);
-        if generations.is_being_replaced(top_level) {
-            current = None;
-        }
         let class = ContentClass::MutableMetadata;
-        let now = self.0.clock.now();
-        let object = match client.and_then(|it| self.0.client_generations.generation(it, top_level, class, now)) {
-            Some(ClientGeneration::Known(object)) => object,
-            Some(ClientGeneration::Guessed(_)) | None => current?,
-        };
+        let refresh = client.and_then(|it| self.0.refreshes.of_request(it, top_level, class, self.0.clock.now()));
+        let metadata = self.top_level_of_refresh(top_level, refresh).await?;
+        let object = metadata.object.0;
         let paired = self.cached_signature(&object, &url).await;
         let is_fresh = |paired| judge(&fetch.needed, facts_of_entry(paired)).permit().is_some();
         match &paired {
-            Some(paired) if current != Some(object) || is_fresh(paired) => {
+            Some(paired) if matches!(refresh, Some(Refresh::Fallback(_))) || is_fresh(paired) => {
                 return Some(Paired(paired.clone(), UpstreamResult::Unconfirmed, Outcome::Hit));
             }
             Some(_) => self.0.telemetry.count_revalidation(),
@@ -219,12 +213,11 @@ impl RepositorySnapshots {
             None => {}
         }
         let cached_at = async |url: &Url| store.lookup(url.key_hash()).await.unwrap_or_default();
-        let metadata = cached_at(top_level).await.filter(|metadata| metadata.object.0 == object);
         let cached = if paired.is_some() { paired.clone() } else { cached_at(&url).await };
         let mut fetch = FetchRequest { cached, ..fetch };
         // Other mirrors may have another version of the metadata, so try its supplier first.
         let mirrors = metadata_urls(&fetch);
-        if let Some(supplier) = metadata.as_ref().and_then(|metadata| find_supplier(&metadata.head.headers, &mirrors)) {
+        if let Some(supplier) = find_supplier(&metadata.head.headers, &mirrors) {
             fetch.sources.sort_by_key(|source| !source.as_str().starts_with(supplier.as_str()));
         }
         let SharedOutcome { outcome, has_joined } = self.fetch(fetch.clone()).await;
@@ -237,7 +230,7 @@ impl RepositorySnapshots {
             let belongs = if paired.as_ref().is_some_and(|paired| paired.object == candidate.object) {
                 Some(true)
             } else {
-                self.signature_belongs_to_metadata(&candidate, &fetch, &object, metadata.as_ref()).await
+                self.signature_belongs_to_metadata(&candidate, &fetch, &metadata).await
             };
             match belongs {
                 Some(true) => {
@@ -258,8 +251,7 @@ impl RepositorySnapshots {
         if paired.is_some()
             && matches!(&outcome, FetchOutcome::SmallResponse(response) if response.status.is_client_error())
             && !self.checks_signature_of(top_level)
-            && self.upstream_serves_metadata(&fetch, metadata_urls(&fetch), &object, metadata.as_ref()).await
-                == Some(true)
+            && self.upstream_serves_metadata(&fetch, metadata_urls(&fetch), &metadata).await == Some(true)
         {
             let _ = store.remove(signature_cache_key(&object)).await;
             return Some(Fetched(SharedOutcome { outcome, has_joined }));
@@ -276,23 +268,19 @@ impl RepositorySnapshots {
         })
     }
 
-    /// Returns whether the signature that `fetch` has just obtained belongs to the metadata `object`, which may be
-    /// cached as `metadata`. Without a keyring, it does if upstream still serves that metadata. Returns `None` if
-    /// upstream does not respond.
+    /// Returns whether the signature that `fetch` has just obtained belongs to `metadata`. Without a keyring, it does if
+    /// upstream still serves that metadata. Returns `None` if upstream does not respond.
     async fn signature_belongs_to_metadata(
         &self,
         signature: &Arc<CacheEntry>,
         fetch: &FetchRequest,
-        object: &ContentId,
-        metadata: Option<&Arc<CacheEntry>>,
+        metadata: &Arc<CacheEntry>,
     ) -> Option<bool> {
-        if let Some(metadata) = metadata
-            && let Some(keyring) = self.0.planner.keyring_for(&metadata.url)
-        {
+        if let Some(keyring) = self.0.planner.keyring_for(&metadata.url) {
             let bytes = read_metadata_into_memory(&self.0.store, signature).await.ok();
             return Some(self.verify_signature(keyring, metadata, bytes).await.is_ok());
         }
-        self.upstream_serves_metadata(fetch, metadata_urls(fetch), object, metadata).await
+        self.upstream_serves_metadata(fetch, metadata_urls(fetch), metadata).await
     }
 
     /// Returns the cache key of the current signature, if `url` is the signature of top-level metadata.

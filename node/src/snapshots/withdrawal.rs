@@ -9,7 +9,6 @@ use http::{Method, StatusCode};
 use super::RepositorySnapshots;
 use crate::content::Url;
 use crate::fetch::{FetchRequest, MetadataSource};
-use crate::repository::ContentId;
 use crate::rules::version::{conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
 use crate::store::CacheEntry;
 
@@ -38,8 +37,7 @@ impl RepositorySnapshots {
             return false;
         }
         // The supplier's name can resolve to several servers, one of which may lag.
-        let query =
-            |mirror: &Url| self.upstream_serves_metadata(fetch, vec![mirror.clone()], &cached.object.0, Some(cached));
+        let query = |mirror: &Url| self.upstream_serves_metadata(fetch, vec![mirror.clone()], cached);
         let others = fetch.sources.iter().filter(|mirror| *mirror != supplier).take(OTHER_MIRRORS_QUERIED_MAX);
         let (at_supplier, at_others) = tokio::join!(query(supplier), join_all(others.map(query)));
         if at_supplier == Some(true) || at_others.contains(&Some(true)) {
@@ -50,19 +48,18 @@ impl RepositorySnapshots {
         is_withdrawn || has_long_been_older()
     }
 
-    /// Returns whether the first of `sources` that responds serves the metadata `object`, which may be cached as
-    /// `metadata`. Returns `None` if upstream does not respond with any version.
+    /// Returns whether the first of `sources` that responds serves `metadata`. Returns `None` if upstream does not
+    /// respond with any version.
     pub(super) async fn upstream_serves_metadata(
         &self,
         fetch: &FetchRequest,
         sources: Vec<Url>,
-        object: &ContentId,
-        metadata: Option<&Arc<CacheEntry>>,
+        metadata: &CacheEntry,
     ) -> Option<bool> {
         // An ordinary revalidation would also accept the confirmation of a peer, a metalink or another mirror.
         let mut check = FetchRequest { sources, ..fetch.clone() };
         // A date proves nothing, because many servers also respond with 304 if their version is older.
-        let cached_headers = metadata.map(|metadata| &metadata.head.headers).filter(|it| has_reliable_etag(it));
+        let cached_headers = Some(&metadata.head.headers).filter(|it| has_reliable_etag(it));
         check.headers.extend(cached_headers.map(conditional_headers).unwrap_or_default());
         let compare = async {
             let (mut response, _) = self.0.mirror_client.first_mirror_response(&check, &Method::GET).await.ok()?;
@@ -75,7 +72,7 @@ impl RepositorySnapshots {
                     while let Some(chunk) = response.body.next_chunk().await.ok()? {
                         hasher.update(&chunk);
                     }
-                    Some(hasher.finalize().as_bytes() == object)
+                    Some(*hasher.finalize().as_bytes() == metadata.object.0)
                 }
                 _ => None,
             }

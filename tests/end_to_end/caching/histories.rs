@@ -1,5 +1,5 @@
 //! Plays short histories of a repository, in each of which a node has once served a client worse than no cache. Every
-//! request comes on a new connection, so the node knows only what the client's address has received.
+//! request comes on a new connection.
 
 use imirror_tests::http::{Connection, Response};
 use imirror_tests::metadata::{
@@ -159,15 +159,13 @@ fn half_synced_mirror_decides_between_two_listed_builds() {
 }
 
 #[test]
-fn metadata_of_the_address_selects_a_build_only_if_upstream_lacks_the_package() {
+fn upstream_decides_about_a_package_that_only_earlier_metadata_lists() {
     let history = History::start(1);
     history.refresh();
     assert_eq!(history.install(0, &[]), Some(1));
     history.publish(2, 2);
     publish_deb_repository(&history.mirror, 3, &[("other", b"another package")]);
     assert_eq!(history.install(0, &[]), Some(2));
-    history.mirror.remove(&history.path);
-    assert_eq!(history.install(0, &[]), Some(1));
 }
 
 #[test]

@@ -126,18 +126,6 @@ fn machine_that_requests_an_unverified_package_again_gets_a_new_download_until_t
 }
 
 #[test]
-fn update_is_reported_to_a_hook_until_its_client_has_received_it() {
-    let (origin, node) = start_on_first_day();
-    let path = format!("/-/freshness/{}{RELEASE_PATH}", origin.address());
-    let freshness = || node.request("GET", &path, &node.address(), &[]).body;
-    publish(&origin, 2);
-    node.wait_for(|| freshness() == b"updated\n");
-    assert_eq!(freshness(), b"updated\n");
-    assert!(serves_current(&node, &origin, RELEASE_PATH));
-    assert_eq!(freshness(), b"current\n");
-}
-
-#[test]
 fn outage_serves_the_last_generation_whose_index_has_arrived() {
     for last_complete_day in [1, 2, 5] {
         let (origin, mut node) = start_on_first_day();

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::http::{Connection, Response};
+use imirror_tests::http::Response;
 use imirror_tests::metadata::{publish_arch_repository, repomd_xml};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
@@ -231,33 +231,28 @@ fn metadata_is_verified_against_its_detached_signature() {
 }
 
 #[test]
-#[ignore = "needs gpg"]
-fn client_gets_the_signature_that_matches_its_metadata() {
-    let key = SigningKey::new();
+fn outage_serves_the_signature_and_the_index_of_the_previous_metadata_until_the_new_index_is_cached() {
     let origin = Origin::start();
-    let index = "<metadata packages=\"0\"></metadata>".to_owned();
-    let repomd = |day: u8| repomd_xml(Some(day), "repodata/primary.xml", index.as_bytes());
-    let signature_path = format!("{REPOMD_PATH}.asc");
+    let paths = [REPOMD_PATH, &format!("{REPOMD_PATH}.asc"), "/d/repodata/primary.xml"];
     let publish = |day: u8| {
-        publish_file(&origin, "/d/repodata/primary.xml", 1, index.clone());
-        publish_file(&origin, &signature_path, day, key.sign_detached(&repomd(day)));
-        publish_file(&origin, REPOMD_PATH, day, repomd(day));
+        let index = format!("<metadata packages=\"0\"><!-- {day} --></metadata>");
+        let files = [repomd_xml(Some(day), "repodata/primary.xml", index.as_bytes()), format!("of {day}"), index];
+        paths.iter().zip(&files).for_each(|(path, body)| publish_file(&origin, path, day, body.clone()));
+        files.map(String::into_bytes)
     };
-    publish(1);
-    let node = Node::start(&[origin.address()], "");
-    let get_on = |connection: &mut Connection, path: &str| {
-        let host = origin.address();
-        connection
-            .send(&format!("GET http://{host}{path} HTTP/1.1\r\nHost: {host}\r\nCache-Control: max-age=0\r\n\r\n"));
-        connection.read_response(false).unwrap().body
-    };
-    let mut clients = [Connection::open(&node.address()), Connection::open(&node.address())];
-    assert_eq!(get_on(&mut clients[0], REPOMD_PATH), repomd(1).into_bytes());
-    let signature = get_on(&mut clients[0], &signature_path);
-    publish(2);
-    assert_eq!(get_on(&mut clients[1], REPOMD_PATH), repomd(2).into_bytes());
-    assert_eq!(get_on(&mut clients[1], &signature_path), published_body(&origin, &signature_path));
-    assert_eq!(get_on(&mut clients[0], &signature_path), signature, "this client has the first version");
+    let node = Node::start(&[origin.address()], "[freshness]\nalways_serve_stale = true");
+    let first = publish(1);
+    assert_eq!(paths.map(|path| get(&node, &origin, path).body), first);
+    node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
+    let second = publish(2);
+    assert_eq!(get(&node, &origin, REPOMD_PATH).body, second[0]);
+
+    origin.set_down(true);
+    let get_kept = |path| node.get(&format!("/-/kept/1/{}/-file-{path}", origin.address())).body;
+    assert_eq!(paths.map(get_kept), first);
+    assert_eq!(paths.map(|path| get(&node, &origin, path).body), first);
+    origin.set_down(false);
+    node.wait_for(|| paths.map(|path| get(&node, &origin, path).body) == second);
 }
 
 #[test]

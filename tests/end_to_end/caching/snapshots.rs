@@ -1,12 +1,10 @@
-//! Tests that a client gets a consistent generation of a repository (top-level metadata and the files that it lists)
-//! while the mirrors change.
+//! Tests which generation of a repository (top-level metadata and the files that it lists) a client gets while the mirrors
+//! change.
 
 use std::process::Command;
 
 use imirror_tests::http::{Connection, Response};
-use imirror_tests::metadata::{
-    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository,
-};
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, publish_deb_repository};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
@@ -48,62 +46,26 @@ impl Client {
 }
 
 #[test]
-fn client_gets_the_index_that_matches_its_metadata() {
-    let origin = Origin::start();
-    let first = pseudo_random_bytes(1, 50_000);
-    let second = pseudo_random_bytes(2, 50_000);
-    publish_deb_repository(&origin, 1, &[("hello", &first)]);
-    let node = Node::start(&[origin.address()], "");
-    let mut slow = Client::connect(&node);
-    let mut quick = Client::connect(&node);
-    let (digest, _) = quick.get_release(&origin);
-    quick.get_packages(&origin, &digest);
-    let (digest, day) = slow.get_release(&origin);
-    assert_eq!(day, 1);
-
-    publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    let (newer, day) = quick.get_release(&origin);
-    assert_eq!(day, 2);
-    assert_eq!(quick.get_packages(&origin, &newer), sha256_hex(&second));
-    assert!(quick.get(&origin, &pool_path("hello")).body == second);
-    assert_eq!(slow.get_packages(&origin, &digest), sha256_hex(&first), "the old index is still served to its client");
-    let (newest, _) = slow.get_release(&origin);
-    assert_eq!(newest, newer);
-    assert_eq!(slow.get_packages(&origin, &newest), sha256_hex(&second));
-}
-
-#[test]
-fn clients_with_different_metadata_each_get_their_own_build_of_a_hot_package() {
-    let origin = Origin::start();
-    let first = pseudo_random_bytes(1, 50_000);
-    let second = pseudo_random_bytes(2, 50_000);
-    publish_deb_repository(&origin, 1, &[("hello", &first)]);
-    let node = Node::start(&[origin.address()], "");
-    let mut slow = Client::connect(&node);
-    let mut quick = Client::connect(&node);
-    for client in [&mut slow, &mut quick] {
-        let (digest, _) = client.get_release(&origin);
-        client.get_packages(&origin, &digest);
-    }
-    let get_package = |client: &mut Client| {
-        client.0.send(&format!(
-            "GET {} HTTP/1.1\r\nHost: {}\r\n\r\n",
-            origin.url(&pool_path("hello")),
-            origin.address()
-        ));
-        client.0.read_response(false).expect("a response").body
+fn hooks_mirror_decides_about_index_and_signature_if_the_node_switches_during_its_refresh() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let config = format!("[repos.lab]\nupstreams = {:?}\n", mirrors.each_ref().map(|mirror| mirror.url("/d")));
+    let node = Node::start(&mirrors.each_ref().map(Origin::address), &config);
+    let [release, signature] = ["Release", "Release.gpg"].map(|name| RELEASE_PATH.replace("InRelease", name));
+    let publish = |mirror: &Origin, day: u8| {
+        publish_deb_repository(mirror, day, &[("hello", &[day])]);
+        mirror.put(&release, mirror.page(RELEASE_PATH));
+        mirror.put(&signature, Page::new(vec![day; 100]).with_last_modified(&format!("{} GMT", http_date(day))));
     };
-    assert!(get_package(&mut slow) == first);
-    publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    let (digest, _) = quick.get_release(&origin);
-    quick.get_packages(&origin, &digest);
-    // Repeat the requests, so that the node's shortcut for repeated hits (the fast path) is tested too.
-    for _ in 0..3 {
-        assert!(get_package(&mut slow) == first && get_package(&mut quick) == second);
-    }
-    for _ in 0..3 {
-        assert!(get_package(&mut quick) == second && get_package(&mut slow) == first);
-    }
+    let assert_gets_own = |run: usize, path: &str| {
+        let url = format!("/-/live/command-{run}/{}{path}", mirrors[run].address());
+        assert_eq!(node.get(&url).body, *mirrors[run].page(path).body, "{url}");
+    };
+    mirrors.iter().for_each(|mirror| publish(mirror, 1));
+    [&release, &signature, PACKAGES_PATH, &release].into_iter().for_each(|path| assert_gets_own(0, path));
+
+    publish(&mirrors[1], 2);
+    [&release, &signature, PACKAGES_PATH].into_iter().for_each(|path| assert_gets_own(1, path));
+    [&signature, PACKAGES_PATH].into_iter().for_each(|path| assert_gets_own(0, path));
 }
 
 #[test]
@@ -178,29 +140,6 @@ fn new_client_gets_updated_repository(node: &Node, origin: &Origin, hello: &[u8]
     let mut client = Client::connect(node);
     let (digest, day) = client.get_release(origin);
     day == 2 && client.get_packages(origin, &digest) == sha256_hex(hello)
-}
-
-#[test]
-fn client_keeps_its_metadata_version_after_a_304_and_a_later_head_request() {
-    let origin = Origin::start();
-    let first = pseudo_random_bytes(1, 50_000);
-    let second = pseudo_random_bytes(2, 50_000);
-    publish_deb_repository(&origin, 1, &[("hello", &first)]);
-    let node = Node::start(&[origin.address()], "");
-    let mut slow = Client::connect(&node);
-    let (old, _) = slow.get_release(&origin);
-    slow.get_packages(&origin, &old);
-    let mut request_release = |method: &str, header: &str| {
-        let request = format!("{method} {} HTTP/1.1\r\nHost: {}\r\n", origin.url(RELEASE_PATH), origin.address());
-        slow.0.send(&format!("{request}{header}\r\n\r\n"));
-        slow.0.read_response(true).expect("a response").status
-    };
-    // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
-    assert_eq!(request_release("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
-    publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    assert!(new_client_gets_updated_repository(&node, &origin, &second));
-    assert_eq!(request_release("HEAD", "Accept: */*"), 200);
-    assert_eq!(slow.get_packages(&origin, &old), sha256_hex(&first), "the client still has the first generation");
 }
 
 #[test]

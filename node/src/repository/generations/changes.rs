@@ -77,7 +77,7 @@ impl MetadataGenerations {
     pub fn files_changed_since(&self, url: &Url, object: &ContentId) -> Option<Vec<ChangedFile>> {
         let state = self.read_state();
         let top_level = state.top_level_metadata(url)?;
-        let old = &top_level.generation_with_hash(Some(*object))?.listing;
+        let old = &top_level.generation_with_hash(*object)?.listing;
         let new = &top_level.generations.first()?.listing;
         (old.published <= new.published).then(|| top_level.changes(old, new))
     }

@@ -8,51 +8,38 @@ use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 use crate::rules::listed_versions::ListedVersions;
 
-/// The version of top-level metadata that a client has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientGeneration {
-    Known(ContentId),
-    /// The client's address has last received this version.
-    Guessed(ContentId),
-}
-
 /// One checksum that one generation lists for the file.
 struct Listing {
     checksum: ExpectedChecksum,
     top_level: Url,
     arrived_at: Timestamp,
     is_current: bool,
-    /// Set if the client has this generation.
-    client: Option<ClientGeneration>,
 }
 
 impl MetadataGenerations {
-    /// Like [`Self::listed_versions`], but first waits briefly for metadata that is being parsed, unless the client's
-    /// own generation lists the file.
-    pub async fn listed_versions_after_parsing(
-        &self,
-        url: &Url,
-        classification: &UrlClassification,
-        client_generation: impl Fn(&Url) -> Option<ClientGeneration>,
-    ) -> ListedVersions {
-        let may_be_listed = classification.digest.is_none() || classification.class != ContentClass::Package;
-        let is_parsing = may_be_listed && self.wait_limit_for_parsing(url).is_some();
-        let listed = self.listed_versions(url, classification, &client_generation);
-        if !is_parsing || listed.for_client.is_some() {
-            return listed;
+    /// Like [`Self::listed_versions`], but first waits briefly for metadata that is being parsed.
+    pub async fn listed_versions_after_parsing(&self, url: &Url, classification: &UrlClassification) -> ListedVersions {
+        if classification.digest.is_none() || classification.class != ContentClass::Package {
+            self.wait_for_parsing(url).await;
         }
-        self.wait_for_parsing(url).await;
-        self.listed_versions(url, classification, client_generation)
+        self.listed_versions(url, classification)
     }
 
-    /// Returns what the metadata lists for `url`. `client_generation` maps the URL of top-level metadata to the version
-    /// that the client has.
-    pub fn listed_versions(
+    /// Returns the checksum that the retained version `object` of top-level metadata lists for `url`.
+    pub fn checksum_in_version(
         &self,
         url: &Url,
         classification: &UrlClassification,
-        client_generation: impl Fn(&Url) -> Option<ClientGeneration>,
-    ) -> ListedVersions {
+        object: ContentId,
+    ) -> Option<ExpectedChecksum> {
+        self.find_in_repositories(url, |_, top_level, path| {
+            let generation = top_level.generation_with_hash(object)?;
+            agreed_checksum(generation.checksums_for_file(top_level, path, classification).iter())
+        })
+    }
+
+    /// Returns what the metadata lists for `url`.
+    pub fn listed_versions(&self, url: &Url, classification: &UrlClassification) -> ListedVersions {
         let mut listed = ListedVersions { change_count: self.checksum_change_count(), ..ListedVersions::default() };
         let state = self.read_state();
         let repositories = state.repositories_containing(url).flat_map(|(_, top_levels)| top_levels.values());
@@ -61,11 +48,8 @@ impl MetadataGenerations {
             listed.is_being_replaced |= current.is_being_replaced();
         }
         let listings = state.find_all_in_repositories(url, |top_level_url, top_level, path| {
-            let client = client_generation(top_level_url);
             let mut listings = Vec::new();
             for (age, generation) in top_level.generations.iter().enumerate() {
-                let client = client
-                    .filter(|(ClientGeneration::Known(it) | ClientGeneration::Guessed(it))| *it == generation.object);
                 let is_current = age == 0 && !generation.is_being_replaced();
                 listings.extend(generation.checksums_for_file(top_level, path, classification).into_iter().map(
                     |checksum| Listing {
@@ -73,19 +57,14 @@ impl MetadataGenerations {
                         top_level: top_level_url.clone(),
                         arrived_at: generation.since,
                         is_current,
-                        client,
                     },
                 ));
             }
             Some(listings).filter(|listings| !listings.is_empty())
         });
         let listings: Vec<Listing> = listings.into_iter().flatten().flatten().collect();
-        let agreed = |is_wanted: fn(&Listing) -> bool| {
-            agreed_checksum(listings.iter().filter(|listing| is_wanted(listing)).map(|listing| &listing.checksum))
-        };
-        listed.for_client = agreed(|listing| matches!(listing.client, Some(ClientGeneration::Known(_))));
-        listed.guess = agreed(|listing| matches!(listing.client, Some(ClientGeneration::Guessed(_))));
-        listed.current = agreed(|listing| listing.is_current).or_else(|| self.checksum_from_python_index_page(url));
+        let current = listings.iter().filter(|listing| listing.is_current).map(|listing| &listing.checksum);
+        listed.current = agreed_checksum(current).or_else(|| self.checksum_from_python_index_page(url));
         listed.is_disputed = listed.current.is_none() && listings.iter().any(|listing| listing.is_current);
         listed.top_level = listings.iter().find(|it| it.is_current).or(listings.first()).map(|it| it.top_level.clone());
         listed.retained = listings.into_iter().map(|listing| (listing.checksum, listing.arrived_at)).collect();

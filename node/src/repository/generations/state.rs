@@ -443,8 +443,7 @@ impl TopLevelMetadata {
     }
 
     /// Returns the version of this top-level metadata that has the hash `object`, if that version is still retained.
-    pub(super) fn generation_with_hash(&self, object: Option<ContentId>) -> Option<&MetadataGeneration> {
-        let object = object?;
+    pub(super) fn generation_with_hash(&self, object: ContentId) -> Option<&MetadataGeneration> {
         self.generations.iter().find(|generation| generation.object == object)
     }
 

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::MetadataGenerations;
 use super::state::MetadataGeneration;
-use super::{ContentId, MetadataGenerations};
 use crate::content::Url;
 
-/// While this value exists, the checksums of a generation apply only to clients that are known to have that generation.
+/// While this value exists, the checksums of a generation do not count as current.
 pub struct PendingReplacement {
     _shared_with_generation: Arc<()>,
 }
@@ -40,14 +40,6 @@ impl MetadataGenerations {
         let state = self.read_state();
         let current = state.top_level_metadata(url).and_then(|top_level| top_level.generations.first());
         current.is_some_and(MetadataGeneration::is_being_replaced)
-    }
-
-    /// Returns whether `object` is a retained version of the top-level metadata at `url`, but not the current one.
-    pub fn is_earlier_version(&self, url: &Url, object: &ContentId) -> bool {
-        let state = self.read_state();
-        state
-            .top_level_metadata(url)
-            .is_some_and(|top_level| top_level.generations[1..].iter().any(|it| it.object == *object))
     }
 
     /// Returns whether a repository that may contain `url` has a package index of which only an earlier version has

@@ -49,11 +49,11 @@ fn parse_release_and_index(generations: &Arc<MetadataGenerations>, top_level: &s
 }
 
 fn listed_versions(generations: &MetadataGenerations, url: &str) -> ListedVersions {
-    generations.listed_versions(&parse_url(url), &classify_url(&parse_url(url)), |_| None)
+    generations.listed_versions(&parse_url(url), &classify_url(&parse_url(url)))
 }
 
 async fn checksum_after_parsing(generations: &MetadataGenerations, url: &Url) -> Option<ExpectedChecksum> {
-    generations.listed_versions_after_parsing(url, &classify_url(url), |_| None).await.current
+    generations.listed_versions_after_parsing(url, &classify_url(url)).await.current
 }
 
 fn size_listed_in_metadata(generations: &MetadataGenerations, url: &str) -> Option<u64> {
@@ -109,14 +109,11 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     );
     let served_top_level = *blake3::hash(build_release_file(1, &first).as_bytes()).as_bytes();
     let list_url = parse_url(package_index);
-    let client_generation =
-        |top_level: &Url| (*top_level == parse_url(RELEASE_URL)).then_some(ClientGeneration::Known(served_top_level));
-    let client_checksum =
-        generations.listed_versions(&list_url, &classify_url(&list_url), client_generation).for_client;
+    let client_checksum = generations.checksum_in_version(&list_url, &classify_url(&list_url), served_top_level);
     assert_eq!(
         client_checksum.and_then(|checksum| checksum.size),
         Some(first.len() as u64),
-        "a client of the first generation still gets its index"
+        "the first generation still lists its index"
     );
     assert!(
         generations.is_listed_in_retained_metadata(&parse_url(old))
@@ -441,9 +438,8 @@ async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     let job = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
     let package_index = parse_url("http://a.example.org/d/dists/s/main/binary-amd64/Packages");
     let classification = classify_url(&package_index);
-    let client_checksum = generations
-        .listed_versions_after_parsing(&package_index, &classification, |_| Some(ClientGeneration::Known(object)))
-        .map(|listed| listed.for_client);
+    let client_checksum =
+        generations.listed_versions_after_parsing(&package_index, &classification).map(|listed| listed.current);
     let parse = async {
         tokio::time::sleep(2 * INDEX_PARSE_WAIT_MAX).await;
         job.run(text.as_bytes(), Timestamp(2)).unwrap()

@@ -131,8 +131,7 @@ fn crowd_shares_the_confirmation_of_metadata_that_has_just_begun_to_arrive() {
 #[test]
 fn current_checksum_of_changed_content_is_certain_except_for_packages_and_siblings() {
     let retained = vec![(checksum(2), NOW), (checksum(1), NOW)];
-    let listed =
-        ListedVersions { guess: Some(checksum(1)), current: Some(checksum(2)), retained, ..Default::default() };
+    let listed = ListedVersions { current: Some(checksum(2)), retained, ..Default::default() };
     for (path, directives, is_certain) in [
         (PACKAGE, RequestDirectives::default(), false),
         ("images/live-amd64.iso", RequestDirectives::default(), true),

@@ -93,10 +93,6 @@ struct World {
 #[derive(Debug, Clone, Copy, Default)]
 struct Request {
     node: usize,
-    /// The build in the metadata that the client has received on its connection.
-    known: Option<Build>,
-    /// The build in the metadata that its address has last received, which need not be the client's.
-    guess: Option<Build>,
     directives: RequestDirectives,
     is_outage: bool,
 }
@@ -165,14 +161,12 @@ impl World {
     fn requirement(&mut self, request: Request) -> Requirement {
         let mut listed = ListedVersions::default();
         if request.node == 0 {
-            let may_refresh = !request.is_outage && !request.directives.only_if_cached && request.known.is_none();
+            let may_refresh = !request.is_outage && !request.directives.only_if_cached;
             if may_refresh && self.retained().next().is_some() {
                 self.refresh();
             }
             let arrived_at = self.metadata_arrived_at();
             listed = ListedVersions {
-                for_client: request.known.map(Build::checksum),
-                guess: request.guess.map(Build::checksum),
                 current: self.current_index.map(Build::checksum),
                 retained: self.retained().map(|build| (build.checksum(), arrived_at)).collect(),
                 arrived_at,
@@ -239,17 +233,14 @@ impl World {
 
     fn requests(&self) -> Vec<Request> {
         let no_cache = RequestDirectives { revalidate: true, ..RequestDirectives::default() };
-        let mut clients = vec![Request::default(), Request { node: 1, ..Request::default() }];
-        clients.extend(self.retained().map(|build| Request { guess: Some(build), ..Request::default() }));
-        let mut requests: Vec<_> = (clients.into_iter())
+        let clients = [Request::default(), Request { node: 1, ..Request::default() }];
+        (clients.into_iter())
             .flat_map(|client| [client, Request { is_outage: true, ..client }])
             .chain(
                 [no_cache, RequestDirectives::ONLY_IF_CACHED]
                     .map(|it| Request { directives: it, ..Request::default() }),
             )
-            .collect();
-        requests.extend(self.retained().map(|build| Request { known: Some(build), ..Request::default() }));
-        requests
+            .collect()
     }
 
     fn other_changes(self) -> Vec<Self> {
@@ -284,21 +275,9 @@ impl World {
         let own = self.copies[request.node];
         let listed = after.current_index.filter(|_| has_metadata);
         let only_listed = listed.filter(|listed| after.retained().all(|other| other == *listed));
-        if let Some(known) = request.known {
-            return require(
-                build.is_none_or(|build| build == known),
-                "a client with known metadata gets only its build",
-            );
-        }
         if request.is_outage {
-            let likely = request.guess.or(listed);
-            let is_in_site = self.copies.iter().flatten().any(|copy| Some(copy.build) == likely);
+            let is_in_site = self.copies.iter().flatten().any(|copy| Some(copy.build) == listed);
             require(build.is_some() || !is_in_site, "an outage causes no error if the site has the listed build")?;
-            if let Some(guess) = request.guess
-                && let Some((build, permit)) = response.served
-            {
-                require(build == guess || !permit.is_stale(), "a stale copy is the guessed build")?;
-            }
         }
         if request.directives.only_if_cached || request.is_outage {
             require(
@@ -342,7 +321,7 @@ impl World {
     fn check_recovery(mut self, server: &Server) -> Result<(), &'static str> {
         self.load_index();
         self.copies.iter_mut().flatten().for_each(|copy| copy.progress = Progress::Stored);
-        let response = self.request(Request { guess: self.current_index, ..Request::default() }, server);
+        let response = self.request(Request::default(), server);
         let is_served = response.served.is_some_and(|(build, _)| build == self.on_mirror);
         if is_served || self.on_mirror != self.listed_on_mirror { Ok(()) } else { Err("no client fails twice") }
     }

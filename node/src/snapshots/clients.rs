@@ -1,5 +1,5 @@
-//! Records which generation (version of the metadata) of a repository each client last received, because the client
-//! expects the files that it requests next to belong to that generation.
+//! Records which repositories each address uses, and when each run of a package manager has had a repository's top-level
+//! metadata served or revalidated. It does not record which version a client has.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -14,13 +14,11 @@ use tokio::sync::Mutex;
 
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
-use crate::fetch::Download;
 use crate::os::clock::Timestamp;
-use crate::repository::{ClientGeneration, ContentId};
+use crate::store::CacheEntry;
 use crate::upstream::run_of_user_agent;
 
-/// Maximum number of (client, repository) pairs for which the node remembers which metadata version the client
-/// received. A client whose record is evicted is assumed to have the current metadata.
+/// Maximum number of (client, repository) pairs in each table.
 const TRACKED_CLIENT_REPOSITORY_PAIRS_MAX: usize = 16 * 1024;
 
 /// For how long after top-level metadata the requests for other metadata from that address count as the same refresh.
@@ -83,148 +81,85 @@ impl ClientConnection {
     }
 }
 
-/// The version of top-level metadata in one response.
-enum ServedVersion {
-    /// `None` means that the node has not cached the response.
-    Settled(Option<ContentId>),
-    /// The download has its hash before the client gets the last byte, and so before the client's next request.
-    Arriving(Arc<Download>),
+/// How and when a client has received a repository's top-level metadata.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refresh {
+    /// The client has received the copy that was cached at this time.
+    Stored(Timestamp),
+    /// The client has begun to receive a download at this time.
+    Arriving(Timestamp),
+    /// Upstream had not confirmed the cached copy at this time, and the client has received the fallback for outages.
+    Fallback(Timestamp),
 }
 
-/// Shares a [`ServedVersion`] between the records of a connection and of its address.
-#[derive(Clone)]
-pub(super) struct VersionRecord(Arc<parking_lot::Mutex<ServedVersion>>);
-
-impl VersionRecord {
-    /// Releases a download that has ended. The record of a later response to the same client is not affected.
-    pub(super) fn settle(&self) {
-        let object = self.object();
-        *self.0.lock() = ServedVersion::Settled(object);
+impl Refresh {
+    /// Returns whether the top-level metadata `current` was cached only after this refresh.
+    pub(super) fn precedes(self, current: &CacheEntry) -> bool {
+        matches!(self, Self::Stored(at) if at < current.stored_at)
     }
 
-    fn object(&self) -> Option<ContentId> {
-        match &*self.0.lock() {
-            ServedVersion::Settled(object) => *object,
-            ServedVersion::Arriving(download) => download.committed_cache_entry().map(|entry| entry.object.0),
-        }
+    fn is_running(self, now: Timestamp) -> bool {
+        let (Self::Stored(at) | Self::Arriving(at) | Self::Fallback(at)) = self;
+        now.since(at) < REFRESH_DURATION_MAX
     }
 }
 
-/// The version of top-level metadata that each client last received. The version is recorded by the client's IP address
-/// and also by connection, because package managers request related files on one connection.
-pub(super) struct ClientMetadataVersions(Cache<(ClientConnection, KeyHash), (VersionRecord, Timestamp)>);
+/// The last [`Refresh`] of each repository by each connection, and by each address.
+pub(super) struct ClientRefreshes(Cache<(ClientConnection, KeyHash), Refresh>);
 
-impl ClientMetadataVersions {
+impl ClientRefreshes {
     pub(super) fn new() -> Self {
         Self(Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX))
     }
 
-    /// Records that `client` received this version of the top-level metadata. `None` means that the version is not
-    /// known.
-    pub(super) fn record(&self, client: ClientConnection, top_level: &Url, object: Option<ContentId>, now: Timestamp) {
-        self.insert(client, top_level, ServedVersion::Settled(object), now);
-    }
-
-    /// Records that `client` is receiving `download`. The caller must settle the record when the download has ended.
-    pub(super) fn record_arriving(
-        &self,
-        client: ClientConnection,
-        top_level: &Url,
-        download: Arc<Download>,
-        now: Timestamp,
-    ) -> VersionRecord {
-        self.insert(client, top_level, ServedVersion::Arriving(download), now)
-    }
-
-    fn insert(
-        &self,
-        client: ClientConnection,
-        top_level: &Url,
-        version: ServedVersion,
-        now: Timestamp,
-    ) -> VersionRecord {
-        let record = VersionRecord(Arc::new(parking_lot::Mutex::new(version)));
+    pub(super) fn record(&self, client: ClientConnection, top_level: &Url, refresh: Refresh) {
         for client in [client, client.without_connection()] {
-            self.0.insert((client, top_level.key_hash()), (record.clone(), now));
-        }
-        record
-    }
-
-    /// Records that `to` has received the response that was recorded for `from`.
-    pub(super) fn copy(&self, top_level: &Url, from: ClientConnection, to: ClientConnection, now: Timestamp) {
-        let key = top_level.key_hash();
-        let Some((record, _)) = self.0.get(&(from, key)) else { return };
-        for client in [to, to.without_connection()] {
-            self.0.insert((client, key), (record.clone(), now));
+            self.0.insert((client, top_level.key_hash()), refresh);
         }
     }
 
-    /// Returns the version that each address has last received.
-    pub(super) fn versions_by_address(&self) -> Vec<(IpAddr, KeyHash, ContentId)> {
-        let records = self.0.iter().filter(|((client, _), _)| client.is_proxied());
-        records.filter_map(|((client, key), (record, _))| Some((client.address, key, record.object()?))).collect()
-    }
-
-    /// Restores a result of [`Self::versions_by_address`]. The records belong to no running refresh.
-    pub(super) fn restore(&self, versions: Vec<(IpAddr, KeyHash, ContentId)>) {
-        for (address, key, object) in versions {
-            let record = VersionRecord(Arc::new(parking_lot::Mutex::new(ServedVersion::Settled(Some(object)))));
-            self.0.insert((ClientConnection { address, connection: None }, key), (record, Timestamp::default()));
+    /// Records that `to` has received the response for `top_level` that was prepared for `from`.
+    pub(super) fn copy(&self, top_level: &Url, from: ClientConnection, to: ClientConnection) {
+        if let Some(refresh) = self.0.get(&(from, top_level.key_hash())) {
+            self.record(to, top_level, refresh);
         }
     }
 
-    /// Returns whether the client has received the top-level metadata with the key `top_level` on this connection.
-    pub(super) fn is_on_connection(&self, client: ClientConnection, top_level: KeyHash) -> bool {
-        !client.is_proxied() && self.0.get(&(client, top_level)).is_some()
+    /// Returns the keys of the top-level metadata that each address has received.
+    pub(super) fn repositories_by_address(&self) -> impl Iterator<Item = (IpAddr, KeyHash)> {
+        self.0.iter().filter(|((client, _), _)| client.is_proxied()).map(|((client, key), _)| (client.address, key))
     }
 
-    /// Returns whether a request for a file of this `class` belongs to the last download of `top_level`.
+    /// Restores an item of [`Self::repositories_by_address`], which belongs to no running refresh.
+    pub(super) fn restore(&self, address: IpAddr, top_level: KeyHash) {
+        self.0
+            .insert((ClientConnection { address, connection: None }, top_level), Refresh::Stored(Timestamp::default()));
+    }
+
+    /// Returns the last refresh of `top_level` from the client's address, which therefore uses that repository.
+    pub(super) fn of_address(&self, client: ClientConnection, top_level: &Url) -> Option<Refresh> {
+        self.0.get(&(client.without_connection(), top_level.key_hash()))
+    }
+
+    /// Returns the last refresh of the top-level metadata with the key `top_level` on this connection.
+    pub(super) fn on_connection(&self, client: ClientConnection, top_level: KeyHash) -> Option<Refresh> {
+        if client.is_proxied() { None } else { self.0.get(&(client, top_level)) }
+    }
+
+    /// Returns the refresh of `top_level` to which a request for a file of this `class` belongs.
     ///
-    /// Packages do only on the same connection. The indexes of one refresh can follow on other connections, always so
-    /// through a proxy, and upstream cannot decide for them: an index without a checksum could not be parsed.
-    pub(super) fn is_same_run(
+    /// A package belongs to one only on the same connection. The indexes can follow on other connections, always so
+    /// through a proxy, and upstream should not decide for them: an index without a checksum could not be parsed.
+    pub(super) fn of_request(
         &self,
         client: ClientConnection,
         top_level: &Url,
         class: ContentClass,
         now: Timestamp,
-    ) -> bool {
-        let key = top_level.key_hash();
-        let is_refreshing = || {
-            self.0.get(&(client.without_connection(), key)).is_some_and(|(_, at)| now.since(at) < REFRESH_DURATION_MAX)
-        };
-        if self.is_on_connection(client, key) {
-            return true;
-        }
-        class != ContentClass::Package && is_refreshing()
-    }
-
-    /// Returns the version of `top_level` that applies to a request for a file of this `class`.
-    pub(super) fn generation(
-        &self,
-        client: ClientConnection,
-        top_level: &Url,
-        class: ContentClass,
-        now: Timestamp,
-    ) -> Option<ClientGeneration> {
-        let object = self.get(client, top_level)?;
-        Some(if self.is_same_run(client, top_level, class, now) {
-            ClientGeneration::Known(object)
-        } else {
-            ClientGeneration::Guessed(object)
-        })
-    }
-
-    /// Returns the version of `top_level` that was last served to a client at this IP address.
-    pub(super) fn version_for_address(&self, address: IpAddr, top_level: &Url) -> Option<ContentId> {
-        self.get(ClientConnection { address, connection: None }, top_level)
-    }
-
-    /// Returns the version of `top_level` that the client last received on this connection, or else on any connection
-    /// from its IP address.
-    pub(super) fn get(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
-        let key = top_level.key_hash();
-        self.0.get(&(client, key)).or_else(|| self.0.get(&(client.without_connection(), key)))?.0.object()
+    ) -> Option<Refresh> {
+        let is_part_of = |refresh: &Refresh| class != ContentClass::Package && refresh.is_running(now);
+        self.on_connection(client, top_level.key_hash())
+            .or_else(|| self.of_address(client, top_level).filter(is_part_of))
     }
 }
 
@@ -355,50 +290,24 @@ mod tests {
     }
 
     #[test]
-    fn metadata_version_for_connection_overrides_version_for_ip_address() {
-        let generations = ClientMetadataVersions::new();
+    fn refresh_covers_its_connection_and_for_a_minute_the_metadata_requests_of_its_address() {
+        let refreshes = ClientRefreshes::new();
         let top_level = Url::parse("http://example.org/d/dists/s/InRelease").unwrap();
-        let clients = [(); 3].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
-        generations.record(clients[0], &top_level, Some([1; 32]), Timestamp(0));
-        generations.record(clients[1], &top_level, Some([2; 32]), Timestamp(0));
-        let get = || clients.map(|client| generations.get(client, &top_level).map(|object| object[0]));
-        assert_eq!(get(), [Some(1), Some(2), Some(2)]);
-        generations.record(clients[1], &top_level, None, Timestamp(0));
-        assert_eq!(get(), [Some(1), None, None]);
-        assert_eq!(
-            generations.get(ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 2])), &top_level),
-            None
-        );
-    }
-
-    #[test]
-    fn version_of_an_address_is_only_a_guess_for_packages_and_after_the_refresh() {
-        let generations = ClientMetadataVersions::new();
-        let top_level = Url::parse("http://example.org/d/dists/s/InRelease").unwrap();
-        let [same, other] = [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
-        generations.record(same, &top_level, Some([1; 32]), Timestamp(0));
-        for (client, class, second, is_known) in [
+        let [same, other, stranger] =
+            [1, 1, 2].map(|host| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, host])));
+        let proxied = same.for_request(&HeaderMap::from_iter([(VIA, "1.1 squid".parse().unwrap())]));
+        refreshes.record(same, &top_level, Refresh::Stored(Timestamp(0)));
+        for (client, class, second, is_covered) in [
             (same, ContentClass::Package, 600, true),
             (other, ContentClass::Package, 0, false),
-            (same.without_connection(), ContentClass::Package, 0, false),
+            (proxied, ContentClass::Package, 0, false),
+            (proxied, ContentClass::MutableMetadata, 0, true),
             (other, ContentClass::MutableMetadata, 59, true),
             (other, ContentClass::MutableMetadata, 60, false),
+            (stranger, ContentClass::MutableMetadata, 0, false),
         ] {
-            let generation = if is_known { ClientGeneration::Known } else { ClientGeneration::Guessed };
-            let found = generations.generation(client, &top_level, class, Timestamp(second * 1000));
-            assert_eq!(found, Some(generation([1; 32])), "{client:?} {class:?} {second}");
+            let found = refreshes.of_request(client, &top_level, class, Timestamp(second * 1000));
+            assert_eq!(found.is_some(), is_covered, "{client:?} {class:?} {second}");
         }
-    }
-
-    #[test]
-    fn connections_from_one_proxy_share_a_metadata_version() {
-        let generations = ClientMetadataVersions::new();
-        let top_level = Url::parse("http://example.org/d/dists/s/InRelease").unwrap();
-        let headers = HeaderMap::from_iter([(VIA, "1.1 squid (squid/6.6)".parse().unwrap())]);
-        let connections =
-            [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])).for_request(&headers));
-        generations.record(connections[0], &top_level, Some([1; 32]), Timestamp(0));
-        generations.record(connections[1], &top_level, Some([2; 32]), Timestamp(0));
-        assert_eq!(generations.get(connections[0], &top_level), Some([2; 32]));
     }
 }
