@@ -6,7 +6,7 @@
 # each binary that the node serves, so verifying the script verifies the binary too.
 
 # The binary is not under `lib`, because SELinux denies network access to a service whose binary is labelled as a
-# library. The hooks use the link $BINARY, which is where earlier versions installed the binary.
+# library. The hooks use the link $BINARY.
 BINARY_FILE=/usr/local/libexec/imirror/imirror
 BINARY=$HERE/imirror
 

@@ -7,7 +7,6 @@
 #   N.saved    exists once the target's previous state has been saved next to it, under the name in $old
 
 OURS='Written by imirror'
-OURS_ONCE='Written by `imirror client-config'
 
 # Lists the temporary files and the new directories while a run changes files, so that the next run can delete them if
 # this run is killed. The file is not in $HERE, because that is one of the directories.
@@ -123,15 +122,13 @@ is_ours() { # PATH
     case $(readlink "$root$1") in *imirror*) return 0 ;; *) case $1 in *bin/*) ;; *) return 1 ;; esac ;; esac
   fi
   [ -f "$root$1" ] || return
-  # A power cut can leave a file empty, without its marker.
-  case $1 in *imirror* | /usr/local/*bin/* | /usr/sbin/* | *.toml) [ -s "$root$1" ] || return 0 ;; esac
   first_line=''
   IFS= read -r first_line <"$root$1"
   case $first_line in
     "# $OURS"*' sha256='*) [ "${first_line#* sha256=}  -" = "$(sed 1d "$root$1" | sha256sum)" ] ;;
-    *"$OURS"* | *"$OURS_ONCE"*) ;;
+    *"$OURS"*) ;;
     # Only a program can have its marker on a later line.
-    '#!'*) grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1" ;;
+    '#!'*) grep -q "$OURS" "$root$1" ;;
     *) return 1 ;;
   esac
 }
@@ -270,7 +267,7 @@ accept() {
     ! differ "$old" "$path" || record_difference "$old" "$path"
     rm -f "$old" "$work/$number.saved"
     [ -e "$path" ] || remove_bytecode "$path"
-    case $path in /etc/systemd/*) has_units=yes ;; "$AWAY") forget_routes ;; esac
+    case $path in /etc/systemd/*) has_units=yes ;; esac
   done
   [ -z "$has_units" ] || reload_units
   [ -z "$is_changed" ] || restart_packagekit

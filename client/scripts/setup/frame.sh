@@ -108,11 +108,28 @@ check_preconditions() {
       fail '--status needs root to test the package managers; run this as root'
   fi
   check_own_directories
+  old_file=$(print_files_of_old_setup | sed -n 1p)
+  [ -z "$old_file" ] || fail "nothing was changed: $old_file belongs to a setup that is too old for this script. \
+Remove that setup with \`/usr/local/sbin/imirror-setup --undo\`, or with the setup script of imirror 0.15.0 and --undo. \
+Then run this command again"
   # Files written under an unmounted mount point would be hidden after the transaction.
   if [ -n "${TRANSACTIONAL_UPDATE:-}" ] && is_not_mounted /usr/local; then
     fail "nothing was changed: /usr/local is not mounted in this transaction; run \`mount /usr/local\` first"
   fi
 }
+
+# Prints the files that reveal a setup which this script can neither upgrade nor undo. A new setup would overwrite the
+# installed script that can. Version 0.1.0 edited the package managers' own files and had a local proxy in Python, and a
+# power cut could empty the list of installed files of some later versions.
+print_files_of_old_setup() {
+  for place in apt yum.repos.d dnf zypp sysconfig pacman.conf pacman.d apk; do
+    grep -rl -e '^# imirror begin' -e '^#imirror# ' -e 'Written by `imirror client-config' "$root/etc/$place"
+    for backups in "$place" "$place/*" "$place/*/*"; do each "$root/etc" "$backups.imirror.orig" say; done
+  done
+  grep -l '^APT_DETECT=' "$root$SELF"
+  each "$root$HERE" nearest.py say
+  [ -s "$root$HERE/files" ] || each "$root$HERE" files say
+} 2>/dev/null
 
 # Succeeds if PATH is listed in fstab but is not mounted.
 is_not_mounted() { # PATH
@@ -152,7 +169,6 @@ clean_up() {
 # Reads $nodes, $alive, $known_families and $is_changed. Sets $family, $is_state_new and $is_any_working.
 set_up() {
   provide_binary
-  recover_file_list
   pin_site
   # The list of installed files is written first and removed last, so that an interrupted setup can be undone.
   stage_file_list
@@ -160,7 +176,6 @@ set_up() {
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
   # The hooks of build steps must match the binary, which any run can replace.
   if is_listed builds "$known_families" && ! is_listed builds "${families:-$FAMILIES}"; then prepare builds; fi
-  end_earlier
   remove_obsolete_files
   if [ -n "$dry_run" ]; then
     for family in $chosen; do report_family; done
@@ -250,7 +265,6 @@ prepare() { # FAMILY
   ! failed_last_time - || return 0
   changes_before=$changes obstacle=''
   cp "$work/files" "$work/before"
-  earlier "$family"
   "${family}_files"
   if [ -n "$obstacle" ]; then
     changes=$changes_before
@@ -311,16 +325,13 @@ nothing_set_up() {
 # cannot be reverted, imirror's files for that tool are kept, because the settings still refer to those files.
 # Reads $known_families and $is_changed. Sets $family, $removed and $is_reverted.
 remove_setup() {
-  recover_file_list
   is_reverted=yes removed='' has_stale_units=''
   former_nodes=$(installed_nodes)
   for family in ${families:-$FAMILIES}; do
-    earlier "$family"
     { is_listed "$family" "$TOOLS" && is_listed "$family" "$known_families"; } || removed="$removed $family"
   done
   ! covers_tool "$known_families" || undo_tools
   remove_files
-  end_earlier
   if [ -n "$dry_run" ]; then
     show_changes
   else

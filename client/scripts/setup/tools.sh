@@ -122,8 +122,7 @@ undo_tools() {
 }
 
 # --- Undoing tool settings without the imirror binary. These functions remove a configuration key only in the form in
-# which the binary or an earlier release wrote it. Each remove_* filter reads a configuration file on standard input and
-# prints the result.
+# which the binary wrote it. Each remove_* filter reads a configuration file on standard input and prints the result.
 
 # Matches the local proxy's URL.
 PROXY_PATTERN='http://127[.]0[.]0[.]1:3143'
@@ -151,7 +150,6 @@ revert_docker() {
 }
 
 revert_containerd() { revert_file remove_containerd_path /etc/containerd/config.toml; }
-revert_pip() { is_ours /etc/pip.conf || revert_file remove_pip_index /etc/pip.conf; }
 revert_flatpak() { revert_file remove_mirror_lists /var/lib/flatpak/repo/config; }
 
 # A running snapd depends on the local proxy until it is restarted, which must not interrupt a change.
@@ -179,6 +177,17 @@ revert_file() { # FILTER PATH
   if [ -s "$work/edited" ]; then change "$file" "$work/edited"; else change "$file"; fi
 }
 
+# Sets $file to the target of a symbolic link, so that an edit does not replace the link. Fails if the target is outside
+# $root, because a link in an image can point to a file of the host. Also fails if a user can change the file.
+follow_link() { # FILE
+  file=$1
+  [ -z "$(user_controlled "$root" "${1#"$root"}")" ] || return
+  [ -h "$1" ] || return 0
+  file=$(readlink -f "$1")
+  real=$(cd -P "$root/" && pwd)
+  case $file in "${real%/}"/*) ;; *) return 1 ;; esac
+}
+
 # Sets $text to the input, including its final newlines.
 read_text() {
   text=$(cat && echo .)
@@ -191,7 +200,7 @@ remove_docker_mirror() {
   read_text
   property='"registry-mirrors": \["'$PROXY_PATTERN'"\]'
   [ "$text" != "{$newline  \"registry-mirrors\": [\"http://127.0.0.1:3143\"]$newline}$newline" ] || return 0
-  printf '%s' "$text" | sed -e "\\|^[[:space:]]*$property,[[:space:]]*\$|d" -e "s|{$property, |{|" \
+  printf '%s' "$text" | sed -e "\\|^[[:space:]]*$property,[[:space:]]*\$|d" \
     -e "s|{ *$property,\\{0,1\\}|{|" -e "s|\\[\"$PROXY_PATTERN\"\\]|[]|"
 }
 
@@ -200,17 +209,8 @@ remove_docker_mirror() {
 remove_containerd_path() {
   read_text
   key='  config_path = "/etc/containerd/certs.d"' marker=' # added by imirror'
-  if [ -e "$root$HERE/nearest.py" ]; then
-    for plugin in grpc.v1.cri cri.v1.images; do
-      text=${text%"${newline}[plugins.\"io.containerd.$plugin\".registry]$newline$key$newline"}
-    done
-  fi
   case ${text%"$newline"} in *"$marker") added=$marker ;; *) added=$key$marker ;; esac
-  printf '%s' "$text" | sed -e "\\|$added\$|d" -e "\\|^$key\$|{\$!N;s/.*\\n#imirror# //;}" -e 's/^#imirror# //'
-}
-
-remove_pip_index() {
-  sed "\\|^index-url *= *$PROXY_PATTERN/|d" | sed '1{${/^\[global\]$/d;};}'
+  printf '%s' "$text" | sed -e "\\|$added\$|d" -e 's/^#imirror# //'
 }
 
 remove_mirror_lists() {
@@ -222,7 +222,7 @@ remove_mirror_lists() {
 # units. Restarts snapd if its setup was removed. Reads $known_families and $removed.
 stop_removed_units() {
   [ -n "$root" ] || ! is_listed snap "$known_families" || ! is_listed snap "$removed" || systemctl try-restart snapd
-  for unit in nearest.service settings.service refresh.path refresh.timer refresh.service proxy.socket proxy.service; do
+  for unit in settings.service refresh.path refresh.timer refresh.service proxy.socket proxy.service; do
     if [ -n "$root" ] || [ -e "$UNITS/imirror-$unit" ]; then continue; fi
     for verb in stop reset-failed; do systemctl $verb "imirror-$unit" </dev/null >/dev/null; done
   done

@@ -92,10 +92,8 @@ pub(super) struct FileChangeSet {
 impl FileChangeSet {
     pub(super) fn new(machine: &Machine, inventory: &InstalledFiles, targets: &[ToolWithPlan]) -> Result<Self> {
         let mut desired_files: OwnedFiles = targets.iter().flat_map(|target| target.plan.files.clone()).collect();
-        // Keep the files that all tools share, such as the systemd units, if this run changes no tool. Also keep the
-        // Python-based local proxy of earlier releases until a tool has been tested with the new local proxy.
-        let keeps_shared_files =
-            desired_files.is_empty() && (targets.is_empty() || machine.exists(units::LEGACY_PYTHON_PROXY_PATH));
+        // Keep the files that all tools share, such as the systemd units, if this run changes no tool.
+        let keeps_shared_files = targets.is_empty();
         // Returns the paths of the files that imirror installs for one tool, without shared files such as the systemd
         // units. Returns `None` if the tool is not set up after this run.
         let own_paths = |name: &str| -> Option<Vec<&str>> {

@@ -19,7 +19,7 @@ use super::registries::{
 };
 use super::report::NO_CRI_REASON;
 use super::service_settings::ServiceFlagsAndEnvironment;
-use super::{PROXY_ADDRESS, Tool, units};
+use super::{PROXY_ADDRESS, Tool};
 
 const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/config.toml";
 const REGISTRY_HOSTS_DIRECTORY: &str = "/etc/containerd/certs.d";
@@ -262,14 +262,11 @@ fn insert_config_path_setting(path: &str, text: &str) -> Result<String> {
     }
 }
 
-/// Returns containerd's config.toml without the lines that this or an earlier release has added. Returns `None` if the
+/// Returns containerd's config.toml without the lines that the setup has added. Returns `None` if the
 /// setup has created the file and nothing else is in it. An added line that the administrator's later settings depend
 /// on is kept, without its `# added by imirror` comment.
 fn without_imirror_lines(machine: &Machine, text: Option<String>) -> Option<String> {
-    let mut text = text?;
-    if machine.exists(units::LEGACY_PYTHON_PROXY_PATH) {
-        text = mark_lines_of_earlier_release(&text);
-    }
+    let text = text?;
     if !text.contains(ADDED_LINE_MARKER) {
         return Some(text);
     }
@@ -295,26 +292,4 @@ fn without_imirror_lines(machine: &Machine, text: Option<String>) -> Option<Stri
     }
     kept.reverse();
     Some(kept.join("\n")).filter(|text| !is_created || !text.is_empty())
-}
-
-/// Appends `# added by imirror` to the lines of config.toml that the Python-based setup of earlier releases wrote, so
-/// that they can be removed like current ones. That setup appended a registry table, or replaced an empty
-/// `config_path`.
-fn mark_lines_of_earlier_release(text: &str) -> String {
-    let key = format!("  config_path = \"{REGISTRY_HOSTS_DIRECTORY}\"");
-    for header in CRI_PLUGIN_NAMES.map(|plugin| format!("[plugins.\"{plugin}\".registry]")) {
-        if let Some(original) = text.strip_suffix(&format!("\n{header}\n{key}\n")) {
-            return match original {
-                "" => format!(
-                    "{CREATED_FILE_HEADER}version = 2{ADDED_LINE_MARKER}\n{header}{ADDED_LINE_MARKER}\n\
-                     {key}{ADDED_LINE_MARKER}\n"
-                ),
-                _ => format!("{original}\n{header}{ADDED_LINE_MARKER}\n{key}{ADDED_LINE_MARKER}"),
-            };
-        }
-    }
-    text.replace(
-        &format!("{key}\n{DISABLED_LINE_PREFIX}"),
-        &format!("{key}{ADDED_LINE_MARKER}\n{DISABLED_LINE_PREFIX}"),
-    )
 }

@@ -207,8 +207,8 @@ fn with_registry_mirror(text: Option<&str>) -> String {
     }
 }
 
-/// Returns the `text` of daemon.json without the local proxy in `registry-mirrors`, whether this or an earlier release
-/// has added it. Returns `None` if the setup has created the file.
+/// Returns the `text` of daemon.json without the local proxy in `registry-mirrors`. Returns `None` if the setup has
+/// created the file.
 fn without_registry_mirror(path: &str, text: Option<String>) -> Result<Option<String>> {
     let Some(text) = text.filter(|text| *text != new_daemon_json_text()) else { return Ok(None) };
     if !text.contains(PROXY_ADDRESS) {
@@ -245,10 +245,6 @@ fn strip_unedited_mirrors_property(text: &str) -> Option<String> {
         return Some(blank.to_owned());
     }
     let (before, members) = text.split_once('{')?;
-    // Earlier imirror releases put `registry-mirrors` right after the opening brace, and a space after its comma.
-    let rest = members.strip_prefix(&format!("{property}, ")).or_else(|| {
-        let rest = members.trim_start().strip_prefix(&property)?;
-        Some(rest.strip_prefix(',').unwrap_or(rest))
-    })?;
-    Some(format!("{before}{{{rest}"))
+    let rest = members.trim_start().strip_prefix(&property)?;
+    Some(format!("{before}{{{}", rest.strip_prefix(',').unwrap_or(rest)))
 }

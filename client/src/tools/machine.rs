@@ -208,7 +208,6 @@ impl<'a> Machine<'a> {
         match self.read_file_or_symlink(path) {
             Ok(None) => false,
             Ok(Some(FileOrSymlink::Link(target))) => !target.contains("imirror"),
-            Ok(Some(FileOrSymlink::File { text, .. })) if text.is_empty() => !may_be_emptied_imirror_file(path),
             Ok(Some(FileOrSymlink::File { text, .. })) => !is_unedited_imirror_text(&text),
             Err(_) => true,
         }
@@ -278,13 +277,6 @@ pub(super) fn is_reserved_for_imirror(path: &str) -> bool {
     let is_under = |directory: &str| Path::new(path).starts_with(directory);
     (is_under(INSTALL_DIRECTORY) && !is_under(PROXY_DEPENDENT_SETTINGS_DIRECTORY))
         || MIRROR_LIST_DIRECTORIES.into_iter().any(is_under)
-}
-
-/// Returns whether an empty file at `path` counts as imirror's. Earlier versions did not flush their files, so a power
-/// cut could empty them. The TOML files are those whose names pixi, uv and containerd prescribe. `is_ours` in the setup
-/// script implements the same rule.
-fn may_be_emptied_imirror_file(path: &str) -> bool {
-    path.contains("imirror") || path.ends_with(".toml")
 }
 
 /// Splits a path into its directory, which is empty for the root directory, and its last component.

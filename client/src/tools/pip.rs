@@ -7,14 +7,12 @@ use super::environment::{check_login_does_not_set, check_login_proxy_variables};
 use super::formats::ini::{LineKind, parse_ini};
 use super::installations::require_plain_host_name;
 use super::machine::Machine;
-use super::plan::{ThirdPartyFileEdit, ToolSetupPlan, local_proxy_path_for_url};
+use super::plan::{ToolSetupPlan, local_proxy_path_for_url};
 use super::{PROXY_ADDRESS, Tool};
-
-const ETC_PIP_CONF_PATH: &str = "/etc/pip.conf";
 
 /// The possible paths of the link to pip's settings. The first has the lower precedence, so that /etc/pip.conf can
 /// override it.
-const PIP_CONF_SYMLINK_PATHS: [&str; 2] = ["/etc/xdg/pip/pip.conf", ETC_PIP_CONF_PATH];
+const PIP_CONF_SYMLINK_PATHS: [&str; 2] = ["/etc/xdg/pip/pip.conf", "/etc/pip.conf"];
 
 /// The other pip configuration files that apply to all users: those of desktop sessions, of the distribution, and of
 /// each Python installation.
@@ -49,10 +47,7 @@ impl Tool for Pip {
         let configs =
             PIP_CONF_SYMLINK_PATHS.iter().chain(&OTHER_PIP_CONF_GLOBS).flat_map(|pattern| machine.glob(pattern));
         for path in configs.filter(|path| machine.has_non_imirror_file(path)) {
-            check_config_sets_no_index(
-                &path,
-                &without_legacy_index_url(&machine.read_lossy(&path)?).unwrap_or_default(),
-            )?;
+            check_config_sets_no_index(&path, &machine.read_lossy(&path)?)?;
         }
         let pypi = PypiHosts::read(machine, &[])?;
         let mut plan = ToolSetupPlan::default();
@@ -60,17 +55,13 @@ impl Tool for Pip {
         // pip caches a download over plain HTTP only if its host is trusted.
         let settings = format!("[global]\nindex-url = {index_url}\ntrusted-host = {PROXY_ADDRESS}\n");
         let settings = plan.add_proxy_dependent_file("pip.conf", &settings);
-        match PIP_CONF_SYMLINK_PATHS.into_iter().find(|path| !machine.has_non_imirror_file(path)) {
-            Some(path) => plan.add_symlink(path, settings),
-            // If an earlier release has added the proxy's index URL to the administrator's file, keep it there.
-            None => match machine.read(ETC_PIP_CONF_PATH)?.filter(|text| text.contains(&index_url)) {
-                Some(text) => plan.add_third_party_file_edit(ETC_PIP_CONF_PATH, text),
-                None => bail!(
-                    "both {} exist, but the setup needs one of these paths for a link to its own pip settings",
-                    PIP_CONF_SYMLINK_PATHS.join(" and ")
-                ),
-            },
-        }
+        let Some(path) = PIP_CONF_SYMLINK_PATHS.into_iter().find(|path| !machine.has_non_imirror_file(path)) else {
+            bail!(
+                "both {} exist, but the setup needs one of these paths for a link to its own pip settings",
+                PIP_CONF_SYMLINK_PATHS.join(" and ")
+            );
+        };
+        plan.add_symlink(path, settings);
         pypi.add_test_request_to(&mut plan);
         plan.notes.push(
             "Run pip-compile with --no-emit-index-url --no-emit-trusted-host, and create a Pipfile with \
@@ -78,16 +69,6 @@ impl Tool for Pip {
                 .to_owned(),
         );
         Ok(plan)
-    }
-
-    fn revert(&self, machine: &Machine) -> Result<Vec<ThirdPartyFileEdit>> {
-        if !machine.has_non_imirror_file(ETC_PIP_CONF_PATH)
-            || !machine.read_lossy(ETC_PIP_CONF_PATH)?.contains(PROXY_ADDRESS)
-        {
-            return Ok(Vec::new());
-        }
-        let text = without_legacy_index_url(&machine.read(ETC_PIP_CONF_PATH)?.unwrap_or_default());
-        Ok(vec![ThirdPartyFileEdit { path: ETC_PIP_CONF_PATH.to_owned(), text }])
     }
 
     /// Fails if `pip config list` shows a conflicting index or proxy option. This catches settings in configuration
@@ -129,27 +110,6 @@ pub(super) fn check_config_sets_no_index(path: &str, text: &str) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Removes the `index-url` line that an earlier imirror release added to /etc/pip.conf. Returns `None` if that release
-/// created the file.
-fn without_legacy_index_url(text: &str) -> Option<String> {
-    let own_url = format!("http://{PROXY_ADDRESS}/");
-    let mut lines = parse_ini(text, &['=', ':']);
-    let is_proxy_index_url = |(key, url): (&str, &str)| key == "index-url" && url.starts_with(&own_url);
-    let Some(index) = lines.iter().position(|line| line.key_and_value().is_some_and(is_proxy_index_url)) else {
-        return Some(text.to_owned());
-    };
-    let removed = lines.remove(index);
-    // The earlier release wrote `index-url=` without spaces only when it also added the `[global]` header. Remove that
-    // header too, unless other keys have been added under it.
-    let next = lines[index..].iter().find(|line| line.kind != LineKind::Blank);
-    if index == 1 && removed.text.starts_with("index-url=") && next.is_none_or(|line| line.kind == LineKind::Header) {
-        lines.remove(0);
-    }
-    let text: String = lines.iter().map(|line| line.text).collect();
-    let text = if removed.text.ends_with('\n') { &text } else { text.trim_end_matches('\n') };
-    Some(text.to_owned()).filter(|text| !text.is_empty())
 }
 
 /// The host names of PyPI and of its file server, as read from the source code of the installed pip.

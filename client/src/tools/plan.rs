@@ -9,7 +9,6 @@ use imirror_common::registry::host_serving_registry;
 
 use super::WRITTEN_BY_IMIRROR_COMMENT;
 use super::machine::{FileOrSymlink, is_reserved_for_imirror};
-use super::remotes::FLATPAK_MIRROR_LIST_DIRECTORY;
 use super::units::{PROXY_DEPENDENT_SETTINGS_DIRECTORY, PROXY_DEPENDENT_SETTINGS_LINK};
 
 /// The text that precedes the checksum in a file's first line. `is_ours` in the setup script reads the checksum too.
@@ -72,7 +71,8 @@ impl ToolSetupPlan {
     /// `#` comments. If the file is one that the administrator may edit, the comment includes a checksum.
     pub(super) fn add_imirror_file(&mut self, path: impl Into<String>, text: &str) {
         let path = path.into();
-        let file = if is_reserved_for_imirror(&path) { reserved_file(&path, text) } else { file_with_checksum(text) };
+        let file =
+            if is_reserved_for_imirror(&path) { file_with_imirror_header(text) } else { file_with_checksum(text) };
         self.files.insert(path, file);
     }
 
@@ -128,17 +128,6 @@ impl ToolSetupPlan {
     }
 }
 
-/// Returns `text` as the file for `path`, which is in a directory that is reserved for imirror. Flatpak's mirror lists
-/// get no "Written by imirror" comment, because the setup of an earlier release would then delete them but keep the
-/// `contenturl` that refers to them.
-pub(super) fn reserved_file(path: &str, text: &str) -> FileOrSymlink {
-    if path.starts_with(FLATPAK_MIRROR_LIST_DIRECTORY) {
-        FileOrSymlink::file(format!("# Do not edit: imirror overwrites this file.\n{text}"))
-    } else {
-        file_with_imirror_header(text)
-    }
-}
-
 /// Returns `text` as a file that starts with the "Written by imirror" comment, by which later runs recognise imirror's
 /// files.
 pub(super) fn file_with_imirror_header(text: &str) -> FileOrSymlink {
@@ -155,7 +144,7 @@ fn file_with_checksum(text: &str) -> FileOrSymlink {
 }
 
 /// Returns whether `text` starts with the "Written by imirror" comment and matches the checksum in that comment. Some
-/// files have no checksum, such as systemd units and the files of earlier releases.
+/// files have no checksum, such as systemd units.
 pub(super) fn is_unedited_imirror_text(text: &str) -> bool {
     let (header, body) = text.split_once('\n').unwrap_or((text, ""));
     header.starts_with("# Written by imirror")

@@ -13,13 +13,12 @@ use super::environment::check_login_proxy_variables;
 use super::exclusions::EXCLUDED_REASON;
 use super::formats::ini::{Line, LineKind, parse_ini};
 use super::machine::{FileOrSymlink, Machine};
-use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan, local_proxy_path_for_url, reserved_file};
+use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan, file_with_imirror_header, local_proxy_path_for_url};
 use super::{PROXY_ADDRESS, Tool};
 
 /// A mirror list is stored on the same volume as the file that refers to it, because a system rollback reverts /etc but
-/// keeps /var. Earlier releases stored Flatpak's lists in OSTree's directory, so both tools accept both directories.
+/// keeps /var.
 pub(super) const MIRROR_LIST_DIRECTORIES: [&str; 2] = [FLATPAK.mirror_list_directory, OSTREE.mirror_list_directory];
-pub(super) const FLATPAK_MIRROR_LIST_DIRECTORY: &str = "/var/lib/flatpak/imirror";
 
 const CONTENT_URL_KEY: &str = "contenturl";
 const SAVED_CONTENT_URL_KEY: &str = "x-imirror-contenturl";
@@ -36,7 +35,7 @@ const UNSUPPORTED_REMOTE_KEYS: [&str; 6] =
 pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
     name: "flatpak",
     config_glob: "/var/lib/flatpak/repo/config",
-    mirror_list_directory: FLATPAK_MIRROR_LIST_DIRECTORY,
+    mirror_list_directory: "/var/lib/flatpak/imirror",
     watched: &["/var/lib/flatpak/repo/config"],
 };
 
@@ -157,8 +156,7 @@ impl Tool for OstreeBasedTool {
         // Keep even the mirror lists to which no remote refers, because a text editor may have moved the remote's
         // configuration file away for a moment while saving it.
         let mut files = OwnedFiles::new();
-        let patterns = MIRROR_LIST_DIRECTORIES.map(|directory| format!("{directory}/{}-*", self.name));
-        for path in patterns.iter().flat_map(|pattern| machine.glob(pattern)) {
+        for path in machine.glob(&format!("{}/{}-*", self.mirror_list_directory, self.name)) {
             files.extend(machine.read_file_or_symlink(&path)?.map(|content| (path, content)));
         }
         for path in machine.glob(self.config_glob) {
@@ -173,7 +171,7 @@ impl Tool for OstreeBasedTool {
                 // The remote's URL may contain a password, so the mirror list gets the same permissions as the file
                 // that defines the remote.
                 let list = match (
-                    reserved_file(list_path, &text),
+                    file_with_imirror_header(&text),
                     machine.read_file_or_symlink(&machine.resolve_symlinks(&path)?)?,
                 ) {
                     (FileOrSymlink::File { text, .. }, Some(FileOrSymlink::File { mode, .. })) => {

@@ -34,8 +34,6 @@ impl SetupRun<'_> {
     pub(super) fn set_up(&self) -> Result<(SetupReport, FileChangeSet)> {
         self.recover_from_crash()?;
         let mut report = SetupReport::default();
-        // All tools share the local proxy, so all of them migrate from the Python proxy of earlier releases at once.
-        let is_migration = self.machine.exists(units::LEGACY_PYTHON_PROXY_PATH);
         let mut plans = Vec::new();
         for &tool in SUPPORTED_TOOLS {
             let name = tool.name();
@@ -43,7 +41,7 @@ impl SetupRun<'_> {
             let is_set_up = self.inventory.is_tool_set_up(name);
             let is_opt_in = tool.opt_in_drawback().is_some();
             let is_selected = if is_set_up {
-                self.is_tool_selected(tool) || is_migration
+                self.is_tool_selected(tool)
             } else {
                 is_installed && self.is_tool_selected(tool) && !(is_opt_in && self.requested_tools.is_empty())
             };
@@ -260,7 +258,7 @@ impl SetupRun<'_> {
             if has_systemd {
                 ProxyUnderTest::connect_to_systemd_service(machine).map(ProxyUnderTest::allow_service_restart)
             } else {
-                ProxyUnderTest::start_temporary(machine, &change_set.changes)
+                ProxyUnderTest::start_temporary(machine)
             }
         });
         let proxy = match proxy {

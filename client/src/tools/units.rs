@@ -18,10 +18,6 @@ const CONFIG_REFRESH_SERVICE: &str = "imirror-refresh.service";
 const CONFIG_REFRESH_PATH_UNIT: &str = "imirror-refresh.path";
 const CONFIG_REFRESH_TIMER: &str = "imirror-refresh.timer";
 
-/// The path of the local proxy, written in Python, that earlier releases installed.
-pub(super) const LEGACY_PYTHON_PROXY_PATH: &str = "/usr/local/lib/imirror/nearest.py";
-const LEGACY_PROXY_SERVICE: &str = "imirror-nearest.service";
-
 /// The directory for the settings of tools that cannot fall back to upstream, and so fail without the local proxy.
 pub(super) const PROXY_DEPENDENT_SETTINGS_DIRECTORY: &str = "/usr/local/lib/imirror/settings";
 
@@ -34,11 +30,10 @@ const LOGIN_PROFILE: &str = "/etc/profile.d/imirror.sh";
 /// The first version of systemd that supports `FlushPending=`.
 const FLUSH_PENDING_SYSTEMD_VERSION_MIN: u32 = 247;
 
-/// Returns whether `path` is installed for all tools together: a systemd unit, the login script, or the Python-based
-/// local proxy of earlier releases.
+/// Returns whether `path` is installed for all tools together: a systemd unit or the login script.
 pub(super) fn is_shared_between_tools(path: &str) -> bool {
     let is_imirror_unit = Path::new(path).starts_with(UNIT_DIRECTORY) && split_path(path).1.starts_with("imirror-");
-    is_imirror_unit || path == LOGIN_PROFILE || path == LEGACY_PYTHON_PROXY_PATH
+    is_imirror_unit || path == LOGIN_PROFILE
 }
 
 /// Returns the name of the unit that `path` defines.
@@ -223,13 +218,7 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> R
     if is_proxy_binary_replaced(machine) {
         stop_proxy_service(machine)?;
     }
-    let mut enabled = vec![
-        LEGACY_PROXY_SERVICE,
-        PROXY_SOCKET,
-        SETTINGS_SYMLINK_SERVICE,
-        CONFIG_REFRESH_PATH_UNIT,
-        CONFIG_REFRESH_TIMER,
-    ];
+    let mut enabled = vec![PROXY_SOCKET, SETTINGS_SYMLINK_SERVICE, CONFIG_REFRESH_PATH_UNIT, CONFIG_REFRESH_TIMER];
     enabled.retain(|unit| !machine.glob(&format!("{UNIT_DIRECTORY}/*.wants/{unit}")).is_empty());
     // The proxy's unit deletes the link if the binary is broken. The service that created the link is then still
     // active, so starting it would do nothing. `stop` fails if systemd has not loaded the unit, which `start` then

@@ -5,7 +5,6 @@ use anyhow::{Context, Result, ensure};
 
 use super::exclusions::EXCLUDED_REASON;
 use super::host::RunningProxy;
-use super::journal::FileChange;
 use super::machine::Machine;
 use super::plan::{TestRequest, ToolSetupPlan};
 use super::report::{BypassReason, ReportLineKind, SetupReport};
@@ -35,12 +34,10 @@ impl<'a> ProxyUnderTest<'a> {
 
     /// Starts a proxy on a free port, for a machine on which systemd cannot start services. Fails if another program
     /// listens on the proxy's usual port, because the tools would trust that program.
-    pub(super) fn start_temporary(machine: &'a Machine<'a>, changes: &[FileChange]) -> Result<Self> {
-        let replaces_python_proxy = changes.iter().any(|change| change.path == units::LEGACY_PYTHON_PROXY_PATH);
+    pub(super) fn start_temporary(machine: &'a Machine<'a>) -> Result<Self> {
         // The port may also be held by imirror's local proxy, because a chroot shares its network with the host.
-        let is_port_usable = !machine.host.is_listening(PROXY_ADDRESS)
-            || replaces_python_proxy
-            || check_local_proxy_responds(machine, PROXY_ADDRESS).is_ok();
+        let is_port_usable =
+            !machine.host.is_listening(PROXY_ADDRESS) || check_local_proxy_responds(machine, PROXY_ADDRESS).is_ok();
         ensure!(is_port_usable, "another program listens on {PROXY_ADDRESS}, which the local proxy needs");
         let proxy = machine.host.start_temporary_proxy().context("cannot start the local proxy")?;
         check_local_proxy_responds(machine, &proxy.address).context("the local proxy does not work")?;

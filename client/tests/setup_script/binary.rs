@@ -257,25 +257,3 @@ fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     assert!(code == 1 && output.contains("nothing was changed: the setup was interrupted"), "{output}");
     assert_eq!(machine.snapshot_files(), before);
 }
-
-/// Earlier versions installed the binary under `lib`, where SELinux denies a service all network access.
-#[test]
-fn binary_of_an_earlier_version_moves_to_libexec_and_its_old_path_keeps_working() {
-    let node = FakeNodeServingBinary::start_with_valid_binary();
-    let machine = apt_machine();
-    let before = machine.snapshot_files();
-    machine.write(INSTALLED_BINARY_PATH, FAKE_BINARY.as_bytes());
-    fs::set_permissions(machine.path(INSTALLED_BINARY_PATH), fs::Permissions::from_mode(0o755)).unwrap();
-    let directories = "- /usr/\n- /usr/local/\n- /usr/local/lib/\n- /usr/local/lib/imirror/\n";
-    machine.write("usr/local/lib/imirror/files", format!("{directories}- /{INSTALLED_BINARY_PATH}\n").as_bytes());
-    let (code, output) = node.run_setup_script(&machine, "");
-    assert!(code == 0 && node.downloads.load(Ordering::SeqCst) == 0, "{output}");
-    let binary = machine.path("usr/local/libexec/imirror/imirror");
-    for link in [INSTALLED_BINARY_PATH, "usr/local/bin/imirror-exec"] {
-        assert_eq!(fs::canonicalize(machine.path(link)).unwrap(), binary);
-    }
-    assert_eq!(fs::read_to_string(binary).unwrap(), FAKE_BINARY);
-    assert!(node.run_setup_script(&machine, "").1.contains("already set up"));
-    assert_eq!(machine.run_setup("--undo").0, 0);
-    assert_eq!(machine.snapshot_files(), before);
-}

@@ -5,7 +5,6 @@ mod automation;
 mod binary;
 mod build_steps;
 mod choices;
-mod earlier;
 mod programs;
 mod safety;
 mod tools;
@@ -88,21 +87,6 @@ impl Machine {
         let mut snapshot = BTreeMap::new();
         collect_files(self.0.path(), &mut snapshot);
         snapshot
-    }
-
-    /// Recreates the files that [`Self::snapshot_files`] has returned.
-    fn restore_snapshot(&self, snapshot: &BTreeMap<PathBuf, (u32, Vec<u8>)>) {
-        for (path, (mode, text)) in snapshot {
-            const FILE_TYPE_MASK: u32 = 0o170_000;
-            if mode & FILE_TYPE_MASK == 0o040_000 {
-                fs::create_dir_all(path).unwrap();
-            } else {
-                // Only root can overwrite a read-only file.
-                let _ = fs::remove_file(path);
-                fs::write(path, text).unwrap();
-                fs::set_permissions(path, fs::Permissions::from_mode(mode & 0o7777)).unwrap();
-            }
-        }
     }
 
     /// Runs the setup script in `shell` with `--root` set to this machine. Returns the exit code, and the output with

@@ -1,6 +1,6 @@
 //! Tests that neither another user nor a power cut can leave a setup that cannot be repaired or undone.
 
-use super::binary::{FakeNodeServingBinary, apt_machine};
+use super::binary::apt_machine;
 use super::*;
 
 #[test]
@@ -39,27 +39,27 @@ fn every_file_is_flushed_before_its_rename_and_its_directory_afterwards() {
 }
 
 #[test]
-fn setup_whose_files_a_power_cut_has_emptied_can_be_repaired_or_undone() {
-    let node = FakeNodeServingBinary::start_with_valid_binary();
-    let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
-    let contents = || {
-        let mut files = machine.snapshot_files();
-        files.retain(|path, _| (path.is_symlink() || !path.is_dir()) && !path.ends_with("imirror/files"));
-        files
-    };
-    let cut_power = |keep: &BTreeMap<PathBuf, _>| {
-        let new_files = machine.snapshot_files().into_keys().filter(|path| !keep.contains_key(path) && path.is_file());
-        new_files.for_each(|path| fs::write(path, "").unwrap());
-    };
-    let before = contents();
-    assert_eq!(node.run_setup_script(&machine, "").0, 0);
-    let after = contents();
-    for (flags, expected) in [("", &after), ("--undo", &before)] {
-        cut_power(&before);
-        let (code, output) = node.run_setup_script(&machine, flags);
-        assert!(code == 0 && contents() == *expected, "{flags}: {output}");
+#[ignore = "needs dash and busybox"]
+fn setup_that_is_too_old_is_left_to_its_own_undo() {
+    let node = start_fake_node();
+    let cases = [
+        ("etc/apt/sources.list.d/a.list", "# imirror begin\ndeb http://example.org/ ./\n# imirror end\n"),
+        ("etc/zypp/repos.d/a.repo.imirror.orig", "[a]\n"),
+        ("etc/pacman.conf.imirror.orig", "[core]\n"),
+        ("usr/local/sbin/imirror-setup", "#!/bin/sh\n# Written by imirror\nAPT_DETECT=/etc/apt/detect\n"),
+        ("usr/local/lib/imirror/nearest.py", "import http.server\n"),
+        ("usr/local/lib/imirror/files", ""),
+    ];
+    for ((path, text), shell) in cases.into_iter().zip(SHELLS.into_iter().cycle()) {
+        let machine = apt_machine();
+        machine.write(path, text.as_bytes());
+        let before = machine.snapshot_files();
+        for flags in [format!("--node {node}"), "--undo".into()] {
+            let (code, output) = machine.run_setup_in_shell(shell, &flags);
+            assert!(code == 1 && output.contains(&format!("/{path} belongs to a setup")), "{shell:?}: {output}");
+            assert!(output.contains("imirror-setup --undo") && machine.snapshot_files() == before, "{output}");
+        }
     }
-    assert!(!machine.path("usr/local/lib/imirror").exists());
 }
 
 #[test]

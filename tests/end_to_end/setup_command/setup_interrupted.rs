@@ -49,8 +49,7 @@ struct Image {
 impl Image {
     fn new() -> Self {
         let image = Self { directory: TempDir::new().unwrap(), node: Node::start(&[], "") };
-        let earlier = include_str!("../../fixtures/python_proxy_setup.sh");
-        for (name, text) in [("count", COUNTING_PROGRAM), ("imirror", COUNTING_BINARY), ("earlier", earlier)] {
+        for (name, text) in [("count", COUNTING_PROGRAM), ("imirror", COUNTING_BINARY)] {
             fs::write(image.directory.path().join(name), text).unwrap();
             fs::set_permissions(image.directory.path().join(name), Permissions::from_mode(0o755)).unwrap();
         }
@@ -121,9 +120,12 @@ fn interrupted_setup_can_be_undone() {
 #[test]
 #[ignore = "needs strace"]
 fn interrupted_upgrade_can_be_undone() {
-    let earlier_setup = "./earlier root; here=/usr/local/lib/imirror
-        touch root$here/obsolete; echo apt $here/obsolete >>root$here/files";
-    assert_survives_interruptions(earlier_setup, SET_UP);
+    let earlier_setup = format!(
+        "{SET_UP}; here=/usr/local/lib/imirror
+        for file in $here/apt/transport.pl /etc/systemd/system/imirror-proxy.service; do echo >>root$file; done
+        touch root$here/obsolete; echo apt $here/obsolete >>root$here/files"
+    );
+    assert_survives_interruptions(&earlier_setup, SET_UP);
 }
 
 #[test]

@@ -145,29 +145,21 @@ fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn upgrade_keeps_the_old_python_proxy_unless_the_new_local_proxy_works() {
+fn setup_is_restored_if_the_local_proxy_does_not_start_and_undo_needs_no_binary() {
     let lab = LocalProxyFixture::new();
     let client = &lab.client;
     let before = client.shell(LIST_CONFIG_FILES_SCRIPT);
-    std::fs::write(client.shared_dir().join("earlier.sh"), include_str!("../../fixtures/python_proxy_setup.sh"))
-        .unwrap();
-    client.shell("sh earlier.sh /; systemctl daemon-reload; systemctl start imirror-nearest.service");
-    let earlier = client.shell(LIST_CONFIG_FILES_SCRIPT);
 
     let broken = "/run/systemd/system/imirror-proxy.service.d";
     client
         .shell(&format!("mkdir {broken}; printf '[Service]\\nExecStart=\\nExecStart=/bin/false\\n' >{broken}/a.conf"));
     let output = lab.set_up("--family ostree");
-    assert!(output.contains("the earlier settings were restored: the local proxy does not work"), "{output}");
-    let after = client.shell(LIST_CONFIG_FILES_SCRIPT);
-    assert!(earlier.lines().all(|line| after.contains(line)), "{after}");
-    assert_eq!(lab.running_units(), "imirror-nearest.service\n");
-
+    assert!(output.contains("Not cached: ostree: the local proxy does not work"), "{output}");
     client.shell(&format!("rm -r {broken}"));
-    let output = lab.set_up("--family ostree");
-    assert!(output.contains("from now on: os") && !lab.running_units().contains("nearest"), "{output}");
-    client.shell(&format!("test ! -e /etc/pip.conf; {OSTREE_PULL_SCRIPT}; {PIP_INSTALL_SCRIPT}"));
-    assert_eq!(lab.direct_wheel_requests(), 0, "pip stays set up");
+    assert_eq!((&client.shell(LIST_CONFIG_FILES_SCRIPT), lab.running_units()), (&before, String::new()));
+
+    let output = lab.set_up("--family ostree --family pip");
+    assert!(output.contains("from now on: os"), "{output}");
 
     // The setup script can undo the whole setup without the imirror binary.
     client.shell(&format!("rm /usr/local/libexec/imirror/imirror; {SETUP_COMMAND_PATH} --undo"));

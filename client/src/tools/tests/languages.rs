@@ -70,30 +70,6 @@ fn conda_and_pixi_stay_set_up_if_only_users_have_them_installed() {
 }
 
 #[test]
-fn files_that_a_power_cut_has_emptied_are_repaired_by_a_setup_and_deleted_by_an_undo() {
-    let programs = [FAKE_PIXI_BINARY, PIP_INDEX_SOURCE_FILE, FAKE_CONTAINERD_BINARY, EMPTY_REGISTRIES_CONF];
-    let containerd_config = (CONTAINERD_CONFIG_PATH, "version = 3\nimports = ['conf.d/*.toml']\n");
-    let machine = TestMachine::with_files(&[&FAKE_CONDA_INSTALLATION[..], &programs, &[containerd_config]].concat());
-    let before = machine.snapshot_files();
-    machine.set_up(&["podman", "containerd", "uv", "conda", "pixi"]);
-    let after = machine.snapshot_files();
-    assert!(
-        ["/etc/pixi/config.toml", "/etc/uv/uv.toml", CONTAINERD_DROP_IN_PATH].map(|it| machine.path_exists(it))
-            == [true; 3]
-    );
-    let cut_power = || {
-        let written = after.keys().filter(|path| !before.contains_key(*path) && !path.is_symlink());
-        written.for_each(|path| fs::write(path, "").unwrap());
-    };
-    cut_power();
-    machine.set_up(&[]);
-    assert_eq!(machine.snapshot_files(), after);
-    cut_power();
-    machine.undo(&[]);
-    assert_eq!(machine.snapshot_files(), before);
-}
-
-#[test]
 fn huggingface_is_set_up_only_on_request_and_gets_its_own_port() {
     let machine = TestMachine::with_files(&[("/usr/local/bin/hf", "")]);
     assert_reported(&machine.set_up(&[]), "huggingface", ReportLineKind::Found, "yes");

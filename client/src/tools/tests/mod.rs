@@ -4,7 +4,6 @@ mod choices;
 mod failures;
 mod images;
 mod languages;
-mod migration;
 mod ownership;
 mod python;
 mod remotes;

@@ -92,32 +92,3 @@ fn undo_keeps_a_contenturl_that_the_administrator_has_set_since() {
     let config = machine.read(FLATPAK_CONFIG);
     assert!(config.contains("\ncontenturl=https://b.example.org\n") && !config.contains("a.example.org"), "{config}");
 }
-
-#[test]
-fn flatpak_mirror_list_in_etc_is_kept_by_a_refresh_and_moved_to_var_by_a_setup() {
-    const EARLIER_LIST_PATH: &str = "/etc/ostree/imirror/flatpak-one";
-    let original = format!("{CONFIG_WITH_ONE_REMOTE}\ncontenturl=https://cdn.example.org\n");
-    for is_set_up_again in [false, true] {
-        let machine = TestMachine::with_files(&[(FLATPAK_CONFIG, &original)]);
-        let before = machine.snapshot_files();
-        machine.set_up(&[]);
-        let list = machine.read(MIRROR_LIST_PATH);
-        assert!(!list.contains("Written by imirror"), "an earlier release would delete the list");
-        let earlier_list = list.replacen("# ", &format!("{} ", super::super::WRITTEN_BY_IMIRROR_COMMENT), 1);
-        fs::remove_file(machine.path(MIRROR_LIST_PATH)).unwrap();
-        machine.write(EARLIER_LIST_PATH, &earlier_list);
-        let config = machine.read(FLATPAK_CONFIG);
-        machine.write(FLATPAK_CONFIG, &config.replace(MIRROR_LIST_PATH, EARLIER_LIST_PATH));
-        machine.file_list.replace_with(|files| files.replace(MIRROR_LIST_PATH, EARLIER_LIST_PATH));
-
-        machine.refresh();
-        assert_eq!(machine.read(EARLIER_LIST_PATH), earlier_list);
-        if is_set_up_again {
-            machine.set_up(&[]);
-            assert_eq!((machine.read(FLATPAK_CONFIG), machine.read(MIRROR_LIST_PATH)), (config, list));
-            assert!(!machine.path_exists(EARLIER_LIST_PATH));
-        }
-        machine.undo(&[]);
-        assert_eq!(machine.snapshot_files(), before);
-    }
-}
