@@ -16,7 +16,6 @@ use super::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node, new_nonce
 const EXIT_NO_NODE: u8 = 3;
 const EXIT_UPSTREAM_IS_NEARER: u8 = 4;
 const EXIT_ERROR_RESPONSE: u8 = 5;
-const EXIT_SECOND_PATH_FAILED: u8 = 6;
 
 /// If this variable is set, `choose` appends ` no-logins` to a node without a login for this machine. It is not an
 /// option, because a hook can run an earlier binary, which would reject that.
@@ -51,18 +50,12 @@ pub enum NodeCommand {
     /// with status 5 if it sends any other response.
     #[command(hide = true)]
     Probe {
-        /// Send this User-Agent header, because some upstream hosts accept only known package managers
-        #[arg(long, value_name = "TEXT", value_parser = parse_header_value)]
-        user_agent: Option<String>,
         /// The node to send the request to
         #[arg(value_name = "HOST:PORT")]
         node: HostPort,
         /// The path to request, with any query string
         #[arg(value_parser = parse_path)]
         path: String,
-        /// After a 200, request this path too, and exit with status 6 unless the node responds with 200 again
-        #[arg(value_parser = parse_path)]
-        second_path: Option<String>,
     },
     /// Print the settings file that pins a site's key and lists its nodes
     ///
@@ -76,11 +69,6 @@ pub enum NodeCommand {
         #[arg(value_name = "HOST:PORT", required_unless_present = "key")]
         nodes: Vec<HostPort>,
     },
-}
-
-fn parse_header_value(text: &str) -> Result<String, &'static str> {
-    let is_valid = !text.contains(char::is_control);
-    is_valid.then(|| text.to_owned()).ok_or("a header cannot contain control characters")
 }
 
 fn parse_path(text: &str) -> Result<String, &'static str> {
@@ -111,18 +99,11 @@ impl NodeCommand {
                     DownloadRoute::ServerIsNearer => EXIT_UPSTREAM_IS_NEARER.into(),
                 })
             }
-            Self::Probe { user_agent, node, path, second_path } => {
-                let status_of = |path: &str| {
-                    let mut transport = SocketTransport::new().with_user_agent(user_agent.clone());
-                    request_once(&mut transport, &node, path)
-                };
-                Ok(match status_of(&path) {
-                    Some(200) if second_path.is_none_or(|path| status_of(&path) == Some(200)) => ExitCode::SUCCESS,
-                    Some(200) => EXIT_SECOND_PATH_FAILED.into(),
-                    Some(_) => EXIT_ERROR_RESPONSE.into(),
-                    None => EXIT_NO_NODE.into(),
-                })
-            }
+            Self::Probe { node, path } => Ok(match request_once(&mut SocketTransport::new(), &node, &path) {
+                Some(200) => ExitCode::SUCCESS,
+                Some(_) => EXIT_ERROR_RESPONSE.into(),
+                None => EXIT_NO_NODE.into(),
+            }),
             Self::Pin { key, nodes } => {
                 // The site key is parsed here and not by clap, because clap's error would print the value, which could
                 // be the secret site token given by mistake.
@@ -145,8 +126,7 @@ mod tests {
 
     #[test]
     fn probe_arguments_cannot_add_a_header_or_change_the_request_line() {
-        assert!(parse_path("/-/proxy.pac?https://example.org/").is_ok() && parse_header_value("ZYpp 17").is_ok());
+        assert!(parse_path("/-/proxy.pac?https://example.org/").is_ok());
         assert!(["a", "/a b", "/a\r\nX: y"].into_iter().all(|path| parse_path(path).is_err()));
-        assert!(parse_header_value("a\r\nX: y").is_err());
     }
 }

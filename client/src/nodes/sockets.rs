@@ -22,7 +22,6 @@ const ADDRESSES_PER_HOST_MAX: usize = 4;
 
 pub(super) struct SocketTransport {
     started: Instant,
-    user_agent: String,
     network: Option<LocalNetwork>,
     operations: Vec<PendingSocketIo>,
     /// The failure events of DNS lookups and TCP connections that could not be started. The next `wait` returns them.
@@ -56,20 +55,13 @@ enum PendingSocketIo {
 impl SocketTransport {
     #[expect(clippy::disallowed_methods, reason = "the tests replace the whole transport, including its clock")]
     pub(super) fn new() -> Self {
-        let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", imirror_common::build::version_with_commit());
         Self {
             started: Instant::now(),
-            user_agent,
             network: None,
             operations: Vec::new(),
             events: Vec::new(),
             repeat_query_at: None,
         }
-    }
-
-    /// Replaces the client program's own `User-Agent`, if `user_agent` is given.
-    pub(super) fn with_user_agent(self, user_agent: Option<String>) -> Self {
-        Self { user_agent: user_agent.unwrap_or(self.user_agent), ..self }
     }
 
     fn send_mdns_query(&mut self) {
@@ -106,7 +98,7 @@ impl Transport for SocketTransport {
 
     fn connect(&mut self, address: SocketAddr, target: Option<&str>) {
         // With HTTP/1.0, the response is not chunked and ends with the connection.
-        let user_agent = &self.user_agent;
+        let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", imirror_common::build::version_with_commit());
         let request = target.map(|target| {
             let host_name = super::machine::host_name_header(target).unwrap_or_default();
             format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {user_agent}\r\n{host_name}\r\n")

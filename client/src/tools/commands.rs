@@ -9,7 +9,6 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 
-use super::changes::FileChangeSet;
 use super::exclusions::Exclusions;
 use super::host::RealHost;
 use super::inventory::{FILE_LIST_PATH, InstalledFiles};
@@ -17,7 +16,6 @@ use super::journal::restore_from_journal;
 use super::lock::acquire_setup_lock;
 use super::machine::Machine;
 use super::refresh::{regenerate_files_of_all_tools, repeat_until_settings_are_stable};
-use super::report::SetupReport;
 use super::results::{Action, RunResults};
 use super::setup::SetupRun;
 use super::uncached::report_uncached_updates;
@@ -65,13 +63,11 @@ pub(crate) struct ToolSetupArguments {
     /// Change nothing, and write the new content of each file under this directory instead.
     #[arg(long, value_name = "DIR")]
     dry_run: Option<PathBuf>,
-    /// Update the list of installed files, commit the changes, and write the messages to files in this directory.
-    ///
-    /// Without this option, the command prints a report, and leaves the list and the rollback journal to its caller.
+    /// Write the messages to files in this directory.
     #[arg(long, value_name = "DIR")]
-    results: Option<PathBuf>,
+    results: PathBuf,
     /// Change nothing unless at least one of the tools works afterwards.
-    #[arg(long, requires = "results")]
+    #[arg(long)]
     require_tool: bool,
     /// Leave out the tools that failed their test during the last setup.
     #[arg(long)]
@@ -104,12 +100,10 @@ impl ToolSetupArguments {
             inventory: &read_installed_file_list(&self.installed)?,
             requested_tools: &self.families,
             is_dry_run: self.dry_run.is_some() || action == Action::Status,
-            updates_file_list: self.results.is_some(),
             skips_failed_tools: self.skip_failed,
         };
         let (mut report, change_set) = match action {
             Action::Undo => run.undo()?,
-            Action::Status if self.results.is_none() => (SetupReport::default(), FileChangeSet::default()),
             // For a status, a dry run finds the content that bypasses the cache.
             Action::Setup | Action::Status => run.set_up()?,
         };
@@ -122,15 +116,10 @@ impl ToolSetupArguments {
                 preview.replace_or_delete(&change.path, change.after.as_ref())?;
             }
         }
-        match self.results {
-            Some(directory) => {
-                if action != Action::Undo && run.covers_default_group() {
-                    report_uncached_updates(&machine, &change_set, &mut report);
-                }
-                RunResults::new(action, &run, &report, &change_set).conclude(&run, &directory, self.require_tool)
-            }
-            None => Ok(io::stdout().write_all(report.to_string().as_bytes())?),
+        if action != Action::Undo && run.covers_default_group() {
+            report_uncached_updates(&machine, &change_set, &mut report);
         }
+        RunResults::new(action, &run, &report, &change_set).conclude(&run, &self.results, self.require_tool)
     }
 }
 

@@ -1,8 +1,7 @@
-//! What `imirror client setup`, `undo` and `status` have found and done. `results` turns a report into messages. The
-//! setup scripts of earlier releases read it as lines of the form `TOOL KIND TEXT`.
+//! What `imirror client setup`, `undo` and `status` have found and done. `results` turns a report into messages.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Display};
+use std::fmt::Display;
 
 use imirror_common::privacy::redact_secrets_in_urls;
 
@@ -22,8 +21,6 @@ pub(super) enum ReportLineKind {
     Selected,
     /// The tool is installed, but is set up only on request.
     Found,
-    /// The path of a file that imirror has installed for the tool and that remains after this run.
-    File,
     /// A path that was written, linked or deleted, or would be in a dry run.
     Changed,
     /// The name of a systemd unit that this run has added.
@@ -114,15 +111,6 @@ impl SetupReport {
     pub(super) fn line_texts(&self, tool: &str, kind: ReportLineKind) -> Vec<&str> {
         let lines = self.lines.iter().filter(|line| line.0 == tool && line.1 == kind);
         lines.map(|(_, _, text)| text.as_str()).collect()
-    }
-}
-
-impl Display for SetupReport {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (tool, kind, text) in &self.lines {
-            writeln!(formatter, "{tool} {} {text}", format!("{kind:?}").to_lowercase())?;
-        }
-        Ok(())
     }
 }
 

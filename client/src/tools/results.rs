@@ -54,7 +54,7 @@ impl RunResults {
                 Kind::Unit if !run.is_dry_run => ("added", format!("systemd unit {text}")),
                 Kind::Drawback => ("notes", format!("Drawbacks of caching {tool}: {text}")),
                 Kind::Note => ("notes", text.to_owned()),
-                Kind::Selected | Kind::Found | Kind::File | Kind::Changed | Kind::Unit => continue,
+                Kind::Selected | Kind::Found | Kind::Changed | Kind::Unit => continue,
             };
             if let Some(verdict) = report.verdict(kind, text) {
                 results.add("verdicts", format!("{verdict} {tool} {line}"));

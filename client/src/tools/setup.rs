@@ -20,8 +20,6 @@ pub(super) struct SetupRun<'a> {
     /// tools that are already set up.
     pub(super) requested_tools: &'a [String],
     pub(super) is_dry_run: bool,
-    /// Whether the run updates the list of installed files. The scripts of earlier releases do that themselves.
-    pub(super) updates_file_list: bool,
     /// Whether to leave out the tools that failed their test during the last setup, and would probably fail again.
     /// `--status` and `--check` set this, because they describe the installed setup.
     pub(super) skips_failed_tools: bool,
@@ -163,9 +161,7 @@ impl SetupRun<'_> {
         }
         loop {
             let mut change_set = FileChangeSet::new(self.machine, self.inventory, &targets)?;
-            if self.updates_file_list {
-                change_set.add_file_list_changes(self.machine, self.inventory, self.file_list_with_failures(&report));
-            }
+            change_set.add_file_list_changes(self.machine, self.inventory, self.file_list_with_failures(&report));
             let mut test_report = SetupReport::default();
             let has_work = !targets.is_empty() || !change_set.changes.is_empty();
             let is_applied = has_work && !self.is_dry_run;
@@ -282,11 +278,6 @@ impl SetupRun<'_> {
     }
 
     fn add_changes_to_report(&self, targets: &[ToolWithPlan], change_set: &FileChangeSet, report: &mut SetupReport) {
-        for (name, files) in &change_set.files {
-            for path in files {
-                report.add(name, ReportLineKind::File, path);
-            }
-        }
         for target in targets {
             let name = target.tool.name();
             let changes: Vec<_> = change_set

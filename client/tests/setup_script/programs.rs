@@ -587,7 +587,7 @@ fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
         directory.path().display()
     );
     // The fake node confirms every request, so a failure can only come from the binary.
-    for (probe_status, expected) in [(0, "0"), (6, "0"), (3, "1"), (5, "1"), (2, "0")] {
+    for (probe_status, expected) in [(0, "0"), (3, "1"), (5, "1"), (2, "0")] {
         fs::write(&binary, format!("#!/bin/sh\n[ $2 = choose ] || exit {probe_status}\necho {node}\n")).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
         for shell in SHELLS {

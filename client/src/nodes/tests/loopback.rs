@@ -121,7 +121,7 @@ fn fixed_node_list_is_used_only_if_no_site_is_pinned() {
 }
 
 #[test]
-fn single_request_sends_the_given_user_agent_and_returns_the_status() {
+fn single_request_returns_the_status() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let node = listener.local_addr().unwrap().to_string().parse().unwrap();
     let server = thread::spawn(move || {
@@ -129,14 +129,11 @@ fn single_request_sends_the_given_user_agent_and_returns_the_status() {
             let (mut stream, _) = listener.accept().unwrap();
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let request_lines: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            assert!(
-                request_lines[0].starts_with("GET /a?b ") && request_lines.contains(&"User-Agent: ZYpp 17".into()),
-                "{request_lines:?}"
-            );
+            assert!(request_lines[0].starts_with("GET /a?b "), "{request_lines:?}");
             write!(stream, "HTTP/1.0 {status} Status\r\n\r\n").unwrap();
         }
     });
-    let status = || request_once(&mut SocketTransport::new().with_user_agent(Some("ZYpp 17".into())), &node, "/a?b");
+    let status = || request_once(&mut SocketTransport::new(), &node, "/a?b");
     assert_eq!([status(), status()], [Some(200), Some(502)]);
     server.join().unwrap();
     assert_eq!(status(), None, "the node is down");

@@ -24,7 +24,9 @@ fn proxy_that_does_not_work_leaves_every_file_as_it_was() {
             assert_reported(&report, tool, ReportLineKind::Failed, failing);
         }
         assert_eq!(machine.snapshot_files(), before);
-        assert!(!machine.path_exists("/var/lib/flatpak/imirror") && machine.file_list.borrow().is_empty());
+        assert!(
+            !machine.path_exists("/var/lib/flatpak/imirror") && !machine.installed_files().is_tool_set_up("flatpak")
+        );
     }
 }
 
@@ -51,10 +53,10 @@ fn failed_second_run_keeps_the_earlier_setup() {
     let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
     machine.set_up(CONTAINERS_AND_FLATPAK);
     let files = machine.snapshot_files();
-    let list = machine.file_list.borrow().clone();
+    let list = machine.installed_files();
     machine.failing.borrow_mut().push("/-/health");
     machine.set_up(CONTAINERS_AND_FLATPAK);
-    assert_eq!((machine.snapshot_files(), machine.file_list.borrow().clone()), (files, list));
+    assert_eq!((machine.snapshot_files(), machine.installed_files()), (files, list));
 }
 
 #[test]

@@ -53,7 +53,6 @@ fn podman_is_not_set_up_if_signatures_are_required_or_settings_are_invalid_or_co
 fn refresh_removes_the_mirror_of_a_registry_that_was_blocked_after_the_setup() {
     let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, FAKE_CONTAINERD_BINARY]);
     machine.set_up(CONTAINERS_AND_FLATPAK);
-    machine.file_list.borrow_mut().push_str("- /etc/containerd/certs.d/docker.io/\n");
     machine.write(EMPTY_REGISTRIES_CONF.0, "[[registry]]\nlocation = 'docker.io'\nblocked = true");
     machine.write("/etc/containerd/certs.d/_default/hosts.toml", "[host.'https://example.org']");
     machine.refresh();

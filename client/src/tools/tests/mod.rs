@@ -15,6 +15,7 @@ mod uncached;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::fmt::{self, Display};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -22,7 +23,7 @@ use anyhow::{Result, bail};
 use tempfile::TempDir;
 
 use super::host::{Host, HttpResponse, RunningProxy};
-use super::inventory::InstalledFiles;
+use super::inventory::{FILE_LIST_PATH, InstalledFiles};
 use super::journal::ROLLBACK_JOURNAL_PATH;
 use super::machine::Machine;
 use super::refresh::regenerate_files_of_all_tools;
@@ -53,11 +54,9 @@ const PROXY_SOCKET_UNIT_PATH: &str = "/etc/systemd/system/imirror-proxy.socket";
 /// The response body that the simulated network sends with an error status.
 const FAILURE_BODY: &str = "failure";
 
-/// A simulated machine whose root file system is a temporary directory. After each run, it also updates the list of
-/// installed files and deletes the rollback journal, as the setup scripts of earlier releases do.
+/// A simulated machine whose root file system is a temporary directory. Each run is committed without messages.
 struct TestMachine {
     root: TempDir,
-    file_list: RefCell<String>,
     commands: RefCell<Vec<String>>,
     /// Commands and URLs that contain one of these texts fail.
     failing: RefCell<Vec<&'static str>>,
@@ -73,7 +72,6 @@ impl TestMachine {
     fn with_files(files: &[(&str, &str)]) -> Self {
         let machine = Self {
             root: TempDir::new().unwrap(),
-            file_list: RefCell::default(),
             commands: RefCell::default(),
             failing: RefCell::default(),
             responses: RefCell::default(),
@@ -107,7 +105,7 @@ impl TestMachine {
         self.path(path).symlink_metadata().is_ok()
     }
 
-    /// Returns the text or the link target of every file.
+    /// Returns the text or the link target of every file except the list of installed files, which the script deletes.
     fn snapshot_files(&self) -> BTreeMap<PathBuf, String> {
         fn collect_files(directory: &Path, files: &mut BTreeMap<PathBuf, String>) {
             for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
@@ -122,44 +120,41 @@ impl TestMachine {
         }
         let mut files = BTreeMap::new();
         collect_files(self.root.path(), &mut files);
+        files.remove(&self.path(FILE_LIST_PATH));
         files
+    }
+
+    fn installed_files(&self) -> InstalledFiles {
+        InstalledFiles::parse(&fs::read_to_string(self.path(FILE_LIST_PATH)).unwrap_or_default())
     }
 
     fn with_setup_run<T>(&self, requested_tools: &[&str], is_dry_run: bool, action: impl FnOnce(&SetupRun) -> T) -> T {
         let requested_tools: Vec<String> = requested_tools.iter().map(|name| (*name).to_owned()).collect();
-        let inventory = InstalledFiles::parse(&self.file_list.borrow());
+        let inventory = self.installed_files();
         action(&SetupRun {
             machine: &self.machine(),
             inventory: &inventory,
             requested_tools: &requested_tools,
             is_dry_run,
-            updates_file_list: false,
             skips_failed_tools: false,
         })
     }
 
-    fn record_files_and_delete_journal(&self, report: SetupReport) -> SetupReport {
+    fn commit(&self, report: SetupReport) -> SetupReport {
         let _ = fs::remove_file(self.path(ROLLBACK_JOURNAL_PATH));
-        let lines = SUPPORTED_TOOLS.iter().flat_map(|tool| {
-            report
-                .line_texts(tool.name(), ReportLineKind::File)
-                .into_iter()
-                .map(|path| format!("{} {path}\n", tool.name()))
-        });
-        self.file_list.replace(lines.collect());
         report
     }
 
     fn set_up(&self, requested_tools: &[&str]) -> SetupReport {
-        self.record_files_and_delete_journal(self.with_setup_run(requested_tools, false, |run| run.set_up().unwrap().0))
+        self.commit(self.with_setup_run(requested_tools, false, |run| run.set_up().unwrap().0))
     }
 
     fn undo(&self, requested_tools: &[&str]) -> SetupReport {
-        self.record_files_and_delete_journal(self.with_setup_run(requested_tools, false, |run| run.undo().unwrap().0))
+        self.commit(self.with_setup_run(requested_tools, false, |run| run.undo().unwrap().0))
     }
 
     fn refresh(&self) {
-        let errors = regenerate_files_of_all_tools(&self.machine(), &InstalledFiles::parse(&self.file_list.borrow()));
+        let errors = regenerate_files_of_all_tools(&self.machine(), &self.installed_files());
         assert!(errors.is_empty(), "{errors:?}");
     }
 
@@ -239,6 +234,15 @@ impl Host for TestMachine {
     fn start_temporary_proxy(&self) -> Result<RunningProxy> {
         self.commands.borrow_mut().push("temporary proxy".to_owned());
         Ok(RunningProxy { address: "127.0.0.1:1".to_owned(), _guard: None })
+    }
+}
+
+impl Display for SetupReport {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (tool, kind, text) in self.lines() {
+            writeln!(formatter, "{tool} {} {text}", format!("{kind:?}").to_lowercase())?;
+        }
+        Ok(())
     }
 }
 

@@ -37,7 +37,7 @@ fn check_go_installation_is_ignored(give_to_user: fn(&Path)) {
         assert_reported(
             &machine.with_setup_run(&["go"], true, |run| run.set_up().unwrap().0),
             "go",
-            ReportLineKind::File,
+            ReportLineKind::Changed,
             "go.sh",
         );
         give_to_user(&machine.path(path));

@@ -1,6 +1,5 @@
 //! Tests runs that update the list of installed files and write messages for the setup script.
 
-use super::super::inventory::FILE_LIST_PATH;
 use super::super::journal::restore_from_journal;
 use super::super::results::{Action, RunResults};
 use super::*;
@@ -9,10 +8,7 @@ const SCRIPT_LINES: (&str, &str) = (FILE_LIST_PATH, "!dnf - dnf: see /var/log/\n
 
 impl TestMachine {
     fn with_listing_run<T>(&self, families: &[&str], is_check: bool, action: impl FnOnce(&SetupRun) -> T) -> T {
-        self.file_list.replace(self.read(FILE_LIST_PATH));
-        self.with_setup_run(families, is_check, |run| {
-            action(&SetupRun { updates_file_list: true, skips_failed_tools: is_check, ..*run })
-        })
+        self.with_setup_run(families, is_check, |run| action(&SetupRun { skips_failed_tools: is_check, ..*run }))
     }
 
     /// Returns the messages and notes of a complete run, which requires a working tool unless it includes apt.
@@ -65,7 +61,7 @@ fn undo_prints_the_reminder_to_restart_a_tool_even_if_another_tool_fails() {
     let output = machine.run_with_results(Action::Undo, &[], false);
     let reminder = SUPPORTED_TOOLS.iter().find(|tool| tool.name() == "docker").unwrap().note_after_edit().unwrap();
     assert!(output.contains("Not reverted: podman: ") && output.contains(reminder), "{output}");
-    let list = InstalledFiles::parse(&machine.read(FILE_LIST_PATH));
+    let list = machine.installed_files();
     assert!(list.is_tool_set_up("podman") && !list.is_tool_set_up("docker"));
 }
 

@@ -67,7 +67,7 @@ fn snapd_is_not_restarted_in_the_middle_of_a_change() {
 fn option_that_is_set_during_a_refresh_is_not_missed() {
     let machine = TestMachine::with_files(&[FAKE_SNAPD_BINARY]);
     machine.set_up(&["snap"]);
-    let inventory = InstalledFiles::parse(&machine.file_list.borrow());
+    let inventory = machine.installed_files();
     repeat_until_settings_are_stable(&machine.machine(), &inventory, || {
         machine.refresh();
         machine.write(STATE_PATH, r#"{"data":{"config":{"core":{"proxy":{"store":"id"}}}}}"#);
