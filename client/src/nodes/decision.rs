@@ -31,13 +31,6 @@ const MEASURED_ZONES_MAX: usize = 16;
 /// most this many nodes from each list.
 const NODES_PROBED_PER_LIST_MAX: usize = 16;
 
-/// A server's valid response when the client requests the signed list of the site's nodes.
-pub(super) enum NodeListResponse {
-    List(VerifiedNodeList),
-    /// The server responded with 404. It may be a node of an earlier version, which has no signed node list.
-    NotFound,
-}
-
 /// The next step of the search for a node.
 pub(super) enum NodeSearchStep<'a> {
     Probe(Vec<SocketAddr>),
@@ -65,7 +58,7 @@ pub(super) struct UsableNode<'a> {
 
 /// Everything that is known at one moment of the search for a node, from which the next step is decided.
 pub(super) struct NodeSearchSnapshot<'a> {
-    pub(super) probes: &'a AddressProbes<NodeListResponse>,
+    pub(super) probes: &'a AddressProbes<VerifiedNodeList>,
     pub(super) state: &'a DiscoveryState,
     pub(super) network: &'a LocalNetwork,
     pub(super) history: &'a NetworkSearchHistory,
@@ -85,18 +78,15 @@ impl<'a> NodeSearchSnapshot<'a> {
 
     fn verified_node_lists(
         &self,
-    ) -> impl Iterator<Item = (&'a AddressProbe<NodeListResponse>, &'a VerifiedNodeList)> + use<'a> {
-        self.probes.all.iter().filter_map(|probe| match probe.response()? {
-            NodeListResponse::List(verified) => Some((probe, verified)),
-            NodeListResponse::NotFound => None,
-        })
+    ) -> impl Iterator<Item = (&'a AddressProbe<VerifiedNodeList>, &'a VerifiedNodeList)> + use<'a> {
+        self.probes.all.iter().filter_map(|probe| Some((probe, probe.response()?)))
     }
 
     /// Returns the node lists received in this search that are signed with the current key of this machine's site, each
     /// with the request that returned it.
     pub(super) fn node_lists_of_own_site(
         &self,
-    ) -> impl Iterator<Item = (&'a AddressProbe<NodeListResponse>, &'a NodeList)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a AddressProbe<VerifiedNodeList>, &'a NodeList)> + use<'a> {
         let key = self.current_site_key();
         let lists = self.verified_node_lists().map(|(probe, verified)| (probe, &verified.list));
         lists.filter(move |(_, list)| Some(list.key) == key)
@@ -118,24 +108,15 @@ impl<'a> NodeSearchSnapshot<'a> {
     /// configured as a forwarded port.
     fn nodes_at_confirmed_addresses(&self) -> Vec<UsableNode<'a>> {
         let lists: Vec<_> = self.node_lists_of_own_site().collect();
-        let entries = || lists.iter().flat_map(|&(_, list)| list.nodes.iter().map(move |node| (node, list)));
         // Any server can relay a validly signed node list, so the responding address must also appear in a signed list.
         // The exception is an address that the administrator has configured: it may be a forwarded port, which the node
         // behind it does not know about.
-        let is_confirmed = |probe: &AddressProbe<NodeListResponse>| {
-            entries().any(|(node, _)| node.address == probe.address)
+        let is_confirmed = |probe: &AddressProbe<VerifiedNodeList>| {
+            lists.iter().flat_map(|(_, list)| &list.nodes).any(|node| node.address == probe.address)
                 || probe.names.iter().any(|name| !self.state.listed_seeds.contains(&name.to_string()))
         };
         let signers = lists.iter().filter(|(probe, _)| is_confirmed(probe));
-        let signers = signers.filter_map(|&(probe, list)| Some((probe, (list.signing_node()?, list))));
-        let earlier_versions =
-            self.probes.all.iter().filter(|probe| matches!(probe.response(), Some(NodeListResponse::NotFound)));
-        let earlier_versions = earlier_versions.filter_map(|probe| {
-            Some((probe, entries().find(|(node, _)| node.address == probe.address && !node.signs)?))
-        });
-        let candidate =
-            |(probe, (node, list)): (&AddressProbe<NodeListResponse>, _)| self.as_usable_node(probe, node, list);
-        signers.chain(earlier_versions).filter_map(candidate).collect()
+        signers.filter_map(|&(probe, list)| self.as_usable_node(probe, list.signing_node()?, list)).collect()
     }
 
     /// Returns the nodes that have responded through an address that was configured or was once in a signed list, and
@@ -160,7 +141,7 @@ impl<'a> NodeSearchSnapshot<'a> {
 
     fn as_usable_node(
         &self,
-        probe: &AddressProbe<NodeListResponse>,
+        probe: &AddressProbe<VerifiedNodeList>,
         node: &'a ListedNode,
         list: &'a NodeList,
     ) -> Option<UsableNode<'a>> {
@@ -232,7 +213,7 @@ impl<'a> NodeSearchSnapshot<'a> {
         let addresses: Vec<SocketAddr> =
             zones.filter_map(|zone| zone.into_iter().find(has_not_failed)).map(|node| node.address).collect();
         self.probe_new_addresses(addresses.iter().copied()).or_else(|| {
-            let can_be_nearer = |probe: &&AddressProbe<NodeListResponse>| {
+            let can_be_nearer = |probe: &&AddressProbe<VerifiedNodeList>| {
                 self.round_trip_to_probed_node(probe)
                     .is_none_or(|it| self.proximity_sort_key(probe.address, it) < best_sort_key)
             };
@@ -300,7 +281,7 @@ impl<'a> NodeSearchSnapshot<'a> {
         order::client_hash(local, list.client, self.network.boot_id)
     }
 
-    fn round_trip_to_probed_node(&self, probe: &AddressProbe<NodeListResponse>) -> Option<Duration> {
+    fn round_trip_to_probed_node(&self, probe: &AddressProbe<VerifiedNodeList>) -> Option<Duration> {
         probe.connected.map(|(_, connection)| self.history.smoothed_round_trip(probe.address, connection.round_trip))
     }
 
@@ -325,7 +306,7 @@ impl<'a> NodeSearchSnapshot<'a> {
     /// overdue, or if the node is excluded or its round trip is longer than `near_limit`.
     fn wait_if_probe_can_still_win(
         &self,
-        probe: &AddressProbe<NodeListResponse>,
+        probe: &AddressProbe<VerifiedNodeList>,
         near_limit: Duration,
         handshake_grace: Duration,
     ) -> Option<NodeSearchStep<'a>> {

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::bail;
-use imirror_common::node_list::{ListedNode, NodeListRequest};
+use imirror_common::node_list::{NodeListRequest, VerifiedNodeList};
 use imirror_common::site_key::SiteKey;
 
-use super::decision::{NodeListResponse, NodeSearchSnapshot, NodeSearchStep, UsableNode};
+use super::decision::{NodeSearchSnapshot, NodeSearchStep, UsableNode};
 use super::machine::RecordedMachine;
 use super::probes::{AddressProbes, format_milliseconds};
 use super::source::PinnedSite;
@@ -134,7 +134,7 @@ fn was_site_unreachable_recently(history: &NetworkSearchHistory, unix_time: u64)
 /// responses can arrive.
 fn start_fallback_discovery(
     transport: &mut impl Transport,
-    probes: &mut AddressProbes<NodeListResponse>,
+    probes: &mut AddressProbes<VerifiedNodeList>,
     pinned_site: &PinnedSite,
     state: &DiscoveryState,
 ) -> Duration {
@@ -152,10 +152,10 @@ fn start_fallback_discovery(
     transport.now() + MDNS_RESPONSE_TIMEOUT
 }
 
-fn parse_node_list_response(request: &NodeListRequest, response: Response) -> Result<NodeListResponse, String> {
+fn parse_node_list_response(request: &NodeListRequest, response: Response) -> Result<VerifiedNodeList, String> {
     match response.status {
-        200 => request.verify_response(&response.body).map(NodeListResponse::List).map_err(|error| error.to_string()),
-        404 => Ok(NodeListResponse::NotFound),
+        200 => request.verify_response(&response.body).map_err(|error| error.to_string()),
+        404 => Err("does not serve a signed node list".to_owned()),
         403 => Err("denied access; add this machine to `[clients] allow` on the node".to_owned()),
         status => Err(format!("responded with status {status}")),
     }
@@ -186,38 +186,26 @@ fn decide_and_explain_route(
             } else {
                 "one of the nearest nodes; clients are distributed among them by node weight"
             };
-            let name = display_name(snapshot, node);
+            let name = node.name.escape_debug();
             (DownloadRoute::Node(address.to_string()), format!("Using {name} at {address}, {selection_reason}."))
         }
     };
     let key = snapshot.current_site_key();
-    let describe = |response: &NodeListResponse| match response {
-        NodeListResponse::List(verified) if !verified.is_trusted && verified.list.key == snapshot.state.pinned_key => {
+    let describe = |verified: &VerifiedNodeList| match verified.list.signing_node() {
+        _ if !verified.is_trusted && verified.list.key == snapshot.state.pinned_key => {
             "has the site key from before a token change. To trust that key again, undo the setup and repeat it"
                 .to_owned()
         }
-        NodeListResponse::List(verified) if Some(verified.list.key) != key => "belongs to another site".to_owned(),
-        NodeListResponse::List(verified) => match verified.list.signing_node() {
-            Some(node) => {
-                format!("{}, zone {}, weight {}", display_name(snapshot, node), node.zone.escape_debug(), node.weight)
-            }
-            None => "is draining, and accepts no new clients".to_owned(),
-        },
-        NodeListResponse::NotFound => "does not serve a signed node list".to_owned(),
+        _ if Some(verified.list.key) != key => "belongs to another site".to_owned(),
+        Some(node) => {
+            format!("{}, zone {}, weight {}", node.name.escape_debug(), node.zone.escape_debug(), node.weight)
+        }
+        None => "is draining, and accepts no new clients".to_owned(),
     };
     let has_chosen_node = matches!(route, DownloadRoute::Node(_));
     let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(has_chosen_node, describe));
-    // A node that is too old to sign its own list has no logins either.
-    let lacks_logins = chosen.is_some_and(|it| !it.list.logins || it.list.signer != it.node.id);
+    let lacks_logins = chosen.is_some_and(|it| !it.list.logins);
     NodeChoice { route, lacks_logins, explanation: [reason].into_iter().chain(details).collect() }
-}
-
-/// Returns the name of `node` for the user. A node of an earlier version lists itself with its ID in place of its name,
-/// but the other nodes list it by name.
-fn display_name(snapshot: &NodeSearchSnapshot<'_>, node: &ListedNode) -> String {
-    let mut entries = snapshot.node_lists_of_own_site().flat_map(|(_, list)| &list.nodes);
-    let named = entries.find(|entry| entry.id == node.id && entry.name != entry.id);
-    named.map_or_else(|| "an unnamed node".to_owned(), |entry| entry.name.escape_debug().to_string())
 }
 
 /// Measures whether the upstream `server` is much nearer than a node at `distance`. The server is not contacted if the
@@ -298,13 +286,10 @@ pub(super) fn pin_site_key(
     for seed in &seeds {
         probes.start_for_host(transport, seed);
     }
-    let key_from_seed = |probes: &AddressProbes<NodeListResponse>, seed: &HostPort| {
-        probes.probes_for_host(seed).find_map(|probe| match probe.response()? {
-            NodeListResponse::List(verified) if key.is_none() || verified.is_trusted => {
-                Some(key.unwrap_or(verified.list.key))
-            }
-            _ => None,
-        })
+    let key_from_seed = |probes: &AddressProbes<VerifiedNodeList>, seed: &HostPort| {
+        let mut lists = probes.probes_for_host(seed).filter_map(|probe| probe.response());
+        let verified = lists.find(|verified| key.is_none() || verified.is_trusted)?;
+        Some(key.unwrap_or(verified.list.key))
     };
     let deadline = if key.is_some() { NODE_SEARCH_TIMEOUT } else { SITE_KEY_REQUEST_TIMEOUT };
     let found = loop {
@@ -320,15 +305,12 @@ pub(super) fn pin_site_key(
             found => break found.and_then(|(_, key)| key),
         }
     };
-    let responder = probes.all.iter().find_map(|probe| Some((probe.address, probe.response()?)));
+    let responder = probes.all.iter().find(|probe| probe.response().is_some()).map(|probe| probe.address);
     let key = if responder.is_none() { found.or(key) } else { found };
     match (key, responder) {
         (Some(key), _) => Ok(PinnedSite { key, seeds }),
-        (None, Some((address, NodeListResponse::List(_)))) => {
+        (None, Some(address)) => {
             bail!("the node at {address} belongs to a site with another key. Compare the key with `imirror site show`")
-        }
-        (None, Some((address, NodeListResponse::NotFound))) => {
-            bail!("the host at {address} does not serve a signed node list. If it is an imirror node, upgrade it")
         }
         (None, None) => {
             let details: String = probes

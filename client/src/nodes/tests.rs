@@ -350,29 +350,12 @@ fn client_adopts_a_new_site_key_only_when_no_node_uses_the_old_key() {
 }
 
 #[test]
-fn old_node_that_cannot_sign_is_used_while_another_node_lists_it() {
-    let mut simulation = site_on_lan(2);
-    simulation.servers[1].behaviour = ServerBehaviour::Status(404);
-    let mut clients = clients_in_one_subnet(8);
-    clients.iter_mut().for_each(|client| drop(client.search_for_node(&simulation)));
-    assert_eq!(clients_per_node(&simulation, clients.clone()).len(), 2);
-    simulation.servers[0].behaviour = ServerBehaviour::Refuses;
-    assert_eq!(clients[0].search_for_node(&simulation).choice.route, DownloadRoute::NoNode);
-}
-
-#[test]
-fn explanation_names_the_node_and_never_shows_its_id() {
-    let explanation = |nodes: u8, behaviour| {
-        let mut simulation = site_on_lan(nodes);
-        let mut client = SimulatedClient::with_ip("10.0.1.1");
-        simulation.servers[0].behaviour = behaviour;
-        client.search_for_node(&simulation);
-        client.search_for_node(&simulation).choice.explanation.remove(0)
-    };
-    let expected = |name: &str| format!("Using {name} at 10.0.1.1:3142, which runs on this machine.");
-    assert_eq!(explanation(1, ServerBehaviour::Works), expected("node-10.0.1.1"));
-    assert_eq!(explanation(2, ServerBehaviour::ListsOwnIdAsName), expected("node-10.0.1.1"));
-    assert_eq!(explanation(1, ServerBehaviour::ListsOwnIdAsName), expected("an unnamed node"));
+fn explanation_names_the_node() {
+    let simulation = site_on_lan(1);
+    let mut client = SimulatedClient::with_ip("10.0.1.1");
+    client.search_for_node(&simulation);
+    let explanation = client.search_for_node(&simulation).choice.explanation;
+    assert_eq!(explanation[0], "Using node-10.0.1.1 at 10.0.1.1:3142, which runs on this machine.");
 }
 
 #[test]

@@ -33,8 +33,6 @@ pub(super) enum ServerBehaviour {
     Hangs,
     /// Responds with this status and an empty body.
     Status(u16),
-    /// Works, but lists itself with its ID in place of its name, as an earlier version does.
-    ListsOwnIdAsName,
     Forges,
     Replays,
     Truncates,
@@ -100,12 +98,10 @@ impl SimulatedNetwork {
         let Some(query) = target.strip_prefix("/-/nodes?") else { return "function FindProxyForURL".into() };
         let request = NodeListRequest::parse(query).unwrap();
         let members = self.servers.iter().filter(|other| other.key == server.key && !other.is_draining);
-        let entry = |SimulatedServer { address, zone, weight, behaviour, .. }: &SimulatedServer| {
+        let entry = |SimulatedServer { address, zone, weight, .. }: &SimulatedServer| {
             let id = address.to_string();
-            let signs = *behaviour != ServerBehaviour::Status(404);
-            let is_unnamed = server.behaviour == ServerBehaviour::ListsOwnIdAsName && *address == server.address;
-            let name = if is_unnamed { id.clone() } else { format!("node-{}", address.ip()) };
-            ListedNode { name, id, address: *address, zone: zone.clone(), weight: *weight, signs }
+            let name = format!("node-{}", address.ip());
+            ListedNode { name, id, address: *address, zone: zone.clone(), weight: *weight, signs: true }
         };
         let list = NodeList {
             nonce: if server.behaviour == ServerBehaviour::Replays { "earlier".into() } else { request.nonce },
