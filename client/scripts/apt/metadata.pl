@@ -2,8 +2,8 @@
 # --- Metadata without a checksum, which is mainly the Release file. It comes from the node only if the mirror has just
 # confirmed it, then from the mirror itself, and last as the node's old copy. shared/mirrors.sh describes the URLs.
 
-# The nodes' responses for `node_has_live_urls`.
-my %has_live_urls;
+# The nodes' responses for `node_has_logins`.
+my %login_responses;
 
 # The connection to each node for `request_early`, or 0 if it has failed.
 my %early_sockets;
@@ -23,13 +23,11 @@ sub is_top_level_metadata {
   return is_unverified_metadata($request) && field($request, 'URI') !~ /[.]gpg\z/;
 }
 
-# Returns false for a node of version 0.14.0 or earlier, which has only the plain URLs.
-sub node_has_live_urls {
-  return $has_live_urls{$node} //= query_node('/-/live/', qr/\A\S+ 200.*\r\n\r\n/s);
-}
-
 # Returns whether this machine may use one of the node's logins.
-sub node_has_logins { return !$lacks_logins{$node} && announces_logins(node_has_live_urls()) }
+sub node_has_logins {
+  return 0 if $lacks_logins{$node};
+  return announces_logins($login_responses{$node} //= query_node('/-/live/', qr/\A\S+ 200.*\r\n\r\n/s));
+}
 
 sub announces_logins {
   my ($response) = @_;
@@ -45,7 +43,7 @@ sub directory_of { return shift =~ s{/[^/]*\z}{}r }
 # Returns the URL under which the node serves a file only if its mirror has just confirmed it.
 sub live_url {
   my ($node_url) = @_;
-  return node_has_live_urls() ? "http://$node/-/live/run-" . new_run_id() . path_on_node($node_url) : $node_url;
+  return "http://$node/-/live/run-" . new_run_id() . path_on_node($node_url);
 }
 
 # apt's own transport sends a request without a checksum only after the previous response. This sends the same request
@@ -65,15 +63,11 @@ sub request_early {
 }
 
 # Returns the node's report about the metadata that it has just served: `held` for the version before an incomplete
-# update, `moved URL TARGET` if the mirror redirects the file to another host, and from an earlier node `stale`.
+# update, and `moved URL TARGET` if the mirror redirects the file to another host.
 sub query_report {
   my ($node_url) = @_;
-  my ($run_id) = path_on_node($node_url) =~ m{\A/-/live/run-(\w+)};
-  return query_node("/-/run/$run_id", qr/\A\S+ (?!200)\d|\r\n\r\n.+\n/) if $run_id;
-  my $response = query_node('/-/freshness' . path_on_node($node_url), qr/\r\n\r\n/, $FRESHNESS_TIMEOUT);
-  return "stale\n" if $response =~ /\A\S+ 502/;
-  return "held\n" if $response =~ /\A\S+ 409/;
-  return $response =~ /^Location: (\S+)/im ? "moved - $1\n" : q{};
+  my ($run_id) = path_on_node($node_url) =~ m{\A/-/live/run-(\w+)} or return q{};
+  return query_node("/-/run/$run_id", qr/\A\S+ (?!200)\d|\r\n\r\n.+\n/);
 }
 
 # Forwards top-level metadata that the node has served to apt.
@@ -81,7 +75,6 @@ sub handle_metadata {
   my ($node_url, $request, $response) = @_;
   my $uri = field($request, 'URI');
   my $report = query_report($node_url);
-  return handle_node_failure($node_url, $request, $response, 'its copy is old') if $report eq "stale\n";
   debug("$uri: from $node");
   warn_of_stale_metadata($uri, 'has an update that is not fully cached yet') if $report =~ /^held\b/m;
 
@@ -100,17 +93,16 @@ sub url_of_old_copy {
   my $uri = field($request, 'URI');
   my $name = substr $uri, length directory_of($uri);
   my @node_urls = grep { defined } map { (route_request("$_$name", $request))[0] } mirrors_of_old_copy($request);
-  return $node_urls[0] if !@node_urls || !node_has_live_urls();
+  return if !@node_urls;
 
   my $mirrors = join '/-or-', map { directory_of(path_on_node($_)) } @node_urls;
   return "http://$node/-/kept/" . new_run_id() . "$mirrors/-file-$name";
 }
 
-# Returns false if there is certainly no old copy. A node up to 0.14.0 cannot be queried without contacting upstream, so
-# it is assumed to have one.
+# Returns false if there is certainly no old copy.
 sub may_have_old_copy {
   my $node_url = url_of_old_copy(shift) or return 0;
-  return !node_has_live_urls() || !is_missing_on_node($node_url);
+  return !is_missing_on_node($node_url);
 }
 
 # Requests the old copy, and returns false if that is not possible.

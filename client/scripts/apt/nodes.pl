@@ -2,8 +2,8 @@
 # --- Choosing and probing nodes
 
 # Timeouts in seconds. `imirror client choose` has its own timeout, so $CHOOSE_TIMEOUT only guards against a damaged
-# binary. After $FRESHNESS_TIMEOUT, apt gets the metadata that an earlier node has served.
-my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT, $FRESHNESS_TIMEOUT) = (2, 5, 10);
+# binary.
+my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT) = (2, 5);
 
 # apt's timeout in seconds for a server that has failed a probe.
 my $FAILED_SERVER_TIMEOUT = 3;
@@ -89,8 +89,8 @@ sub responds_as_node {
 
 # Returns the start of the node's response for a path if it matches the pattern in time, or else an empty string.
 sub query_node {
-  my ($path, $pattern, $timeout) = @_;
-  return run_probe(sub { response_matches($node, $path, $pattern) }, $timeout);
+  my ($path, $pattern) = @_;
+  return run_probe(sub { response_matches($node, $path, $pattern) });
 }
 
 # Returns whether the node itself refuses this URL, for example because the server has a loopback address.

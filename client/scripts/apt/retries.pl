@@ -94,10 +94,9 @@ sub time_of_own_retry {
   my $uri = field($request, 'URI');
   my $count = ++$failure_counts{$uri};
   return if !is_transient($error) || uptime() - $attempt_times{$uri} >= $BRIEF_FAILURE_MAX || $count > retries_max();
-  # In an outage, apt has already spent its retries on the first of several mirrors. A node up to 0.14.0 may have no old
-  # copy, in which case apt would make all retries a second time.
+  # In an outage, apt has already spent its retries on the first of several mirrors.
   my @mirrors = mirrors_of_old_copy($request);
-  return if @mirrors > 1 || !node_has_live_urls();
+  return if @mirrors > 1;
   my $time = $first_failure_time //= uptime();
   $time += delay_of_retry($_) for 1 .. $count;
   return $time;

@@ -77,7 +77,7 @@ sub locate_on_node {
 sub with_stated_digest {
   my ($node_url, $request) = @_;
   my ($digest) = $request =~ /^Expected-SHA256: ([0-9a-f]{64})$/m;
-  return $node_url if !$digest || !node_has_live_urls();
+  return $node_url if !$digest;
   return "http://$node/-/expect/sha256:$digest" . path_on_node($node_url);
 }
 

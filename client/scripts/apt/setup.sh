@@ -163,10 +163,6 @@ apt_node_stores() { # RELEASE_URL
 # Maps a metadata file of an unsigned HTTPS source to the kind of URL by which apt requests that source's packages.
 # Reads $work, $node. Sets $at, or $why if it fails.
 apt_by_digest() { # RELEASE_URL
-  if ! serves_by_digest; then
-    why="$UNSIGNED, and $node runs an earlier version that cannot serve packages by digest"
-    return 1
-  fi
   sample=$work/apt/lists/partial/sample
   for url in "$1" "${1%/*}/Packages.gz" "${1%/*}/Packages.xz" "${1%/*}/Packages"; do
     remove "$sample"
@@ -204,12 +200,4 @@ apt_is_own_login_refused() { # RELEASE_URL MESSAGE
     *' 401  '*) ;;
     *) return 1 ;;
   esac
-}
-
-# Succeeds if the node supports /by-digest/. Such a node rejects a request without a digest with an error that contains
-# `ALGORITHM:HEX`.
-# Reads $node, $user_agent. Sets $answer, $code, $why.
-serves_by_digest() {
-  request 10 "http://$node/by-digest/"
-  case ${answer:-} in *ALGORITHM:HEX*) ;; *) return 1 ;; esac
 }

@@ -192,10 +192,10 @@ sub fall_back {
   return retry_upstream($node_url, $request);
 }
 
-# Returns whether apt must never see this failure of the node, even if upstream is unreachable. Older nodes reject all
-# requests by digest. After a gateway error, a network error or a refusal by the node, only apt's own error names the
-# server and the cause. A server's own 403 is not hidden, because some servers use that status for a missing file. apt
-# must not get a rejected file, and would take the node's redirect to the requested URL for a loop.
+# Returns whether apt must never see this failure of the node, even if upstream is unreachable. After a failed request by
+# digest, a gateway error, a network error or a refusal by the node, only apt's own error names the server and the cause.
+# A server's own 403 is not hidden, because some servers use that status for a missing file. apt must not get a rejected
+# file, and would take the node's redirect to the requested URL for a loop.
 sub is_hidden_error {
   my ($uri, $node_url, $message) = @_;
   my $reason = field($message, 'FailReason');

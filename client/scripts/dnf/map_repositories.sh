@@ -267,20 +267,19 @@ print_changes() {
   printf %s "$changes"
 }
 
-# Succeeds if the administrator has not changed the repository's limits, and the node lets the hook raise them.
+# Succeeds if the administrator has not changed the repository's limits, and the repository is public.
 # Reads $public_url and the variables of `for_each_section`.
 has_default_limits() {
-  [ -z "$public_url" ] && node_has_live_urls || return
+  [ -z "$public_url" ] || return
   [ "$is_throttled$max_parallel_downloads $max_downloads_per_mirror" = "$DEFAULT_DOWNLOADS $DEFAULT_DOWNLOADS" ]
 }
 
 # Repeats one of the node's entries until it can take all parallel downloads. dnf limits its connections for each entry,
 # and sends further downloads to the next one. A `spare` entry refuses repomd.xml at once, so that dnf waits only once
-# for a silent mirror. An earlier node would take a repetition for dnf's last attempt, and send its old copy.
+# for a silent mirror.
 # Reads the repository's limits. Sets $repeated, separated by spaces.
 repeat_for_connections() { # NODE_URL
   repeated=$1 downloads=${max_parallel_downloads:-$DEFAULT_DOWNLOADS}
-  node_has_live_urls || return 0
   ! has_default_limits || downloads=$NODE_DOWNLOADS
   case $1 in */-/live/*) set -- "http://$node/-/live/spare/${1#*/-/live/}" ;; esac
   while [ $((downloads -= max_downloads_per_mirror > 0 ? max_downloads_per_mirror : 1)) -gt 0 ]; do
@@ -393,10 +392,7 @@ choose_node() {
   if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi || return
   dnf_reaches_node || return
   # shellcheck disable=SC2086
-  node_resolves_alike $list $upstream_urls || return
-  # The background processes inherit these results. Without the binary, one request yields both.
-  [ -n "$is_binary_working" ] || node_has_logins
-  node_has_live_urls || :
+  node_resolves_alike $list $upstream_urls
 }
 
 # Like `choose_node`, for a private repository. Fails unless the node has logins. dnf sends `username` and a plugin's
@@ -430,9 +426,7 @@ link_cache_directory() {
   [ -d "$cachedir/$original_directory" ] || mkdir -p "$cachedir/$original_directory" || return 0
   [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   if [ "$stage" != packages ] && [ -z "${IMIRROR_CHECK:-}" ]; then
-    # An earlier node does not report its old copies, so any metadata may be one.
-    node_has_live_urls || set -- -
-    printf '%s\n' "$node ${1:-$run_id} $original_directory"
+    printf '%s\n' "$node $run_id $original_directory"
   fi >"$cachedir/imirror-$id"
 } 2>/dev/null
 

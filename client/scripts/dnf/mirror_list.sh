@@ -77,7 +77,6 @@ state_repomd_digest() {
   case ${stage:+hook}:$list_key:$newest in hook:metalink:*'<hash type="sha256">'*) ;; *) return 0 ;; esac
   newest=${newest#*'<hash type="sha256">'} && newest=${newest%%<*}
   case ${#newest}:$newest in 64:*[!0-9a-f]*) return 0 ;; 64:*) ;; *) return 0 ;; esac
-  node_has_live_urls || return 0
   case $at in *\?*) at="$at&imirror-repomd=$newest" ;; *) at="$at?imirror-repomd=$newest" ;; esac
 }
 

@@ -1,17 +1,16 @@
 
 # --- Shared by the hooks for dnf and zypper: whether the node has logins. A command that needs a node for a public
-# repository learns that without a further request. Any other command contacts a node only if the check is due.
+# repository learns that at once. Any other command contacts a node only if the check is due.
 
 # After a node has had no login for this machine, the next check is due after this many seconds.
 LOGIN_CHECK_INTERVAL=3600
 login_node=''
 
-# Succeeds if this machine may use one of the node's logins. The same response serves `node_has_live_urls`.
-# Reads $node. Sets $login_node and $examined_node, which cache the results.
+# Succeeds if this machine may use one of the node's logins.
+# Reads $node. Sets $login_node, which caches the result.
 node_has_logins() {
   if [ "${login_node#?}" != "$node" ]; then
-    if features=$(exec_get 2 "http://$node/-/live/"); then examined_node=+$node; else examined_node=-$node; fi
-    if [ "$features" = logins ]; then login_node=+$node; else login_node=-$node; fi
+    if [ "$(exec_get 2 "http://$node/-/live/")" = logins ]; then login_node=+$node; else login_node=-$node; fi
   fi
   [ "$login_node" = "+$node" ]
 }

@@ -9,7 +9,7 @@
 
 # The number of mirrors that get a `live` entry. apt/mirror_lists.pl has the same limit.
 LIVE_ENTRIES_MAX=8
-run_id='' examined_node=''
+run_id=''
 # If $kept_since is set, the node refuses a `kept` copy from before that Unix time. An older copy would replace the
 # machine's own metadata, hide its updates, and let it downgrade. Two kinds of command accept no copy at all: those whose
 # exit status says whether updates exist, and those that downgrade to whatever the metadata lists.
@@ -26,14 +26,9 @@ for_each_entry() { # COMMAND MIRROR…
     [ $((position += 1)) -le $LIVE_ENTRIES_MAX ] || break
     if ! may_request_from_node "$mirror" || ! live_at_node "$mirror"; then
       "$entry_command" direct "$mirror"
-    elif node_has_live_urls; then
+    else
       redirecting="$redirecting$position " kept_mirrors=$kept_mirrors/-or-/${at#*/-/live/}
       "$entry_command" live "$at"
-    else
-      # An earlier node does not redirect, so the mirror must follow at once.
-      kept_mirrors=${kept_mirrors:-$at}
-      "$entry_command" live "$at"
-      "$entry_command" fallback "$mirror"
     fi
   done
 
@@ -44,10 +39,7 @@ for_each_entry() { # COMMAND MIRROR…
   done
 
   [ -n "$kept_mirrors" ] || return
-  if node_has_live_urls; then
-    kept_mirrors=http://$node/-/kept/$run_id/${kept_since:+since-$kept_since/}${kept_mirrors#/-or-/}/-file-
-  fi
-  "$entry_command" kept "$kept_mirrors"
+  "$entry_command" kept "http://$node/-/kept/$run_id/${kept_since:+since-$kept_since/}${kept_mirrors#/-or-/}/-file-"
   return 0
 }
 
@@ -61,16 +53,7 @@ may_request_from_node() { # URL
 # Reads $node. Sets $at, or $why if it fails.
 live_at_node() { # MIRROR
   at_node "$1" || { why='unsupported URL scheme or format' && return 1; }
-  ! node_has_live_urls || at=http://$node/-/live${at#"http://$node"}
-}
-
-# Fails for a node of version 0.14.0 or earlier, which has only the plain URLs.
-# Reads $node. Sets $examined_node, which caches the result.
-node_has_live_urls() {
-  if [ "${examined_node#?}" != "$node" ]; then
-    if node_confirms /-/live/; then examined_node=+$node; else examined_node=-$node; fi
-  fi
-  [ "$examined_node" = "+$node" ]
+  at=http://$node/-/live${at#"http://$node"}
 }
 
 # Sets $run_id to a random number, under which the node records the old copies that it serves.
@@ -156,10 +139,6 @@ try_entry() { # KIND URL
 # `request_metadata`.
 node_serves() { # NODE_URL
   url_of_file "$1" "$metadata_path"
-  # An earlier node can serve an old copy under the plain URL.
-  if ! node_has_live_urls && ! request $NODE_TIMEOUT "http://$node/-/freshness${file_url#"http://$node"}"; then
-    [ "$code" != 502 ] || { why='the node has only an old copy of its metadata' && return 1; }
-  fi
   if [ -n "${sends_early_requests:-}" ] && name_run_in early "$file_url" && [ "$url_with_run" != "$file_url" ]; then
     request_metadata "$url_with_run" && return
     # These statuses leave the result open until the `live` request.
@@ -172,10 +151,11 @@ node_serves() { # NODE_URL
 has_node_failed=''
 # Succeeds if the node serves URL, or is still silent at the timeout. The exit statuses of curl and wget are lost in a
 # pipe, so the duration tells a timeout from a closed connection.
-# Sets the variables of `request`, and $has_node_failed if the node has refused or closed the connection.
+# Sets the variables of `request`, and $has_node_failed if the node has refused or closed the connection, or has sent 404.
 request_metadata() { # URL
   read_uptime && requested_at=$uptime
   request $NODE_TIMEOUT "$1" && return
+  [ "$code" != 404 ] || has_node_failed=yes
   [ -z "$code" ] || return
   read_uptime
   if [ $((uptime - requested_at)) -lt $((NODE_TIMEOUT - 1)) ]; then

@@ -44,8 +44,8 @@ needs_node_anyway() {
   }
 }
 
-# Chooses the node, and saves the responses so that the resolver does not repeat the requests.
-# Reads $work, $login_url. Sets the variables of `find_node` and `node_has_logins`.
+# Chooses the node, and saves the choice so that the resolver does not repeat it.
+# Reads $work, $login_url. Sets the variables of `find_node`.
 choose_node_for_resolver() {
   if [ -s /etc/sysconfig/proxy ] && [ -n "$(print_system_proxy_setting HTTPS_PROXY)" ]; then
     find_node
@@ -53,5 +53,4 @@ choose_node_for_resolver() {
     find_node "$login_url"
   fi || { true >"$work/gone" && return 1; }
   read_uptime && printf '%s %s %s\n' "$node" "$uptime" "$is_binary_working" >"$work/node"
-  [ -n "$is_binary_working" ] || { node_has_logins; printf '%s\n' "$examined_node" >"$work/examined-node"; }
 }

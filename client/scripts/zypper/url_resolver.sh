@@ -138,7 +138,7 @@ resolve_with_node() {
       ;;
     direct)
       # The mirror's `live` entry comes first and redirects, but libzypp would follow that without its proxy. If
-      # that entry does not respond, an old libzypp takes the repository for an empty directory.
+      # that entry sends 404 or nothing, an old libzypp takes the repository for an empty directory.
       case $has_node_failed${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:$live_urls in
         :http://"$node"/-/live/*"${working_url#*://}"*) ;;
         *) line=$working_url && add_upstream_url && return ;;
@@ -197,7 +197,6 @@ case $ZYPP_CONF in
 esac
 if [ -n "$mirror_number" ] || ! load_node; then node=''; fi
 has_chosen_node=yes
-[ ! -e "$work/examined-node" ] || read -r examined_node <"$work/examined-node"
 if [ -z "$node$mirror_number" ] || ! load_result; then
   results=''
   use_zypper_proxy

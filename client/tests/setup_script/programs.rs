@@ -172,7 +172,7 @@ fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
 /// Perl code that stands in for apt, both transports and a node that has old copies. `step` ends a pass of the main loop.
 /// It prints and clears the URL and the status of each queued message, with the node's random run IDs as `RUN`.
 const APT_PEERS_PERL: &str = r#"
-    ($node, $configuration, $has_live_urls{'node:1'}) = ('node:1', '', 1);
+    ($node, $configuration) = ('node:1', '');
     ($apt, $node_transport, $upstream_transport) = map { new_peer() } 1 .. 3;
     $setting{'dir::bin::methods::http'} = "$HERE/apt/http";
     $is_server_reachable{"$_.example.org:80"} = 1 for qw(a b);
@@ -318,7 +318,7 @@ fn apt_resumes_no_partial_file_from_another_mirror_on_the_next_node() {
         no warnings 'redefine';
         (*step, *stop_transport, *choose_next_node) = (sub { }, sub { }, sub { 'node:2' });
         *start_transport = sub { +{output => '', input => "100 Capabilities\n\n"} };
-        ($first_uri, $has_live_urls{'node:2'}) = ('http://a.example.org/a.deb', 1);
+        $first_uri = 'http://a.example.org/a.deb';
         handle_apt_message("600 URI Acquire\nURI: " . (translated('a.deb'))[0] . "\nFilename: FILE\nExpected-SHA256: 00\n");
         from_node($_) for '400', '200';
         replace_node('it has stopped');
@@ -358,8 +358,8 @@ fn unsigned_apt_source_does_not_keep_a_signed_mirror_list_from_the_node() {
 
 #[test]
 #[ignore = "needs dash and busybox"]
-fn translated_list_keeps_the_order_of_the_mirrors_with_any_version_of_the_node() {
-    let current = "live http://node:1/-/live/a.example.org/x
+fn translated_list_keeps_the_order_of_the_mirrors() {
+    let expected = "live http://node:1/-/live/a.example.org/x
 direct https://me@b.example.org
 live http://node:1/-/live/HTTPS///c.example.org
 fallback http://a.example.org/x
@@ -367,25 +367,14 @@ fallback https://c.example.org
 direct http://d.example.org
 kept http://node:1/-/kept/1f/a.example.org/x/-or-/HTTPS///c.example.org/-file-
 ";
-    let earlier = "live http://node:1/a.example.org/x
-fallback http://a.example.org/x
-direct https://me@b.example.org
-live http://node:1/HTTPS///c.example.org
-fallback https://c.example.org
-direct http://d.example.org
-kept http://node:1/a.example.org/x
-";
-    for (has_live_urls, expected) in [(true, current), (false, earlier)] {
-        let code = format!(
+    let code = format!(
             "{}HERE=/nonexistent node=node:1 has_chosen_node=yes is_signed=yes run_id=1f LIVE_ENTRIES_MAX=3
-             node_confirms() {{ {has_live_urls}; }}
-             look_up_hosts() {{ :; }}
-             for_each_entry echo http://a.example.org/x https://me@b.example.org https://c.example.org http://d.example.org",
+         look_up_hosts() {{ :; }}
+         for_each_entry echo http://a.example.org/x https://me@b.example.org https://c.example.org http://d.example.org",
             installable_script_text("client.sh")
         );
-        for shell in SHELLS {
-            assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), expected, "{shell:?}");
-        }
+    for shell in SHELLS {
+        assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), expected, "{shell:?}");
     }
 }
 

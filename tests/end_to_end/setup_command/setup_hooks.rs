@@ -169,7 +169,7 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
         let fake_node = Origin::start();
         fake_node.put("/-/proxy.pac", Page::new(b"FindProxyForURL".to_vec()));
         let report = set_up(fake_node.address());
-        assert!(report.contains("Not cached: [") && report.contains("runs an earlier version"), "{report}");
+        assert!(report.contains("Not cached: ["), "{report}");
         let path = format!("/by-digest/sha256:{}/{}{PACKAGE_PATH}", sha256_hex(&package), origin.address());
         // Give the forged package the `Last-Modified` date of the real one. If a partial forged file were left on disk,
         // apt would then append the rest of the real package to it.

@@ -272,7 +272,7 @@ fn machine_with_only_private_rpm_repositories_checks_for_logins_once_an_hour_and
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn machine_with_a_public_rpm_repository_learns_of_logins_at_once_without_a_further_request() {
+fn machine_with_a_public_rpm_repository_learns_of_logins_at_once() {
     for (family, proof, directory) in
         [("dnf", Proof::Certificate, "/etc/yum.repos.d"), ("zypper", Proof::Token, "/etc/zypp/repos.d")]
     {
@@ -280,13 +280,13 @@ fn machine_with_a_public_rpm_repository_learns_of_logins_at_once_without_a_furth
         let public = Origin::start();
         public.serve_directory(&room.tree.path().join("repo"));
         let machines = add_machines_of_both_kinds(&room);
-        for machine in &machines {
+        for (machine, requests) in machines.iter().zip([[1, 0], [1, 1]]) {
             // This repository comes after the private one, and its package is not chosen.
             machine.sh(&format!(
                 "echo '[public]\nenabled=1\nautorefresh=1\npriority=150\nbaseurl={}\ngpgcheck=0' >{directory}/public.repo",
                 public.url("/")
             ));
-            assert_eq!(room.count_checks_during_download(machine), [1, 1], "{family}");
+            assert_eq!(room.count_checks_during_download(machine), requests, "{family}");
         }
         room.give_login_to("127.0.0.0/8");
         assert!(machines.iter().all(|machine| room.is_node_login_used(machine)), "{family}");

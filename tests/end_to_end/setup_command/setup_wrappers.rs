@@ -519,7 +519,7 @@ fn wrapper_leaves_pacman_input_and_output_unchanged() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn repeated_pacman_run_starts_the_binary_twice_and_reads_its_settings_only_after_a_change() {
+fn repeated_pacman_run_starts_the_binary_once_and_reads_its_settings_only_after_a_change() {
     let lab = WrapperFixture::new(signed_pacman_repository);
     let (client, _) = pacman_client(&lab, PACMAN_SETTINGS);
     client.sh(r#"for program in /usr/bin/pacman-conf "$(readlink -f /usr/local/lib/imirror/imirror)"; do
@@ -528,7 +528,7 @@ fn repeated_pacman_run_starts_the_binary_twice_and_reads_its_settings_only_after
           chmod +x $program
         done"#);
     let calls_after = |change: &str| client.sh(&format!("{change}; : >/calls; pacman -Sy >/dev/null; cat /calls"));
-    let binary_calls = "imirror choose\nimirror probe\n";
+    let binary_calls = "imirror choose\n";
     let all_calls = format!("pacman-conf\n{binary_calls}");
     for (change, expected) in [
         (

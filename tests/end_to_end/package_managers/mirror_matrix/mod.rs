@@ -13,9 +13,10 @@ use std::sync::Arc;
 
 use imirror_tests::client_machine::{ClientDistribution, ClientMachine};
 use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::origin::{Origin, Page};
 use imirror_tests::signing_key::SigningKey;
 
-use mirrors::{Mirror, Publisher, REPOSITORIES, State, package_names};
+use mirrors::{CURRENT, Mirror, Publisher, REPOSITORIES, State, package_names};
 use tools::{Run, Tool};
 
 const QUICK_CELLS: [&str; 4] = [
@@ -278,6 +279,17 @@ impl World {
         let is_failure = verdict.is_err_and(|violation| !cell.is_known_limit(self.tool, violation));
         is_failure.then(|| format!("FAIL {summary}\n{}", run.output))
     }
+
+    /// A node up to 0.14.0 responds to the hook's URLs with 404. The tool must then use its mirrors.
+    fn check_outdated_node(&self) {
+        let Some(machine) = self.machines.get(&Route::Hook) else { return };
+        let node = Origin::start();
+        node.put("/-/proxy.pac", Page::new(b"FindProxyForURL".to_vec()));
+        machine.sh(&format!("echo {} >/usr/local/lib/imirror/nodes", node.address()));
+        self.set_states([State::Current, State::Lagging]);
+        let run = self.tool.download(machine, None);
+        assert_eq!((run.editions, run.has_warned), (Some([CURRENT; 2]), false), "{}", run.output);
+    }
 }
 
 fn check_matrix(name: &'static str, system: ClientDistribution) {
@@ -290,6 +302,7 @@ fn check_matrix(name: &'static str, system: ClientDistribution) {
     let mut world = World::new(Tool { name, system });
     let failures: Vec<_> = cells.into_iter().filter_map(|cell| world.check(cell)).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+    world.check_outdated_node();
 }
 
 #[test]
