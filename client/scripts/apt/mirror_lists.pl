@@ -5,8 +5,7 @@
 #   imirror-also-HEX  the first mirror for any other file. HEX encodes the mirrors that the node tries next
 #   imirror-last-HEX  the last mirror for top-level metadata. HEX encodes the directories whose old copy may follow
 #
-# A file must not return to a mirror that it has left. apt 2.6 hangs if a request that it has never retried joins a
-# queue in which all others wait for a retry.
+# A file never returns to a mirror that it has left, so apt's list keeps its length and has only the mirrors' errors.
 
 # The number of mirrors that are tried through the node first. shared/mirrors.sh has the same limit.
 my $LIVE_ENTRIES_MAX = 8;

@@ -28,7 +28,6 @@ sub stop_transport {
 }
 
 sub end_session {
-  unlink grep { defined } map { $_->{file} } values %placeholders;
   stop_transport($_) for grep { defined } $node_transport, $upstream_transport;
   exit $SESSION_ENDED;
 }
@@ -64,7 +63,7 @@ sub flush_and_wait {
     vec($readable, fileno $peer->{from}, 1) = 1;
   }
   select undef, undef, undef, $BATCH_DELAY if keys %pending > $QUEUE * 3 / 4;    ## no critic (SleepViaSelect)
-  return if select($readable, undef, undef, %postponed || %placeholders ? 0.1 : %pending ? 1 : undef) <= 0;
+  return if select($readable, undef, undef, %postponed ? 0.1 : %pending ? 1 : undef) <= 0;
   return grep { vec $readable, fileno $_->{from}, 1 } @peers;
 }
 

@@ -43,7 +43,7 @@ END
 # Prints the apt settings that select imirror's transport. apt fails if a configured transport is missing, so the file
 # first names each launcher script in an `x-apt-configure-index` directive. If such an index file is missing, apt only
 # warns and skips the rest of the settings. Deleting a launcher therefore does not break apt. The queue length must
-# match $QUEUE in state.pl.
+# match $QUEUE in state.pl, and the value for the delays $TRANSPORT_DELAYS in retries.pl.
 # Reads $HERE, $OURS, $SELF.
 apt_settings() {
   cat <<END
@@ -54,6 +54,8 @@ $(for scheme in $APT_SCHEMES; do say "#x-apt-configure-index \"$HERE/apt/$scheme
 $(for scheme in $APT_SCHEMES; do say "Dir::Bin::Methods::$scheme \"/../../../../../../../..$HERE/apt/$scheme\";"; done)
 // The number of requests that apt hands to a transport at once. imirror pipelines that many only to a node.
 Acquire::Max-Pipeline-Depth "32";
+// apt can hang while it waits for a retry, so imirror's transport waits instead. The number of retries stays the same.
+Acquire::Retries::Delay "without";
 END
 }
 

@@ -59,13 +59,9 @@ my %has_started;
 # each value is a list, of which only the first is being handled.
 my %requests;
 
-# The failed requests for top-level metadata whose `error` apt has not received, keyed by their URL. Each has its
-# `request`, and the time when its retry is `due`. Without that time, it waits for its old copy.
+# The failed requests whose error apt has not received, keyed by their URL. Each has the `uptime` and the `time` at which
+# its function `resume` is due.
 my %postponed;
-
-# The requests that keep apt's queue running until a retry, keyed by their file name. Once apt has started one, it has a
-# `url` and a `file`. It `has_ended` from this program's response until apt's confirmation.
-my %placeholders;
 
 # The URLs that have failed on the node, and that apt will request again.
 my %has_failed_on_node;

@@ -18,7 +18,7 @@ sub main {
   start_node_transport();
   # apt's transports for HTTP and HTTPS are the same program, so the capabilities message of the HTTP transport is valid
   # for both schemes.
-  queue_message($apt, (receive_message($node_transport) // exit 1) . "AuxRequests: true\n");
+  queue_message($apt, receive_message($node_transport) // exit 1);
   flush_messages($apt);
   eval { start_session(); relay_messages(); 1 } or print {*STDERR} "imirror: the apt transport failed: $@";
   return end_session();
@@ -53,7 +53,6 @@ sub relay_messages {
       handle_upstream_message($message);
     }
     resume_postponed_requests();
-    end_placeholder_if_due();
     for my $peer (flush_and_wait()) {
       next if read_input($peer);
       return if !$node_transport || $peer != $node_transport;
@@ -95,7 +94,6 @@ sub upstream {
 sub handle_apt_message {
   my ($message) = @_;
   return queue_message(upstream(), $message) if $message !~ /\A600/;
-  return if handle_placeholder($message);
   my $request = without_mark($message);
   my $count = push @{$requests{field($request, 'URI')}}, $message;
   return $count > 1 || start_request($request);
@@ -121,17 +119,20 @@ sub request_from_node {
   return queue_message($node_transport, with_uri($request, $node_url) =~ s/^Proxy:.*\n//mr);
 }
 
-# Sends apt a message, with the URL as apt has requested it. A retry or an old copy can still replace an error.
+# Sends apt a message. An error can wait for its retry, or be replaced by an old copy.
 sub reply {
   my ($message) = @_;
+  my $waiting = $requests{field($message, 'URI')} or return queue_message($apt, $message);
+  return if $message =~ /\A400/ && postpone_error(without_mark($waiting->[0]), $message);
+  record_download() if $message =~ /\A201/;
+  return send_reply($message);
+}
+
+# Sends apt a message about a request at once, with the URL as apt has requested it.
+sub send_reply {
+  my ($message) = @_;
   my $uri = field($message, 'URI');
-  my $waiting = $requests{$uri} or return queue_message($apt, $message);
-  if ($message =~ /\A400/) {
-    my $request = without_mark($waiting->[0]);
-    return if postpone_error($request, $message);
-    expect_apt_retry($request, $message);
-    request_placeholder($waiting->[0], $message);
-  }
+  my $waiting = $requests{$uri};
   queue_message($apt, with_uri($message, field($waiting->[0], 'URI')));
   return if $message !~ /\A(?:103|201|400)/;
   shift @{$waiting};

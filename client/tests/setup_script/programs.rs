@@ -208,7 +208,6 @@ fn apt_gets_an_old_copy_only_after_the_last_mirror_of_its_list() {
         from_node('201');"#;
     let expected = "node 600 http://node:1/-/live/run-RUN/a.example.org/Release
 upstream 600 http://a.example.org/Release
-apt 351 http://a.example.org/Release
 apt 400 http://a.example.org/Release
 node 600 http://node:1/-/live/run-RUN/b.example.org/Release
 upstream 600 http://b.example.org/Release
@@ -218,6 +217,40 @@ apt 201 http://imirror-last@b.example.org/Release
 ";
     let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
     assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), expected);
+}
+
+/// Each number in the output is the seconds for which one error was held back. The clock is simulated.
+#[test]
+fn apt_gets_transient_errors_after_its_usual_delays_unless_the_administrator_has_set_them() {
+    let code = r#"
+        no warnings 'redefine';
+        my $now = 100;
+        *uptime = sub { $now };
+        undef $node_transport;
+        sub attempt {
+          my ($name, $status, $reason) = @_;
+          my ($start, $uri) = ($now, "URI: http://a.example.org/$name");
+          handle_apt_message("600 URI Acquire\n$uri\n");
+          handle_upstream_message("$status\n$uri\nFailReason: $reason\n");
+          resume_postponed_requests();
+          ++$now, resume_postponed_requests() while !length $apt->{output};
+          $apt->{output} = '';
+          return $now - $start;
+        }
+        sub fail { print join(' ', map { attempt($_, 400, 'Timeout') } @_), "\n" }
+        $setting{'acquire::retries::delay'} = 'without';
+        fail(qw(a a a a));
+        fail(qw(same-outage same-outage));
+        attempt('works', 201, '');
+        fail(qw(b c b c));
+        print attempt('missing', 400, 'HttpError404'), "\n";
+        for my $value (qw(false true)) {
+          $setting{'acquire::retries::delay'} = $value;
+          attempt('works', 201, '');
+          fail($value);
+        }"#;
+    let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
+    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), "1 2 4 0\n0 0\n1 0 2 0\n0\n0\n0\n");
 }
 
 #[test]

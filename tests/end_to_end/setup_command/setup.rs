@@ -5,6 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine};
 use imirror_tests::machine::LOCAL_BINARY;
@@ -306,8 +307,34 @@ fn apt_ends_if_the_node_has_old_copies_of_only_some_mirror_lists() {
     ));
     lab.origin.set_handler(|_| busy_page());
     let output = lab.client.sh("timeout 60 apt-get update 2>&1; ls -R /var/lib/apt/lists");
-    let texts = ["Updates may be missing", "Failed to fetch", "_Packages", "placeholder"];
-    assert_eq!(texts.map(|text| output.matches(text).count()), [1, 1, 1, 0], "{output}");
+    let texts = ["Updates may be missing", "Failed to fetch", "_Packages"];
+    assert_eq!(texts.map(|text| output.matches(text).count()), [1, 1, 1], "{output}");
+}
+
+/// With its own delays, apt 2.6 hangs if a suite's index joins a queue in which another index waits for a retry.
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_ends_if_a_slow_release_file_arrives_while_an_index_is_retried() {
+    let lab = AptFixture::new();
+    let [release, index] = ["/dists/stable/InRelease", PACKAGE_INDEX_PATH].map(|path| lab.origin.page(path));
+    let mirror = Origin::start();
+    mirror.set_handler(move |request| match request.path.as_str() {
+        "/dists/stable/InRelease" => release.clone(),
+        "/dists/slow/InRelease" => {
+            std::thread::sleep(Duration::from_millis(1500));
+            release.clone()
+        }
+        "/dists/slow/main/binary-amd64/Packages.gz" => index.clone(),
+        _ => busy_page(),
+    });
+    let first = mirror.url("");
+    let second = first.replace("127.0.0.1", "localhost");
+    let output = lab.client.sh(&format!(
+        r"printf '%s\tpriority:%s\n' {first} 1 {second} 2 >/list
+          printf 'deb [signed-by=/key.gpg] mirror+file:/list %s main\n' stable slow >/etc/apt/sources.list
+          timeout 60 apt-get update 2>&1 || echo exit status $?"
+    ));
+    assert!(output.contains("503") && !output.contains("exit status 124"), "{output}");
 }
 
 /// apt retries only the first mirror of a list, so a later mirror's failure must not hold back another list's old copy.

@@ -311,7 +311,7 @@ fn apt_gets_its_direct_result_or_the_latest_copy() {
     check_matrix("apt", ClientDistribution::Stable);
 }
 
-/// The cells run without retries. apt 2.6 hangs if a package returns to a mirror for which others await a retry.
+/// The cells run without retries.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_with_its_default_retries_ends_when_the_node_gets_no_package() {
