@@ -15,25 +15,31 @@ query_zypper() ( # ZYPP_CONF|'' COMMAND…
     ${release:+--releasever "$release"} "$@"
 ) 2>/dev/null </dev/null
 
-# Lists zypper's repository services and repositories. Refreshes the services first if zypper has not done so. The later
-# zypper run cannot do that, because the copied .repo files are detached from their services.
-# Reads $skips_refresh. Sets $listing.
+# Lists zypper's repository services and repositories. Refreshes the services first if the command would. The later
+# zypper run cannot do that, because the copied .repo files are detached from their services. Fails if a service fails,
+# so that zypper runs with the original files and reports the error itself.
+# Reads $skips_refresh, $refreshes_services, $is_forced, $root. Sets $listing.
 list_repositories() {
   ! load_listing || return 0
   listing=$(query_zypper '' services --with-repos --uri) || return
   case $listing in *'<service '*) ;; *) save_text "$listing" && return ;; esac
-  [ -z "$skips_refresh" ] || return 0
+  # zypper refreshes only for root.
+  [ -z "$skips_refresh" ] && [ -w "$root/etc/zypp" ] || return 0
+
+  case $listing in *'<message type="error">'*) return 1 ;; esac
+  [ -n "$refreshes_services" ] || has_unrefreshed_service || return 0
+  query_zypper '' refresh-services ${is_forced:+--force} >/dev/null &&
+    listing=$(query_zypper '' services --with-repos --uri)
+}
+
+# Succeeds if zypper has listed a service without its automatic refresh.
+# Reads $listing.
+has_unrefreshed_service() {
   pattern='^<service alias="\([^" ]*\)".* enabled="1" autorefresh="1".* type="ris".*'
   for service in $(printf '%s\n' "$listing" | sed -n "s/$pattern/\\1/p"); do
-    case $listing in
-      *"Refreshing service &apos;$service&apos;"*) ;;
-      *)
-        query_zypper '' refresh-services >/dev/null
-        listing=$(query_zypper '' services --with-repos --uri)
-        return
-        ;;
-    esac
+    case $listing in *"Refreshing service &apos;$service&apos;"*) ;; *) return 0 ;; esac
   done
+  return 1
 }
 
 # --- Starting zypper twice would double the time of a short command, so zypper's repository listing is saved until a

@@ -2,10 +2,11 @@
 # --- The zypper wrapper's arguments and main program
 
 # Parses zypper's arguments.
-# Sets $command, $has_operands, $root, $release, $skips_signatures, $skips_refresh, and $needs_originals if zypper must
-# read the original .repo files instead of copies.
+# Sets $command, $has_operands, $root, $release, $skips_signatures, $skips_refresh, $refreshes_services, $is_forced, and
+# $needs_originals if zypper must read the original .repo files instead of copies.
 parse_arguments() { # ARGUMENT…
   command='' has_operands='' root='' release='' skips_signatures='' skips_refresh='' needs_originals=''
+  refreshes_services='' is_forced=''
   while [ $# -gt 0 ]; do
     case $command$1 in
       --releasever=*) release=${1#*=} ;;
@@ -30,8 +31,8 @@ parse_arguments() { # ARGUMENT…
       -*) ;;
       *) has_operands=$command command=${command:-$1} ;;
     esac
-    # `refresh --services` makes services rewrite their repositories, so it needs the original files.
-    case $command:$1 in ref*:--services | ref*:-s* | ref*:-[!-]*s*) needs_originals=yes ;; esac
+    case $command:$1 in ref*:--se* | ref*:-s* | ref*:-[!-]*s*) refreshes_services=yes skips_refresh='' ;; esac
+    case $command:$1 in ref*:--force | ref*:-f* | ref*:-[!-]*f*) is_forced=yes ;; esac
     case $1 in --releasever | --installroot) [ $# = 1 ] || shift ;; esac
     shift
   done
