@@ -12,19 +12,39 @@ map_list() {
   case $at in *\?*) at="$at&countme=" ;; *) at="$at?countme=" ;; esac
   case $countme in 1) at=${at}1 ;; *) at=${at}0 ;; esac
   base_urls=$upstream_urls list_on_node=$at
+  if find_saved_list; then
+    map_list_within 2 2
+    return
+  fi
   map_list_within $UPSTREAM_TIMEOUT 10 && return
   # The short timeouts suit a machine without internet access. Before bypassing the cache, allow dnf's own timeout.
   [ -z "$list_text" ] && server_of "$list" && node_reaches "$server" && map_list_within 30 30
 }
 
+# Succeeds if dnf has loaded its metadata, and has saved the list with it. dnf then does not download the list again.
+# Reads $stage, $cachedir, $id, $list. Sets $saved_list, which is empty if it fails.
+find_saved_list() {
+  saved_list=''
+  [ "$stage" = packages ] && find_url_hash "$list" || return
+  for file in "$cachedir/$id-$url_hash/metalink.xml" "$cachedir/$id-$url_hash/mirrorlist"; do
+    # An interrupted run can leave the node's entries in the file.
+    if [ -s "$file" ] && ! grep -q -e '^# imirror$' -e '<!-- imirror -->' "$file"; then saved_list=$file; fi
+  done
+  [ -n "$saved_list" ]
+}
+
 # Makes one attempt for `map_list`.
-# Reads $list_on_node, $base_urls and the variables of `map_list`. Sets those of `map_list`, and $list_text.
+# Reads $list_on_node, $base_urls, $saved_list and the variables of `map_list`. Sets those of `map_list`, and $list_text.
 map_list_within() { # CONNECT_SECONDS SECONDS
   # The node is queried while this machine downloads the list. In $lists, a `|` separates the two results.
   # A final dot protects the newlines at the end of the list, which dnf saves in its cache.
   url_of_file "$list_on_node" ''
   lists=$(print_response "$2" "$file_url" | {
-    text=$(exec_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 -w . "$list") || text=''
+    if [ -n "$saved_list" ]; then
+      text=$(cat "$saved_list" && echo .)
+    else
+      text=$(exec_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 -w . "$list")
+    fi || text=''
     print_node_mirrors && printf '|%s' "$text"
   })
   node_mirrors=${lists%%|*} list_text=${lists#*|} list_text=${list_text%.}
@@ -70,11 +90,11 @@ use_list_entry() {
 }
 
 # Adds the digest of the metalink's newest repomd.xml to the node's URL. A node with that version then does not download
-# the metalink too. Without a stage, the URL could outlive this command.
-# Reads $stage, $list_key, $list_text. Sets $at.
+# the metalink too. Without a stage, the URL could outlive this command. A saved metalink can be outdated.
+# Reads $stage, $saved_list, $list_key, $list_text. Sets $at.
 state_repomd_digest() {
   newest=${list_text%%'<mm0:alternates'*}
-  case ${stage:+hook}:$list_key:$newest in hook:metalink:*'<hash type="sha256">'*) ;; *) return 0 ;; esac
+  case ${stage:+hook}$saved_list:$list_key:$newest in hook:metalink:*'<hash type="sha256">'*) ;; *) return 0 ;; esac
   newest=${newest#*'<hash type="sha256">'} && newest=${newest%%<*}
   case ${#newest}:$newest in 64:*[!0-9a-f]*) return 0 ;; 64:*) ;; *) return 0 ;; esac
   case $at in *\?*) at="$at&imirror-repomd=$newest" ;; *) at="$at?imirror-repomd=$newest" ;; esac
