@@ -16,6 +16,8 @@ parse_options() { # ARGUMENT…
       --no-network | --network=no | --simulate | -s | --help | -h | --version | -V | --print-arch) is_offline=yes ;;
       # Bypass the node, because a second run would append the packages to the output of a failed run.
       --std*) is_offline=yes ;;
+      # `apk fetch --url` must print the URLs of upstream.
+      --ur*) is_offline=yes ;;
       --no-cache | --cache=no) is_uncached=yes ;;
       --root=*) root=${1#*=} ;;
       --arch=*) arch=${1#*=} ;;

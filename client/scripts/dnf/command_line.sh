@@ -19,6 +19,7 @@ classify_command() { # PROCESS
     case ${1##*/} in dnf | dnf[45] | dnf-3 | dnf5-in-front | yum | microdnf) break ;; *) shift ;; esac
   done
   [ $# -gt 0 ] && shift || return 0
+  previous=''
   for word; do
     case $word in
       --url | --urls | --location | --dump-* | *'%{location}'* | *'%{remote_location}'*) command_kind=urls && return ;;
@@ -28,8 +29,9 @@ classify_command() { # PROCESS
       --assumen*) refuses_old_copies=yes ;;
       *.baseurl=* | *.mirrorlist=*) sets_urls=yes ;;
       -* | *[!a-z-]*) ;;
-      *) words=$words$word/ ;;
+      *) takes_value "$previous" || words=$words$word/ ;;
     esac
+    previous=$word
   done
   case /$words in
     */check-update/* | */check-upgrade/* | */distro-sync/* | */distrosync/* | */dsync/* | \
@@ -57,3 +59,14 @@ classify_command() { # PROCESS
   esac
   case $is_refreshing$command_kind in yesquery | yesother) command_kind=download ;; esac
 } 2>/dev/null
+
+# Succeeds if the word after OPTION is its value, and not a subcommand. These are the options that can precede one.
+# Uses no variables.
+takes_value() { # OPTION
+  case $1 in
+    --repo | --repoid | --enablerepo | --disablerepo | --enable-repo | --disable-repo | --releasever | --forcearch) ;;
+    -x | --exclude | --excludepkgs | --disableexcludes | --disableexcludepkgs | --color | --comment | -c | --config) ;;
+    --enableplugin | --disableplugin | --enable-plugin | --disable-plugin | --rpmverbosity | --destdir) ;;
+    *) return 1 ;;
+  esac
+}
