@@ -3,6 +3,7 @@
 //! A cell is named `ROUTE/MIRRORS/CACHE`, as in `Hook/Dead+Current/FromFirst`. Only [`QUICK_CELLS`] run, unless
 //! `TEST_MIRROR_CELLS` is `all` or a part of the names to select.
 
+mod everyday;
 mod mirrors;
 mod tools;
 
@@ -302,6 +303,7 @@ fn check_matrix(name: &'static str, system: ClientDistribution) {
     let mut world = World::new(Tool { name, system });
     let failures: Vec<_> = cells.into_iter().filter_map(|cell| world.check(cell)).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+    everyday::compare_with_direct_runs(&world);
     world.check_outdated_node();
 }
 

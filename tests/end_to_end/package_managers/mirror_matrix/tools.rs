@@ -10,6 +10,13 @@ use super::mirrors::{
 const CACHES: &str = "/var/lib/apt/lists /var/cache/apt /var/cache/dnf /var/cache/libdnf5 /var/cache/zypp \
                       /var/lib/pacman/sync /var/cache/pacman/pkg";
 
+pub(super) fn clear_caches_script() -> String {
+    format!(
+        "rm -rf {CACHES} /run/imirror-client/*
+         mkdir -p /var/lib/apt/lists/partial /var/cache/apt/archives/partial /var/cache/pacman/pkg"
+    )
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Tool {
     /// The name of the command, which is also its family in the setup.
@@ -81,10 +88,10 @@ impl Tool {
         let names: Vec<_> = REPOSITORIES.into_iter().flat_map(package_names).collect();
         let environment = proxy.map(|proxy| format!("export http_proxy=http://{proxy} no_proxy=")).unwrap_or_default();
         let output = machine.sh(&format!(
-            "set +e; rm -rf {CACHES} /run/imirror-client/*; {environment}
-             mkdir -p /var/lib/apt/lists/partial /var/cache/apt/archives/partial /var/cache/pacman/pkg
+            "set +e; {}; {environment}
              {{ {command} {}; }} 2>&1
              grep -rsah '^{PACKAGE_MARK} ' {CACHES} | sort -u",
+            clear_caches_script(),
             names.join(" ")
         ));
 
