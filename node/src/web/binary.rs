@@ -25,7 +25,7 @@ use crate::os::tasks;
 use compressed::CompressedBinaries;
 use other_machines::BinaryDirectory;
 pub use other_machines::binary_paths_by_architecture;
-use target::{own_target, targets_served_as};
+use target::own_target;
 
 const INSTALL_SCRIPT_NAME: &str = "install";
 
@@ -104,8 +104,7 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
     let name = file_name.strip_prefix(BINARY_NAME_PREFIX).unwrap_or_default();
     let (name, is_compressed) = name.strip_suffix(COMPRESSED_SUFFIX).map_or((name, false), |name| (name, true));
     let binaries = describe_served_binaries().await?;
-    let find = |target: String| binaries.all().find(|binary| binary.machine == target);
-    let Some(binary) = targets_served_as(name).into_iter().find_map(find) else {
+    let Some(binary) = binaries.all().find(|binary| binary.machine == name) else {
         let paths: Vec<&str> = binaries.all().map(|binary| &*binary.path).collect();
         let message = format!(
             "This node serves only these binaries: {}. To add another architecture, copy its binary from the release \

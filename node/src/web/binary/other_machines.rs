@@ -11,7 +11,6 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::target::canonical_target;
 use super::{BINARY_NAME_PREFIX, BinaryInfo, sha256_hex};
 
 /// The maximum size of an imirror binary that the node serves. Larger files are ignored, because the setup script
@@ -22,7 +21,7 @@ const MAX_BINARY_BYTES: u64 = 512 << 20;
 /// unreadable has none.
 pub fn binary_paths_by_architecture(directory: &Path) -> BTreeMap<String, PathBuf> {
     let binary = |entry: fs::DirEntry| {
-        let architecture = canonical_target(entry.file_name().to_str()?.strip_prefix(BINARY_NAME_PREFIX)?).to_owned();
+        let architecture = entry.file_name().to_str()?.strip_prefix(BINARY_NAME_PREFIX)?.to_owned();
         // Accept only letters, digits and `_`, because the architecture name is inserted into a shell script. This
         // check also excludes leftover files such as `imirror-aarch64.dpkg-new`.
         let is_shell_safe =
