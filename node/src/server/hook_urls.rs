@@ -217,7 +217,7 @@ impl ClientService {
         if let Some(HookRun { id: run, is_for_one_file: true }) = run
             && let Some(target) = &self.upstreams.release_redirects().target_of(&request.key)
         {
-            self.run_reports.record(run, RunEvent::Moved { url, target });
+            self.run_reports.record(request.requester.client_address(), run, RunEvent::Moved { url, target });
         }
         response
     }
@@ -283,7 +283,7 @@ impl ClientService {
         if let Some(url) = urls.first().filter(|url| root::locate_top_level_metadata(url).is_some())
             && request.method() == Method::GET
         {
-            self.run_reports.record(run, RunEvent::Kept(url));
+            self.run_reports.record(Some(recorder.client().address), run, RunEvent::Kept(url));
         }
         response.headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         Ok(response)

@@ -2,6 +2,7 @@
 //! never affects what a client receives.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 
 use http::header::CACHE_CONTROL;
 use http::{HeaderValue, StatusCode};
@@ -13,6 +14,9 @@ use crate::telemetry::Outcome;
 
 /// The limit for the lines of all runs. The oldest line is dropped first.
 const LINES_MAX: usize = 8192;
+
+/// The limit for one client address, which therefore cannot displace the lines of the others.
+const LINES_PER_CLIENT_MAX: usize = 1024;
 
 /// A longer line is reduced to its first word.
 const LINE_BYTES_MAX: usize = 2048;
@@ -27,33 +31,45 @@ pub(super) enum RunEvent<'a> {
     Moved { url: &'a Url, target: &'a Url },
 }
 
+#[derive(PartialEq, Eq)]
+struct ReportLine {
+    client: Option<IpAddr>,
+    run: u64,
+    text: String,
+}
+
 #[derive(Default)]
-pub struct RunReports(Mutex<VecDeque<(u64, String)>>);
+pub struct RunReports(Mutex<VecDeque<ReportLine>>);
 
 impl RunReports {
-    pub(super) fn record(&self, run: u64, event: RunEvent<'_>) {
+    pub(super) fn record(&self, client: Option<IpAddr>, run: u64, event: RunEvent<'_>) {
         let (word, urls) = match event {
             RunEvent::Kept(url) => ("kept", url.to_string()),
             RunEvent::Moved { url, target } => ("moved", format!("{url} {target}")),
         };
-        let line = if urls.len() < LINE_BYTES_MAX { format!("{word} {urls}\n") } else { format!("{word}\n") };
+        let text = if urls.len() < LINE_BYTES_MAX { format!("{word} {urls}\n") } else { format!("{word}\n") };
 
-        let entry = (run, line);
+        let line = ReportLine { client, run, text };
         let mut lines = self.0.lock();
-        if lines.contains(&entry) {
+        if lines.contains(&line) {
             return;
+        }
+        if lines.iter().filter(|line| line.client == client).count() == LINES_PER_CLIENT_MAX
+            && let Some(oldest) = lines.iter().position(|line| line.client == client)
+        {
+            lines.remove(oldest);
         }
         if lines.len() == LINES_MAX {
             lines.pop_front();
         }
-        lines.push_back(entry);
+        lines.push_back(line);
     }
 
     /// Responds with one line for each event of `run`, or with 204 if there was none.
     pub(super) fn report(&self, run: u64) -> ProxyResponse {
         let lines = self.0.lock();
-        let own = lines.iter().filter(|(other, _)| *other == run).take(LINES_PER_RESPONSE_MAX);
-        let text: String = own.map(|(_, line)| line.as_str()).collect();
+        let own = lines.iter().filter(|line| line.run == run).take(LINES_PER_RESPONSE_MAX);
+        let text: String = own.map(|line| line.text.as_str()).collect();
         let status = if text.is_empty() { StatusCode::NO_CONTENT } else { StatusCode::OK };
         let mut response = ProxyResponse::text(status, text, Outcome::Own);
         response.headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -70,9 +86,22 @@ mod tests {
         let reports = RunReports::default();
         let url = Url::parse(&format!("http://example.org/{}", "a".repeat(LINE_BYTES_MAX))).unwrap();
         for run in (0..=LINES_MAX as u64).chain([1]) {
-            reports.record(run, RunEvent::Kept(&url));
+            reports.record(Some(IpAddr::from(u128::from(run).to_be_bytes())), run, RunEvent::Kept(&url));
         }
         assert_eq!([0, 1].map(|run| reports.report(run).status.as_u16()), [204, 200]);
-        assert!(reports.0.lock().iter().all(|(_, line)| line == "kept\n"));
+        assert!(reports.0.lock().iter().all(|line| line.text == "kept\n"));
+    }
+
+    #[test]
+    fn client_with_many_runs_displaces_only_its_own_lines() {
+        let reports = RunReports::default();
+        let url = Url::parse("http://example.org/Release").unwrap();
+        let [quiet, busy] = [1, 2].map(|host| Some(IpAddr::from([192, 0, 2, host])));
+        let last = LINES_MAX as u64;
+        reports.record(quiet, 0, RunEvent::Kept(&url));
+        for run in 1..=last {
+            reports.record(busy, run, RunEvent::Kept(&url));
+        }
+        assert_eq!([0, 1, last].map(|run| reports.report(run).status.as_u16()), [200, 204, 200]);
     }
 }

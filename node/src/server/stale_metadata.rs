@@ -123,7 +123,7 @@ impl ClientService {
         if may_be_stale {
             tracing::debug!(url = %request.url, ?facts, "serving stale metadata");
             if let Some(run) = run {
-                self.run_reports.record(run, RunEvent::Kept(named));
+                self.run_reports.record(request.requester.client_address(), run, RunEvent::Kept(named));
             }
             return response;
         }
