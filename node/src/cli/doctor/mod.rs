@@ -417,7 +417,7 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
             "central proxy",
             error,
             "Check `[central_proxy] address` and that proxy's access rules. Until this is \
-                fixed, clients can download packages but no other content.",
+                fixed, its clients get errors, even for packages unless `login_for_packages` is off.",
         ),
     })
 }

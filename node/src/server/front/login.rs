@@ -68,15 +68,17 @@ pub(super) fn refusal_response_for<'a>(request: &RawMessageHeaders<'_>, refusal:
 /// is GET even if the client sent HEAD, because a cached refusal needs a body for later GET requests.
 pub(super) fn build_access_check_request(request: &RawMessageHeaders<'_>) -> Bytes {
     let (_, target, version) = request.request_line();
-    let is_relevant_header = |name: &[u8]| {
-        HEADERS_COPIED_TO_ACCESS_CHECK.iter().any(|relevant| name.eq_ignore_ascii_case(relevant.as_bytes()))
-    };
-    let mut text = [b"GET ", target, b" ", version, b"\r\n"].concat();
-    for (name, value) in request.headers().filter(|(name, _)| is_relevant_header(name)) {
-        text.extend([name, b": ", value, b"\r\n"].concat());
-    }
+    let mut text = [b"GET ", target, b" ", version, b"\r\n", &copied_headers(request, &[])].concat();
     text.extend(b"Cache-Control: only-if-cached\r\nRange: bytes=0-0\r\n\r\n");
     text.into()
+}
+
+/// Returns the header lines of `request` on which the central proxy's decision can depend, except the `omitted` ones.
+pub(super) fn copied_headers(request: &RawMessageHeaders<'_>, omitted: &[&str]) -> Vec<u8> {
+    let is_in = |names: &[&str], name: &[u8]| names.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
+    let is_copied = |name| is_in(&HEADERS_COPIED_TO_ACCESS_CHECK, name) && !is_in(omitted, name);
+    let headers = request.headers().filter(|(name, _)| is_copied(name));
+    headers.flat_map(|(name, value)| [name, b": ", value, b"\r\n"].concat()).collect()
 }
 
 /// Returns whether `request` starts a login that is valid only for its connection, such as Negotiate or NTLM.

@@ -4,9 +4,10 @@
 //!
 //! The `head` and `exchange` modules find message boundaries, `package` selects the requests that the node serves, and
 //! `relay` forwards all other requests. If configured, `login` checks with the central proxy whether a client is
-//! allowed to download packages.
+//! allowed to download packages, and `delivery` whether that proxy would deliver an uncached file.
 
 mod central;
+mod delivery;
 pub(super) mod exchange;
 pub(super) mod head;
 mod local;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_common::redirect::REDIRECTS_MAX;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
@@ -28,16 +30,17 @@ use tokio::time::timeout;
 
 use super::client::ClientService;
 use crate::config;
-use crate::content::KeyHash;
+use crate::content::{KeyHash, Url};
 use crate::fault::{Cause, Fault};
 use crate::os::sendfile::SendfileStream;
 use crate::os::{net, tasks};
 pub use central::CentralProxyClient;
+use delivery::DeliveryCheckResult;
 use exchange::MessageBoundaryTracker;
 use head::RawMessageHeaders;
 use local::{PackageRequestHandler, PackageRequestOutcome};
 use login::{AccessDecisionCache, AccessDecisionCacheKeys, ProxyAccessDecision, ProxyResponseCollector};
-use package::is_public_repository_request;
+use package::{is_public_repository_request, requested_url};
 use relay::{CentralProxyRelay, RelayOutcome};
 
 /// Maximum number of concurrent client connections on the port where the node stands in for the central proxy. Each
@@ -56,6 +59,9 @@ const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes that the node reads and discards from a client while closing its connection. The limit is
 /// enough for pipelined requests, but not for a large upload.
 const DISCARDED_BYTES_ON_CLOSE_MAX: u64 = 1024 * 1024;
+
+const PACKAGES_WITHOUT_PROXY_ADVICE: &str = "To serve packages without that proxy's permission, the administrator can set \
+                                             `[central_proxy] login_for_packages = false`.\n";
 
 pub struct CentralProxyFrontEnd {
     service: Arc<ClientService>,
@@ -89,6 +95,16 @@ impl CentralProxyFrontEnd {
             unfinished: new_semaphore(),
             latest_fault,
         }))
+    }
+
+    /// Returns whether a node of the site has the file at `url`, or is downloading it.
+    async fn is_cached(&self, url: &Url) -> bool {
+        let service = &self.service;
+        let key = service.repos.resolve(url).key;
+        // Metadata counts although it needs a revalidation, because clients need it during an outage.
+        service.store.lookup(key.key_hash()).await.is_ok_and(|entry| entry.is_some())
+            || service.site.is_available_from_peers(&key.key_hash())
+            || service.proxy.can_serve_without_upstream(&key).await
     }
 
     /// Serves connections until `stop` is set and the responses in progress have finished.
@@ -256,7 +272,7 @@ impl<'a> FrontEndConnection<'a> {
                 let (response, is_reusable) = login::refusal_response_for(&head, &reply);
                 return self.client.write_all(response).await.is_ok() && is_reusable;
             }
-            match Box::pin(self.serve_package(&request)).await {
+            match Box::pin(self.serve_package(&request, &head)).await {
                 PackageRequestOutcome::KeepAlive => return true,
                 PackageRequestOutcome::Close => return false,
                 PackageRequestOutcome::NotServed => {}
@@ -273,10 +289,32 @@ impl<'a> FrontEndConnection<'a> {
         }
     }
 
-    async fn serve_package(&mut self, request: &Bytes) -> PackageRequestOutcome {
+    async fn serve_package(&mut self, request: &Bytes, head: &RawMessageHeaders<'_>) -> PackageRequestOutcome {
+        if self.front.access_decisions.is_some() && !self.is_cached_or_delivered(head).await {
+            return PackageRequestOutcome::NotServed;
+        }
         let new = || PackageRequestHandler::new(&self.front.service, self.peer.ip(), self.local_address, &self.client);
         let package_handler = self.package_handler.get_or_insert_with(new);
         package_handler.respond(&mut self.client, request).await
+    }
+
+    /// Returns whether the requested file is cached, or the central proxy would deliver it to this client.
+    async fn is_cached_or_delivered(&mut self, request: &RawMessageHeaders<'_>) -> bool {
+        let Some(mut url) = requested_url(request) else { return false };
+        if self.front.is_cached(&url).await {
+            return true;
+        }
+        for _ in 0..=REDIRECTS_MAX {
+            let check = delivery::build_delivery_check_request(request, &url);
+            let Ok(response) = self.send_access_check(check).await else { return false };
+            match DeliveryCheckResult::from_response(&url, &response) {
+                DeliveryCheckResult::Delivered => return true,
+                DeliveryCheckResult::Redirected(target) => url = target,
+                DeliveryCheckResult::NotDelivered => break,
+            }
+        }
+        tracing::debug!(%url, reason = "it has not delivered the file", "relaying the request to the central proxy");
+        false
     }
 
     /// Returns whether the central proxy would permit this request. The proxy is queried only if no earlier decision is
@@ -298,7 +336,10 @@ impl<'a> FrontEndConnection<'a> {
                 .ok_or_else(|| self.front.central.closed_without_response_fault())
         }) {
             Ok(decision) => decision,
-            Err(fault) => return ProxyAccessDecision::Refused(self.record_fault_and_build_response(&fault).into()),
+            Err(fault) => {
+                let page = self.record_fault_and_build_response(&fault, PACKAGES_WITHOUT_PROXY_ADVICE);
+                return ProxyAccessDecision::Refused(page.into());
+            }
         };
         if self.has_connection_login {
             self.permitted_url = (decision == ProxyAccessDecision::Permitted).then_some(keys.url);
@@ -381,12 +422,12 @@ impl<'a> FrontEndConnection<'a> {
 
     /// Sends an error page to the client. Always returns false, which tells the caller to close the connection.
     async fn send_error_page(&mut self, fault: &Fault) -> bool {
-        let page = self.record_fault_and_build_response(fault);
+        let page = self.record_fault_and_build_response(fault, "");
         let _ = self.client.write_all(page.as_bytes()).await;
         false
     }
 
-    fn record_fault_and_build_response(&self, fault: &Fault) -> String {
+    fn record_fault_and_build_response(&self, fault: &Fault, advice: &str) -> String {
         let service = &self.front.service;
         if !matches!(fault.cause, Cause::BadRequest { .. }) {
             service.telemetry.count_and_record_failure(service.clock.now(), "the central proxy", fault);
@@ -395,7 +436,7 @@ impl<'a> FrontEndConnection<'a> {
             *self.front.latest_fault.lock() = Some(fault.clone());
         }
         let status = fault.http_status();
-        let text = format!("{status}\n\nimirror {}: {fault}\n", service.name);
+        let text = format!("{status}\n\nimirror {}: {fault}\n{advice}", service.name);
         let headers = "Content-Type: text/plain; charset=utf-8\r\nConnection: close";
         format!("HTTP/1.1 {status}\r\n{headers}\r\nContent-Length: {}\r\n\r\n{text}", text.len())
     }

@@ -12,16 +12,22 @@ use crate::rules::carries_credentials;
 /// only requests for public packages and repository metadata. A request from another node is always relayed, because
 /// that node has already searched the site's caches and now needs the central proxy to reach upstream.
 pub(super) fn is_public_repository_request(request: &RawMessageHeaders<'_>) -> bool {
-    let (method, target, _) = request.request_line();
+    let (method, ..) = request.request_line();
     let has_body = !matches!(request.framing(), BodyFraming::Unspecified | BodyFraming::Length(0));
-    let is_repository_content = || {
-        let url = std::str::from_utf8(target).ok().and_then(|target| Url::parse(target).ok());
-        url.is_some_and(|url| classify_url(&url).class.is_repository_content())
-    };
+    let is_repository_content =
+        || requested_url(request).is_some_and(|url| classify_url(&url).class.is_repository_content());
     matches!(method, b"GET" | b"HEAD")
         && !has_body
         && is_repository_content()
         && request.headers().all(header_allows_serving_from_cache)
+}
+
+/// Returns the URL in the request line, if the node and the central proxy agree on its host. They do not for
+/// `http://HTTPS///HOST/PATH`, which the node would download from a host that the proxy has never checked.
+pub(super) fn requested_url(request: &RawMessageHeaders<'_>) -> Option<Url> {
+    let (_, target, _) = request.request_line();
+    let url = Url::parse(std::str::from_utf8(target).ok()?).ok()?;
+    (!url.host().eq_ignore_ascii_case("https")).then_some(url)
 }
 
 fn header_allows_serving_from_cache((name, value): (&[u8], &[u8])) -> bool {
@@ -50,6 +56,7 @@ mod tests {
             ("GET http://example.org/a.rpm HTTP/1.1\r\nBad name: x", false),
             ("POST http://example.org/a.rpm HTTP/1.1", false),
             ("GET /a.rpm HTTP/1.1\r\nHost: example.org", false),
+            ("GET http://HTTPS///example.org/a.rpm HTTP/1.1", false),
             ("GET ftp://example.org/a.rpm HTTP/1.1", false),
             ("GET http://user:secret@example.org/a.rpm HTTP/1.1", false),
             ("GET http://example.org/news HTTP/1.1", false),

@@ -212,7 +212,7 @@ fn effect_and_remedy(outages: &[Outage<'_>], host_count: usize) -> (&'static str
             "Check that the proxy is running, and that `[upstream] proxy` and the firewall are right".into(),
         ),
         Some(CentralProxy) => (
-            "Clients can download packages, but no other content",
+            "Its clients get errors, even for packages unless `[central_proxy] login_for_packages` is off",
             "Check that proxy",
             "Check that the proxy is running, and that `[central_proxy] address` is right".into(),
         ),

@@ -121,7 +121,8 @@ fn packages_can_require_a_login_that_squid_checks_once() {
         assert_eq!(wrong.status, 407);
         assert_body(&get(&mut client, &origin.url(&numbered_package_path(1)), PROXY_LOGIN_HEADER), &body);
     }
-    squid.wait_for_log_entry(&origin.url(&numbered_package_path(1)), 3);
+    // Squid gets one access check for each login, and one delivery check.
+    squid.wait_for_log_entry(&origin.url(&numbered_package_path(1)), 4);
     assert_eq!(origin.body_bytes_sent(".deb"), body.len(), "an access check downloads nothing");
 }
 
@@ -266,16 +267,19 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
 fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
     let origin = Origin::start();
     let central = FakeCentralProxy::new();
-    let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "login_for_packages = true\n");
+    let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "login_for_packages = true\n");
     let body = publish_numbered_package(&origin, 1);
+    assert_body(&node.get(&origin.url(&numbered_package_path(1))), &body);
+    node.wait_for_objects(1);
     let timed_out = get(
         &mut Connection::from_stream(connect_from(CLIENT_IP, listen)),
         &origin.url(&numbered_package_path(1)),
         PROXY_LOGIN_HEADER,
     );
+    let text = String::from_utf8_lossy(&timed_out.body);
     assert!(
-        timed_out.status == 504 && String::from_utf8_lossy(&timed_out.body).contains("did not respond"),
-        "{timed_out:?}"
+        timed_out.status == 504 && text.contains("did not respond") && text.contains("login_for_packages"),
+        "{text}"
     );
     let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     std::thread::scope(|scope| {
@@ -498,4 +502,46 @@ fn package_access_follows_squids_rules_for_each_url_and_method() {
         assert_eq!(get(&mut client, &redirected.url(&numbered_package_path(1)), "").status, 302);
     }
     squid.wait_for_log_entry(&blocked.url(&numbered_package_path(1)), 1);
+}
+
+#[test]
+#[ignore = "needs Squid"]
+fn uncached_package_is_downloaded_only_if_squid_would_deliver_it() {
+    let origin = Origin::start();
+    let central = reserve_loopback_port();
+    let (node, listen) = start_node_in_front_of_proxy(&origin, &central.to_string(), "login_for_packages = true\n");
+    let mut squid = Squid::new();
+    let filter = squid.dir().join("filter");
+    let notice = origin.url("/notice");
+    let rules = format!("case $url in *filtered*) echo 'OK rewrite-url={notice}';; *) echo ERR;; esac");
+    std::fs::write(&filter, format!("#!/bin/sh\nwhile read -r url rest; do {rules}; done\n")).unwrap();
+    std::fs::set_permissions(&filter, std::fs::Permissions::from_mode(0o755)).unwrap();
+    squid.configure(&format!(
+        "{}acl banned urlpath_regex banned\nacl hits_only urlpath_regex hits-only\nhttp_access deny banned\n\
+         http_access allow all\nmiss_access deny hits_only\nmiss_access allow all\nurl_rewrite_program {}\n",
+        generated_squid_config(&node, &["--kind", "front"]),
+        filter.display()
+    ));
+    start_central_squid(&mut squid, central);
+
+    let package = pseudo_random_bytes(1, 2048);
+    let path = |name: &str| format!("/{name}_1_all.deb");
+    for name in ["banned", "hits-only", "filtered", "permitted"] {
+        origin.put(&path(name), Page::new(package.clone()));
+    }
+    for (name, target) in [("first", "banned"), ("second", "permitted")] {
+        let location = format!("Location: {}", origin.url(&path(target)));
+        origin.put(&path(name), Page::new(Vec::new()).with_status(302).with_header(&location));
+    }
+    origin.put("/notice", Page::new(b"notice".into()).with_header("Content-Type: text/html"));
+
+    let download =
+        |name| get(&mut Connection::from_stream(connect_from(CLIENT_IP, listen)), &origin.url(&path(name)), "");
+    assert_eq!(["hits-only", "first", "banned"].map(|name| download(name).status), [403, 302, 403]);
+    assert_body(&download("filtered"), b"notice");
+    assert_body(&download("second"), &package);
+    node.wait_for_objects(1);
+    assert_body(&download("second"), &package);
+    // The hit adds nothing to the access check and the delivery check of the miss.
+    squid.wait_for_log_entry(&origin.url(&path("second")), 2);
 }

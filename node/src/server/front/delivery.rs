@@ -1,0 +1,45 @@
+//! Tests whether the central proxy would deliver a file that the node has yet to download. An access check does not show
+//! the proxy's rules for misses, its rewriting of URLs, or its rules for the target of a redirect. The node therefore
+//! sends the proxy a HEAD request on behalf of the client, called a *delivery check*.
+
+use bytes::Bytes;
+use http::StatusCode;
+use imirror_common::redirect::{is_followed_redirect, parse_location};
+
+use super::head::RawMessageHeaders;
+use super::login::{copied_headers, has_connection_bound_login};
+use crate::content::Url;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum DeliveryCheckResult {
+    Delivered,
+    Redirected(Url),
+    /// The proxy has responded with an error, or with a web page such as a filter's notice.
+    NotDelivered,
+}
+
+impl DeliveryCheckResult {
+    pub(super) fn from_response(url: &Url, response: &[u8]) -> Self {
+        let Some((head, _)) = RawMessageHeaders::parse(response) else { return Self::NotDelivered };
+        let is_html = |value: &[u8]| value.to_ascii_lowercase().starts_with(b"text/html");
+        match head.status().and_then(|status| StatusCode::from_u16(status).ok()) {
+            Some(StatusCode::OK) if !head.header_values("content-type").any(is_html) => Self::Delivered,
+            Some(status) if is_followed_redirect(status) => {
+                let target = head.header_values("location").next().and_then(|location| parse_location(url, location));
+                target.map_or(Self::NotDelivered, Self::Redirected)
+            }
+            _ => Self::NotDelivered,
+        }
+    }
+}
+
+/// Builds the delivery check for `url`, to which the client's `request` has led.
+pub(super) fn build_delivery_check_request(request: &RawMessageHeaders<'_>, url: &Url) -> Bytes {
+    let (_, _, version) = request.request_line();
+    // The access check has completed a login such as NTLM, which must not be repeated.
+    let omitted: &[&str] =
+        if has_connection_bound_login(request) { &["host", "proxy-authorization"] } else { &["host"] };
+    let host = format!("\r\nHost: {}\r\n", url.authority());
+    let headers = copied_headers(request, omitted);
+    [b"HEAD ", url.as_str().as_bytes(), b" ", version, host.as_bytes(), &headers, b"\r\n"].concat().into()
+}
