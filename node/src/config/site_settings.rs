@@ -71,15 +71,17 @@ impl SiteSettings {
         self.values.get(key).is_some_and(Option::is_none)
     }
 
+    /// Returns whether the administrator has made no choice about `key` for this server.
+    pub fn has_default(&self, key: &str) -> bool {
+        !self.values.contains_key(key) && !self.local.contains(key) && !keys::is_covered_by(key, &self.own)
+    }
+
     /// Returns the keys with which `other` refuses clients or requests, and for which this server has the default. A
     /// deliberate difference on either server does not count.
     pub fn missing_restrictions(&self, other: &Self) -> Vec<String> {
-        let has_default = |key: &str| {
-            !self.values.contains_key(key) && !self.local.contains(key) && !keys::is_covered_by(key, &self.own)
-        };
         let values = other.values.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
         values
-            .filter(|(key, value)| has_default(key) && is_restriction(key, value))
+            .filter(|(key, value)| self.has_default(key) && is_restriction(key, value))
             .map(|(key, _)| key.clone())
             .collect()
     }

@@ -27,7 +27,7 @@ use anyhow::Context;
 use futures_util::future::OptionFuture;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::config::{Config, LoadedConfig};
 use crate::os::{net, tasks};
@@ -125,8 +125,15 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     };
     let mirror_lists = components.mirror_lists.clone();
     let clients_stopping = stopping.clone();
+    let (restrictions_known, wait_for_restrictions) = oneshot::channel();
+    if components.config.is_workstation() {
+        drop(restrictions_known);
+    } else {
+        tasks::spawn("watch the site's restrictions", components.clone().watch_site_restrictions(restrictions_known));
+    }
     let clients = tasks::spawn("accept clients", async move {
         mirror_lists.start().await;
+        let _ = wait_for_restrictions.await;
         tokio::join!(client_service.serve(listener, clients_stopping), OptionFuture::from(serve_front_end));
     });
     tasks::spawn("control socket", control::serve(socket, SocketKind::Control, components.clone(), stopping.clone()));
@@ -146,7 +153,6 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         let idle_connections = components.upstream.idle_connections.clone();
         tasks::spawn("close idle upstream connections", idle_connections.run_idle_connection_cleanup());
         tasks::spawn("watch the files of the logins", components.logins.clone().watch_files());
-        tasks::spawn("watch the site's restrictions", components.clone().watch_site_restrictions());
         tasks::spawn("test the other servers", components.clone().test_addresses_periodically());
         tasks::spawn("test the central proxy", components.clone().test_central_proxy_while_it_fails());
     }

@@ -2,53 +2,118 @@
 //! with only the token would otherwise serve the clients that the site refuses.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_protocol::NodeId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::Components;
 use crate::cluster::queries::PeerQuery;
 use crate::config::SiteSettings;
+use crate::os::files::{Durability, FileMode, replace_file};
+use crate::os::tasks;
 use crate::rules::access::MissingRestriction;
 
+const FILE_NAME: &str = "missing-restrictions";
+
+/// How long a starting server keeps its clients waiting for the settings of another server, which may be down.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const FIRST_RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const NEW_SERVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A server can restart with new settings between two polls, so its settings are also requested again after this time.
 const SETTINGS_TTL: Duration = Duration::from_secs(30);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Components {
-    pub(super) async fn watch_site_restrictions(self: Arc<Self>) {
-        let mut queried_at = BTreeMap::<NodeId, Instant>::new();
-        // A restriction still applies while its server is down.
-        let mut missing = BTreeMap::<NodeId, MissingRestriction>::new();
-        loop {
-            let mut servers = self.site.status().members;
-            servers.retain(|member| member.connected && !member.is_workstation);
-            queried_at.retain(|node, at| at.elapsed() < SETTINGS_TTL && servers.iter().any(|it| it.node == *node));
-            servers.retain(|server| !queried_at.contains_key(&server.node));
+/// A key that this server lacks. The record is saved, because the key still applies while the other server is down.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct MissingKey {
+    key: String,
+    node: NodeId,
+    /// The other server's `HOST:PORT`.
+    server: String,
+}
 
-            let responses: Vec<(NodeId, SiteSettings)> =
-                self.site.query_peers(&servers, &PeerQuery::SiteSettings, QUERY_TIMEOUT).await;
-            for (node, settings) in responses {
-                queried_at.insert(node, Instant::now());
-                let address = servers.iter().find(|server| server.node == node).and_then(|server| server.address);
-                let server = address.map_or_else(|| "ADDRESS".into(), |address| address.to_string());
-                match self.site_settings.missing_restrictions(&settings).into_iter().next() {
-                    Some(key) => missing.insert(node, MissingRestriction { key, server }),
-                    None => missing.remove(&node),
-                };
-                self.apply_missing_restriction(missing.values().next());
-            }
+struct RestrictionWatcher {
+    components: Arc<Components>,
+    queried_at: BTreeMap<NodeId, Instant>,
+    missing: Vec<MissingKey>,
+}
+
+impl Components {
+    /// Signals `ready` as soon as the server can accept connections from clients.
+    pub(super) async fn watch_site_restrictions(self: Arc<Self>, ready: oneshot::Sender<()>) {
+        let discovery = self.peer_discovery_options();
+        let path = self.config.state_dir.join(FILE_NAME);
+        let read = move || {
+            let has_saved_peers = fs::metadata(&discovery.remembered_file).is_ok_and(|file| file.len() > 0);
+            (fs::read(path).unwrap_or_default(), has_saved_peers || !discovery.seeds.is_empty())
+        };
+        let (saved, knows_peers) = tasks::run_blocking("load the site's restrictions", read).await.unwrap_or_default();
+        let missing = serde_json::from_slice(&saved).unwrap_or_default();
+        let mut watcher = RestrictionWatcher { components: self, queried_at: BTreeMap::new(), missing };
+        watcher.apply();
+
+        let deadline = Instant::now() + FIRST_RESPONSE_TIMEOUT;
+        while knows_peers && watcher.queried_at.is_empty() && Instant::now() < deadline {
+            sleep(FIRST_RESPONSE_POLL_INTERVAL).await;
+            watcher.query_servers().await;
+        }
+        let _ = ready.send(());
+
+        loop {
             sleep(NEW_SERVER_POLL_INTERVAL).await;
+            watcher.query_servers().await;
+        }
+    }
+}
+
+impl RestrictionWatcher {
+    async fn query_servers(&mut self) {
+        let site = &self.components.site;
+        let mut servers = site.status().members;
+        servers.retain(|member| member.connected && !member.is_workstation);
+        self.queried_at.retain(|node, at| at.elapsed() < SETTINGS_TTL && servers.iter().any(|it| it.node == *node));
+        servers.retain(|server| !self.queried_at.contains_key(&server.node));
+
+        let responses: Vec<(NodeId, SiteSettings)> =
+            site.query_peers(&servers, &PeerQuery::SiteSettings, QUERY_TIMEOUT).await;
+        let mut missing = self.missing.clone();
+        for (node, settings) in responses {
+            self.queried_at.insert(node, Instant::now());
+            let address = servers.iter().find(|server| server.node == node).and_then(|server| server.address);
+            let server = address.map_or_else(|| "ADDRESS".into(), |address| address.to_string());
+            let keys = self.components.site_settings.missing_restrictions(&settings);
+            missing.retain(|it| it.node != node);
+            missing.extend(keys.into_iter().map(|key| MissingKey { key, node, server: server.clone() }));
+        }
+        missing.sort_by_key(|it| it.node);
+
+        if missing != self.missing {
+            self.missing = missing;
+            self.save().await;
+            self.apply();
         }
     }
 
-    fn apply_missing_restriction(&self, restriction: Option<&MissingRestriction>) {
-        let routes = &self.upstream.routes;
+    async fn save(&self) {
+        let path = self.components.config.state_dir.join(FILE_NAME);
+        let bytes = serde_json::to_vec(&self.missing).unwrap_or_default();
+        let write = move || replace_file(&path, &bytes, FileMode::Default, Durability::Synced);
+        if let Ok(Err(error)) = tasks::run_blocking("save the site's restrictions", write).await {
+            tracing::warn!(%error, "cannot save `{FILE_NAME}` in the state directory");
+        }
+    }
+
+    fn apply(&self) {
+        let routes = &self.components.upstream.routes;
         let previous = routes.refusal_of_all_clients();
-        routes.set_missing_restriction(restriction.cloned());
+        // The administrator may have set a saved key before this start.
+        let first = self.missing.iter().find(|it| self.components.site_settings.has_default(&it.key)).cloned();
+        routes.set_missing_restriction(first.map(|MissingKey { key, server, .. }| MissingRestriction { key, server }));
         if let Some(reason) = routes.refusal_of_all_clients().filter(|reason| Some(reason) != previous.as_ref()) {
             tracing::warn!("{reason}.");
         }

@@ -21,6 +21,7 @@ pub const STATE_FILE_NAMES: &[&str] = &[
     "countme",
     "history",
     "known-nodes",
+    "missing-restrictions",
     "names",
     "node.key",
     "peers",

@@ -375,3 +375,27 @@ fn public_address_is_accepted_and_printed() {
         "{shown}"
     );
 }
+
+#[test]
+fn missing_restrictions_still_apply_after_a_restart_without_the_other_server() {
+    let origin = Origin::start();
+    origin.put("/a_1_all.deb", Page::new(vec![1; 10]));
+    let addresses = [(); 2].map(|()| reserve_loopback_port());
+    let restrictions = "[clients]\nallow = ['127.0.0.1']\nrepositories_only = true";
+    let [mut restricted, mut new] = [(0, restrictions), (1, "")].map(|(index, settings)| {
+        let mut node = configure_site_node(index, &addresses, &[origin.address()], settings);
+        node.run();
+        node
+    });
+    new.wait_for_log("serves no clients");
+    restricted.stop();
+
+    for (variable, value, status) in
+        [("IMIRROR_CLIENTS_ALLOW", "127.0.0.1", 403), ("IMIRROR_SITE_OWN_SETTINGS", "clients", 200)]
+    {
+        new.stop();
+        new = new.with_env_var(variable, value);
+        new.run();
+        assert_eq!(new.get(&origin.url("/a_1_all.deb")).status, status, "{variable}");
+    }
+}
