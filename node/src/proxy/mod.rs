@@ -268,7 +268,12 @@ impl Proxy {
         let is_personal =
             if classification.family == Some(Family::Containers) { carries_credentials } else { may_select_content };
         let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
-        let is_cacheable_request = is_get_or_head && !request.headers.keys().any(is_personal);
+        let personal_header = request.headers.keys().find(|name| is_personal(name));
+        let is_cacheable_request = is_get_or_head && personal_header.is_none();
+        let is_download = classification.class.is_repository_content() || self.0.repos.is_build_file(&request.key);
+        if let Some(name) = personal_header.filter(|name| is_download && !carries_credentials(name)) {
+            tracing::info!(url = %request.url, "a request bypasses the cache, because it has the unknown header {name}");
+        }
         if classification.family != Some(Family::Python) && self.0.repos.is_build_file(&request.key) {
             if is_cacheable_request {
                 return Box::pin(self.serve_build_file(request)).await;

@@ -213,6 +213,8 @@ fn unknown_header_gets_its_own_build_and_leaves_the_cached_one() {
         }
     }
     assert_eq!(origin.requests(JAR).len(), 3);
+    let why = || imirror_tests::run_command(&mut site[0].command(&["why", &origin.url("/tool-1.0-1.noarch.rpm")]));
+    assert!(why().contains("unknown header x-customer"), "{}", why());
 }
 
 #[test]
