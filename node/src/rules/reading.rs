@@ -44,8 +44,8 @@ pub struct ReadPermission<'a> {
 /// The protections of one reader, apart from the withheld end of the file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReaderProtections {
-    /// Whether the client has named a mirror that the download does not count among its own. That mirror gets a second
-    /// attempt if the download is silent or slow.
+    /// Whether the client has named a mirror that the download does not count among its own. The reader leaves for
+    /// that mirror if the download is silent or slow.
     pub has_other_mirror: bool,
     /// Whether the reader continues at its own mirror if the download fails, because it has not chosen the source.
     pub falls_back: bool,

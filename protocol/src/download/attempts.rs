@@ -324,7 +324,7 @@ impl Attempts {
 }
 
 /// Returns the lead in bytes that decides a race for `remaining_bytes`.
-pub(super) fn deciding_lead(remaining_bytes: u64) -> u64 {
+fn deciding_lead(remaining_bytes: u64) -> u64 {
     (remaining_bytes / LEAD_DIVISOR).clamp(1, LEAD_BYTES_MAX)
 }
 

@@ -39,7 +39,7 @@ pub enum MirrorRole {
     /// The mirror is used only if another fails or is silent, because any client can make a server known as a mirror.
     Fallback,
     /// A later client has named the mirror. Any client can name a server, so it must not write to a shared file. If the
-    /// download is silent or much slower, this mirror supplies a [`Purpose::VerifiedRest`].
+    /// download is silent or much slower, that client leaves for it ([`super::Scheduler::mirrors_to_leave_for`]).
     OtherClients,
 }
 
@@ -117,9 +117,6 @@ pub enum Purpose {
     Replacement,
     /// The bytes are only timed, and then discarded.
     Trial,
-    /// The rest of the file goes to a temporary file, which only that mirror's clients read until the whole file has
-    /// matched its digest. The caller reports the bytes without [`Event::Opened`], and then the end or a failure.
-    VerifiedRest,
 }
 
 /// Where the bytes of a response come from.

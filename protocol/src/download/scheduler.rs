@@ -20,7 +20,6 @@ mod steering;
 mod waiting_clients;
 
 use steering::Steering;
-use waiting_clients::RestRace;
 
 /// After this many attempts have ended with wrong content, a download uses no more peers. One liar can cost an attempt
 /// behind an honest relay, and another as the source itself.
@@ -63,6 +62,10 @@ pub struct Scheduler {
     has_progressed: bool,
     /// When the front last advanced. After a wait that was not the source's fault, the next poll sets it.
     advanced_at: Option<Instant>,
+    /// Whether the front has not advanced for so long that clients should turn to their own mirrors.
+    is_stalled: bool,
+    /// The later clients' mirrors that have proved much faster than the source.
+    faster_mirrors: Vec<Source>,
     steering: Steering,
     /// The transfers at the front from the current mirror, by the numbers of their IDs.
     attempts: Attempts,
@@ -86,7 +89,6 @@ struct Transfer {
     is_reported_silent: bool,
     has_delivered: bool,
     is_second_attempt: bool,
-    race: Option<RestRace>,
 }
 
 impl Transfer {
@@ -130,6 +132,8 @@ impl Scheduler {
             restarts: 0,
             has_progressed: false,
             advanced_at: None,
+            is_stalled: false,
+            faster_mirrors: Vec::new(),
             steering: Steering::default(),
             attempts: Attempts::default(),
             actions: Vec::new(),
@@ -255,6 +259,9 @@ impl Scheduler {
 
     fn record_progress_at_front(&mut self, now: Instant, source: Source) {
         self.advanced_at = Some(now);
+        if core::mem::take(&mut self.is_stalled) {
+            self.deadline = now;
+        }
         if source.peer().is_some() {
             // The relay has recovered before the mirror has responded.
             self.transfers.retain(|transfer| !(transfer.is_second_attempt && transfer.purpose == Purpose::Replacement));
@@ -306,7 +313,7 @@ impl Scheduler {
             Event::Assigned(assignment) => {
                 self.awaits_assignment = false;
                 if self.search.record_assignment(assignment) {
-                    self.transfers.retain(|it| it.purpose == Purpose::VerifiedRest);
+                    self.transfers.clear();
                     self.source = None;
                     // The silence of the former source must not count against the new one.
                     self.advanced_at = None;
@@ -342,7 +349,7 @@ impl Scheduler {
         let Some(index) = self.index_of(id) else { return };
         let transfer = &self.transfers[index];
         let is_length_unknown = transfer.supplies() && self.missing_bytes().is_none();
-        if is_end_of_file && (is_length_unknown || transfer.purpose == Purpose::VerifiedRest) {
+        if is_end_of_file && is_length_unknown {
             self.missing.clear();
         } else if transfer.has_delivered {
             self.transfers.remove(index);
@@ -353,19 +360,15 @@ impl Scheduler {
 
     fn handle_failure(&mut self, now: Instant, id: TransferId, failure: Failure, comparison: &mut SourceComparison) {
         let Some(index) = self.index_of(id) else { return };
-        let Transfer { source, purpose, range, at, body, .. } = self.transfers.remove(index);
+        let Transfer { source, purpose, range, body, .. } = self.transfers.remove(index);
         self.attempts.end(id.0, true);
         match (purpose, source) {
             (Purpose::Trial, _) => return self.end_trial(now, comparison),
-            // The bytes of a failed rest are lost, so another request would download them again.
-            (Purpose::VerifiedRest, _) if !failure.is_outage || at > range.start => {
-                return self.not_for_parallel_use.extend([source]);
-            }
             (_, Source::Peer(peer)) => self.search.record_failure(peer, self.search.key()),
             (_, Source::Mirror(index)) => self.failed_mirrors.extend([index]),
         }
         self.last_failure_at = Some(now);
-        if matches!(purpose, Purpose::Replacement | Purpose::VerifiedRest) {
+        if purpose == Purpose::Replacement {
             if let Some(source) = self.id_of(source) {
                 comparison.record_silence(now, source);
             }
@@ -408,7 +411,7 @@ impl Scheduler {
             let is_out_of_retries = self.retry_at.is_none() && !self.is_outage;
             let is_hopeless = !may_change_source || is_out_of_retries;
             match self.source {
-                None if is_hopeless => self.give_up(now),
+                None if is_hopeless => self.actions.push(Action::Fail),
                 None => self.source = self.search_for_source(now, circumstances),
                 Some(_) => {}
             }
@@ -458,7 +461,7 @@ impl Scheduler {
             SearchStep::Upstream => match self.retry_at.zip(self.current_mirror()) {
                 Some((at, mirror)) if at <= now => return Some(mirror),
                 Some((at, _)) => self.poll_again_at(at),
-                None => self.give_up(now),
+                None => self.actions.push(Action::Fail),
             },
         }
         None
@@ -533,7 +536,6 @@ impl Scheduler {
             is_reported_silent: false,
             has_delivered: false,
             is_second_attempt: false,
-            race: None,
         });
         id
     }

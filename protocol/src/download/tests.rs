@@ -237,69 +237,21 @@ fn silent_holder_costs_only_the_wait_for_a_second_request() {
 }
 
 #[test]
-fn later_clients_mirror_completes_a_slow_download_but_cannot_spoil_it() {
-    for (lies, millis) in [(false, 2500), (true, 80_010)] {
-        let other = Server { role: Some(MirrorRole::OtherClients), lies, ..mirror(8 * MB) };
-        let outcome = assert_completes_within(&Bench::new(8 * MB, [mirror(100_000), other]), millis);
-        assert!(outcome.discarded == 0 && outcome.sent[1] < 9 * MB, "{outcome:?}");
+fn later_client_leaves_only_for_a_much_faster_mirror_which_never_writes_to_the_file() {
+    for (rate, leaves) in [(8 * MB, true), (150_000, false)] {
+        let later = Server { role: Some(MirrorRole::OtherClients), lies: true, ..mirror(rate) };
+        let outcome = assert_completes_within(&Bench::new(8 * MB, [mirror(100_000), later]), 80_010);
+        assert_eq!(outcome.leaving.is_some_and(|(from, _)| from < 2500), leaves, "{outcome:?}");
+        assert!(outcome.leaving.is_some() == leaves && outcome.sent[1] < MB, "{outcome:?}");
     }
 }
 
 #[test]
-fn later_clients_mirror_takes_over_from_a_dead_one_but_not_after_a_pause_of_both() {
-    let later = |pause| Server { role: Some(MirrorRole::OtherClients), pause, ..mirror(MB) };
-    for dead in [Server { pause: 500..NEVER, ..mirror(MB) }, Server { outage: 500..NEVER, ..mirror(MB) }] {
-        assert_completes_within(&Bench::new(8 * MB, [dead, later(0..0)]), 11_500);
-    }
-    let bench = Bench::new(20 * MB, [Server { pause: 500..9000, ..mirror(MB) }, later(500..9000)]);
-    assert!(assert_completes_within(&bench, 29_000).sent[1] < 2 * MB);
-}
-
-#[test]
-fn failed_mirror_is_retried_for_as_long_as_a_later_clients_mirror_delivers() {
-    let later = || Server { role: Some(MirrorRole::OtherClients), ..mirror(10_000) };
-    for (recovers_at, limit) in [(60_000, 70_000), (NEVER, 160_000)] {
-        assert_completes_within(
-            &Bench::new(2 * MB, [Server { outage: 500..recovers_at, ..mirror(MB) }, later()]),
-            limit,
-        );
-    }
-}
-
-#[test]
-fn later_clients_mirror_sends_the_rest_only_once() {
-    let later = Server { role: Some(MirrorRole::OtherClients), outage: 6000..6500, ..mirror(MB) };
-    let later = Server { fails_like_uplink: true, ..later };
-    let bench = Bench::new(8 * MB, [Server { outage: 500..20_000, ..mirror(MB) }, later]);
-    let outcome = assert_completes_within(&bench, 32_000);
-    assert_eq!(outcome.requests.iter().filter(|request| request.2 == Purpose::VerifiedRest).count(), 1);
-}
-
-#[test]
-fn failed_rest_is_requested_again_only_for_a_new_client() {
-    let comparison = &mut SourceComparison::new(0);
-    let search = SourceSearch::new(Key([0; 16]), ChainPlace::Outside);
-    let mut scheduler = Scheduler::new(Bench::new(MB, []).properties, search, Some(Source::Mirror(0)), Some(0..MB));
-    scheduler.add_mirror(Key([0; 16]), MirrorRole::Own);
-    scheduler.add_mirror(Key([1; 16]), MirrorRole::OtherClients);
-    let mut now = Instant::default();
-    scheduler.adopt(now, Body::Upstream, false);
-    let awaited = Circumstances { is_awaited: true, ..Default::default() };
-    scheduler.poll(now, &awaited, comparison);
-
-    for has_new_client in [true, false, true, false] {
-        if has_new_client {
-            scheduler.record_new_client_of(1);
-        }
-        now = now + timeouts::DEADLINE;
-        let mut requests = 0;
-        for action in scheduler.poll(now, &awaited, comparison) {
-            if let Action::Open { transfer, purpose: Purpose::VerifiedRest, .. } = action {
-                requests += 1;
-                scheduler.handle(now, Event::Failed(transfer, Failure::INTERRUPTED), comparison);
-            }
-        }
-        assert_eq!(requests, u32::from(has_new_client));
+fn later_client_leaves_a_silent_or_failing_mirror_until_that_recovers() {
+    for faulty in [Server { pause: 500..9000, ..mirror(MB) }, Server { outage: 500..9000, ..mirror(MB) }] {
+        let later = Server { role: Some(MirrorRole::OtherClients), ..mirror(MB) };
+        let outcome = assert_completes_within(&Bench::new(20 * MB, [faulty, later]), 33_000);
+        assert!(outcome.leaving.is_some_and(|(from, until)| from < 4000 && until < 15_000), "{outcome:?}");
     }
 }
 

@@ -54,12 +54,10 @@ pub const WAITING_RELAY: Duration = Duration::from_secs(15);
 /// A transfer fails if a relay has no data for this long. A file's first request can wait longer, beside one to upstream.
 pub const STALLED_RELAY: Duration = Duration::from_secs(30);
 
-/// The sources that have failed are candidates again once bytes arrive this long after the last failure. While only a
-/// later client's mirror delivers, the failed mirrors are retried at this interval.
+/// The sources that have failed are candidates again once bytes arrive this long after the last failure.
 pub const FAILED_SOURCE: Duration = Duration::from_secs(5);
 
-/// A download fails once it has waited this long between its retries, without receiving a byte, unless a later client's
-/// mirror is still sending the rest.
+/// A download fails once it has waited this long between its retries, without receiving a byte.
 pub const OUTAGE: Duration = Duration::from_secs(30);
 
 /// pacman gives up after this long without a byte.

@@ -68,28 +68,30 @@ impl SlowSharedDownload {
         }
         slow.put(&path, slow.page(&path).with_misbehaviour(Misbehaviour::TrickleFrom(1000)));
         fast.put(&path, Page::new(body_of_fast_mirror.to_vec()));
-        let first_client = request_package(&node, &slow, "");
+        let first_client = request_package(&node, &slow);
         node.wait_for(|| !slow.requests(&path).is_empty());
         Self { node, slow, fast, first_client }
     }
 }
 
-fn request_package(node: &Node, mirror: &Origin, headers: &str) -> Connection {
+fn request_package(node: &Node, mirror: &Origin) -> Connection {
     let mut client = Connection::open(&node.address());
     let url = mirror.url(&pool_path("large"));
-    client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n", mirror.address()));
+    client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", mirror.address()));
     client
 }
 
 #[test]
-fn clients_of_a_fast_mirror_complete_another_clients_slow_download_with_one_transfer() {
+fn clients_of_a_fast_mirror_leave_another_clients_slow_download() {
     let body = pseudo_random_bytes(1, 1_000_000);
-    let SlowSharedDownload { node, slow: _slow, fast, first_client } = SlowSharedDownload::start(&body, &body);
-    let others: Vec<_> = (0..10).map(|_| request_package(&node, &fast, "")).collect();
-    for mut client in others.into_iter().chain([first_client]) {
+    let SlowSharedDownload { node, slow, fast, mut first_client } = SlowSharedDownload::start(&body, &body);
+    let others: Vec<_> = (0..3).map(|_| request_package(&node, &fast)).collect();
+    for mut client in others {
         assert!(client.read_response(false).unwrap().body == body);
     }
-    assert!(fast.body_bytes_sent(&pool_path("large")) < 2 * body.len(), "{}", node.log());
+    assert!(fast.body_bytes_sent(&pool_path("large")) < 4 * body.len(), "{}", node.log());
+    slow.release_stalled_responses();
+    assert!(first_client.read_response(false).unwrap().body == body);
 }
 
 #[test]
@@ -97,24 +99,21 @@ fn fast_mirror_with_wrong_content_does_not_reach_the_clients_of_other_mirrors() 
     let body = pseudo_random_bytes(1, 1_000_000);
     let SlowSharedDownload { node, slow, fast, mut first_client } =
         SlowSharedDownload::start(&body, &pseudo_random_bytes(2, body.len()));
-    let mut range_client = request_package(&node, &slow, "Range: bytes=500000-599999\r\n");
-    assert!(!request_package(&node, &fast, "").read_response(false).unwrap().complete, "{}", node.log());
+    assert!(!request_package(&node, &fast).read_response(false).unwrap().complete, "{}", node.log());
     slow.release_stalled_responses();
-    assert!(range_client.read_response(false).unwrap().body == body[500_000..600_000]);
     assert!(first_client.read_response(false).unwrap().body == body);
 }
 
 #[test]
-fn faster_mirror_completes_a_download_that_is_waiting_for_a_response() {
+fn client_that_leaves_a_download_is_not_completed_with_its_wrong_start() {
     let body = pseudo_random_bytes(1, 1_000_000);
+    let SlowSharedDownload { node, slow, fast, first_client: _first } = SlowSharedDownload::start(&body, &body);
     let path = pool_path("large");
-    let SlowSharedDownload { node, slow, fast, mut first_client } = SlowSharedDownload::start(&body, &body);
-    fast.put(&path, fast.page(&path).with_misbehaviour(Misbehaviour::StallAt(body.len() / 2)));
-    let _second_client = request_package(&node, &fast, "");
-    node.wait_for(|| fast.body_bytes_sent(&path) >= body.len() / 3);
-    slow.put(&path, slow.page(&path).with_misbehaviour(Misbehaviour::NoResponse));
-    node.wait_for(|| slow.requests(&path).len() > 1);
-    fast.release_stalled_responses();
-    assert!(first_client.read_response(false).unwrap().body == body);
-    assert!(!node.log().contains("did not respond"), "{}", node.log());
+    node.wait_for(|| slow.body_bytes_sent(&path) > 2000);
+    let forged = Page::new(pseudo_random_bytes(2, body.len())).with_misbehaviour(Misbehaviour::StallAt(200_000));
+    slow.put(&path, forged);
+    node.wait_for(|| slow.body_bytes_sent(&path) > 150_000);
+
+    assert!(!request_package(&node, &fast).read_response(false).unwrap().complete);
+    assert!(node.log().contains("a client leaves a silent or slow download"), "{}", node.log());
 }

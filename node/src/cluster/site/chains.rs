@@ -10,8 +10,8 @@
 //!    verified. If they are wrong, it retracts them, and the nodes behind it start over.
 //! 3. The tracker can assign another source at any time, and the scheduler then continues from there.
 //! 4. Meanwhile the scheduler tries other holders and mirrors, as `protocol/src/comparison.rs` decides. Followers take
-//!    turns to do so (`protocol/src/chains/turns.rs`). `fetch/download/rests.rs` gets the rest from a mirror
-//!    that only one client has named, and verifies it first.
+//!    turns to do so (`protocol/src/chains/turns.rs`). If the better mirror is one that only a later client has
+//!    named, that client alone leaves for it (`fetch/download/later_mirrors.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;

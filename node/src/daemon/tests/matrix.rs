@@ -311,6 +311,15 @@ fn crowd_with_two_mirrors(cell: &mut Scenario, client: Client, fault: &str) {
     for client in cell.clients.iter_mut().step_by(2) {
         client.mirror = Other;
     }
+    if matches!(fault, "pause" | "outage") {
+        allow_own_streams(cell);
+    }
+}
+
+/// The clients of a later mirror each read the second half of the file from that mirror, and share the uplink.
+fn allow_own_streams(cell: &mut Scenario) {
+    cell.copies_max = Some(1.3 + CROWD_SIZE as f64 / 2.0);
+    cell.added_duration_max = Duration::from_secs(28);
 }
 
 /// Each client requests a closed range of a long download, as dnf does for the header of a zchunk file and for its chunks.
@@ -331,6 +340,9 @@ fn crowd_behind_faulty_connection(cell: &mut Scenario, client: Client, fault: &s
 fn crowd_behind_faulty_other_mirror(cell: &mut Scenario, client: Client, fault: &str) {
     faulty_other_mirror(cell, client, fault);
     multiply_last_client(cell, 2.2);
+    if fault == "half_body" {
+        allow_own_streams(cell);
+    }
 }
 
 /// A gateway holds every response, and three clients arrive during that time.

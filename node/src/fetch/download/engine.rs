@@ -14,7 +14,6 @@ use super::connect::{OpenResponse, ReportedHashes};
 use super::forwarded_ranges::ForwardedRanges;
 use super::pump::run_download;
 use super::rates::SourceRates;
-use super::reader_requests::ReaderRequests;
 use super::{
     ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, Ending, Suppliers, WITHHELD_TAIL_BYTES,
     is_caching_failure,
@@ -271,8 +270,7 @@ impl DownloadEngine {
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
             forwarded_ranges: ForwardedRanges::default(),
-            reader_requests: ReaderRequests::default(),
-            rests: Mutex::default(),
+            later_mirrors: Mutex::default(),
             upstream_supplier: OnceLock::new(),
             slot: Mutex::default(),
         };

@@ -9,9 +9,9 @@
 //! |---|---|
 //! | start | `first_peer.rs` and `sources.rs` serve the first request, `slots.rs` limits the number of downloads, and `engine.rs` creates each |
 //! | receive | `receiver.rs` drives the scheduler, `connect.rs` opens each range, and `transfer.rs` reads each body |
-//! | write | `pump.rs` fills and commits the file; `rests.rs` completes it from a later client's mirror |
+//! | write | `pump.rs` fills and commits the file |
 //! | read | `open.rs` admits the readers, `reader.rs` serves a client, and `relay.rs` serves a peer |
-//! | bypass the file | `stream.rs` gives one client a receiver of its own |
+//! | bypass the file | `stream.rs` gives one client a receiver of its own, for example at one of the `later_mirrors.rs` |
 //! | pause | `unread.rs` stops a download for which nobody waits, and `forwarded_ranges.rs` lets a client's range go first |
 
 mod active;
@@ -22,15 +22,14 @@ mod engine;
 mod first_peer;
 mod forwarded_ranges;
 mod hasher;
+mod later_mirrors;
 mod open;
 mod parameters;
 mod pump;
 mod rates;
 mod reader;
-mod reader_requests;
 mod receiver;
 mod relay;
-mod rests;
 mod slots;
 mod sources;
 mod stream;
@@ -83,8 +82,7 @@ use crate::telemetry::status;
 use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
 use forwarded_ranges::ForwardedRanges;
-use reader_requests::ReaderRequests;
-use rests::RestState;
+use later_mirrors::LaterMirrors;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content. Once a client has waited until the deadline, only
@@ -131,9 +129,7 @@ pub struct Download {
     /// Whether the download has been so slow that it may never finish.
     is_too_slow: AtomicBool,
     forwarded_ranges: ForwardedRanges,
-    reader_requests: ReaderRequests,
-    /// What the mirrors of later clients have sent, by the hash of the file's URL on each.
-    rests: Mutex<BTreeMap<KeyHash, RestState>>,
+    later_mirrors: Mutex<LaterMirrors>,
     /// See [`Self::upstream_supplier`].
     upstream_supplier: OnceLock<Arc<str>>,
     slot: Mutex<Option<DownloadSlot>>,

@@ -8,10 +8,9 @@ use bytes::Bytes;
 use imirror_protocol::download::timeouts;
 use tokio::time::Instant;
 
-use super::rests::{Rest, RestState};
 use super::stream::UncachedStream;
 use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
-use crate::content::{KeyHash, Url};
+use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
 use crate::rules::reading::ReaderProtections;
@@ -28,10 +27,8 @@ pub struct DownloadReader {
     direct_stream: Option<Box<UncachedStream>>,
     /// The upstream URLs at which the reader continues if the download fails.
     fallback_urls: Vec<Url>,
-    /// The hashes of the client's upstream URLs, if the download has other mirrors.
-    other_mirrors: Vec<KeyHash>,
-    /// The rests from which the client has got bytes, until they have been compared with the verified file.
-    unverified_rests: Vec<Arc<Rest>>,
+    /// The client's upstream URLs, if the download has other mirrors and the reader may still leave for its own.
+    other_mirrors: Vec<Url>,
     /// Whether the reader gets the whole content even if the content does not match its digest.
     accepts_mismatch: bool,
     /// The number of bytes at the end of the file that the reader gets only after the digest check.
@@ -44,9 +41,8 @@ pub struct DownloadReader {
 /// Where a reader finds its next bytes.
 enum NextBytes {
     File(Range<u64>),
-    Rest(Arc<Rest>, Range<u64>),
-    /// The client's own mirror is needed, but its bytes cannot be shared.
-    OwnStream,
+    /// The download is silent, or much slower than this mirror of the client.
+    OwnStream(Url),
     EndOfContent,
     Failure(Fault),
 }
@@ -63,7 +59,7 @@ impl DownloadReader {
 
         let other_mirrors = if protections.has_other_mirror { urls } else { &[] };
         for url in other_mirrors {
-            download.reader_requests.add(url.clone());
+            download.add_later_mirror(url);
         }
 
         let held_back_until = protections.holds_back.then(|| {
@@ -74,8 +70,7 @@ impl DownloadReader {
             download,
             direct_stream,
             fallback_urls: if protections.falls_back { urls.to_vec() } else { Vec::new() },
-            other_mirrors: other_mirrors.iter().map(Url::key_hash).collect(),
-            unverified_rests: Vec::new(),
+            other_mirrors: other_mirrors.to_vec(),
             accepts_mismatch: false,
             withheld_bytes: WITHHELD_TAIL_BYTES,
             held_back_until,
@@ -130,8 +125,7 @@ impl DownloadReader {
 
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn bytes_without_waiting(&self, range: Range<u64>) -> Option<Bytes> {
-        let reads_only_file = self.direct_stream.is_none() && self.unverified_rests.is_empty();
-        if !reads_only_file || self.held_back_until.is_some() {
+        if self.direct_stream.is_some() || self.held_back_until.is_some() {
             return None;
         }
         let end = self.download.readable_end_offset(range.start, self.withheld_bytes).min(range.end);
@@ -182,15 +176,11 @@ impl DownloadReader {
     async fn wait_for_bytes_and_read(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
         loop {
             match self.wait_for_bytes(&range).await {
-                NextBytes::File(part) => return self.read_from_file(part, needs_memory).await.map(Some),
-                NextBytes::Rest(rest, part) => {
-                    if !self.unverified_rests.iter().any(|known| Arc::ptr_eq(known, &rest)) {
-                        self.unverified_rests.push(rest.clone());
-                    }
-                    return rest.read(part).await.map(Some);
+                NextBytes::File(part) => {
+                    return read_received_range(&self.download, part, needs_memory).await.map(Some);
                 }
-                NextBytes::OwnStream => {
-                    if let Some(stream) = Box::pin(self.open_own_stream(range.start)).await {
+                NextBytes::OwnStream(mirror) => {
+                    if let Some(stream) = Box::pin(self.open_own_stream(mirror, range.start)).await {
                         return self.continue_with(stream, range).await;
                     }
                 }
@@ -215,34 +205,27 @@ impl DownloadReader {
         }
     }
 
-    /// Reads received bytes of the download's file. Its digest does not cover what the client has read from a rest, so
-    /// those bytes are compared before the client can get the file's end.
-    async fn read_from_file(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Bytes, Fault> {
-        while let Some(rest) = self.unverified_rests.last()
-            && self.download.committed_cache_entry().is_some()
-        {
-            if !rest.agrees_with(&self.download).await {
-                return Err(Fault::internal("the requested mirror has sent bytes that differ from the verified file"));
-            }
-            self.unverified_rests.pop();
-        }
-        read_received_range(&self.download, range, needs_memory).await
-    }
-
-    /// Opens a stream from the client's own mirror, unless the download ends first. A reader tries this only once.
-    async fn open_own_stream(&mut self, from: u64) -> Option<UncachedStream> {
-        self.other_mirrors.clear();
-        // A stream verifies the download's own bytes before `from`, and not those that the client has read from a rest.
-        if !self.unverified_rests.is_empty() {
-            return None;
-        }
-        let fault = Fault::internal("the download that this request shares with other clients has stalled");
+    /// Opens a stream from the client's own `mirror`, unless the download recovers or ends first. The reader does not try
+    /// again if that mirror fails, or is late while the download advances.
+    async fn open_own_stream(&mut self, mirror: Url, from: u64) -> Option<UncachedStream> {
         let download = &self.download;
-        let stream = UncachedStream::from_fallback_urls(download, &self.fallback_urls, from, fault);
-        tokio::select! {
-            stream = stream => stream.ok(),
-            () = download.wait_for_completion() => None,
-        }
+        tracing::info!(url = %download.object_metadata().url, %mirror, from, "a client leaves a silent or slow download");
+        let mut mirrors = self.other_mirrors.clone();
+        mirrors.sort_by_key(|other| *other != mirror);
+        let fault = Fault::internal("the download that this request shares with other clients has stalled");
+        let has_recovered = || download.ending.get().is_some() || download.preferable_mirror(&mirrors).is_none();
+        let late = async {
+            tokio::time::sleep(timeouts::DEADLINE).await;
+            download.advances_without_ending().await;
+        };
+        let stream = tokio::select! {
+            biased;
+            () = download.wait_until(|| has_recovered().then_some(())) => return None,
+            stream = UncachedStream::from_fallback_urls(download, &mirrors, from, fault) => stream.ok(),
+            () = late => None,
+        };
+        self.other_mirrors.clear();
+        stream
     }
 
     /// Returns the next bytes of `range` after the shared download has ended with `fault`, if there is a way.
@@ -252,13 +235,6 @@ impl DownloadReader {
         needs_memory: bool,
         fault: Fault,
     ) -> Result<Option<Bytes>, Fault> {
-        // A stream verifies the download's own bytes, so the client must not have read different ones.
-        for rest in &self.unverified_rests {
-            if !rest.agrees_with(&self.download).await {
-                return Err(fault);
-            }
-        }
-
         let download = &self.download;
         let accepts_mismatch = self.accepts_mismatch && !download.has_unverified_peer_bytes();
         let is_accepted_mismatch = accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. });
@@ -289,12 +265,7 @@ impl Drop for DownloadReader {
 }
 
 /// Returns where a client of `other_mirrors` finds the start of `range`, or `None` if it must wait.
-fn find_next_bytes(
-    download: &Download,
-    other_mirrors: &[KeyHash],
-    range: &Range<u64>,
-    withheld: u64,
-) -> Option<NextBytes> {
+fn find_next_bytes(download: &Download, other_mirrors: &[Url], range: &Range<u64>, withheld: u64) -> Option<NextBytes> {
     let ending = download.ending.get();
     let end = download.readable_end_offset(range.start, withheld);
     if end > range.start {
@@ -310,13 +281,7 @@ fn find_next_bytes(
         });
     }
 
-    other_mirrors.iter().find_map(|mirror| {
-        let state = download.rests.lock().get(mirror).cloned()?;
-        let RestState::Shared(rest) = state else { return Some(NextBytes::OwnStream) };
-        let rest = rest.upgrade()?;
-        let part = rest.readable_part(range)?;
-        Some(NextBytes::Rest(rest, part))
-    })
+    download.preferable_mirror(other_mirrors).cloned().map(NextBytes::OwnStream)
 }
 
 pub(super) async fn read_received_range(

@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, Stream, StreamExt};
 use imirror_protocol::Key;
 use imirror_protocol::download::{
@@ -20,17 +20,12 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::connect::{OpenResponse, RangeSource, VersionCheck};
 use super::rates::origin_key;
-use super::rests::{RestProgress, RestState, RestTransfer};
 use super::sources::{Mirror, SiteResponse};
 use super::transfer::{BodyEvent, Chunk, Transfer, TransferOptions};
 use super::{Download, DownloadSource, Sources};
-use crate::content::Url;
 use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
 use crate::rules::resume;
 use crate::upstream::Requester;
-
-/// Maximum number of mirrors of one download, including those that its later clients have named.
-const MIRRORS_MAX: usize = 64;
 
 /// What a [`Receiver`] hands to its owner.
 pub(super) enum Delivery {
@@ -70,7 +65,7 @@ pub(super) struct Receiver {
     pub(super) last_fault: Option<Fault>,
 }
 
-/// The origin of a stream of events: a transfer, the tracker, or else the coordinator or the readers.
+/// The origin of a stream of events: a transfer, the tracker, or else the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Job {
     Transfer(TransferId, Purpose),
@@ -81,9 +76,7 @@ enum Job {
 enum Report {
     Response(OpenResponse),
     Body(BodyEvent),
-    Rest(Result<RestProgress, Fault>),
     Site(Option<SiteResponse>),
-    ReaderRequest(Url),
 }
 
 impl Receiver {
@@ -103,10 +96,6 @@ impl Receiver {
         if kind != DownloadKind::Replica || matches!(response.body, DownloadSource::Upstream(_)) {
             receiver.adopt(response);
         }
-        let reader_requests = stream::unfold(download.clone(), |it| async {
-            Some((Report::ReaderRequest(it.reader_requests.next().await), it))
-        });
-        receiver.add_job(Job::Other, reader_requests);
         receiver.listen_to_tracker();
         receiver
     }
@@ -278,6 +267,9 @@ impl Receiver {
     }
 
     fn poll_scheduler(&mut self) -> Result<(), Fault> {
+        if !self.is_stream {
+            self.add_later_mirrors();
+        }
         let download = &self.download;
         let chain = self.sources.chain();
         let alias = self.is_stream.then(|| download.object_metadata().url.key_hash());
@@ -295,6 +287,10 @@ impl Receiver {
         };
         let actions =
             download.engine.rates.update(|comparison, now| self.scheduler.poll(now, &circumstances, comparison));
+        if !self.is_stream {
+            let preferable = self.scheduler.mirrors_to_leave_for().filter_map(|index| self.mirrors.get(index));
+            download.set_preferable_mirrors(preferable.map(|mirror| mirror.url.clone()).collect());
+        }
         self.drop_ended_transfers();
         for action in actions {
             match action {
@@ -338,11 +334,7 @@ impl Receiver {
                 }
                 let mirror = mirror.clone();
                 if self.scheduler.is_second_attempt(id) {
-                    self.record_second_attempt(id, &mirror, purpose);
-                }
-                if purpose == Purpose::VerifiedRest {
-                    let steps = RestTransfer::run(download.clone(), mirror.url);
-                    return self.add_job(Job::Transfer(id, purpose), steps.map(Report::Rest));
+                    self.record_second_attempt(id, &mirror);
                 }
                 RangeSource::Mirror(mirror, self.requester_for(id, purpose))
             }
@@ -371,13 +363,13 @@ impl Receiver {
         }
     }
 
-    fn record_second_attempt(&mut self, id: TransferId, mirror: &Mirror, purpose: Purpose) {
+    fn record_second_attempt(&mut self, id: TransferId, mirror: &Mirror) {
         self.undecided_attempts.retain(|id| self.scheduler.is_running(*id));
         self.undecided_attempts.push(id);
-        let reason = match purpose {
-            Purpose::VerifiedRest => "the download from another client's mirror is silent or slow",
-            _ if self.scheduler.is_challenger(id) => "a client has joined a silent or slow download",
-            _ => "the download is silent",
+        let reason = if self.scheduler.is_challenger(id) {
+            "a client has joined a silent or slow download"
+        } else {
+            "the download is silent"
         };
         self.download.engine.telemetry.record_second_attempt(mirror.url.as_str(), reason);
     }
@@ -436,10 +428,8 @@ impl Receiver {
                 self.read_body(id, purpose, response);
                 return Ok(supplies.then_some(Delivery::Opened));
             }
-            (Report::Rest(progress), Job::Transfer(id, _)) => self.handle_rest_progress(id, progress),
-            (Report::Body(_) | Report::Response(_) | Report::Rest(_), _) => {}
+            (Report::Body(_) | Report::Response(_), _) => {}
             (Report::Site(response), _) => self.handle_site_response(response),
-            (Report::ReaderRequest(url), _) => self.record_client_of(url),
         }
         Ok(None)
     }
@@ -475,21 +465,6 @@ impl Receiver {
             BodyEvent::Failed(fault) => self.record_failure(id, fault),
         }
         Ok(None)
-    }
-
-    fn handle_rest_progress(&mut self, id: TransferId, progress: Result<RestProgress, Fault>) {
-        match progress {
-            Ok(RestProgress::Received(count)) => {
-                let rates = &self.download.engine.rates;
-                rates.update(|comparison, now| self.scheduler.record_bytes(now, id, count, comparison));
-            }
-            Ok(RestProgress::Complete(total)) => {
-                self.record_win_if_second_attempt(id);
-                self.report(Event::Ended { transfer: id, is_end_of_file: true });
-                self.length = Some(total);
-            }
-            Err(fault) => self.record_failure(id, fault),
-        }
     }
 
     fn is_at_own_mirror(&self, id: TransferId) -> bool {
@@ -529,19 +504,12 @@ impl Receiver {
         self.add_job(Job::Transfer(id, purpose), transfer.into_events().map(Report::Body));
     }
 
-    /// Records a new reader whose client has named `url`, which is not among the download's own mirrors.
-    fn record_client_of(&mut self, url: Url) {
-        let has_own_stream = matches!(self.download.rests.lock().get(&url.key_hash()), Some(RestState::Unshareable));
-        if has_own_stream {
-            return;
-        }
-
-        self.sources.report_other_mirror(&url);
-        let mirror = Mirror { url, role: MirrorRole::OtherClients, sent_original_response: false };
-        if let Some(index) = self.mirrors.iter().position(|known| *known == mirror) {
-            self.scheduler.record_new_client_of(index);
-        } else if self.mirrors.len() < MIRRORS_MAX {
-            self.add_mirror(mirror);
+    /// Tells the scheduler about the mirrors that later clients have named since its last poll.
+    fn add_later_mirrors(&mut self) {
+        let known = self.mirrors.len() - self.sources.mirrors().len();
+        let added: Vec<_> = self.download.later_mirrors.lock().named.iter().skip(known).cloned().collect();
+        for url in added {
+            self.add_mirror(Mirror { url, role: MirrorRole::OtherClients, sent_original_response: false });
         }
     }
 

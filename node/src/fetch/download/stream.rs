@@ -1,5 +1,5 @@
 //! Streams content to one client without caching it. Such a stream is used for all content that the node cannot cache,
-//! and for a client whose shared download has failed at another client's server.
+//! and for a client whose shared download is failing or slow at another client's server.
 //!
 //! The stream follows the same rules as a download. It prefers peers to upstream, resumes at another source after a
 //! failure, never mixes two versions of a file, and withholds the last bytes until the expected digest matches. A
@@ -115,11 +115,6 @@ impl UncachedStream {
             self.receiver.disregard_digest();
         }
         self.verifier = verifier;
-    }
-
-    /// Returns whether the stream will fail before its last bytes if the whole file does not match its digest.
-    pub(super) fn checks_digest(&self) -> bool {
-        self.verifier.is_some()
     }
 
     pub(super) fn skip_digest_check(&mut self) {

@@ -76,7 +76,7 @@ impl<'a> FileWriter<'a> {
             return Ok(());
         }
         let written = self.download.partial.write_buffers_at(start, &parts)?;
-        // If another client's mirror wrote these bytes first, the hasher must read them from the file.
+        // If the file already had some of these bytes, the hasher must read them from the file.
         self.hasher.hash_written_bytes(start, if written { &parts } else { &[] })
     }
 

@@ -110,7 +110,7 @@ impl Scheduler {
         let count = self.usable_mirror_count();
         let is_usable = |index: &usize| {
             let source = Source::Mirror(*index);
-            let is_asked = self.at_front().any(|transfer| transfer.source == source) || self.is_sending_rest(source);
+            let is_asked = self.at_front().any(|transfer| transfer.source == source);
             let is_permitted = self.mirrors[*index].1 == MirrorRole::Own || !self.properties.is_behind_proxy;
             !is_asked && is_permitted && self.is_candidate(source)
         };
@@ -132,7 +132,7 @@ impl Scheduler {
         let repeated = transfer.range.start.saturating_sub(at);
         match transfer.purpose {
             // A silent transfer that recovers ends its second attempt, so only a dead one costs the repeated bytes.
-            Purpose::Front | Purpose::Trial | Purpose::VerifiedRest => true,
+            Purpose::Front | Purpose::Trial => true,
             Purpose::Backup => repeated == 0,
             Purpose::Replacement => repeated <= self.repeated_bytes_worth_a_change(),
         }

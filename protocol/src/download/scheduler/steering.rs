@@ -107,21 +107,29 @@ impl Scheduler {
             return;
         }
 
-        let mut owners = [SourceOwner::ThisDownload, SourceOwner::OtherClient];
+        // The budget may allow only one trial, which should not go to the mirror that is already slow for the relay.
         if circumstances.is_relayed_from_own_mirror {
-            // The budget may allow only one trial, which should not go to the mirror that is already slow for the relay.
-            owners.reverse();
+            self.compare_later_clients_mirrors(now, circumstances, comparison);
         }
-        for owner in owners {
-            let is_own = owner == SourceOwner::ThisDownload;
-            let sources = if is_own { self.own_alternatives(circumstances) } else { self.mirrors_for_rests() };
-            let Some(faster) = self.compare(now, &sources, owner, circumstances, comparison) else { continue };
-            if is_own {
-                return self.request_replacement(now, faster, false);
-            }
-            let rate = self.steering.measured.and_then(|(current, _)| comparison.rate(now, current));
-            return self.request_rest(now, faster, rate.unwrap_or(0));
+        let alternatives = self.own_alternatives(circumstances);
+        if let Some(faster) = self.compare(now, &alternatives, SourceOwner::ThisDownload, circumstances, comparison) {
+            self.request_replacement(now, faster, false);
+        } else if !circumstances.is_relayed_from_own_mirror {
+            self.compare_later_clients_mirrors(now, circumstances, comparison);
         }
+    }
+
+    fn compare_later_clients_mirrors(
+        &mut self,
+        now: Instant,
+        circumstances: &Circumstances,
+        comparison: &mut SourceComparison,
+    ) {
+        let mut mirrors: Vec<_> = self.mirrors_with_role(MirrorRole::OtherClients).collect();
+        mirrors.retain(|mirror| {
+            self.compare(now, &[*mirror], SourceOwner::OtherClient, circumstances, comparison).is_some()
+        });
+        self.faster_mirrors = mirrors;
     }
 
     fn own_alternatives(&self, circumstances: &Circumstances) -> Vec<Source> {
@@ -137,7 +145,7 @@ impl Scheduler {
         holders.map(Source::Peer).chain(self.mirrors_with_role(MirrorRole::Own)).collect()
     }
 
-    pub(super) fn mirrors_with_role(&self, role: MirrorRole) -> impl Iterator<Item = Source> {
+    fn mirrors_with_role(&self, role: MirrorRole) -> impl Iterator<Item = Source> {
         let indexes = (0..self.mirrors.len()).filter(move |index| self.mirrors[*index].1 == role);
         indexes.map(Source::Mirror).filter(|mirror| self.is_candidate(*mirror))
     }

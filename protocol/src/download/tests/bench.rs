@@ -33,8 +33,6 @@ pub(super) struct Server {
     pub(super) spares_new_connections: bool,
     /// When the server breaks all connections.
     pub(super) outage: Range<u64>,
-    /// Whether the errors during `outage` suggest that the uplink is down.
-    pub(super) fails_like_uplink: bool,
     pub(super) lies: bool,
     pub(super) ignores_ranges: bool,
     pub(super) is_busy: bool,
@@ -52,7 +50,6 @@ pub(super) const fn holder(rate: u64) -> Server {
         pause,
         fade,
         outage,
-        fails_like_uplink: false,
         lies: false,
         spares_new_connections: false,
         ignores_ranges: false,
@@ -86,12 +83,13 @@ pub(super) struct Outcome {
     pub(super) discarded: u64,
     /// The time, the server and the purpose of each request.
     pub(super) requests: Vec<(u64, usize, Purpose)>,
+    /// The first and the last time at which a later client was to leave for its own mirror.
+    pub(super) leaving: Option<(u64, u64)>,
 }
 
 struct Connection {
     id: TransferId,
     server: usize,
-    purpose: Purpose,
     range: Range<u64>,
     is_open: bool,
     active_at: u64,
@@ -211,6 +209,9 @@ impl Run<'_> {
                 }
             }
         }
+        if self.scheduler.mirrors_to_leave_for().next().is_some() {
+            self.outcome.leaving.get_or_insert((self.outcome.time, 0)).1 = self.outcome.time;
+        }
         assert!(self.unrenewed_since.is_none_or(|since| self.outcome.time < since + 1000), "the lease has lapsed");
         true
     }
@@ -225,13 +226,12 @@ impl Run<'_> {
             Purpose::Trial => role != Some(MirrorRole::Fallback),
             Purpose::Replacement => role.is_none_or(|role| role == MirrorRole::Own),
             Purpose::Backup => role.is_none(),
-            Purpose::VerifiedRest => role == Some(MirrorRole::OtherClients),
             Purpose::Front => role != Some(MirrorRole::OtherClients),
         };
         assert!(is_permitted && !range.is_empty(), "{purpose:?} for {range:?} at {role:?}");
         let range = if ignores_ranges { 0..self.bench.size } else { range.start..range.end.min(self.bench.size) };
         self.outcome.requests.push((self.outcome.time, server, purpose));
-        self.connections.push(Connection { id, server, purpose, range, is_open: false, active_at: self.outcome.time });
+        self.connections.push(Connection { id, server, range, is_open: false, active_at: self.outcome.time });
     }
 
     /// Lets one step pass. Returns false if the download has ended.
@@ -272,10 +272,7 @@ impl Run<'_> {
         // A holder's lie shows in the first block.
         if server.outage.contains(&time) || is_holder && server.lies {
             let kind = if connection.is_open { MirrorFailure::BadResponse } else { MirrorFailure::NoResponse };
-            return Some(Event::Failed(
-                id,
-                Failure { kind, is_outage: server.fails_like_uplink, ..Failure::INTERRUPTED },
-            ));
+            return Some(Event::Failed(id, Failure { kind, ..Failure::INTERRUPTED }));
         }
         if is_paused || !connection.is_open && silence < Duration::from_millis(server.latency) {
             if silence >= if is_holder { timeouts::BUSY_PEER } else { MIRROR_CONNECTION_TIMEOUT } {
@@ -284,15 +281,12 @@ impl Run<'_> {
             return (connection.is_open && !is_holder && silence >= timeouts::DEADLINE).then_some(Event::Silent(id));
         }
         connection.active_at = time;
-        let is_reported = connection.purpose != Purpose::VerifiedRest;
         if !core::mem::replace(&mut connection.is_open, true) {
             let body = if is_holder { Body::Peer { is_holder, is_far: false } } else { Body::Upstream };
-            return is_reported.then_some(Event::Opened(id, connection.range.start, body));
+            return Some(Event::Opened(id, connection.range.start, body));
         }
         if connection.range.is_empty() {
-            let has_completed = !is_reported && !server.lies;
-            self.received = if has_completed { self.bench.size } else { self.received };
-            return Some(Event::Ended { transfer: id, is_end_of_file: has_completed });
+            return Some(Event::Ended { transfer: id, is_end_of_file: false });
         }
         let rate = server.rate / if is_faulty && server.fade.contains(&time) { 100 } else { 1 };
         let count = (rate * STEP / 1000).min(connection.range.end - connection.range.start);
