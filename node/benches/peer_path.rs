@@ -21,7 +21,7 @@ use imirror::cluster::site::Site;
 use imirror::cluster::transfer::{
     KnownContentHashes, ObjectRequest, PeerResponse, TransferTimeouts, send_object_request,
 };
-use imirror::config::CacheSize;
+use imirror::config::{CacheSize, Role};
 use imirror::content::Url;
 use imirror::family::ContentClass;
 use imirror::fetch::{FetchComponents, NodeHandles};
@@ -210,7 +210,9 @@ async fn handle_stream(kind: u8, mut stream: Stream, service: PeerTransferServic
             }
             stream.shutdown().await.unwrap();
         }
-        STREAM_KIND_OBJECT => assert_eq!(service.serve(NodeId([1; 16]), stream).await, TransferOutcome::Sent),
+        STREAM_KIND_OBJECT => {
+            assert_eq!(service.serve(NodeId([1; 16]), Role::Server, stream).await, TransferOutcome::Sent)
+        }
         _ => stream.write_u64(cpu_time().as_nanos() as u64).await.unwrap(),
     }
 }

@@ -156,8 +156,10 @@ pub struct Cluster {
     dial_checked_at: Instant,
     membership: Membership,
     presence: PresenceChecks,
-    /// The nodes that can act as coordinators, which grant download leases, sorted by ID. These are this node and all
-    /// live, connected members, except the nodes that are draining.
+    /// The nodes that can get work from this node, sorted by ID. These are this node and the live, connected members
+    /// from which it reads, except the nodes that are draining.
+    working_nodes: Vec<NodeId>,
+    /// The working nodes that have this node's role. They can act as coordinators, which grant download leases.
     coordinators: Vec<NodeId>,
     /// The nodes that have left the site, and when each one left. This node keeps its copy of a former member's
     /// inventory of cached keys for a while, in case the member returns.
@@ -273,6 +275,7 @@ impl Cluster {
             dial_checked_at: Instant::default(),
             membership,
             presence: PresenceChecks::default(),
+            working_nodes: alloc::vec![own],
             coordinators: alloc::vec![own],
             departed: BTreeMap::new(),
             profiles: BTreeMap::new(),
@@ -289,7 +292,7 @@ impl Cluster {
             inventory_check_at: now,
             inventory_checked_at: Instant::default(),
             health: PeerHealth::new(own),
-            zones: Zones::new(own, config.zone.clone()),
+            zones: Zones::new(own, config.zone.clone(), config.is_workstation),
             zones_due_at: Some(now),
             zones_refreshed_at: now,
             zone_report: ZoneReport::default(),
@@ -382,8 +385,8 @@ impl Cluster {
             Input::ExpectServers(expected) => self.expect_servers(expected),
             Input::ServerRemoved(node, addresses) => self.dialler.remove_peer(node, &addresses),
             Input::Addresses(addresses) => self.advertise_new_addresses(addresses),
-            Input::Connected { peer, connection, address, dialled } => {
-                self.handle_peer_connected(peer, connection, address, dialled);
+            Input::Connected { peer, connection, address, dialled, is_workstation } => {
+                self.handle_peer_connected(peer, connection, address, dialled, is_workstation);
             }
             Input::DialFailed(address) => self.handle_dial_failure(address),
             Input::Disconnected { peer, connection } => {
@@ -529,7 +532,7 @@ impl Cluster {
             return false;
         }
         let lacks_peer_state =
-            |member: &NodeId| !self.peers.has_sent_status(*member) || !self.replicas.is_up_to_date(*member);
+            |member: &NodeId| !self.peers.has_sent_status(*member) || self.lacks_inventory_of(*member);
         !self.has_member_list || self.membership.live_members().keys().any(lacks_peer_state)
     }
 

@@ -1,13 +1,20 @@
-//! The site token, which is the secret shared by all nodes of a site: its text form and the values derived from it.
+//! The site token, which is the secret of a site's servers, and the workstation token, which is derived from it: their
+//! text forms and the values derived from them.
 //!
 //! The caller supplies the random bits. Only [`Token::to_text`] reveals the secret.
 
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::fmt;
 
-/// A 160-bit secret. Anyone who has it can join the site and admit other nodes.
+/// A 160-bit secret. Anyone who has a site token can join the site in any role, and anyone who has a workstation token
+/// can join it as a workstation.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token([u8; SECRET_LEN]);
+pub struct Token {
+    secret: [u8; SECRET_LEN],
+    /// The site of a workstation token, whose secret does not yield that ID. `None` for a site token.
+    site_of_workstation: Option<SiteId>,
+}
 
 /// The reason why a string is not a valid token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,51 +30,61 @@ pub enum BadToken {
 }
 
 const TOKEN_PREFIX: &str = "im1";
+const WORKSTATION_TOKEN_PREFIX: &str = "im1_workstation_";
+// Base32 encodes 5 bytes as 8 characters, so these lengths need no padding.
 const SECRET_LEN: usize = 20;
+const SITE_ID_LEN: usize = 10;
 const CHECKSUM_LEN: usize = 5;
-/// Base32 encodes 5 bytes as 8 characters, so 25 bytes take 40 characters and need no padding.
-const BASE32_TEXT_LEN: usize = (SECRET_LEN + CHECKSUM_LEN) / 5 * 8;
 /// The alphabet of RFC 4648, section 6, in lower case because that is easier to read aloud and to type.
 const BASE32_ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 impl Token {
     /// Creates a token from `secret`, which must come from the operating system's random number generator.
     pub const fn from_entropy(secret: [u8; SECRET_LEN]) -> Self {
-        Self(secret)
+        Self { secret, site_of_workstation: None }
     }
 
-    /// Parses a token, ignoring case and surrounding whitespace.
+    /// Returns the workstation token of the same site. It reveals neither the site token nor any key derived from that.
+    #[must_use]
+    pub fn for_workstation(&self) -> Self {
+        if self.is_for_workstation() {
+            return self.clone();
+        }
+        let secret = derive_bytes("imirror 2027 workstation token", &self.secret);
+        Self { secret, site_of_workstation: Some(self.site_id()) }
+    }
+
+    /// Returns whether this is a workstation token.
+    pub const fn is_for_workstation(&self) -> bool {
+        self.site_of_workstation.is_some()
+    }
+
+    /// Parses a token of either kind, ignoring case and surrounding whitespace.
     ///
     /// # Errors
     ///
     /// See [`BadToken`].
     pub fn parse(text: &str) -> Result<Self, BadToken> {
-        let text = text.trim();
-        let (Some(prefix), Some(rest)) = (text.get(..TOKEN_PREFIX.len()), text.get(TOKEN_PREFIX.len()..)) else {
-            return Err(BadToken::Prefix);
+        let text = text.trim().to_ascii_lowercase();
+        let (digits, site_id_len) = match text.strip_prefix(WORKSTATION_TOKEN_PREFIX) {
+            Some(digits) => (digits, SITE_ID_LEN),
+            None => (text.strip_prefix(TOKEN_PREFIX).ok_or(BadToken::Prefix)?, 0),
         };
-        if !prefix.eq_ignore_ascii_case(TOKEN_PREFIX) {
-            return Err(BadToken::Prefix);
-        }
-        if rest.len() != BASE32_TEXT_LEN {
+        if digits.len() != (SECRET_LEN + site_id_len + CHECKSUM_LEN) / 5 * 8 {
             return Err(BadToken::Length);
         }
-        let bytes = decode_base32(rest.as_bytes())?;
-        let (secret, checksum) = bytes.split_at(SECRET_LEN);
-        let mut token = Self([0; SECRET_LEN]);
-        token.0.copy_from_slice(secret);
-        if token.checksum() == checksum { Ok(token) } else { Err(BadToken::CheckSum) }
+
+        let bytes = decode_base32(digits.as_bytes())?;
+        let (secret, rest) = bytes.split_first_chunk().ok_or(BadToken::Length)?;
+        let token = Self { secret: *secret, site_of_workstation: rest.first_chunk().copied().map(SiteId) };
+        if token.to_bytes() == bytes { Ok(token) } else { Err(BadToken::CheckSum) }
     }
 
     /// Returns the token as text. This is the secret itself: write it only to a file with mode 0600 or show it to a
     /// user who requested it, and never log it.
     pub fn to_text(&self) -> String {
-        let mut bytes = [0; SECRET_LEN + CHECKSUM_LEN];
-        bytes[..SECRET_LEN].copy_from_slice(&self.0);
-        bytes[SECRET_LEN..].copy_from_slice(&self.checksum());
-        let mut text = String::with_capacity(TOKEN_PREFIX.len() + BASE32_TEXT_LEN);
-        text.push_str(TOKEN_PREFIX);
-        for group in bytes.chunks_exact(5) {
+        let mut text = String::from(if self.is_for_workstation() { WORKSTATION_TOKEN_PREFIX } else { TOKEN_PREFIX });
+        for group in self.to_bytes().chunks_exact(5) {
             let word = group.iter().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
             for index in (0..8).rev() {
                 text.push(char::from(BASE32_ALPHABET[(word >> (5 * index)) as usize & 31]));
@@ -78,46 +95,49 @@ impl Token {
 
     /// Returns the seed for the Ed25519 key of the site's certificate authority. The seed is as secret as the token.
     pub fn ca_key_seed(&self) -> [u8; 32] {
-        blake3::derive_key("imirror 2026 site authority Ed25519 seed", &self.0)
+        blake3::derive_key("imirror 2026 site authority Ed25519 seed", &self.secret)
     }
 
     /// Returns the seed for the Ed25519 key that signs the site's node list. Clients pin the matching public key. The
     /// seed is secret, but does not reveal the token.
     pub fn node_list_signing_seed(&self) -> [u8; 32] {
-        blake3::derive_key("imirror 2026 site key for clients Ed25519 seed", &self.0)
+        blake3::derive_key("imirror 2026 site key for clients Ed25519 seed", &self.secret)
     }
 
     /// Returns the public site ID that is announced over mDNS. It shows which nodes belong together, but does not prove
     /// membership or reveal the token.
     pub fn site_id(&self) -> SiteId {
-        let hash = blake3::derive_key("imirror 2026 public site id", &self.0);
-        let mut id = [0; 10];
-        id.copy_from_slice(&hash[..10]);
-        SiteId(id)
+        self.site_of_workstation.unwrap_or_else(|| SiteId(derive_bytes("imirror 2026 public site id", &self.secret)))
     }
 
-    fn checksum(&self) -> [u8; CHECKSUM_LEN] {
-        let hash = blake3::derive_key("imirror 2026 token check sum", &self.0);
-        let mut checksum = [0; CHECKSUM_LEN];
-        checksum.copy_from_slice(&hash[..CHECKSUM_LEN]);
-        checksum
+    /// Returns the secret, the site ID of a workstation token, and the checksum of both.
+    fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = self.secret.to_vec();
+        bytes.extend(self.site_of_workstation.iter().flat_map(|site| site.0));
+        bytes.extend(derive_bytes::<CHECKSUM_LEN>("imirror 2026 token check sum", &bytes));
+        bytes
     }
 }
 
 /// The public ID of a site. See [`Token::site_id`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SiteId([u8; 10]);
+pub struct SiteId([u8; SITE_ID_LEN]);
 
-fn decode_base32(text: &[u8]) -> Result<[u8; SECRET_LEN + CHECKSUM_LEN], BadToken> {
-    let mut bytes = [0; SECRET_LEN + CHECKSUM_LEN];
-    for (characters, group) in text.chunks_exact(8).zip(bytes.chunks_exact_mut(5)) {
+fn derive_bytes<const LEN: usize>(context: &str, material: &[u8]) -> [u8; LEN] {
+    let mut bytes = [0; LEN];
+    blake3::Hasher::new_derive_key(context).update(material).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+fn decode_base32(text: &[u8]) -> Result<Vec<u8>, BadToken> {
+    let mut bytes = Vec::new();
+    for characters in text.chunks_exact(8) {
         let mut word = 0u64;
         for character in characters {
-            let lower = character.to_ascii_lowercase();
-            let digit = BASE32_ALPHABET.iter().position(|letter| *letter == lower).ok_or(BadToken::Character)?;
+            let digit = BASE32_ALPHABET.iter().position(|letter| letter == character).ok_or(BadToken::Character)?;
             word = word << 5 | digit as u64;
         }
-        group.copy_from_slice(&word.to_be_bytes()[3..]);
+        bytes.extend_from_slice(&word.to_be_bytes()[3..]);
     }
     Ok(bytes)
 }
@@ -138,7 +158,9 @@ impl fmt::Display for BadToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Prefix => "a site token must begin with im1",
-            Self::Length => "a site token has 43 characters; check that the whole token was copied",
+            Self::Length => {
+                "a site token has 43 characters, and a workstation token has 72; check that the whole token was copied"
+            }
             Self::Character => "after im1, a site token can contain only letters and the digits 2 to 7",
             Self::CheckSum => "the checksum of the site token is wrong: a character was mistyped",
         })
@@ -168,9 +190,19 @@ mod tests {
     }
 
     #[test]
+    fn workstation_token_has_the_site_id_but_none_of_the_keys() {
+        let site = Token::from_entropy(*b"twenty secret bytes!");
+        let workstation = site.for_workstation();
+        assert_eq!(workstation.to_text(), "im1_workstation_gbncoheeiclsxizby74wsoxvkcug3uqywx3xokwgycfw4b6n2rsnhg4r");
+        assert_eq!((workstation.site_id(), &workstation.for_workstation()), (site.site_id(), &workstation));
+        assert_ne!(workstation.ca_key_seed(), site.ca_key_seed());
+        assert_ne!(workstation.node_list_signing_seed(), site.node_list_signing_seed());
+    }
+
+    #[test]
     fn each_kind_of_invalid_token_has_its_own_error() {
         let text = Token::from_entropy([7; SECRET_LEN]).to_text();
-        assert_eq!(Token::parse(&format!(" {}\n", text.to_uppercase())), Ok(Token([7; SECRET_LEN])));
+        assert_eq!(Token::parse(&format!(" {}\n", text.to_uppercase())), Ok(Token::from_entropy([7; SECRET_LEN])));
         assert_eq!(Token::parse("xy1abc"), Err(BadToken::Prefix));
         assert_eq!(Token::parse("é1"), Err(BadToken::Prefix));
         assert_eq!(Token::parse(&text[..30]), Err(BadToken::Length));
@@ -190,7 +222,9 @@ mod tests {
         #[test]
         fn tokens_round_trip_through_text(secret: [u8; SECRET_LEN]) {
             let token = Token::from_entropy(secret);
-            prop_assert_eq!(Token::parse(&token.to_text()), Ok(token));
+            for token in [token.for_workstation(), token] {
+                prop_assert_eq!(Token::parse(&token.to_text()), Ok(token));
+            }
         }
 
         #[test]

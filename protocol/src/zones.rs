@@ -61,6 +61,7 @@ pub struct PeerPathStats {
 #[derive(Debug)]
 pub(crate) struct Zones {
     own: NodeId,
+    is_workstation: bool,
     /// The configured name of this node's zone.
     configured: Option<String>,
     peers: BTreeMap<NodeId, PeerZoneState>,
@@ -138,9 +139,10 @@ impl PeerZoneState {
 }
 
 impl Zones {
-    pub(crate) fn new(own: NodeId, configured: Option<String>) -> Self {
+    pub(crate) fn new(own: NodeId, configured: Option<String>, is_workstation: bool) -> Self {
         Self {
             own,
+            is_workstation,
             configured,
             peers: BTreeMap::new(),
             probes: LinkSpeedTests::default(),
@@ -371,7 +373,7 @@ mod tests {
 
     #[test]
     fn round_trip_of_the_handshake_never_moves_a_neighbour_to_another_zone() {
-        let mut zones = Zones::new(NodeId([1; 16]), None);
+        let mut zones = Zones::new(NodeId([1; 16]), None, false);
         let peer = NodeId([2; 16]);
         let start = Instant::default();
         let round_trip = 5 * SAME_ZONE_ON_LINK_RTT_MAX;

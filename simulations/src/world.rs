@@ -681,9 +681,17 @@ impl World {
         self.nodes[at].connections.entry(peer_id).or_default().push(connection);
         self.nodes[at].known_peers.insert(peer);
         let id = ConnectionId(connection);
+        // Only a server can verify a peer's role.
+        let is_workstation = self.nodes[peer].config.is_workstation && !self.nodes[at].config.is_workstation;
         self.handle_input(
             at,
-            Input::Connected { peer: peer_id, connection: id, address: Some(node_address(peer)), dialled },
+            Input::Connected {
+                peer: peer_id,
+                connection: id,
+                address: Some(node_address(peer)),
+                dialled,
+                is_workstation,
+            },
         );
         if !self.zone_links.is_empty() {
             self.handle_input(at, Input::Paths(vec![(peer_id, self.path_stats_between(at, peer))]));

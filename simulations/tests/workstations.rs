@@ -193,3 +193,20 @@ fn node_rejoins_in_another_role_and_with_its_clock_set_back() {
         assert!(world.run_until(Duration::from_secs(3), |it| state_machine_of(it, 0).members().len() == 2).is_some());
     }
 }
+
+#[test]
+fn server_takes_neither_files_nor_orders_from_a_workstation() {
+    let mut world = mixed_site(1);
+    download(&mut world, KEY, &[SERVER]);
+    world.put_in_cache(1, OTHER_KEY);
+    world.inject_protocol_bytes(1, SERVER, Message::Copy(OTHER_KEY, world.nodes[1].id).encode());
+    world.inject_protocol_bytes(1, SERVER, Message::BackOff(KEY, 300).encode());
+    world.run(Duration::from_secs(20));
+    assert_eq!(world.data.nodes_with_object(OTHER_KEY), [1]);
+    let server = state_machine_of(&world, SERVER);
+    assert_eq!(server.remaining_backoff(KEY), Duration::ZERO);
+    assert!((0..=255).all(|byte| server.lease_coordinator_for(Key([byte; 16])) == server.own_node_id()));
+
+    download(&mut world, OTHER_KEY, &[SERVER]);
+    assert_eq!(world.data.upstream_fetches[&OTHER_KEY], 1);
+}

@@ -23,7 +23,7 @@ use crate::web::binary::{self, BinaryInfo};
 use crate::web::endpoint::Endpoint;
 use crate::web::setup;
 
-/// The maximum number of bytes to read from standard input for a site token. A valid token has 43 characters.
+/// The maximum number of bytes to read from standard input for a site token. A valid token is much shorter.
 const TOKEN_INPUT_BYTES_MAX: u64 = 4096;
 
 /// The state directory of the systemd service, in which the site token (the cluster's shared secret) is saved.
@@ -36,10 +36,14 @@ pub(super) struct SiteInfo {
     id: String,
     /// The public key with which clients verify the site's signed node list. Clients pin this key during setup.
     key: String,
-    /// The secret token that grants membership of the site.
+    /// The secret token that grants membership of the site. A workstation has only the workstation token.
     token: String,
     /// The command that makes another machine join the site.
     join: String,
+    /// The secret token that admits only workstations.
+    workstation_token: String,
+    /// The command that makes another machine a workstation of the site.
+    workstation_join: String,
     /// The link that opens the whole web UI. It is available only while the local node is running.
     web_ui: Option<String>,
     /// The commands that install a node or set up a client on another machine. They contain the local node's address,
@@ -67,23 +71,37 @@ struct InstallAndSetupCommands {
 impl SiteInfo {
     fn from_token(token: &Token) -> anyhow::Result<Self> {
         let token_text = token.to_text();
-        let join = format!("imirror join {token_text}");
+        let workstation_token = token.for_workstation().to_text();
+        let workstation_join = format!("imirror install --workstation --join {workstation_token}");
+        let is_workstation = token.is_for_workstation();
+        // A workstation serves neither the setup script nor its binary to other machines.
+        let join = if is_workstation { workstation_join.clone() } else { format!("imirror join {token_text}") };
         let key = site_keys::site_public_key(token)?.to_string();
         Ok(Self {
             id: token.site_id().to_string(),
             key,
             join,
+            workstation_token,
+            workstation_join,
             web_ui: None,
             token: token_text,
             lines: InstallAndSetupCommands::default(),
-            is_workstation: false,
+            is_workstation,
             is_proxy_withheld: false,
         })
+    }
+
+    /// Makes the join commands name `node`, which a new node then finds on a network without multicast.
+    fn add_node_option(&mut self, node: &str) {
+        let option = format!(" --node {}", quote_for_shell(node));
+        self.join += &option;
+        self.workstation_join += &option;
     }
 }
 
 pub(super) fn format_site_info(info: &SiteInfo) -> String {
-    let SiteInfo { id, key, token, join, web_ui, lines, is_workstation, is_proxy_withheld } = info;
+    let SiteInfo { id, key, token, join, workstation_join, web_ui, lines, is_workstation, is_proxy_withheld, .. } =
+        info;
     let mut text = format!("site    {id}\nkey     {key}\ntoken   {token}\n\n");
     text.extend(web_ui.as_ref().map(|link| format!("This link opens the whole web UI for a day: {link}\n\n")));
     text += "Anyone who has the token can join the site, so treat it like a password.\n";
@@ -102,6 +120,9 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
         text += "For a machine without an uplink, append `--set upstream.uplink=false`.\n";
     }
     text += &format!("\nIf imirror is already installed on the new machine, run this on it:\n\nsudo {join}\n");
+    text += &format!(
+        "\nTo add a workstation, run this on it. Its token cannot admit a server:\n\nsudo {workstation_join}\n"
+    );
     for (label, command) in [
         ("To set up a client, run this on it", &lines.client),
         ("To set up a client and verify the script first, run this instead", &lines.client_checked),
@@ -113,7 +134,7 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
 
 /// Creates a new site by generating and saving a token.
 pub(super) fn create_site(loaded: &LoadedConfig, force: bool) -> anyhow::Result<SiteInfo> {
-    let token = identity::generate_site_token()?;
+    let token = loaded.config.token_for_role(identity::generate_site_token()?);
     save_token(loaded, &token, force)?;
     if loaded.config.site.token.is_some() {
         let _ = writeln!(
@@ -136,20 +157,20 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
         request_node_api::<Status>(&loaded.config.socket, "GET", Endpoint::Status.path()).ok().map(|status| {
             if is_workstation { loaded.config.address_for_own_machine().to_string() } else { status.node.address }
         });
-    match (loaded.token_problem, loaded.config.site.token) {
+    let token = loaded.config.site.token.clone().map(|token| loaded.config.token_for_role(token));
+    match (loaded.token_problem, token) {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
         (None, Some(token)) => {
             let mut info = SiteInfo::from_token(&token)?;
             info.web_ui = web_ui_address.map(|address| web_ui_link(&token, &address));
             if is_workstation {
-                // A workstation serves neither the setup script nor its binary to other machines.
-                info.join = format!("imirror install --workstation --join {}", info.token);
                 let address =
                     addresses_to_advertise(loaded.config.listen).into_iter().find(|it| !it.ip().is_loopback());
-                info.join.extend(address.map(node_option));
-                info.is_workstation = true;
+                if let Some(address) = address {
+                    info.add_node_option(&address.to_string());
+                }
             } else if let Some((node, lines)) = install_and_setup_commands(&loaded.config.socket, &token) {
-                info.join += &node_option(node);
+                info.add_node_option(&node);
                 info.lines = lines;
                 info.is_proxy_withheld = loaded.site_settings.is_withheld("upstream.proxy");
             }
@@ -166,11 +187,6 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
 /// Returns a new link that opens the whole web UI of the node at `address`.
 pub(super) fn web_ui_link(token: &Token, address: &str) -> String {
     WebUiSecret::from_token(token).link(address, Clock::system().now())
-}
-
-/// Returns the option with which a new node finds `node` on a network without multicast.
-fn node_option(node: impl ToString) -> String {
-    format!(" --node {}", quote_for_shell(&node.to_string()))
 }
 
 /// Deletes the keys that were derived from earlier site tokens. After a token change, the node keeps signing its node
@@ -245,8 +261,9 @@ pub(super) fn resolve_node(text: &str) -> io::Result<SocketAddr> {
     text.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| io::Error::other("the host has no address"))
 }
 
-/// Parses a token from the command line, or from standard input if the argument is `-`.
-pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
+/// Parses a token from the command line, or from standard input if the argument is `-`. Returns the token that
+/// a node of this role may store.
+pub(super) fn read_token(text: &str, is_workstation: bool) -> anyhow::Result<Token> {
     let text = match text {
         "-" => {
             let mut text = String::new();
@@ -259,9 +276,16 @@ pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
         text => text.to_owned(),
     };
     let parsed = Token::parse(&text);
-    Ok(parsed.map_err(|error| {
+    let token = parsed.map_err(|error| {
         UsageError(format!("{error}. To get the token, run `imirror site show` on a node of the site."))
-    })?)
+    })?;
+    if token.is_for_workstation() && !is_workstation {
+        let message = "this is a workstation token, but the node is a server. Run `imirror install --workstation --join \
+                       TOKEN`, set `role = \"workstation\"` first, or use the token that `imirror site show` prints on \
+                       a server.";
+        return Err(UsageError(message.into()).into());
+    }
+    Ok(if is_workstation { token.for_workstation() } else { token })
 }
 
 /// Saves a site token from another machine. The token is the shared secret that makes this node a member of that
@@ -299,8 +323,9 @@ pub(super) fn confirm_change_of_site_or_role(
         status.is_ok_and(|status: Status| !status.has_peers() && status.site.history.total.requests == 0)
     };
     let mut changes = String::new();
-    if let Some((old, new)) = config.site.token.as_ref().zip(token).filter(|(old, new)| old != new && !is_unused()) {
-        changes = format!("This node will leave site {} and join site {}.\n", old.site_id(), new.site_id());
+    let sites = config.site.token.as_ref().zip(token).map(|(old, new)| (old.site_id(), new.site_id()));
+    if let Some((old, new)) = sites.filter(|(old, new)| old != new && !is_unused()) {
+        changes = format!("This node will leave site {old} and join site {new}.\n");
     }
     if becomes_workstation && !config.is_workstation() {
         changes += "This server will become a workstation, and stop serving clients on the LAN.\n";
@@ -322,10 +347,13 @@ pub(super) fn join_site(
     node: Option<SocketAddr>,
     is_confirmed: bool,
 ) -> anyhow::Result<String> {
-    let token = read_token(text)?;
+    let token = read_token(text, loaded.config.is_workstation())?;
     confirm_change_of_site_or_role(&loaded.config, Some(&token), false, is_confirmed)?;
     let settings = site_settings::copy_for_join(loaded, &token, node, install::write_file_atomically);
     let is_new = save_token_if_changed(loaded, &token)?;
+    if loaded.config.is_workstation() {
+        site_keys::discard_server_secrets(&loaded.config.state_dir)?;
+    }
     node.map_or(Ok(()), |node| save_peer_address(&loaded.config.state_dir, node))?;
     let running: Option<Status> = request_node_api(&loaded.config.socket, "GET", Endpoint::Status.path()).ok();
     let id = token.site_id().to_string();

@@ -32,7 +32,7 @@ impl UsedOptions {
             Command::Site { command: SiteCommand::CopySettings { .. } } => {
                 (SELECT_NODE, Some(&["state_dir", "site.token", "site.token_file", "role", "site.own_settings"]))
             }
-            Command::Site { .. } => (SELECT_NODE, Some(&["state_dir", "site.token", "site.token_file"])),
+            Command::Site { .. } => (SELECT_NODE, Some(&["state_dir", "site.token", "site.token_file", "role"])),
             Command::Join { .. } => (SELECT_NODE, Some(&["state_dir", "role", "site.seeds", "site.own_settings"])),
             Command::Login { .. } => (&["config"], Some(&["state_dir", "upstream"])),
             Command::ClientConfig { options, .. } if options.uses_local_node() => {

@@ -1,8 +1,12 @@
 //! This node's identity, and mutual TLS authentication between the nodes of a site.
 //!
-//! Every node derives the same certificate authority from the site token and issues its own certificate. Both sides of
-//! a connection require a certificate from that authority. Anyone who has the token is therefore a member, and nobody
-//! else can complete the handshake.
+//! Every node derives a certificate authority from its token and issues its own certificate, so a site has one authority
+//! for its servers and one for its workstations. Nobody without a token can complete the handshake.
+//!
+//! A server can derive both authorities, and accepts either. The issuer of a peer's certificate shows whether that peer
+//! is a server. A workstation knows only its own authority, so a server also presents the servers' authority with a
+//! signature from that of the workstations. A workstation could forge such a chain, but only for other workstations,
+//! which trust no peer.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -20,10 +24,12 @@ use rcgen::{
 };
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version::TLS13};
 
+use crate::config::Role;
 use crate::os::files::{Durability, FileMode, replace_file};
 
 /// The name in every node's certificate. Nodes are identified by their public keys, not by name.
@@ -55,6 +61,20 @@ pub struct Identity {
     pub client: Arc<ClientConfig>,
     /// The TLS configuration for incoming connections.
     pub server: Arc<ServerConfig>,
+    /// `None` on a workstation.
+    pub(super) role_verifier: Option<RoleVerifier>,
+}
+
+/// Tells the certificates of a site's servers from those of its workstations.
+#[derive(Clone)]
+pub(super) struct RoleVerifier(Arc<dyn ClientCertVerifier>);
+
+impl RoleVerifier {
+    /// Returns the role of a peer that has completed a handshake with `certificate`.
+    pub(super) fn role_of(&self, certificate: &CertificateDer<'_>) -> Role {
+        let now = UnixTime::since_unix_epoch(FIXED_CERTIFICATE_VALIDATION_TIME);
+        if self.0.verify_client_cert(certificate, &[], now).is_ok() { Role::Server } else { Role::Workstation }
+    }
 }
 
 impl Identity {
@@ -111,13 +131,23 @@ impl Identity {
         leaf: &CertificateDer<'static>,
         cipher: PreferredCipher,
     ) -> anyhow::Result<Self> {
-        let chain = vec![leaf.clone()];
+        let mut chain = vec![leaf.clone()];
         let secret = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
 
-        let mut roots = RootCertStore::empty();
-        roots.add(SiteCertificateAuthority::from_token(token)?.certificate)?;
-        let roots = Arc::new(roots);
         let provider = Arc::new(cipher.crypto_provider());
+        let authority = SiteCertificateAuthority::from_token(token)?;
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.certificate.clone())?;
+        let mut role_verifier = None;
+        if !token.is_for_workstation() {
+            let of_servers = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider.clone());
+            role_verifier = Some(RoleVerifier(of_servers.build()?));
+            let of_workstations = SiteCertificateAuthority::from_token(&token.for_workstation())?;
+            chain.push(authority.params.signed_by(authority.issuer.key(), &of_workstations.issuer)?.der().clone());
+            roots.add(of_workstations.certificate)?;
+        }
+        let roots = Arc::new(roots);
+
         let mut client = ClientConfig::builder_with_details(provider.clone(), Arc::new(FixedTimeProvider))
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(roots.clone())
@@ -136,7 +166,7 @@ impl Identity {
         server.ignore_client_order = cipher == PreferredCipher::ChaCha20;
 
         let node = NodeId::of_public_key(&key.subject_public_key_info());
-        Ok(Self { node, site: token.site_id(), client: Arc::new(client), server: Arc::new(server) })
+        Ok(Self { node, site: token.site_id(), client: Arc::new(client), server: Arc::new(server), role_verifier })
     }
 }
 
@@ -162,8 +192,9 @@ pub fn node_id_from_certificate(certificate: &CertificateDer<'_>) -> Option<Node
     Some(NodeId::of_public_key(&parsed.subject_public_key_info()))
 }
 
-/// The site's certificate authority, which is identical on every node.
+/// The certificate authority of a site's servers or of its workstations, depending on the token.
 struct SiteCertificateAuthority {
+    params: CertificateParams,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
@@ -176,9 +207,10 @@ impl SiteCertificateAuthority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        set_name_serial_and_validity(&mut params, "imirror site");
+        let name = if token.is_for_workstation() { "imirror workstations" } else { "imirror site" };
+        set_name_serial_and_validity(&mut params, name);
         let certificate = params.self_signed(&key)?.der().clone();
-        Ok(Self { certificate, issuer: Issuer::new(params, key) })
+        Ok(Self { certificate, issuer: Issuer::new(params.clone(), key), params })
     }
 }
 
@@ -204,7 +236,7 @@ fn set_name_serial_and_validity(params: &mut CertificateParams, name: &str) {
     params.not_after = rcgen::date_time_ymd(2120, 1, 1);
 }
 
-/// Generates the token for a new site. The token is the secret that all nodes of the site share.
+/// Generates the token for a new site. The token is the secret that all servers of the site share.
 ///
 /// # Errors
 ///
@@ -443,6 +475,26 @@ mod tests {
             client.alpn_protocols = vec![ALPN.to_vec()];
             assert_eq!(run_tls_handshake(Arc::new(client), own.server), Ok((own.node, earlier.node)));
         }
+    }
+
+    #[test]
+    fn workstation_token_admits_a_node_but_does_not_make_it_a_server() {
+        let token = example_site_token(1);
+        let server = example_identity(&token);
+        let [desk, laptop] = [(); 2].map(|()| example_identity(&token.for_workstation()));
+        let foreign = example_identity(&example_site_token(2).for_workstation());
+        let connects = |a: &Identity, b: &Identity| run_tls_handshake(a.client.clone(), b.server.clone()).is_ok();
+        for (one, other, is_site) in
+            [(&server, &desk, true), (&desk, &laptop, true), (&server, &foreign, false), (&desk, &foreign, false)]
+        {
+            assert_eq!([connects(one, other), connects(other, one)], [is_site; 2]);
+        }
+
+        let role_of = |peer: &Identity| {
+            let (_, accepted) = connect(peer.client.clone(), server.server.clone()).unwrap();
+            server.role_verifier.as_ref().unwrap().role_of(&accepted.peer_certificates().unwrap()[0])
+        };
+        assert_eq!([role_of(&example_identity(&token)), role_of(&desk)], [Role::Server, Role::Workstation]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use imirror_protocol::ConnectionId;
 use imirror_protocol::token::Token;
 use tokio::time::timeout;
@@ -15,7 +15,7 @@ use super::identity::Identity;
 use super::links::{self, StreamKind};
 use super::queries::{PeerQuery, PeerQueryError, decode_response};
 use super::site::reports::request_report;
-use crate::config::SiteSettings;
+use crate::config::{Role, SiteSettings};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -26,7 +26,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn request_site_settings(token: &Token, node: SocketAddr) -> anyhow::Result<SiteSettings> {
     let silence = || anyhow!("{node} does not respond. Check that its node is running, and that UDP reaches that port");
     let any = if node.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
-    let endpoint = open_quic_endpoint(&Identity::temporary(token)?, any, &Arc::default())?;
+    let identity = Identity::temporary(token)?;
+    let endpoint = open_quic_endpoint(&identity, any, &Arc::default())?;
     let connection = links::dial(&endpoint, node).await.map_err(|error| {
         if links::is_wrong_site_error(&error) {
             anyhow!("{node} belongs to another site. Check the address and the token")
@@ -34,6 +35,8 @@ pub async fn request_site_settings(token: &Token, node: SocketAddr) -> anyhow::R
             silence()
         }
     })?;
+    let role = identity.role_verifier.map(|verifier| verifier.role_of(&connection.certificate));
+    ensure!(role == Some(Role::Server), "{node} is a workstation. Name a server of the site");
     let (link, io_task) = connection.into_link(ConnectionId(0), drop);
     let query = PeerQuery::SiteSettings.to_text()?;
     let exchange = async { request_report(link.open_stream(StreamKind::Report).await.ok()?, &query).await };

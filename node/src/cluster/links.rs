@@ -85,6 +85,7 @@ type LinkUseGuard = Arc<PeerLiveness>;
 /// A connection that has just completed its handshake.
 pub(super) struct NewConnection {
     pub(super) peer: NodeId,
+    pub(super) certificate: CertificateDer<'static>,
     connection: Connection,
     control: (SendStream, RecvStream),
 }
@@ -142,14 +143,16 @@ pub(super) fn is_wrong_site_error(error: &anyhow::Error) -> bool {
 
 async fn open_control_stream(connection: Connection) -> anyhow::Result<NewConnection> {
     let certificates = connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let peer = certificates.and_then(|chain| node_id_from_certificate(chain.first()?));
-    let peer = peer.ok_or_else(|| anyhow::anyhow!("the peer presented no certificate"))?;
+    let certificate = certificates.and_then(|chain| chain.first().cloned());
+    let peer = certificate.as_ref().and_then(node_id_from_certificate);
+    let (peer, certificate) =
+        peer.zip(certificate).ok_or_else(|| anyhow::anyhow!("the peer presented no certificate"))?;
     let mut send = connection.open_uni().await?;
     send.set_priority(CONTROL_STREAM_PRIORITY)?;
     send.write_all(&[CONTROL_STREAM_TAG]).await?;
     let mut receive = connection.accept_uni().await?;
     anyhow::ensure!(receive.read_u8().await? == CONTROL_STREAM_TAG, "the peer's first stream is not a control stream");
-    Ok(NewConnection { peer, connection, control: (send, receive) })
+    Ok(NewConnection { peer, certificate, connection, control: (send, receive) })
 }
 
 impl NewConnection {

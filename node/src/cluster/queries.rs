@@ -82,7 +82,12 @@ impl PeerQuery {
         })
     }
 
-    /// Returns the query to which a node responds if it does not trust the sender, or `None` if the node declines.
+    /// Returns whether a server responds to this query from a workstation, which sees no more of it than a visitor does.
+    pub(crate) const fn is_open_to_workstations(&self) -> bool {
+        matches!(self, Self::Status | Self::TransferRates(_) | Self::TrafficTotals(_) | Self::RosterAndStatistics(_))
+    }
+
+    /// Returns the query to which a workstation responds, which trusts no sender, or `None` if it declines.
     #[deny(clippy::wildcard_enum_match_arm)]
     pub(crate) fn restrict_for_untrusted_peer(self) -> Option<Self> {
         match self {
@@ -211,6 +216,13 @@ pub(crate) struct RosterAndStatisticsMessage {
     /// If the requesting node already has a copy of the responding node's statistics, the `taken_at` time and the
     /// traffic totals of that copy. The response then contains only the newer traffic history.
     pub(crate) known: Option<(Timestamp, TrafficTotals)>,
+}
+
+impl NodeStatistics {
+    /// Omits the names of clients and upstream hosts.
+    pub(crate) fn for_visitors(self) -> Self {
+        Self { servers: Vec::new(), clients: Vec::new(), ..self }
+    }
 }
 
 #[cfg(test)]

@@ -26,7 +26,8 @@ use std::time::Duration;
 
 use imirror_protocol::token::{SiteId, Token};
 use imirror_protocol::{
-    Cluster, Config, Incarnation, Input, Instant, Key, NodeId, PeerDownloadPlan, PeerRequestOutcome, Status,
+    Cluster, Config, Incarnation, Input, Instant, Key, MemberStatus, NodeId, PeerDownloadPlan, PeerRequestOutcome,
+    Status,
 };
 use parking_lot::{Mutex, MutexGuard};
 use quinn::Endpoint;
@@ -37,7 +38,7 @@ use super::discovery::{
     read_addresses_of_running_nodes,
 };
 use super::endpoint;
-use super::identity::Identity;
+use super::identity::{Identity, RoleVerifier};
 use super::links::{PeerLink, PeerStream, StreamKind};
 use super::packet_filter::PacketFilter;
 use crate::content::KeyHash;
@@ -114,6 +115,8 @@ struct SiteInner {
     /// The details that discovery announces when it starts. The node's ID can change later.
     announcement: MdnsAnnouncement,
     network: NetworkSettings,
+    /// `None` on a workstation, which cannot verify the role that a peer announces.
+    role_verifier: Option<RoleVerifier>,
     discovery: Mutex<Option<Discovery>>,
     /// The QUIC endpoint, or `None` if UDP is not available, in which case the node has no peers.
     endpoint: Mutex<Option<Endpoint>>,
@@ -196,7 +199,7 @@ impl Site {
         let client_port = settings.network.serves_other_machines.then_some(settings.listen.port());
         let announcement =
             MdnsAnnouncement { name: settings.name, node: identity.node, site: identity.site, listen, client_port };
-        Self::new(announcement, endpoint, packet_filter, cluster, settings.network)
+        Self::new(announcement, endpoint, packet_filter, cluster, settings.network, identity.role_verifier.clone())
     }
 
     /// Returns a standalone node that never has peers, for tests and benchmarks.
@@ -212,6 +215,7 @@ impl Site {
             Arc::default(),
             cluster,
             NetworkSettings::default(),
+            None,
         )
     }
 
@@ -221,6 +225,7 @@ impl Site {
         packet_filter: Arc<PacketFilter>,
         cluster: Cluster,
         network: NetworkSettings,
+        role_verifier: Option<RoleVerifier>,
     ) -> Self {
         let (jobs, job_receiver) = mpsc::unbounded_channel();
         let state = SiteState {
@@ -237,6 +242,7 @@ impl Site {
         Self(Arc::new(SiteInner {
             announcement,
             network,
+            role_verifier,
             discovery: Mutex::default(),
             endpoint: Mutex::new(endpoint),
             started_at: tokio::time::Instant::now(),
@@ -323,6 +329,15 @@ impl Site {
         self.0.lock_state().cluster.status()
     }
 
+    /// Returns the members that let this node search their files and manage their clients. A server lets no workstation.
+    pub fn members_sharing_details(&self) -> Vec<MemberStatus> {
+        let mut members = self.status().members;
+        if self.is_workstation(self.own_node_id()) {
+            members.retain(|member| member.is_workstation);
+        }
+        members
+    }
+
     /// Returns whether `node` announced its shutdown, which distinguishes a deliberate stop from a failure.
     pub fn has_announced_shutdown(&self, node: NodeId) -> bool {
         self.0.lock_state().left.contains(&node)
@@ -378,13 +393,18 @@ impl Site {
     ///
     /// # Errors
     ///
-    /// Fails if the peer is not connected or no stream can be opened.
+    /// Fails if the peer is not connected or no stream can be opened, and on a server if the peer is a workstation.
     pub async fn open_object_request_stream(&self, peer: NodeId) -> std::io::Result<PeerStream> {
         self.open_stream(peer, StreamKind::Object).await
     }
 
     async fn open_stream(&self, peer: NodeId, kind: StreamKind) -> std::io::Result<PeerStream> {
-        let link = self.0.lock_state().links.get(&peer).and_then(|links| links.last().cloned());
+        let link = {
+            let state = self.0.lock_state();
+            // Whichever way a server has come to choose a workstation as a source, it gets no content from there.
+            let is_permitted = matches!(kind, StreamKind::Report | StreamKind::Probe) || state.cluster.reads_from(peer);
+            state.links.get(&peer).filter(|_| is_permitted).and_then(|links| links.last().cloned())
+        };
         link.ok_or(std::io::ErrorKind::NotConnected)?.open_stream(kind).await
     }
 

@@ -1,17 +1,18 @@
 //! The keys with which this node signs the node list for clients.
 //!
-//! The signing key, called the site key, is derived from the site token, so all nodes have the same key. A node also
+//! The signing key, called the site key, is derived from the site token, so all servers have the same key. A server also
 //! keeps the keys of its earlier tokens. After a token change, the node uses an earlier key to vouch for the new key to
 //! clients that have pinned the earlier key. Those clients then adopt the new key.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
 use imirror_common::node_list::SIGNATURES_PER_LIST_MAX;
 use imirror_common::site_key::{InvalidKeySeed, SigningKey, SiteKey};
 use imirror_protocol::token::Token;
 
-use super::identity::write_private_file;
+use super::identity::{save_site_token, site_token_path, write_private_file};
 use super::web_ui_keys::WebUiSecret;
 
 type Seed = [u8; 32];
@@ -87,6 +88,26 @@ pub fn delete_former_keys_from_disk(state_dir: &Path, token: &Token) -> io::Resu
     let current = token.node_list_signing_seed();
     let dropped = read_signing_key_seeds(&path).iter().filter(|seed| **seed != current).count();
     write_private_file(&path, &current).map(|()| dropped)
+}
+
+/// Removes the secrets of the servers from a workstation's `state_dir`: replaces a site token with the workstation
+/// token, and deletes the saved signing keys. A former server has both, and so has a workstation up to version 0.15.0.
+///
+/// # Errors
+///
+/// Fails if a file cannot be replaced or deleted.
+pub fn discard_server_secrets(state_dir: &Path) -> anyhow::Result<()> {
+    let saved = std::fs::read_to_string(site_token_path(state_dir)).unwrap_or_default();
+    if let Ok(token) = Token::parse(&saved)
+        && !token.is_for_workstation()
+    {
+        save_site_token(state_dir, &token.for_workstation(), true)?;
+    }
+    let path = site_keys_path(state_dir);
+    match std::fs::remove_file(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("cannot delete {}", path.display())),
+    }
 }
 
 /// Returns the path of the file that holds the seeds of the site's signing keys, newest first.

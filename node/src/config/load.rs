@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use imirror_protocol::token::{BadToken, Token};
+use imirror_protocol::token::Token;
 
 use super::raw::{ConfigProblem, RawSettings, RawValue, Setting, SettingOrigin};
 use super::surroundings::{DefaultDirs, ProcessEnvironment};
@@ -177,8 +177,7 @@ fn read_token(raw: &mut RawSettings) -> Result<Option<Token>, ConfigProblem> {
         _ => None,
     };
     if let Some((token, origin)) = text("site.token") {
-        let bad = |bad: BadToken| ConfigProblem { origin, message: bad.to_string() };
-        return Token::parse(&token).map(Some).map_err(bad);
+        return parse_token(raw, &token, Some("site.token")).map_err(|message| ConfigProblem { origin, message });
     }
     let token_file = text("site.token_file");
     let (path, origin) = match (&token_file, text("state_dir")) {
@@ -197,9 +196,31 @@ fn read_token(raw: &mut RawSettings) -> Result<Option<Token>, ConfigProblem> {
                 let path = quote_for_shell(&path.to_string_lossy());
                 raw.warnings.push(format!("other users can read the site token. Run: chmod 600 {path}"));
             }
-            Token::parse(&token).map(Some).map_err(|bad| problem(bad.to_string()))
+            parse_token(raw, &token, token_file.map(|_| "site.token_file")).map_err(problem)
         }
     }
+}
+
+/// Parses a token, and checks that it suits the role. `key` is the setting that has supplied the token, if any.
+fn parse_token(raw: &mut RawSettings, text: &str, key: Option<&str>) -> Result<Option<Token>, String> {
+    let token = Token::parse(text).map_err(|bad| bad.to_string())?;
+    match (raw.is_workstation(), token.is_for_workstation(), key) {
+        (false, true, _) => {
+            return Err(
+                "this is a workstation token, with which a node cannot be a server. Set `role = \"workstation\"`, \
+                        join with the token that `imirror site show` prints on a server, or start a new site with \
+                        `imirror site new --force`"
+                    .into(),
+            );
+        }
+        // The node replaces a site token in its state directory, but must not change the administrator's files.
+        (true, false, Some(key)) => raw.warnings.push(format!(
+            "`{key}` gives this workstation the site token, with which its users can act as a server. Replace that \
+             token with the workstation token that `imirror site show` prints"
+        )),
+        _ => {}
+    }
+    Ok(Some(token))
 }
 
 /// Returns a warning for each configured keyring file that does not exist. A missing keyring is not an error, because

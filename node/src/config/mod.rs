@@ -106,7 +106,7 @@ section! {
 section! {
     /// Settings for joining a site, which is a cluster of nodes that share a token.
     pub struct Site in "site." {
-        /// The secret that all nodes of a site share. It is usually easier to set it with "imirror join".
+        /// The site token, or a workstation's token. It is usually easier to set it with "imirror join".
         // `load` parses the token separately, because an invalid one must stop the node but not the other subcommands.
         Machine token: Option<Token> = unset like "im1...", |_| Ok(None);
         /// A file that contains the token. Only the user imirror should be able to read it.
@@ -387,6 +387,11 @@ pub enum Role {
 impl Config {
     pub fn is_workstation(&self) -> bool {
         self.role == Role::Workstation
+    }
+
+    /// Returns `token` on a server, and the workstation token of the same site on a workstation.
+    pub fn token_for_role(&self, token: Token) -> Token {
+        if self.is_workstation() { token.for_workstation() } else { token }
     }
 
     /// Returns the site-wide keys and sections in which this node deliberately differs from the other servers.

@@ -19,7 +19,7 @@ use super::service;
 use crate::cluster::discovery::{DiscoveryOptions, addresses_to_advertise};
 use crate::cluster::identity::{self, Identity};
 use crate::cluster::site::{NodeSettings, Site};
-use crate::cluster::site_keys::SiteSigningKeys;
+use crate::cluster::site_keys::{SiteSigningKeys, discard_server_secrets};
 use crate::config::{self, Config, ConfigSources, LoadedConfig, SiteSettings};
 use crate::fault::Fault;
 use crate::fetch::{
@@ -433,13 +433,15 @@ fn warn_if_root_uses_another_users_cache(dir: &Path) {
 /// Loads this node's identity, and the keys that sign the node list for clients. If no site token (the cluster's shared
 /// secret) is configured, generates one, so that this node starts a new cluster.
 fn load_identity(config: &mut Config) -> anyhow::Result<(Identity, SiteSigningKeys)> {
-    let token = match &config.site.token {
-        Some(token) => token.clone(),
-        None => {
-            let token = identity::generate_site_token()?;
-            identity::save_site_token(&config.state_dir, &token, false)?;
-            config.site.token.insert(token).clone()
-        }
+    let token = config.token_for_role(config.site.token.clone().map_or_else(identity::generate_site_token, Ok)?);
+    if config.site.token.replace(token.clone()).is_none() {
+        identity::save_site_token(&config.state_dir, &token, false)?;
+    }
+    let site_keys = if config.is_workstation() {
+        discard_server_secrets(&config.state_dir)?;
+        SiteSigningKeys::from_token(&token)?
+    } else {
+        SiteSigningKeys::load(&config.state_dir, &token)?
     };
-    Ok((Identity::load(&config.state_dir, &token)?, SiteSigningKeys::load(&config.state_dir, &token)?))
+    Ok((Identity::load(&config.state_dir, &token)?, site_keys))
 }

@@ -15,6 +15,7 @@ use crate::cluster::description::is_shared_with_peers;
 use crate::cluster::links::PeerStream;
 use crate::cluster::queries::PeerQuery;
 use crate::cluster::site::{LoadAndCacheUsage, PeerPurgeRequest, SiteCallbacks};
+use crate::config::Role;
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fetch::{PeerFetcher, Purger};
@@ -61,17 +62,17 @@ impl ClusterCallbacks {
 }
 
 impl SiteCallbacks for ClusterCallbacks {
-    fn serve(&self, peer: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
+    fn serve(&self, peer: NodeId, role: Role, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         let service = self.service.clone();
         Box::pin(async move {
-            let result = service.serve(peer, &mut stream).await;
+            let result = service.serve(peer, role, &mut stream).await;
             tracing::debug!(node = %peer, ended = ?result, "finished serving a request from another node");
             stream.wait_until_sent().await;
         })
     }
 
     fn serve_detour(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
-        let components = self.components.upgrade().filter(|it| it.role.trusts_peers && !it.site.is_workstation(peer));
+        let components = self.components.upgrade().filter(|it| it.role.trusts_peers);
         Box::pin(async move {
             if let Some(components) = components {
                 serve_detour(
@@ -122,27 +123,34 @@ impl SiteCallbacks for ClusterCallbacks {
         self.transport.divide_rate_limit_among_nodes(nodes)
     }
 
-    fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {
+    fn report(&self, role: Role, query: String) -> BoxFuture<'static, Option<String>> {
         let components = self.components.clone();
-        Box::pin(async move { components.upgrade()?.respond_to_peer_query(PeerQuery::parse(&query)?).await })
+        Box::pin(async move { components.upgrade()?.respond_to_peer_query(role, PeerQuery::parse(&query)?).await })
     }
 }
 
 impl Components {
-    /// Returns the JSON response to a peer's query, or `None` if the query fails.
-    async fn respond_to_peer_query(&self, query: PeerQuery) -> Option<String> {
+    /// Returns the JSON response to the query of a peer with `role`, or `None` if the query fails.
+    async fn respond_to_peer_query(&self, role: Role, query: PeerQuery) -> Option<String> {
         fn json(response: impl Serialize) -> Option<String> {
             serde_json::to_string(&response).ok()
         }
         let Self { statistics, search, .. } = self;
         let query = if self.role.trusts_peers { query } else { query.restrict_for_untrusted_peer()? };
+        let is_visitor = role == Role::Workstation && !self.config.is_workstation();
+        if is_visitor && !query.is_open_to_workstations() {
+            return None;
+        }
         match query {
-            PeerQuery::Status => json(statistics.respond_to_status_query(PeerStatusReport {
-                // The list in the status includes the highest figures that the peers have reported. If those were sent
-                // back to the peers, they would circulate forever and could never decrease.
-                popular: self.own_popular_packages(),
-                ..PeerStatusReport::from_status(self.status(), self.health())
-            })),
+            PeerQuery::Status => {
+                let report = PeerStatusReport {
+                    // The list in the status includes the highest figures that the peers have reported. If those were
+                    // sent back to the peers, they would circulate forever and could never decrease.
+                    popular: self.own_popular_packages(),
+                    ..PeerStatusReport::from_status(self.status(), self.health())
+                };
+                json(statistics.respond_to_status_query(if is_visitor { report.for_visitors() } else { report }))
+            }
             PeerQuery::SiteSettings => json(&self.site_settings),
             PeerQuery::PublicAddress => json(self.address_report()),
             PeerQuery::TestConnections => {
@@ -152,7 +160,7 @@ impl Components {
             PeerQuery::RepositorySizes(bases) => json(search.own_repository_sizes(bases).await.ok()?),
             PeerQuery::TransferRates(span) => json(statistics.own_transfer_rates(span)),
             PeerQuery::TrafficTotals(totals) => json(statistics.respond_to_traffic_totals(totals)),
-            PeerQuery::RosterAndStatistics(message) => json(statistics.respond_to_roster_exchange(message)),
+            PeerQuery::RosterAndStatistics(message) => json(statistics.respond_to_roster_exchange(message, is_visitor)),
             PeerQuery::FileHistory(name, audience) => {
                 json(search.request_histories_matching(&name, audience).await.ok()?)
             }

@@ -55,7 +55,7 @@ impl FileSearch {
         let query = validate_query(query)?;
         let _turn = self.wait_for_turn(audience).await?;
         let site = &self.site;
-        let members = site.status().members;
+        let members = site.members_sharing_details();
         let peer_query = PeerQuery::MatchingFiles(query.clone());
         let (own, others) = tokio::join!(
             self.scan_cache_index(query.clone()),

@@ -32,3 +32,4 @@ mod run_reports;
 mod stale_metadata;
 mod upload;
 mod upload_limit;
+mod workstation_requests;

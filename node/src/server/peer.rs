@@ -35,8 +35,10 @@ use tokio::time::{Instant, timeout};
 
 use super::admission::admit_delegation;
 use super::upload_limit::{LIMITED_WRITE_BYTES_MAX, UploadLimit};
+use super::workstation_requests::restrict_delegation;
 use crate::cluster::description::encode_object_metadata;
 use crate::cluster::site::Site;
+use crate::config::Role;
 use crate::content::KeyHash;
 use crate::fetch::{
     ContentForPeer, FetchComponents, NodeHandles, PeerReader, PeerSupplier, RELAY_PIECE_BYTES, RelayFailure,
@@ -146,14 +148,19 @@ impl PeerTransferService {
         }))
     }
 
-    /// Serves one request for a file from `peer`. Each stream between nodes begins with a tag that gives its purpose,
-    /// and that tag must already have been read from `stream`. The future can be cancelled at any time.
-    pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> TransferOutcome {
+    /// Serves one request for a file from `peer`, which has `role`. Each stream between nodes begins with a tag that
+    /// gives its purpose, and that tag must already have been read from `stream`. The future can be cancelled at any time.
+    pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        peer: NodeId,
+        role: Role,
+        stream: S,
+    ) -> TransferOutcome {
         let site = &self.0.site;
         let interface_speed =
             self.0.upload_limit.as_ref().and_then(|_| site.node_details(site.own_node_id()).interface_speed);
         let mut stream = PeerRequestStream { stream, service: self, interface_speed };
-        let outcome = self.handle_request(peer, &mut stream).await.unwrap_or(TransferOutcome::PeerLeft);
+        let outcome = self.handle_request(peer, role, &mut stream).await.unwrap_or(TransferOutcome::PeerLeft);
         if matches!(outcome, TransferOutcome::Sent | TransferOutcome::NotHere | TransferOutcome::Busy)
             && stream.finish().await.is_err()
         {
@@ -165,6 +172,7 @@ impl PeerTransferService {
     async fn handle_request<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         peer: NodeId,
+        role: Role,
         stream: &mut PeerRequestStream<'_, S>,
     ) -> io::Result<TransferOutcome> {
         // Read the request even if the node is too busy to serve it. If the stream were closed while the peer is still
@@ -179,7 +187,7 @@ impl PeerTransferService {
             return stream.send_object_not_found().await;
         }
         match self.acquire_transfer_slot(peer) {
-            Some(_slot) => self.respond(peer, stream, &request).await,
+            Some(_slot) => self.respond(peer, role, stream, &request).await,
             None => stream.send_frame(&ResponseFrame::Busy).await.map(|()| TransferOutcome::Busy),
         }
     }
@@ -205,12 +213,13 @@ impl PeerTransferService {
     async fn respond<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         peer: NodeId,
+        role: Role,
         stream: &mut PeerRequestStream<'_, S>,
         request: &GetRequest,
     ) -> io::Result<TransferOutcome> {
         let received_at = Instant::now();
         let key = KeyHash(request.key.0);
-        let is_workstation = self.0.site.is_workstation(peer);
+        let is_workstation = role == Role::Workstation;
         let client = match &request.delegation.0 {
             Some(delegation) if is_workstation => ClientId::WorkstationRun(peer, delegation.run.0),
             _ => ClientId::Peer(peer),
@@ -221,12 +230,18 @@ impl PeerTransferService {
             match &request.delegation.0 {
                 Some(delegation) => {
                     let PeerTransferServiceInner { routes, site, repos, generations, .. } = &*self.0;
-                    let Some(admitted) = admit_delegation(routes, site, repos, generations, peer, &key, delegation)
+                    let download = if is_workstation {
+                        restrict_delegation(repos, generations, &key, delegation)
+                    } else {
+                        Some((key, delegation.clone()))
+                    };
+                    let Some((key, delegation)) = download else { return Ok(ContentForPeer::Nothing) };
+                    let Some(admitted) = admit_delegation(routes, site, repos, generations, peer, &key, &delegation)
                     else {
                         return Ok(ContentForPeer::Nothing);
                     };
                     let requester = requester.admitted_as(admitted);
-                    self.0.supplier.fetch_for_other_zone(&key, delegation, &requester, is_workstation).await
+                    self.0.supplier.fetch_for_other_zone(&key, &delegation, &requester, is_workstation).await
                 }
                 None => {
                     self.0.supplier.find_content_for_peer(&key, request.known_object.map(ObjectId), &requester).await

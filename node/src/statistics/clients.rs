@@ -85,7 +85,7 @@ impl SiteStatistics {
 
     /// Implements `imirror clients remove`.
     pub(crate) async fn remove_client_from_site(&self, client: ClientStatistics) -> RemovedClient {
-        let members = self.site.status().members;
+        let members = self.site.members_sharing_details();
         let query = PeerQuery::RemoveClient(Box::new(client.clone()));
         let confirmed = self.site.query_peers::<()>(&members, &query, CLIENT_QUERY_TIMEOUT).await;
         self.remove_client(&client).await;

@@ -91,17 +91,19 @@ impl SiteStatistics {
     pub(super) async fn exchange_roster_and_statistics(&self, peers_max: usize, timeout: Duration, is_stopping: bool) {
         self.update_roster();
         let statistics = is_stopping.then(|| self.own_statistics(Timestamp::default()));
+        let is_server = !self.site.is_workstation(self.site.own_node_id());
         let exchanges = self.random_peers(peers_max).into_iter().map(|member| {
+            let is_visitor = is_server && member.is_workstation;
             let known = self.records.statistics.lock().get(&member.node).map(|it| (it.taken_at, it.totals.total));
             let exchange = RosterAndStatisticsMessage {
                 roster: self.roster_update_for_peers(),
-                statistics: statistics.clone(),
+                statistics: statistics.clone().map(|own| if is_visitor { own.for_visitors() } else { own }),
                 known,
             };
             async move {
                 let query = PeerQuery::RosterAndStatistics(Box::new(exchange));
                 if let Ok(response) = self.site.query_peer(member.node, &query, timeout).await {
-                    self.merge_peer_report(PeerReport::RosterAndStatistics(response));
+                    self.merge_roster_and_statistics(response, is_visitor);
                 }
             }
         });
@@ -109,19 +111,29 @@ impl SiteStatistics {
     }
 
     /// Merges the list of known nodes (the roster) and the statistics that a peer sent, and returns this node's roster
-    /// and statistics.
+    /// and statistics. `is_visitor` is set if this node is a server, and the peer is a workstation.
     pub(crate) fn respond_to_roster_exchange(
         &self,
         exchange: Box<RosterAndStatisticsMessage>,
+        is_visitor: bool,
     ) -> RosterAndStatisticsMessage {
         let (known_at, known_total) = exchange.known.unwrap_or_default();
         self.update_roster();
-        self.merge_peer_report(PeerReport::RosterAndStatistics(exchange));
+        self.merge_roster_and_statistics(exchange, is_visitor);
         // If the peer's copy of this node's statistics is dated in the future, this node's clock has been set back.
         // Send the complete traffic history in that case.
         let since = if known_at > self.clock.wall_time() { Timestamp::default() } else { known_at };
         let statistics = Some(self.own_statistics(since)).filter(|own| own.totals.total != known_total);
+        let statistics = if is_visitor { statistics.map(NodeStatistics::for_visitors) } else { statistics };
         RosterAndStatisticsMessage { roster: self.roster_update_for_peers(), statistics, known: None }
+    }
+
+    fn merge_roster_and_statistics(&self, mut message: Box<RosterAndStatisticsMessage>, is_from_visitor: bool) {
+        // The roster decides which servers this node dials and reports as down.
+        if is_from_visitor {
+            message.roster = RosterUpdate::default();
+        }
+        self.merge_peer_report(PeerReport::RosterAndStatistics(message));
     }
 
     /// Implements `imirror nodes remove`, which removes a node from the list of known nodes. `name` is the name, ID or

@@ -77,6 +77,7 @@ impl Cluster {
                 has_copy: self.can_rely_on_copies_of(node)
                     && self.replicas.peer_probably_has_key(node, key.short_hash()),
                 accepts_copy: !status.draining
+                    && !self.config.is_workstation
                     && !self.is_workstation(node)
                     && !self.health.source_sort_key(self.now, node, status.load, key).0,
             })

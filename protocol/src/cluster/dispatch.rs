@@ -53,8 +53,12 @@ impl Cluster {
     }
 
     fn dispatch_message(&mut self, from: NodeId, message: Message) {
-        // A workstation trusts none of its peers, and a server trusts all of them.
-        if self.config.is_workstation && !may_come_from_untrusted_peer(&message) {
+        let is_accepted = if self.config.is_workstation {
+            may_come_from_untrusted_peer(&message)
+        } else {
+            !self.is_workstation(from) || server_accepts_from_workstation(from, &message)
+        };
+        if !is_accepted {
             // The sender would otherwise wait for a timeout before it offers the object to another node.
             if let Message::Copy(key, _) = message {
                 self.send(from, Message::Copied(key, false));
@@ -148,7 +152,18 @@ impl Cluster {
     }
 }
 
-/// Returns whether a node acts on `message` although it does not trust the sender. Each group states the harm that a
+/// Returns whether a server acts on `message` from the workstation `from`. A workstation may only describe itself and
+/// learn which files the server has.
+fn server_accepts_from_workstation(from: NodeId, message: &Message) -> bool {
+    match message {
+        Message::Hello(_) | Message::Swim(_) | Message::Goodbye(_) | Message::Zone(_) => true,
+        Message::StatusSummaries(statuses) => statuses.iter().all(|status| status.node == from),
+        Message::InventoryRequest(..) | Message::PageRequest(..) | Message::AuditRequest(_) => true,
+        _ => false,
+    }
+}
+
+/// Returns whether a workstation acts on `message` although it does not trust the sender. Each group states the harm that a
 /// false message can do.
 #[deny(clippy::wildcard_enum_match_arm)]
 const fn may_come_from_untrusted_peer(message: &Message) -> bool {

@@ -160,8 +160,8 @@ impl Cluster {
             &mut self.random,
         );
         self.schedule_inventory_requests();
-        let is_coordinator = self.coordinators.binary_search(&status.node).is_ok();
-        if is_coordinator == status.draining {
+        let is_working = self.working_nodes.binary_search(&status.node).is_ok();
+        if is_working == status.draining {
             self.update_lease_coordinators(status.node);
         }
     }
@@ -208,6 +208,11 @@ impl Cluster {
         self.schedule_inventory_requests();
     }
 
+    /// Returns whether this node needs a newer copy of the peer's inventory of cached keys.
+    pub(super) fn lacks_inventory_of(&self, peer: NodeId) -> bool {
+        self.reads_from(peer) && !self.replicas.is_up_to_date(peer)
+    }
+
     /// Schedules a check of whether any peer's inventory of cached keys must be requested.
     pub(super) fn schedule_inventory_requests(&mut self) {
         self.inventory_check_at =
@@ -217,9 +222,9 @@ impl Cluster {
     /// Requests updates of the peers' inventories of cached keys, from each peer for which a request is due.
     pub(super) fn request_peer_inventories(&mut self) {
         let now = self.now;
-        let peers = &self.peers;
         let members = self.membership.live_members();
-        let connected = |peer| peers.has_sent_hello(peer) && members.contains_key(&peer);
+        let is_source = |peer| self.config.is_workstation || self.zones.is_workstation(peer) != Some(true);
+        let connected = |peer| self.peers.has_sent_hello(peer) && members.contains_key(&peer) && is_source(peer);
         self.replicas.send_due_inventory_requests(now, connected, &mut self.out);
         self.inventory_checked_at = now;
         let next = self.replicas.deadline().unwrap_or(self.housekeeping_at);

@@ -56,6 +56,9 @@ pub enum Input {
         address: Option<SocketAddr>,
         /// Whether this node dialled the connection, in response to an [`crate::Output::Dial`] for `address`.
         dialled: bool,
+        /// Whether the peer's certificate proves only that it has the workstation token. Such a peer counts as a
+        /// workstation, whichever role it announces.
+        is_workstation: bool,
     },
     /// Response to [`crate::Output::Dial`]: no node of this site responded at the address.
     DialFailed(SocketAddr),

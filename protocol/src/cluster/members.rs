@@ -42,6 +42,7 @@ impl Cluster {
         connection: ConnectionId,
         address: Option<SocketAddr>,
         dialled: bool,
+        is_workstation: bool,
     ) {
         let now = self.now;
         self.schedule_dial_check();
@@ -55,11 +56,14 @@ impl Cluster {
             None => {}
         }
         let dialler = if dialled { self.own } else { peer };
-        match self.peers.register_connection(now, dialler, peer, connection, address) {
+        match self.peers.register_connection(now, dialler, peer, connection, address, is_workstation) {
             ConnectionDecision::Refuse(fault) => self.out.push(Output::Disconnect { peer, connection, why: fault }),
             ConnectionDecision::Accept(replaced) => {
                 self.record_peer_present(peer);
                 self.zones.register_connected_peer(now, peer, address.map(|address| address.ip()));
+                if is_workstation {
+                    self.record_role(peer, true);
+                }
                 if let Some(connection) = replaced {
                     self.out.push(Output::Disconnect { peer, connection, why: PeerFault::Spare });
                     self.replicas.abandon_inventory_request(peer);
@@ -161,11 +165,15 @@ impl Cluster {
             return;
         }
         self.profiles.insert(from, AdvertisedProfile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
-        self.zones.record_role(from, hello.is_workstation.0);
-        let events = self.membership.record_role(now, from, hello.is_workstation.0);
-        self.handle_membership_events(events);
+        let has_workstation_certificate = self.peers.get(from).is_some_and(|peer| peer.is_workstation);
+        self.record_role(from, hello.is_workstation.0 || has_workstation_certificate);
         if hello.yours > self.membership.own_swim_identity().incarnation {
-            self.handle_own_incarnation_conflict(hello.yours);
+            // A workstation must not be able to make a server replace its private key.
+            if self.reads_from(from) {
+                self.handle_own_incarnation_conflict(hello.yours);
+            } else {
+                self.rejoin_after(hello.yours);
+            }
         }
         for address in hello.addresses.iter().filter(|address| is_usable_by_other_hosts(**address)) {
             self.dialler.add_member_address(now, self.own, from, *address);
@@ -202,6 +210,15 @@ impl Cluster {
         }
     }
 
+    fn record_role(&mut self, peer: NodeId, is_workstation: bool) {
+        self.zones.record_role(peer, is_workstation);
+        if !self.reads_from(peer) {
+            self.replicas.remove_peer(peer);
+        }
+        let events = self.membership.record_role(self.now, peer, is_workstation);
+        self.handle_membership_events(events);
+    }
+
     /// Handles a peer's report that this node has a higher incarnation (run number) than it really has. Either the wall
     /// clock, from which the incarnation is taken, went back before the node started, or another node has the same
     /// private key.
@@ -212,6 +229,10 @@ impl Cluster {
             self.out.push(Output::DuplicateIdentity { needs_new_key: true });
             return;
         }
+        self.rejoin_after(incarnation);
+    }
+
+    fn rejoin_after(&mut self, incarnation: Incarnation) {
         let identity = SwimIdentity { incarnation: incarnation.next(), ..*self.membership.own_swim_identity() };
         // Peers compare updates of this node's list of cached keys by the incarnation (run number) that the updates
         // carry. Label further updates with the new, higher incarnation, or peers would treat updates from an earlier
@@ -481,17 +502,16 @@ impl Cluster {
         let is_eligible = if node == self.own {
             !self.is_draining()
         } else {
-            self.peers.has_sent_hello(node) && self.takes_work(node)
+            self.peers.has_sent_hello(node) && self.takes_work(node) && self.reads_from(node)
         };
-        match (self.coordinators.binary_search(&node), is_eligible) {
-            (Err(index), true) => self.coordinators.insert(index, node),
-            (Ok(index), false) => {
-                self.coordinators.remove(index);
-            }
-            _ => return,
+        let is_coordinator = is_eligible && self.is_workstation(node) == self.config.is_workstation;
+        let have_coordinators_changed = update_sorted_set(&mut self.coordinators, node, is_coordinator);
+        if have_coordinators_changed {
+            self.site_leases.schedule_immediate_renewal(self.now);
         }
-        self.site_leases.schedule_immediate_renewal(self.now);
-        self.schedule_zone_recomputation();
+        if update_sorted_set(&mut self.working_nodes, node, is_eligible) || have_coordinators_changed {
+            self.schedule_zone_recomputation();
+        }
     }
 
     /// Schedules a check of whether any peer address must be dialled.
@@ -562,6 +582,18 @@ impl Cluster {
         self.zones.remove_peer(node);
         self.membership.drop_unprobed_node(node);
     }
+}
+
+/// Adds `node` to the sorted `nodes` or removes it. Returns whether that has changed them.
+fn update_sorted_set(nodes: &mut Vec<NodeId>, node: NodeId, is_included: bool) -> bool {
+    match (nodes.binary_search(&node), is_included) {
+        (Err(index), true) => nodes.insert(index, node),
+        (Ok(index), false) => {
+            nodes.remove(index);
+        }
+        _ => return false,
+    }
+    true
 }
 
 /// Returns whether other hosts can use `address`. Unspecified and IPv6 link-local addresses are meaningful only

@@ -54,6 +54,8 @@ pub(super) struct PeerConnection {
     pub(super) address: Option<SocketAddr>,
     /// The peer's incarnation (run number) from its `Hello` message, or `None` until that message has arrived.
     pub(super) hello_incarnation: Option<Incarnation>,
+    /// Whether the peer's certificate permits only the role of a workstation.
+    pub(super) is_workstation: bool,
     /// Whether the peer has sent a `Hello` on a connection that this one has replaced.
     was_introduced: bool,
     /// Whether the peer has sent its own status summary on this connection. A summary that another node has relayed
@@ -101,6 +103,7 @@ impl PeerConnections {
         peer: NodeId,
         connection: ConnectionId,
         address: Option<SocketAddr>,
+        is_workstation: bool,
     ) -> ConnectionDecision {
         if self.violations.get(&peer).is_some_and(|record| now < record.banned_until && !record.accepts_incoming) {
             return ConnectionDecision::Refuse(PeerFault::Banned);
@@ -115,6 +118,7 @@ impl PeerConnections {
             dialler,
             address,
             hello_incarnation: None,
+            is_workstation,
             was_introduced: false,
             has_sent_status: false,
             budget: RATE_LIMIT_BURST_UNITS,
@@ -133,7 +137,7 @@ impl PeerConnections {
         // Carry the state of the peer's message rate limit over to the new connection, so that a peer cannot reset the
         // limit by reconnecting.
         *old = PeerConnection {
-            was_introduced: old.is_introduced(),
+            was_introduced: old.is_introduced() && old.is_workstation == is_workstation,
             budget: old.budget,
             refilled_at: old.refilled_at,
             next_flood_report_at: old.next_flood_report_at,
@@ -305,7 +309,7 @@ mod tests {
     }
 
     fn connect(peers: &mut PeerConnections, now: Instant, dialler: NodeId, number: u64) -> ConnectionDecision {
-        peers.register_connection(now, dialler, HIGH_NODE_ID, ConnectionId(number), None)
+        peers.register_connection(now, dialler, HIGH_NODE_ID, ConnectionId(number), None, false)
     }
 
     #[test]

@@ -216,7 +216,7 @@ impl Cluster {
         let needs_check = |peer: &NodeId| {
             // This node repeats its announcements to a non-member, and its requests for an inventory, until the peer
             // responds or is disconnected.
-            !self.is_live_member(*peer) || !self.replicas.is_up_to_date(*peer)
+            !self.is_live_member(*peer) || self.lacks_inventory_of(*peer)
         };
         let peers: Vec<NodeId> = self.peers.handshaken_peers().filter(needs_check).collect();
         peers.into_iter().for_each(|peer| self.check_peer_if_quiet(peer));

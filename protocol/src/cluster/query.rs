@@ -56,7 +56,7 @@ pub struct MemberStatus {
     /// The member's load, free space and number of cached objects, from the newest report that this node has received.
     pub head: Option<NodeStatusSummary>,
     /// Whether this node's copy of the member's list of cached keys includes every change that the member has
-    /// announced.
+    /// announced. A server needs no copy of a workstation's list.
     pub current: bool,
     /// The number of protocol violations by the member.
     pub offences: u64,
@@ -268,7 +268,7 @@ impl Cluster {
             connected: self.peers.has_sent_hello(identity.node),
             is_workstation: self.may_be_workstation(identity.node),
             head: self.statuses.get(identity.node).copied(),
-            current: self.replicas.is_up_to_date(identity.node),
+            current: !self.lacks_inventory_of(identity.node),
             offences: self.peers.protocol_violation_count(identity.node),
         };
         Status {

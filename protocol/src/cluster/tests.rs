@@ -35,7 +35,10 @@ fn cluster_with_peer() -> Cluster {
 /// Connects `peer` and delivers its `Hello`.
 fn connect_peer(cluster: &mut Cluster, peer: NodeId) {
     let connection = ConnectionId(1);
-    cluster.handle(instant_at(1), Input::Connected { peer, connection, address: None, dialled: false });
+    cluster.handle(
+        instant_at(1),
+        Input::Connected { peer, connection, address: None, dialled: false, is_workstation: false },
+    );
     let hello = Hello {
         version: VERSION,
         oldest: PROTOCOL_VERSION_MIN,
@@ -69,7 +72,10 @@ fn server_remains_a_detour_while_its_connection_is_replaced() {
     let mut cluster = cluster_with_peer();
     assert_eq!(cluster.detour_servers(None), [PEER]);
     let connection = ConnectionId(2);
-    cluster.handle(instant_at(3), Input::Connected { peer: PEER, connection, address: None, dialled: true });
+    cluster.handle(
+        instant_at(3),
+        Input::Connected { peer: PEER, connection, address: None, dialled: true, is_workstation: false },
+    );
     assert!(take_outputs(&mut cluster).iter().any(|it| matches!(it, Output::Disconnect { why: PeerFault::Spare, .. })));
     assert_eq!(cluster.detour_servers(None), [PEER]);
 }
@@ -229,7 +235,10 @@ fn node_that_has_left_produces_no_output() {
 fn peer_without_hello_is_disconnected() {
     let mut cluster = cluster_without_peers();
     let connection = ConnectionId(1);
-    cluster.handle(instant_at(1), Input::Connected { peer: PEER, connection, address: None, dialled: false });
+    cluster.handle(
+        instant_at(1),
+        Input::Connected { peer: PEER, connection, address: None, dialled: false, is_workstation: false },
+    );
     while let Some(deadline) = cluster.poll_deadline().filter(|deadline| *deadline < instant_at(8000)) {
         cluster.handle(deadline, Input::Tick);
     }
@@ -248,7 +257,10 @@ fn own_address_is_not_dialled_again() {
     assert_eq!(take_outputs(&mut cluster), [Output::Dial(address)]);
     let peer = cluster.own_node_id();
     let connection = ConnectionId(1);
-    cluster.handle(instant_at(1), Input::Connected { peer, connection, address: Some(address), dialled: true });
+    cluster.handle(
+        instant_at(1),
+        Input::Connected { peer, connection, address: Some(address), dialled: true, is_workstation: false },
+    );
     let [Output::Send { frame, .. }] = &take_outputs(&mut cluster)[..] else { panic!("expected one Hello") };
     cluster.handle(instant_at(1), Input::Received { from: peer, bytes: frame.clone() });
     assert_eq!(take_outputs(&mut cluster), [Output::Disconnect { peer, connection, why: PeerFault::SelfConnection }]);
@@ -333,8 +345,14 @@ impl ConnectedNodePair {
         let connection = ConnectionId(1);
         let first = pair.first.own_node_id();
         let second = pair.second.own_node_id();
-        pair.first.handle(instant_at(0), Input::Connected { peer: second, connection, address: None, dialled: false });
-        pair.second.handle(instant_at(0), Input::Connected { peer: first, connection, address: None, dialled: true });
+        pair.first.handle(
+            instant_at(0),
+            Input::Connected { peer: second, connection, address: None, dialled: false, is_workstation: false },
+        );
+        pair.second.handle(
+            instant_at(0),
+            Input::Connected { peer: first, connection, address: None, dialled: true, is_workstation: false },
+        );
         pair.run(1000);
         pair
     }
@@ -455,7 +473,7 @@ proptest! {
             let bytes = crate::wire::encode_frame(kind, &body);
             cluster.handle(instant_at(10 + number as u64 * 3000), Input::Received { from: PEER, bytes });
             let connection = ConnectionId(number as u64 + 2);
-            cluster.handle(instant_at(11 + number as u64 * 3000), Input::Connected { peer: PEER, connection, address: None, dialled: true });
+            cluster.handle(instant_at(11 + number as u64 * 3000), Input::Connected { peer: PEER, connection, address: None, dialled: true, is_workstation: false });
             prop_assert!(take_outputs(&mut cluster).len() < 1000);
         }
     }

@@ -1,6 +1,6 @@
 //! The rules for workstations, which are nodes that serve only their own machine. Any user of such a machine may be
-//! root, so a workstation takes no orders from its peers. It can also be switched off at any time, so servers do not
-//! rely on it.
+//! root, so a workstation takes no orders from its peers, and a server takes neither orders nor files from a
+//! workstation.
 
 use super::Cluster;
 use crate::identity::{Key, NodeId};
@@ -15,6 +15,11 @@ impl Cluster {
     /// Returns whether `node`, which can be this node, is known to be a workstation.
     pub fn is_workstation(&self, node: NodeId) -> bool {
         if node == self.own { self.config.is_workstation } else { self.zones.is_workstation(node) == Some(true) }
+    }
+
+    /// Returns whether this node takes files from `peer`. A server takes none from a workstation.
+    pub fn reads_from(&self, peer: NodeId) -> bool {
+        self.config.is_workstation || !self.is_workstation(peer)
     }
 
     /// Returns whether `peer` is a workstation, or has an unknown role in a site that has workstations.
@@ -46,16 +51,13 @@ impl Cluster {
     pub(super) fn avoids_source(&self, peer: NodeId) -> bool {
         let keeps_failing = self.config.is_workstation && self.health.keeps_failing(self.now, peer);
         let is_far_workstation = self.is_workstation(peer) && self.is_in_other_zone(peer);
-        keeps_failing || is_far_workstation
+        !self.reads_from(peer) || keeps_failing || is_far_workstation
     }
 
     /// Returns the server of this zone that downloads `key` for this node, if this node is a workstation. The server
     /// then has the file while the workstation is off.
     pub fn delegated_server(&self, key: Key) -> Option<NodeId> {
-        let can_download_for_others = |node: &NodeId| {
-            !self.is_workstation(*node) && self.zones.zone_report_of(*node).is_some() && !self.avoids_source(*node)
-        };
-        let servers = self.zones.view.coordinators.iter().copied().filter(can_download_for_others);
+        let servers = self.zones.view.own_servers().filter(|server| !self.avoids_source(*server));
         self.config.is_workstation.then(|| coordinator_for_key(key, servers))?
     }
 

@@ -236,7 +236,7 @@ impl Cluster {
         };
         let coordinators_before = core::mem::take(&mut self.zones.view.coordinators);
         let before = (self.zones.view.zone_count(), self.zones.view.parent.clone());
-        self.zones.rebuild_topology(self.now, &self.coordinators, name_of);
+        self.zones.rebuild_topology(self.now, &self.working_nodes, name_of);
         let zones = self.zones.view.zone_count();
         let parent = self.zones.view.parent.clone();
         if (zones, &parent) != (before.0, &before.1) {

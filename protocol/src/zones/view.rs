@@ -36,7 +36,7 @@ pub(crate) struct ZoneTopology {
     /// The name of the zone that downloads from upstream on behalf of this zone, or `None` if this zone contacts
     /// upstream itself.
     pub(crate) parent: Option<String>,
-    /// The nodes of this zone that can grant the zone's download leases.
+    /// The nodes of this zone that can grant the zone's download leases. They have this node's role.
     pub(crate) coordinators: Vec<NodeId>,
     /// The nodes with which this node shares revalidation results: the nodes of this zone and of nearby zones.
     pub(crate) revalidation_coordinators: Vec<NodeId>,
@@ -121,6 +121,11 @@ impl ZoneTopology {
         !self.far.is_empty()
     }
 
+    /// Returns the peers in this node's zone that can download on behalf of a workstation.
+    pub(crate) fn own_servers(&self) -> impl Iterator<Item = NodeId> {
+        self.own.delegates.iter().copied()
+    }
+
     pub(crate) fn zone_count(&self) -> usize {
         self.far.len() + 1
     }
@@ -170,12 +175,12 @@ impl ZoneTopology {
 }
 
 impl Zones {
-    /// Regroups the nodes by zone and chooses the parent zone. `coordinators` lists the live, connected nodes that are
+    /// Regroups the nodes by zone and chooses the parent zone. `working_nodes` lists the live, connected nodes that are
     /// not draining. `name_of` returns the display name of any node, including this one.
     pub(crate) fn rebuild_topology<'a>(
         &mut self,
         now: Instant,
-        coordinators: &[NodeId],
+        working_nodes: &[NodeId],
         name_of: impl Fn(NodeId) -> Option<&'a str>,
     ) {
         let own = Zone {
@@ -184,7 +189,7 @@ impl Zones {
             ..Zone::default()
         };
         let mut view = ZoneTopology { own, ..ZoneTopology::default() };
-        for node in coordinators.iter().copied() {
+        for node in working_nodes.iter().copied() {
             match self.peers.get(&node) {
                 Some(peer) if peer.is_far => {
                     view.far.entry(peer.zone_name(node).into_owned()).or_default().add_member(now, node, peer);
@@ -196,6 +201,7 @@ impl Zones {
         view.name = self.choose_zone_name(&view.own, name_of);
         view.coordinators = view.own.members_with_zone_support().collect();
         view.has_legacy_neighbour = view.coordinators.len() < view.own.members.len();
+        view.coordinators.retain(|node| self.is_workstation(*node).is_none_or(|it| it == self.is_workstation));
         let upstream_rate = view.own.upstream_rate;
         view.parent = view.choose_parent_zone();
         if view.parent.is_some() && self.view.parent.is_none() {
@@ -213,9 +219,11 @@ impl Zones {
     }
 
     /// Returns the name of this node's zone: the name configured on this node, or else a name configured on another
-    /// node of the zone, or else the alphabetically first node name in the zone.
+    /// node of the zone, or else the alphabetically first node name in the zone. Servers do not count the
+    /// workstations, so neither does a workstation whose zone has a server.
     fn choose_zone_name<'a>(&self, zone: &Zone, name_of: impl Fn(NodeId) -> Option<&'a str>) -> String {
-        let nodes = || zone.members.iter().map(|(node, _)| *node).chain([self.own]);
+        let counts = |node: &NodeId| !self.is_workstation || zone.delegates.is_empty() || zone.delegates.contains(node);
+        let nodes = || zone.members.iter().map(|(node, _)| *node).chain([self.own]).filter(counts);
         let configured = || nodes().filter_map(|node| self.peers.get(&node)?.configured_zone()).min();
         match self.configured.as_deref().or_else(configured) {
             Some(name) => name.into(),

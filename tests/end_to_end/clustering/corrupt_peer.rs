@@ -14,7 +14,7 @@ use imirror::cluster::discovery::DiscoveryOptions;
 use imirror::cluster::identity::Identity;
 use imirror::cluster::links::PeerStream;
 use imirror::cluster::site::{LoadAndCacheUsage, NetworkSettings, NodeSettings, PeerPurgeRequest, Site, SiteCallbacks};
-use imirror::config::CacheSize;
+use imirror::config::{CacheSize, Role};
 use imirror::content::{Algorithm, Digest, KeyHash, Url};
 use imirror::family::ContentClass;
 use imirror::fetch::{FetchComponents, NodeHandles};
@@ -127,14 +127,14 @@ struct CorruptingHost {
 }
 
 impl SiteCallbacks for CorruptingHost {
-    fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
+    fn serve(&self, peer: NodeId, role: Role, stream: PeerStream) -> BoxFuture<'static, ()> {
         let service = self.service.clone();
         let bytes_until_corruption = self.behaviour.corrupt_offset;
         let digests = self.behaviour.claimed_digest.map(|claimed| (self.real_digest, claimed));
         let pace = self.behaviour.trickles.then(|| tokio::time::interval(Duration::from_millis(100)));
         Box::pin(async move {
             let mut corrupting = CorruptingStream { sent: 0, stream, bytes_until_corruption, pace, digests };
-            service.serve(peer, &mut corrupting).await;
+            service.serve(peer, role, &mut corrupting).await;
             corrupting.stream.wait_until_sent().await;
         })
     }
@@ -155,7 +155,7 @@ impl SiteCallbacks for CorruptingHost {
         false
     }
 
-    fn report(&self, _: String) -> BoxFuture<'static, Option<String>> {
+    fn report(&self, _: Role, _: String) -> BoxFuture<'static, Option<String>> {
         Box::pin(async { None })
     }
 }

@@ -13,5 +13,6 @@ mod multi_source;
 mod new_node;
 mod site;
 mod slow_links;
+mod workstation_token;
 mod workstations;
 mod zones;

@@ -375,7 +375,8 @@ fn one_command_installs_a_workstation_that_guests_cannot_reach_and_uninstalling_
     // The key alone decides whether the package managers are set up.
     for (role, expected) in [("server", false), ("workstation", true)] {
         machine.shell(&format!(
-            "echo 'role = \"{role}\"' > /etc/imirror/conf.d/workstation.toml; systemctl restart imirror"
+            "echo 'role = \"{role}\"' > /etc/imirror/conf.d/workstation.toml; imirror site new --force; \
+             systemctl restart imirror"
         ));
         machine
             .wait_for("the role to take effect", || machine.path("/var/lib/imirror-workstation").exists() == expected);

@@ -33,7 +33,13 @@ fuzz_target!(|input: &[u8]| {
         }
     };
     handle(Input::Stored(KEY));
-    handle(Input::Connected { peer: PEER, connection: ConnectionId(1), address: None, dialled: false });
+    handle(Input::Connected {
+        peer: PEER,
+        connection: ConnectionId(1),
+        address: None,
+        dialled: false,
+        is_workstation: false,
+    });
     let mut rest = input;
     while let Ok(Some(header)) = parse_header(rest)
         && let Some(frame) = rest.split_off(..header.head + header.body)

@@ -27,7 +27,7 @@ use rustix::fs::Mode;
 
 use super::{control, doctor, readers, request_node_api, site, site_settings};
 use crate::config::{CommandLineOverrides, Config, LoadedConfig, SettingsCopy, no_proxy};
-use crate::telemetry::status::Status;
+use crate::telemetry::status::{SiteStatus, Status};
 use crate::telemetry::text::quote_for_shell;
 use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
 use crate::web::endpoint::Endpoint;
@@ -233,7 +233,8 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
             package_manager.removal_command()
         );
     }
-    let token = options.join.as_deref().map(site::read_token).transpose()?;
+    let is_workstation = options.workstation || planned.as_ref().is_ok_and(Config::is_workstation);
+    let token = options.join.as_deref().map(|text| site::read_token(text, is_workstation)).transpose()?;
     // The flags may correct a configuration that is invalid without them.
     let planned = planned?;
     let loaded = load().or_else(|_| load_as_service(flags))?;
@@ -583,9 +584,16 @@ fn removal_summary(was_config_valid: bool, dirs: &[DataDir]) -> String {
 fn confirm_loss_of_site_token(socket: &Path, dirs: &[DataDir]) -> anyhow::Result<()> {
     let timeout = Some(std::time::Duration::from_secs(10));
     let status = control::request_with_timeout(socket, "GET", Endpoint::Status.path(), timeout);
+    // A workstation has only a token of its own kind.
+    let is_shared = |site: &SiteStatus| {
+        site.nodes
+            .iter()
+            .skip(1)
+            .any(|node| node.state != "suspect" && (site.is_own_node_workstation() || !node.details.is_workstation))
+    };
     let situation = match status.and_then(super::parse_node_response::<Status>) {
-        Ok(status) if status.site.running_node_count() > 1 => return Ok(()),
-        Ok(_) => "No other node of this site is running, so this node may have the only copy of the site's token.",
+        Ok(status) if is_shared(&status.site) => return Ok(()),
+        Ok(_) => "No other node with this token is running, so this node may have the only copy of the site's token.",
         Err(_) if !dirs.iter().any(|dir| dir.path.join("token").exists()) => return Ok(()),
         Err(_) => "The node is not running, and it may have the only copy of the site's token.",
     };

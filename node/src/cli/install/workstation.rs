@@ -16,7 +16,7 @@ use super::machine::{SERVICE_USER, run_system_tool};
 use super::{InstallArgs, SERVICE_UNIT_NAME};
 use crate::cli::client_config::embedded_setup_script;
 use crate::cli::site;
-use crate::cluster::identity;
+use crate::cluster::{identity, site_keys};
 use crate::config::Config;
 use crate::web::setup;
 
@@ -84,15 +84,17 @@ pub(super) fn finish_installation(config: &Config) -> anyhow::Result<()> {
 
 /// Installs a workstation in the system under `root`, without starting anything. Returns a summary for the user.
 pub(super) fn install_under_root(root: &Path, command: &Command, options: &InstallArgs) -> anyhow::Result<String> {
-    let token = options.join.as_deref().map(site::read_token).transpose()?;
+    let token = options.join.as_deref().map(|text| site::read_token(text, true)).transpose()?;
     files::stage_node_package(root, command)
         .and_then(|()| write_file_atomically(&root.join(ROLE_FILE), ROLE_FILE_TEXT.as_bytes()))
         .with_context(|| format!("cannot write to {}", root.display()))?;
     let state_dir = root.join(STATE_DIR);
     // Create the token now, because each copy of a disk image would otherwise start a site of its own.
     if token.is_some() || !identity::site_token_path(&state_dir).exists() {
-        identity::save_site_token(&state_dir, &token.map_or_else(identity::generate_site_token, Ok)?, true)?;
+        let token = token.map_or_else(identity::generate_site_token, Ok)?;
+        identity::save_site_token(&state_dir, &token.for_workstation(), true)?;
     }
+    site_keys::discard_server_secrets(&state_dir)?;
     options.node.map_or(Ok(()), |node| site::save_peer_address(&state_dir, node))?;
     eprintln!("The node is not running yet, so the setup of the package managers will warn that no node responds.");
     set_up_clients(root, DEFAULT_NODE_ADDRESS, SetupRun::Unattended)?;

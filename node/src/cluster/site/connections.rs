@@ -16,6 +16,7 @@ use crate::cluster::discovery::DiscoveredAddress;
 use crate::cluster::endpoint::unmap_ipv4_address;
 use crate::cluster::links::{self, LinkEvent, NewConnection, PeerLink, StreamKind};
 use crate::cluster::roster::Roster;
+use crate::config::Role;
 use crate::os::tasks;
 
 /// The maximum number of concurrent incoming handshakes. Further peers are refused and retry later.
@@ -70,7 +71,8 @@ impl Site {
                     self.0.warn_rate_limited(PeerWarning::OtherSite, || {
                         tracing::warn!(
                             "{address} belongs to another site, because its site token differs from this node's. To \
-                             add this node to that site, run `imirror site show` on the other node for instructions"
+                             add this node to that site, run `imirror site show` on the other node for instructions. \
+                             A workstation also gets this error from every node that runs imirror 0.15.0 or older"
                         );
                     });
                 }
@@ -146,13 +148,17 @@ impl Site {
     /// closes.
     async fn run_connection(&self, connection: NewConnection, address: SocketAddr, dialled: bool) {
         let peer = connection.peer;
+        let role = self.0.role_verifier.as_ref().map(|verifier| verifier.role_of(&connection.certificate));
+        let is_workstation = role == Some(Role::Workstation);
         self.0.packet_filter.exempt_address(unmap_ipv4_address(address));
         let id = ConnectionId(self.0.next_connection_id.fetch_add(1, Ordering::Relaxed));
         let site = self.clone();
-        let (link, io_task) = connection.into_link(id, move |event| site.handle_link_event(peer, event));
+        let (link, io_task) =
+            connection.into_link(id, move |event| site.handle_link_event(peer, is_workstation, event));
         let path = link.latency_measurements();
         self.0.lock_state().links.entry(peer).or_default().push(link);
-        self.0.feed_state_machine(Input::Connected { peer, connection: id, address: Some(address), dialled });
+        let address = Some(address);
+        self.0.feed_state_machine(Input::Connected { peer, connection: id, address, dialled, is_workstation });
         self.0.feed_state_machine(Input::Paths(vec![(peer, path)]));
         io_task.await;
         // Report the closed connection, unless the cluster state machine itself requested the disconnection. In that
@@ -162,7 +168,13 @@ impl Site {
         }
     }
 
-    fn handle_link_event(&self, peer: NodeId, event: LinkEvent) {
+    fn handle_link_event(&self, peer: NodeId, has_workstation_certificate: bool, event: LinkEvent) {
+        let is_workstation = self.is_workstation(peer);
+        // The clone of a server has that server's private key and ID, even after it has lost the site token.
+        if has_workstation_certificate && !is_workstation && peer != self.own_node_id() {
+            return;
+        }
+        let role = if is_workstation || has_workstation_certificate { Role::Workstation } else { Role::Server };
         match event {
             LinkEvent::Frame(bytes) => {
                 self.0.counters.frames_received.fetch_add(1, Ordering::Relaxed);
@@ -173,11 +185,13 @@ impl Site {
                 let Some(callbacks) = self.0.callbacks.get().cloned() else { return };
                 tasks::spawn("peer request", async move {
                     match stream.read_stream_kind().await {
-                        Some(StreamKind::Object) => callbacks.serve(peer, stream).await,
-                        Some(StreamKind::Report) => reports::respond_to_report_query(stream, callbacks.as_ref()).await,
-                        Some(StreamKind::Detour) => callbacks.serve_detour(peer, stream).await,
+                        Some(StreamKind::Object) => callbacks.serve(peer, role, stream).await,
+                        Some(StreamKind::Report) => {
+                            reports::respond_to_report_query(stream, role, callbacks.as_ref()).await
+                        }
+                        Some(StreamKind::Detour) if role == Role::Server => callbacks.serve_detour(peer, stream).await,
                         Some(StreamKind::Probe) => zones::send_speed_test_data(stream).await,
-                        None => {}
+                        Some(StreamKind::Detour) | None => {}
                     }
                 });
             }

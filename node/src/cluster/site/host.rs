@@ -5,12 +5,13 @@ use imirror_protocol::NodeId;
 
 use super::PeerPurgeRequest;
 use crate::cluster::links::PeerStream;
+use crate::config::Role;
 use crate::content::KeyHash;
 
 /// The operations that the cluster code needs from the rest of this node, such as serving, copying and purging objects.
 pub trait SiteCallbacks: Send + Sync + 'static {
-    /// Serves a peer's request for an object.
-    fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()>;
+    /// Serves a peer's request for an object. `role` is the peer's.
+    fn serve(&self, peer: NodeId, role: Role, stream: PeerStream) -> BoxFuture<'static, ()>;
     /// Serves a peer's [`super::DetourRequest`]. Dropping the stream declines the request.
     fn serve_detour(&self, _peer: NodeId, _stream: PeerStream) -> BoxFuture<'static, ()> {
         Box::pin(async {})
@@ -30,9 +31,9 @@ pub trait SiteCallbacks: Send + Sync + 'static {
     /// limit, including this one. Returns whether this node is currently downloading and therefore needs a share.
     /// Returns false if no limit is configured.
     fn share_upstream_bandwidth_limit(&self, nodes: usize) -> bool;
-    /// Returns the text report, such as this node's status, that a peer has requested to show to a user. Returns `None`
-    /// if the query is invalid. See [`super::Site::request_report_from_peer`].
-    fn report(&self, query: String) -> BoxFuture<'static, Option<String>>;
+    /// Returns the text report, such as this node's status, that a peer with `role` has requested to show to a user.
+    /// Returns `None` if the query is invalid. See [`super::Site::request_report_from_peer`].
+    fn report(&self, role: Role, query: String) -> BoxFuture<'static, Option<String>>;
 }
 
 /// This node's current load and cache usage. See [`imirror_protocol::Input::Load`].

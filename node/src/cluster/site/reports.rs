@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::{Site, SiteCallbacks};
 use crate::cluster::links::{PeerStream, StreamKind};
+use crate::config::Role;
 
 /// The maximum size of a peer's request for a text report, in bytes. A longer request gets an empty response. Earlier
 /// imirror versions read only 64 bytes.
@@ -39,7 +40,7 @@ pub(in crate::cluster) async fn request_report(mut stream: PeerStream, query: &s
 }
 
 /// Responds to a peer's request for a text report. The response is empty if this node does not recognise the query.
-pub(super) async fn respond_to_report_query(mut stream: PeerStream, callbacks: &dyn SiteCallbacks) {
+pub(super) async fn respond_to_report_query(mut stream: PeerStream, role: Role, callbacks: &dyn SiteCallbacks) {
     let mut query = Vec::new();
     let mut limited_reader = (&mut stream).take(PEER_REPORT_QUERY_BYTES_MAX as u64 + 1);
     if !matches!(
@@ -51,7 +52,7 @@ pub(super) async fn respond_to_report_query(mut stream: PeerStream, callbacks: &
     let text = match String::from_utf8(query) {
         Ok(query) => tokio::select! {
             biased;
-            text = callbacks.report(query) => text,
+            text = callbacks.report(role, query) => text,
             // A query can start a long search, which must not continue once nobody waits for the result.
             () = stream.wait_until_cancelled() => return,
         },

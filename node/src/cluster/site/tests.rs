@@ -19,6 +19,7 @@ use tokio::runtime;
 
 use super::*;
 use crate::cluster::identity::TLS_SERVER_NAME;
+use crate::config::Role;
 
 /// How long a test waits for an expected event before it fails.
 const EXPECTED_EVENT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,7 +35,7 @@ struct FixedResponseCallbacks(Arc<AtomicUsize>);
 const FIXED_RESPONSE_BODY: &[u8] = b"here";
 
 impl SiteCallbacks for FixedResponseCallbacks {
-    fn serve(&self, _: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
+    fn serve(&self, _: NodeId, _: Role, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let _ = stream.write_all(FIXED_RESPONSE_BODY).await;
             let _ = stream.shutdown().await;
@@ -58,7 +59,7 @@ impl SiteCallbacks for FixedResponseCallbacks {
         true
     }
 
-    fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {
+    fn report(&self, _: Role, query: String) -> BoxFuture<'static, Option<String>> {
         Box::pin(async move { query.starts_with("how are you").then(|| "well".into()) })
     }
 }

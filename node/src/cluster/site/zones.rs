@@ -65,7 +65,7 @@ impl Site {
         self.0.lock_state().cluster.is_in_other_zone(peer)
     }
 
-    /// Returns whether `peer` has announced that it is a workstation.
+    /// Returns whether `peer` is a workstation, according to its certificate or its own announcement.
     pub fn is_workstation(&self, peer: NodeId) -> bool {
         self.0.lock_state().cluster.is_workstation(peer)
     }

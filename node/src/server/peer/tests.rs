@@ -139,7 +139,7 @@ impl TestNode {
             )
             .await
         };
-        tokio::join!(requester, self.service.serve(REQUESTING_PEER_ID, server_end))
+        tokio::join!(requester, self.service.serve(REQUESTING_PEER_ID, Role::Server, server_end))
     }
 
     /// Requests a cached object or a part of it, as a peer would. Returns the received chunks, the result on the
@@ -513,7 +513,7 @@ async fn peer_request_waits_for_a_download_that_is_about_to_start() {
     };
     let (reply, outcome, ()) = tokio::join!(
         transfer::send_object_request(OTHER_NODE_ID, requester_end, &request, timeout),
-        node.service.serve(REQUESTING_PEER_ID, server_end),
+        node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end),
         cancel_announcement
     );
     assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
@@ -531,7 +531,7 @@ async fn transfers_over_the_total_or_per_peer_limit_get_a_busy_response() {
         // This transfer keeps counting towards the limit of concurrent transfers, because the test does not read the
         // response.
         let (mut requester_end, server_end) = duplex(16 * 1024);
-        let first = node.service.serve(REQUESTING_PEER_ID, server_end);
+        let first = node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end);
         let mut first = Box::pin(first);
         assert!(first.as_mut().now_or_never().is_none(), "no request has arrived yet");
         let get = GetRequest {
@@ -556,7 +556,7 @@ async fn transfers_over_the_total_or_per_peer_limit_get_a_busy_response() {
             let request = ObjectRequest { want: RequestedPart::Head, ..object_request(PACKAGE_URL) };
             let (reply, outcome) = tokio::join!(
                 transfer::send_object_request(OTHER_NODE_ID, requester_end, &request, long_timeouts()),
-                node.service.serve(peer, server_end)
+                node.service.serve(peer, Role::Server, server_end)
             );
             assert_eq!(matches!(reply, Ok(PeerResponse::Busy)), busy, "{reply:?}");
             assert_eq!(outcome, if busy { TransferOutcome::Busy } else { TransferOutcome::Sent });
@@ -584,18 +584,18 @@ async fn silent_stalled_or_disconnected_peer_ends_the_transfer() {
     };
     let request = get.encode();
     let (silent, server_end) = duplex(1024);
-    assert_eq!(node.service.serve(REQUESTING_PEER_ID, server_end).await, TransferOutcome::BadRequest);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end).await, TransferOutcome::BadRequest);
     drop(silent);
     let (mut half, server_end) = duplex(1024);
     half.write_all(&request[..request.len() - 1]).await.unwrap();
-    assert_eq!(node.service.serve(REQUESTING_PEER_ID, server_end).await, TransferOutcome::BadRequest);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end).await, TransferOutcome::BadRequest);
     let (mut does_not_read, server_end) = duplex(1024);
     does_not_read.write_all(&request).await.unwrap();
-    assert_eq!(node.service.serve(REQUESTING_PEER_ID, server_end).await, TransferOutcome::PeerLeft);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end).await, TransferOutcome::PeerLeft);
     let (mut disconnecting, server_end) = duplex(1024);
     disconnecting.write_all(&request).await.unwrap();
     drop(disconnecting);
-    assert_eq!(node.service.serve(REQUESTING_PEER_ID, server_end).await, TransferOutcome::PeerLeft);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end).await, TransferOutcome::PeerLeft);
 }
 
 #[tokio::test]
@@ -612,7 +612,7 @@ async fn invalid_request_gets_no_response() {
         requester_end.write_all(garbage).await.unwrap();
         // The stream stays open, so the rejection cannot be caused by the end of the input.
         assert_eq!(
-            node.service.serve(REQUESTING_PEER_ID, server_end).await,
+            node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end).await,
             TransferOutcome::BadRequest,
             "{:?}",
             &garbage[..3]
@@ -624,7 +624,7 @@ async fn invalid_request_gets_no_response() {
     let (mut requester_end, server_end) = duplex(1024);
     requester_end.write_all(&[99, 1, 0]).await.unwrap();
     assert_eq!(
-        node.service.serve(REQUESTING_PEER_ID, server_end).await,
+        node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end).await,
         TransferOutcome::NotHere,
         "a request from a later protocol version"
     );
@@ -676,7 +676,7 @@ async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
         requester_end.read_to_end(&mut bytes).await.unwrap();
         bytes
     };
-    let (bytes, outcome) = tokio::join!(read, node.service.serve(REQUESTING_PEER_ID, server_end));
+    let (bytes, outcome) = tokio::join!(read, node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end));
     assert_eq!(outcome, TransferOutcome::Interrupted);
     let header = wire::parse_header(&bytes).unwrap().unwrap();
     let sent = &bytes[header.head + header.body..];
@@ -700,7 +700,7 @@ proptest! {
                 let sent = if is_get { [&[1, bytes.len() as u8], &bytes[..]].concat() } else { bytes };
                 requester_end.write_all(&sent).await.unwrap();
                 requester_end.shutdown().await.unwrap();
-                let outcome = node.service.serve(REQUESTING_PEER_ID, server_end).await;
+                let outcome = node.service.serve(REQUESTING_PEER_ID, Role::Server, server_end).await;
                 assert!(matches!(outcome, TransferOutcome::BadRequest | TransferOutcome::NotHere), "{outcome:?}");
             }
         });

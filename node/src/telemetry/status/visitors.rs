@@ -29,16 +29,23 @@ impl Status {
     }
 }
 
+impl PeerStatusReport {
+    /// Returns only the totals and the alarms.
+    pub fn for_visitors(self) -> Self {
+        Self {
+            history: self.history,
+            cache: self.cache,
+            health: self.health.for_visitors(),
+            settings: self.settings.for_visitors(),
+            address_tests: self.address_tests,
+            ..Self::default()
+        }
+    }
+}
+
 impl SiteMemberStatus {
     fn for_visitors(self) -> Self {
-        let report = self.report.map(|report| PeerStatusReport {
-            history: report.history,
-            cache: report.cache,
-            health: report.health.for_visitors(),
-            settings: report.settings.for_visitors(),
-            address_tests: report.address_tests,
-            ..PeerStatusReport::default()
-        });
+        let report = self.report.map(PeerStatusReport::for_visitors);
         let Self { name, id, address, state, objects, bytes, load, round_trip_ms, details, today, .. } = self;
         Self { name, id, address, state, objects, bytes, load, round_trip_ms, details, today, report }
     }

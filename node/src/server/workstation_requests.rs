@@ -1,0 +1,103 @@
+//! Reduces a workstation's request for a download to what any client could request.
+//!
+//! A server trusts another server's statement that a URL has a certain digest. From a workstation, that statement would
+//! let any content with a matching digest be cached under any URL.
+
+use imirror_common::by_digest::DigestRequest;
+use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
+use imirror_protocol::wire::OptionalTrailingField;
+
+use crate::cluster::description::{decode_object_metadata, encode_object_metadata};
+use crate::content::{KeyHash, Url};
+use crate::family::{ExpectedChecksum, classify_url};
+use crate::repository::{KnownRepositories, MetadataGenerations};
+use crate::rules::CachedResponseHead;
+use crate::upstream::package_manager_user_agent;
+
+/// Returns the cache key and the download that this node performs for a workstation, or `None` if it declines.
+///
+/// Unless the URL or this node's own metadata confirms the digest, the file is cached like one under `/by-digest/`.
+pub(super) fn restrict_delegation(
+    repos: &KnownRepositories,
+    generations: &MetadataGenerations,
+    key: &KeyHash,
+    delegation: &DelegatedDownload,
+) -> Option<(KeyHash, DelegatedDownload)> {
+    let claimed = decode_object_metadata(key, &delegation.description)?;
+    let digest = claimed.digest?;
+    let source = Url::parse(std::str::from_utf8(&delegation.source).ok()?).ok()?;
+
+    let own_url = repos.resolve(&source).key;
+    let own = classify_url(&own_url);
+    let is_listed = || generations.current_checksum(&own_url).is_some_and(|listed| listed.digest == digest);
+    let is_confirmed = own.class.is_repository_content() && (own.digest.as_ref() == Some(&digest) || is_listed());
+    let is_by_digest = DigestRequest::from_cache_url(claimed.url.as_str()).is_some();
+    let url = if is_confirmed && !is_by_digest {
+        own_url
+    } else {
+        let url = DigestRequest { digest: digest.clone(), url: source }.cache_url().ok()?;
+        // Only some algorithms, and no URL with a query, can be requested by digest.
+        DigestRequest::from_cache_url(url.as_str()).and(Some(url))?
+    };
+
+    let checksum = ExpectedChecksum { digest, size: delegation.size };
+    let expected = classify_url(&url).expected_content().with_checksum(&checksum);
+    let head = CachedResponseHead { headers: package_manager_user_agent(&claimed.head.headers), ..claimed.head };
+    let restricted = DelegatedDownload {
+        description: encode_object_metadata(&url, &head, expected.class, expected.digest())?,
+        // The access rules then apply to the workstation's own address.
+        client: OptionalTrailingField(RequestingClient::Unknown),
+        ..delegation.clone()
+    };
+    Some((expected.cache_lookup_key(&url), restricted))
+}
+
+#[cfg(test)]
+mod tests {
+    use http::header::{HOST, USER_AGENT};
+    use http::{HeaderMap, HeaderValue, StatusCode};
+    use imirror_protocol::wire::BoundedBytes;
+
+    use super::*;
+    use crate::content::{Algorithm, Digest};
+    use crate::family::ContentClass;
+    use crate::fetch::tests::handles_caching_in;
+    use crate::os::clock::Clock;
+
+    #[tokio::test]
+    async fn file_is_cached_under_a_url_only_if_that_url_confirms_the_digest() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = handles_caching_in(&dir, &Clock::system());
+        let digest = Digest::new(Algorithm::Sha256, &[0xaa; 32]).unwrap();
+        let headers = [(HOST, "other.example.org"), (USER_AGENT, "Debian APT-HTTP/1.3 (2.6.1)")];
+        let headers: HeaderMap = headers.into_iter().map(|(name, it)| (name, HeaderValue::from_static(it))).collect();
+        let head = CachedResponseHead { status: StatusCode::OK, headers };
+        let cached_url = |claimed: &str, source: &str, digest: Option<&Digest>| {
+            let claimed = Url::parse(claimed).unwrap();
+            let delegation = DelegatedDownload {
+                description: encode_object_metadata(&claimed, &head, ContentClass::Package, digest).unwrap(),
+                source: BoundedBytes::truncated(source.as_bytes()),
+                size: None,
+                is_direct: false,
+                client: OptionalTrailingField(RequestingClient::Node),
+                run: OptionalTrailingField(0),
+            };
+            let (key, restricted) =
+                restrict_delegation(&node.repos, &node.generations, &claimed.key_hash(), &delegation)?;
+            let metadata = decode_object_metadata(&key, &restricted.description).unwrap();
+            assert_eq!(metadata.head.headers.keys().collect::<Vec<_>>(), [USER_AGENT]);
+            assert_eq!(restricted.client.0, RequestingClient::Unknown);
+            Some(metadata.url.to_string())
+        };
+
+        let package = "http://deb.example.org/pool/a_1_all.deb";
+        let other = "http://other.example.org/a_1_all.deb";
+        let index = format!("http://deb.example.org/dists/stable/main/binary-amd64/by-hash/SHA256/{}", "a".repeat(64));
+        let by_digest = |url: &str| Some(format!("{url}/imirror-by-digest/{digest}"));
+        assert_eq!(cached_url(package, package, Some(&digest)), by_digest(package));
+        assert_eq!(cached_url(package, other, Some(&digest)), by_digest(other));
+        assert_eq!(cached_url(package, &index, Some(&digest)), Some(index.clone()));
+        assert_eq!(cached_url(package, &format!("{package}?a"), Some(&digest)), None);
+        assert_eq!(cached_url(package, package, None), None);
+    }
+}
