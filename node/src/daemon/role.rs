@@ -7,7 +7,8 @@
 //!    machine's package managers.
 //! 2. Peers may supply only content with a known digest, which `snapshots/index_loading.rs` looks up if the package
 //!    manager has not requested the index.
-//! 3. `protocol/src/cluster/workstations.rs` decides which server downloads for a workstation, and whose copies count.
+//! 3. `protocol/src/cluster/workstations.rs` decides which server downloads for a workstation, and
+//!    `server/workstation_requests.rs` what that server accepts.
 //! 4. Servers watch each other with SWIM's probes and gossip. A pair of nodes that includes a workstation uses neither,
 //!    so that an idle machine can sleep. `protocol/src/cluster/presence.rs` pings such peers when a download begins,
 //!    and `cluster/site/roaming.rs` reports suspensions and new networks.
@@ -49,7 +50,6 @@ impl RoleSettings {
             transfers: TransferLimits {
                 limits_upload_rate: true,
                 serves_other_zones: false,
-                server_wait: Some(Duration::from_secs(1)),
                 ..TransferLimits::default()
             },
         }

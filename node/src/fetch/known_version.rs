@@ -92,19 +92,15 @@ impl KnownVersionFetcher {
     }
 
     /// Returns the version that upstream has last confirmed to a server in this zone, unless this node has cached it.
-    /// Workstations are left out, because every refresh would wait for one that has just been suspended.
     async fn find_later_version_on_servers(&self, fetch: &FetchRequest) -> Option<KnownVersion> {
         if !fetch.plan.trusts_peers() || !fetch.plan.may_use_peers() {
             return None;
         }
         let cached = fetch.cached.as_ref().filter(|cached| cached.size >= SHARED_METADATA_BYTES_MIN)?;
         let site = &self.site;
-        let queries = FuturesUnordered::new();
-        for holder in site.peers_to_fetch_from(&fetch.key).sources {
-            if !site.is_workstation(holder.peer) {
-                queries.push(self.query_version(fetch, holder.peer));
-            }
-        }
+        let holders = site.peers_to_fetch_from(&fetch.key).sources;
+        let queries: FuturesUnordered<_> =
+            holders.iter().map(|holder| self.query_version(fetch, holder.peer)).collect();
         let offers: Vec<_> = queries.take_until(tokio::time::sleep(timeouts::PEER_SILENCE)).collect().await;
         let (peer, offer) = offers.into_iter().flatten().max_by_key(|(_, offer)| offer.confirmed_at)?;
         let object = offer.object?;

@@ -67,9 +67,6 @@ pub struct TransferLimits {
     pub limits_upload_rate: bool,
     /// Whether nodes in other zones get files from this node.
     pub serves_other_zones: bool,
-    /// How long a server may be kept waiting for a download to start. A workstation's download can depend on that very
-    /// server, which asks because it has not yet heard that the workstation has evicted the file.
-    pub server_wait: Option<Duration>,
 }
 
 impl Default for TransferLimits {
@@ -83,7 +80,6 @@ impl Default for TransferLimits {
             stall,
             limits_upload_rate: false,
             serves_other_zones: true,
-            server_wait: None,
         }
     }
 }
@@ -248,16 +244,11 @@ impl PeerTransferService {
                 }
             }
         });
-        let mut waited = Duration::ZERO;
         let content = loop {
             match timeout(timeouts::PEER_KEEP_ALIVE, content.as_mut()).await {
                 Ok(content) => break content,
-                Err(_) => waited += timeouts::PEER_KEEP_ALIVE,
+                Err(_) => stream.send(&data_frame_header(0)).await?,
             }
-            if self.0.limits.server_wait.is_some_and(|limit| waited >= limit) && !is_workstation {
-                break Ok(ContentForPeer::Nothing);
-            }
-            stream.send(&data_frame_header(0)).await?;
         };
         match content {
             Ok(ContentForPeer::Stored(entry, blob)) => {

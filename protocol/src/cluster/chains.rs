@@ -30,12 +30,10 @@ impl Cluster {
     }
 
     pub(super) fn handle_chain_report(&mut self, from: NodeId, report: &ChainReport) {
-        if self.is_workstation(from) == self.config.is_workstation {
-            let mut tracker = core::mem::take(&mut self.chain_tracker);
-            let place = (self.address_as_number(from), self.link_of(from));
-            tracker.handle_report(self.now, from, place, report, |key| self.source_outside_chain(key));
-            self.chain_tracker = tracker;
-        }
+        let mut tracker = core::mem::take(&mut self.chain_tracker);
+        let place = (self.address_as_number(from), self.link_of(from));
+        tracker.handle_report(self.now, from, place, report, |key| self.source_outside_chain(key));
+        self.chain_tracker = tracker;
     }
 
     /// Returns the link of the fastest holder of `key` in this zone, or else of the server that would download it.
@@ -136,8 +134,7 @@ impl Cluster {
     fn chain_candidates(&self) -> impl Iterator<Item = (NodeId, Option<u32>)> {
         self.zones.view.coordinators.iter().filter_map(|&node| {
             let report = if node == self.own { &self.zone_report } else { self.zones.zone_report_of(node)? };
-            let is_alike = report.supports_chains.0 && self.is_workstation(node) == self.config.is_workstation;
-            is_alike.then_some((node, report.interface_speed))
+            report.supports_chains.0.then_some((node, report.interface_speed))
         })
     }
 }

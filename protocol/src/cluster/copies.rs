@@ -73,9 +73,8 @@ impl Cluster {
                 node,
                 load: status.load,
                 free_space: status.free_space,
-                // The copy of a draining node or a workstation does not count, because it can disappear at any time.
-                has_copy: self.can_rely_on_copies_of(node)
-                    && self.replicas.peer_probably_has_key(node, key.short_hash()),
+                // The copy of a draining node does not count, because it can disappear at any time.
+                has_copy: !status.draining && self.replicas.peer_probably_has_key(node, key.short_hash()),
                 accepts_copy: !status.draining
                     && !self.config.is_workstation
                     && !self.is_workstation(node)

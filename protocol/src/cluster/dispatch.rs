@@ -193,12 +193,13 @@ const fn may_come_from_untrusted_peer(message: &Message) -> bool {
         | Message::UrlLeaseResponse(..) => true,
         // So do relay chains. A download obeys only its own tracker, and only a limited number of times.
         Message::ChainReport(_) | Message::ChainPlan(_) | Message::SurveyPing(_) => true,
-        // This node only coordinates these for others. It revalidates its own files upstream, and takes no replicas.
-        Message::FreshnessQuery(..) | Message::Freshness(..) | Message::Revalidated(..) | Message::RequestCounts(_) => {
-            true
-        }
-        // These responses count only if this node has sent the request.
-        Message::Copied(..) | Message::Purged(..) => true,
+        // A workstation revalidates its files upstream, and requests neither replicas nor purges.
+        Message::FreshnessQuery(..)
+        | Message::Freshness(..)
+        | Message::Revalidated(..)
+        | Message::RequestCounts(_)
+        | Message::Copied(..)
+        | Message::Purged(..) => false,
         // These messages would let a peer remove or add files, delay downloads, or choose what is prefetched.
         Message::Purge(_)
         | Message::Copy(..)

@@ -1,9 +1,9 @@
 //! Finds out whether a peer is up, if that peer or this node is a workstation. Servers watch each other with SWIM.
 //!
 //! SWIM probes all the time, which would keep idle workstations awake, and it needs minutes to notice that a whole
-//! classroom has lost power. Instead, a node pings these peers when it is about to download, and waits briefly for their
-//! responses. All nodes that download at the same time get responses from the same peers, so they agree on the
-//! coordinators.
+//! classroom has lost power. Instead, a workstation pings its peers when it is about to download, and waits briefly for
+//! their responses. All workstations that download at the same time get responses from the same peers, so they agree on
+//! the coordinators. A server waits for no workstation, and drops one that has lost its connection.
 //!
 //! A node trusts no report that such a peer is down. It also keeps no record of a silent peer's death, so that
 //! the peer is a member again as soon as it reconnects.
@@ -86,7 +86,7 @@ impl Cluster {
     }
 
     fn presence_wait_max(&self) -> Duration {
-        if self.site_has_workstations() {
+        if self.config.is_workstation {
             (2 * FIRST_PING_TIMEOUT).max(self.longest_lease_timeout()) + TIMER_LAG_ALLOWANCE
         } else {
             Duration::ZERO
@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     pub(super) fn check_quiet_peers(&mut self) {
-        if self.site_has_workstations() && self.now >= self.presence.next_scan_at {
+        if self.config.is_workstation && self.now >= self.presence.next_scan_at {
             self.presence.next_scan_at = self.now + QUIET_PEER_SCAN_INTERVAL_MIN;
             self.unprobed_peers().into_iter().for_each(|it| self.check_peer_if_quiet(it));
         }

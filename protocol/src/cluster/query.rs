@@ -77,8 +77,8 @@ impl Cluster {
     ///
     /// The result is only a hint. A peer may have evicted the object, and about 2 in 10,000 lookups are false
     /// positives. Peers that are dead, disconnected or known to have sent corrupt data are excluded. If all listed
-    /// peers fail, send [`super::Input::RequestLease`] with the last failed peer as `broken`. In a site with
-    /// workstations, peers that have been quiet for some seconds are excluded too, until a lease request has pinged them.
+    /// peers fail, send [`super::Input::RequestLease`] with the last failed peer as `broken`. A workstation
+    /// also excludes the peers that have been quiet for some seconds, until a lease request has pinged them.
     pub fn plan_download_from_peers(&self, key: Key) -> PeerDownloadPlan {
         let holders =
             self.replicas.peers_probably_with_key(key.short_hash()).filter(|peer| self.is_live_and_connected(*peer));
@@ -96,8 +96,7 @@ impl Cluster {
             self.replication.local_request_counters().amount(self.now, &key) >= REQUESTS_FOR_LOCAL_COPY_MIN;
         // Cache the object locally if it is popular here, or if only one peer has it. That peer can evict the object or
         // leave at any time. A workstation keeps everything, because most of its peers can be off.
-        let reliable_sources = sources.iter().filter(|source| !self.is_workstation(source.peer)).count();
-        let keep = is_popular || reliable_sources < 2 || self.config.is_workstation;
+        let keep = is_popular || sources.len() < 2 || self.config.is_workstation;
         PeerDownloadPlan { sources, far_sources, keep }
     }
 
@@ -119,8 +118,7 @@ impl Cluster {
         self.inventory.contains_hash(key.short_hash())
     }
 
-    /// Returns how many other live nodes probably have `key`. Draining nodes do not count, and on a server neither do
-    /// workstations.
+    /// Returns how many other live nodes probably have `key`. Draining nodes do not count.
     pub fn peer_copy_count(&self, key: Key) -> usize {
         self.reliable_peers_with_object(key).count()
     }
@@ -153,7 +151,7 @@ impl Cluster {
         self.replicas
             .peers_probably_with_key(key.short_hash())
             .filter(|peer| self.is_live_member(*peer))
-            .filter(|peer| self.can_rely_on_copies_of(*peer))
+            .filter(|peer| self.statuses.get(*peer).is_some_and(|status| !status.draining))
     }
 
     /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`

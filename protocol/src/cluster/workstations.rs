@@ -32,13 +32,6 @@ impl Cluster {
         !self.config.is_workstation && !self.may_be_workstation(peer)
     }
 
-    /// Returns whether this node can count on the copies that `peer` has. A server must keep its own copy of a file
-    /// that only workstations have, because they may all be off when the file is next needed.
-    pub(super) fn can_rely_on_copies_of(&self, peer: NodeId) -> bool {
-        let is_staying = self.statuses.get(peer).is_some_and(|status| !status.draining);
-        is_staying && (self.config.is_workstation || !self.is_workstation(peer))
-    }
-
     pub(super) fn load_as_download_source(&self, peer: NodeId) -> u8 {
         if self.has_busy_link(peer) {
             return u8::MAX;
@@ -61,7 +54,7 @@ impl Cluster {
         self.config.is_workstation.then(|| coordinator_for_key(key, servers))?
     }
 
-    /// Returns the source for a download that needs no lease, in a site with workstations.
+    /// Returns the source for a download that needs no lease, if this node is a workstation.
     pub(super) fn route_without_lease(&self, key: Key, details: LeaseRequestDetails) -> Option<DownloadRoute> {
         if let Some(server) = self.delegated_server(key)
             && details.can_delegate
@@ -70,7 +63,7 @@ impl Cluster {
         }
         // The caller has not tried the peers that have the file only under its URL, if they had not been pinged yet.
         let alias = details.alias?;
-        if !self.site_has_workstations() {
+        if !self.config.is_workstation {
             return None;
         }
         let first_source = |key| self.plan_download_from_peers(key).sources.first().map(|source| source.peer);
@@ -81,10 +74,10 @@ impl Cluster {
         Some(DownloadRoute::RunningDownload { peer, key: alias })
     }
 
-    /// Returns a peer of this zone to read `key` from now that `broken` has failed, in a site with workstations. The
-    /// caller has not tried the peers that had not been pinged yet.
+    /// Returns a peer of this zone to read `key` from now that `broken` has failed, if this node is a workstation.
+    /// The caller has not tried the peers that had not been pinged yet.
     pub(super) fn find_replacement_source(&self, key: Key, broken: NodeId) -> Option<NodeId> {
-        let sources = self.site_has_workstations().then(|| self.plan_download_from_peers(key).sources)?;
+        let sources = self.config.is_workstation.then(|| self.plan_download_from_peers(key).sources)?;
         let is_promising = |peer: &NodeId| *peer != broken && !self.health.is_unreliable_or_busy(self.now, *peer);
         sources.into_iter().map(|source| source.peer).find(is_promising)
     }

@@ -99,24 +99,11 @@ impl Membership {
 
     /// Responds to a packet from an unprobed peer, and ignores its gossip. Returns `None` if the packet is malformed.
     pub(super) fn handle_unprobed_packet(&mut self, packet: &[u8]) -> Option<Vec<MembershipEvent>> {
-        let Header { src, dst, message, .. } = PacketCodec.decode_header(packet).ok()?;
+        let Header { src, message, .. } = PacketCodec.decode_header(packet).ok()?;
         self.record_unprobed_alive(src);
         match message {
             Message::Ping(number) => self.send_without_gossip(src, Message::Ack(number)),
             Message::Announce => self.send_without_gossip(src, Message::Feed),
-            // A server of a version without workstations probes through them, and can declare them dead.
-            Message::PingReq { target, probe_number } => {
-                self.send_without_gossip(target, Message::IndirectPing { origin: src, probe_number })
-            }
-            Message::IndirectPing { origin, probe_number } => {
-                self.send_without_gossip(src, Message::IndirectAck { target: origin, probe_number })
-            }
-            Message::IndirectAck { target, probe_number } => {
-                self.send_without_gossip(target, Message::ForwardedAck { origin: src, probe_number })
-            }
-            Message::TurnUndead if dst == *self.own_swim_identity() => {
-                let _ = self.foca.apply_many(core::iter::once(Member::down(dst)), false, &mut self.runtime);
-            }
             _ => {}
         }
         Some(self.take_events())

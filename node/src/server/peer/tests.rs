@@ -488,17 +488,6 @@ async fn interrupted_download_is_reported_to_the_peer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn workstation_does_not_keep_a_server_waiting_for_a_download_that_never_starts() {
-    let dir = tempfile::tempdir().unwrap();
-    let limit = Duration::from_secs(1);
-    let node = TestNode::with_limits(&dir, TransferLimits { server_wait: Some(limit), ..TransferLimits::default() });
-    let _announcement = node.downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
-    let request =
-        node.send_request(object_request(PACKAGE_URL), async |reply| matches!(reply, Ok(PeerResponse::NotHere)));
-    assert_eq!(timeout(2 * limit, request).await, Ok((true, TransferOutcome::NotHere)));
-}
-
-#[tokio::test(start_paused = true)]
 async fn peer_request_waits_for_a_download_that_is_about_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::new(&dir);
