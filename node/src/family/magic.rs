@@ -54,7 +54,7 @@ impl AmbiguousFile {
         let name = url_path.name.to_ascii_lowercase();
         match name.rsplit_once('.')?.1 {
             "db" | "files" if !url_path.dirs().any(is_architecture_name) => Some(Self::PackageDatabase),
-            "asc" | "gpg" | "pgp" if !classify_url(url).class.is_repository_content() => {
+            "asc" | "gpg" | "pgp" | "pub" | "key" if !classify_url(url).class.is_repository_content() => {
                 Some(Self::PublicKeyOrSignature)
             }
             _ => None,
@@ -72,7 +72,7 @@ impl AmbiguousFile {
             }
             Self::PublicKeyOrSignature => {
                 let text = String::from_utf8_lossy(first_bytes);
-                let label = text.split_once("-----BEGIN PGP ").map_or("", |(_, label)| label);
+                let label = text.split_once("-----BEGIN ").map_or("", |(_, label)| label.trim_start_matches("PGP "));
                 // These are the tags of a signature packet and of a public key packet, in the old and the new format.
                 let is_binary = matches!(first_bytes.first(), Some(0x88..=0x8a | 0xc2 | 0x98..=0x9a | 0xc6));
                 is_binary || label.starts_with("PUBLIC KEY") || label.starts_with("SIGNATURE")
@@ -179,6 +179,8 @@ mod tests {
             ("/notes.asc", b"Salaries", Some(false)),
             ("/key.ASC", b"-----BEGIN PGP PRIVATE KEY BLOCK-----", Some(false)),
             ("/key.asc", b"pub 4096R\n\n-----BEGIN PGP PUBLIC KEY BLOCK-----", Some(true)),
+            ("/server.key", b"-----BEGIN PRIVATE KEY-----", Some(false)),
+            ("/lab.rsa.pub", b"-----BEGIN PUBLIC KEY-----", Some(true)),
             ("/key.gpg", b"\x99\x02\x0d\x04", Some(true)),
             ("/key.gpg", b"\x95\x07\x18\x04", Some(false)),
             ("/dists/stable/Release.gpg", b"", None),

@@ -138,9 +138,13 @@ impl UpstreamBody {
 
     /// Creates a body from `chunks`, which fails as truncated if they end before the `Content-Length` in `headers`.
     pub fn assembled(chunks: mpsc::Receiver<Bytes>, headers: &HeaderMap, host: &str) -> Self {
+        Self::from_memory(BodySource::Assembled(chunks), headers, host)
+    }
+
+    pub(super) fn from_memory(source: BodySource, headers: &HeaderMap, host: &str) -> Self {
         let unlimited = Arc::new(RateLimiter::new(None));
         let stall_timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.stall;
-        Self::new(BodySource::Assembled(chunks), headers, Vec::new(), host.into(), unlimited, stall_timeout)
+        Self::new(source, headers, Vec::new(), host.into(), unlimited, stall_timeout)
     }
 
     /// Returns whether the bytes are [assembled](Self::assembled), and so do not measure upstream's traffic.

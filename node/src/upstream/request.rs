@@ -4,11 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED};
 use http::{HeaderMap, Method, StatusCode};
 use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 
-use super::body::UpstreamBody;
+use super::body::{BodySource, UpstreamBody};
 use super::connections::next_hop::NextHop;
 use super::connections::parent;
 use super::connections::pool::PoolRoute;
@@ -115,6 +117,19 @@ pub struct UpstreamResponse {
     /// The final URL, after redirects.
     pub url: Url,
     pub via: NextHop,
+}
+
+impl UpstreamResponse {
+    /// Replaces the body, and the headers that describe it. A small body is read first, which keeps its connection.
+    pub(super) async fn replace_body(&mut self, bytes: Bytes) {
+        const DISCARDED_BYTES_MAX: usize = 64 << 10;
+        let _ = self.body.read_up_to(DISCARDED_BYTES_MAX).await;
+        for name in [CONTENT_ENCODING, CONTENT_RANGE, ETAG, LAST_MODIFIED] {
+            self.headers.remove(name);
+        }
+        self.headers.insert(CONTENT_LENGTH, bytes.len().into());
+        self.body = UpstreamBody::from_memory(BodySource::Buffered(bytes), &self.headers, self.url.host());
+    }
 }
 
 /// Whose request the node sends. Only its own requests wait for the limiter of their host. Any other stands for one

@@ -1,6 +1,8 @@
 //! Decides whether a request may reach its host, and by which route: directly, through the parent proxy, or through
 //! another server. A request is admitted once, and its facts then accompany all upstream requests that it causes.
 
+mod internal;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -11,7 +13,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::connections::destination::{self, HostSyntax, ListenAddress};
-use super::connections::next_hop::NextHop;
 use super::connections::parent;
 use super::connections::resolve::HostResolver;
 use super::limits::requester::{Requester, UnadmittedRequester};
@@ -22,9 +23,7 @@ use crate::config::{self, ClientNetwork, ParentProxy, ThroughPeers};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::net;
-use crate::rules::access::{
-    AccessRequest, AccessRules, Admitted, Content, InternalReach, MissingRestriction, Route, Step,
-};
+use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, MissingRestriction, Route, Step};
 use crate::telemetry::status::Health;
 
 /// The start of the name under which a parent proxy is recorded as up or down.
@@ -106,14 +105,9 @@ impl Routes {
         }
         self.check_proxy_login(&access, host)?;
         let reach = self.access_rules.reach_of_tunnel(host);
-        if self.parent_proxy_for(host).is_some() {
-            return self.check_request_to_parent(host, 443, reach);
-        }
-        // The client takes a late response for a failed node, and the tunnel itself is checked again.
-        const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-        let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, self.resolved_addresses(host)).await.unwrap_or_default();
-        let verdicts = addresses.into_iter().map(|ip| self.check_reach(host, SocketAddr::new(ip, 443), reach));
-        verdicts.reduce(Result::or).unwrap_or(Ok(())).map_err(Fault::forbidden)
+        self.look_up_internal_name(host, reach).await;
+        self.check_request_to_parent(host, 443, reach)?;
+        self.check_name(host, 443, reach)
     }
 
     /// Admits a request of this node or of its own client.
@@ -206,58 +200,6 @@ impl Routes {
         } else {
             self.access_rules.decide(Step::ConnectDirectly)
         }
-    }
-
-    /// Returns why a request with this `reach` must not be sent to `address`.
-    pub(super) fn check_reach(&self, host: &str, address: SocketAddr, reach: InternalReach) -> Result<(), String> {
-        // Most requests are for repository files, and need no list of this machine's addresses.
-        if reach == InternalReach::Everywhere {
-            return Ok(());
-        }
-        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        if !is_internal(address.ip()) {
-            return Ok(());
-        }
-        let verdict = self.access_rules.decide(Step::SendToInternalAddress { host, address, reach });
-        verdict.inspect_err(|reason| self.refusals.record(host, reason))
-    }
-
-    /// Returns the address of the server that has responded on `hop`, if it is known to be internal.
-    pub(super) fn internal_server(url: &Url, hop: &NextHop) -> Option<SocketAddr> {
-        let address = match (hop, destination::classify_host(url.host())) {
-            (NextHop::Peer(_), _) => return None,
-            (NextHop::Direct(address), _) => *address,
-            (_, HostSyntax::Address(ip)) => SocketAddr::new(ip, url.port()),
-            _ => return None,
-        };
-        Some(address).filter(|address| is_internal(address.ip()))
-    }
-
-    /// Checks that a request with this `reach` can use a connection that another request has opened.
-    pub(super) fn check_open_connection(&self, host: &str, hop: &NextHop, reach: InternalReach) -> Result<(), Fault> {
-        let NextHop::Direct(address) = hop else { return Ok(()) };
-        self.check_reach(host, *address, reach).map_err(Fault::forbidden)
-    }
-
-    /// Checks a request for `host` if it goes to the parent proxy. That proxy resolves names itself, so only an address in
-    /// the URL can be recognised as internal.
-    pub(super) fn check_request_to_parent(&self, host: &str, port: u16, reach: InternalReach) -> Result<(), Fault> {
-        if self.parent_proxy_for(host).is_none() {
-            return Ok(());
-        }
-        // All destinations share the connections to the parent proxy, so a check when connecting is not enough.
-        self.check_host_allowed(host, port)?;
-        let HostSyntax::Address(ip) = destination::classify_host(host) else { return Ok(()) };
-        self.check_reach(host, SocketAddr::new(ip, port), reach).map_err(Fault::forbidden)
-    }
-
-    /// Checks that `request` is entitled to the parent proxy's login, if a request for `host` needs one.
-    pub(super) fn check_proxy_login(&self, request: &AccessRequest, host: &str) -> Result<(), Fault> {
-        if self.parent_proxy_for(host).is_none_or(|parent| parent.credentials.is_none()) {
-            return Ok(());
-        }
-        let verdict = self.access_rules.decide(Step::UseProxyLogin { request, host });
-        verdict.inspect_err(|reason| self.refusals.record(host, reason)).map_err(Fault::forbidden)
     }
 
     fn check_address_allowed(&self, address: SocketAddr) -> Result<(), &'static str> {
@@ -392,11 +334,6 @@ impl Routes {
     pub(super) fn remove_blocked_hop(&self, host: &str, port: u16) {
         self.blocked.lock().remove(&self.first_hop_name(host, port));
     }
-}
-
-fn is_internal(address: IpAddr) -> bool {
-    let own_addresses: Vec<IpAddr> = net::interface_networks().iter().map(|network| network.addr()).collect();
-    destination::is_internal_address(address.to_canonical(), &own_addresses)
 }
 
 /// Explains why an address is blocked and, if possible, how to allow it.

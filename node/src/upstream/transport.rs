@@ -6,9 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt, ready};
-use http::header::{
-    CONTENT_ENCODING, CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING,
-};
+use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use imirror_protocol::download::timeouts::NEW_CONNECTION;
 use parking_lot::Mutex;
@@ -112,7 +110,7 @@ impl HttpTransport {
 
     /// Sends a request without waiting for the limiter of its host.
     pub(super) async fn send(&self, request: Request, sender: Sender) -> Result<UpstreamResponse, Fault> {
-        let (request, body) = self.prepare(request, sender)?;
+        let (request, body) = self.prepare(request, sender).await?;
         let exchange = self.exchange(&request, body).await?;
         self.validate(request, exchange).await
     }
@@ -127,7 +125,7 @@ impl HttpTransport {
         request: Request,
         credentials: &Credentials,
     ) -> Result<UpstreamResponse, Fault> {
-        let (mut request, _) = self.prepare(request, Sender::Client)?;
+        let (mut request, _) = self.prepare(request, Sender::Client).await?;
         if request.access.facts().route != Route::Private || !request.url.is_https() {
             return Err(Fault::internal("a login is only for HTTPS requests on the private route"));
         }
@@ -141,7 +139,7 @@ impl HttpTransport {
     }
 
     /// Checks that `request` may be sent, and builds its head. Returns its body separately.
-    pub(super) fn prepare(
+    pub(super) async fn prepare(
         &self,
         mut request: Request,
         sender: Sender,
@@ -155,6 +153,9 @@ impl HttpTransport {
         let parent = self.routes.parent_proxy_for(url.host());
         let forwarding_parent = if url.is_https() { None } else { parent };
         let reach = self.routes.access_rules().reach_of_request(&access, &method, &url, body.is_some());
+        if parent.is_some() {
+            self.routes.look_up_internal_name(url.host(), reach).await;
+        }
         self.routes.check_request_to_parent(url.host(), url.port(), reach)?;
         self.routes.check_proxy_login(access.facts(), url.host())?;
 
@@ -228,23 +229,10 @@ impl HttpTransport {
         strip_hop_by_hop(&mut headers);
         headers.remove(ERROR_FROM_HOST);
         let mut response = UpstreamResponse { status, headers, body, url: request.url, via: hop };
-        if request.head.method() == Method::GET && status.is_success() {
-            self.check_internal_file(&request.access, &mut response).await?;
+        if request.head.method() == Method::GET {
+            self.routes.withhold_other_content(&request.access, request.reach, &mut response).boxed().await?;
         }
         Ok(response)
-    }
-
-    /// Refuses a file from an internal address that only has the name of a repository file, such as `users.db`.
-    async fn check_internal_file(&self, access: &Admitted, response: &mut UpstreamResponse) -> Result<(), Fault> {
-        let url = &response.url;
-        let Some(kind) = self.routes.access_rules().required_internal_file(access, url) else { return Ok(()) };
-        let Some(server) = Routes::internal_server(url, &response.via) else { return Ok(()) };
-        // A range or a content coding would let the client choose the first bytes.
-        let is_plain_file = response.status == StatusCode::OK && !response.headers.contains_key(CONTENT_ENCODING);
-        if is_plain_file && kind.can_start_with(&response.body.peek_first_chunk().await?) {
-            return Ok(());
-        }
-        self.routes.check_reach(url.host(), server, InternalReach::Nowhere).map_err(Fault::forbidden)
     }
 
     /// Sends an idempotent request without a body on a connection of its own. `ticket` is the request's place in the
@@ -544,6 +532,7 @@ impl HttpTransport {
                 .boxed()
         };
         let Some(parent) = self.routes.parent_proxy_for(host) else { return open().await };
+        self.routes.look_up_internal_name(host, reach).await;
         let (Connection { stream, hop }, ticket) =
             self.parent_limit.run(parent, host, requester, timeout, open, |_| false).await?;
         Ok(Connection { stream: stream.with_parent_ticket(ticket), hop })

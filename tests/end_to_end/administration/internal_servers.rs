@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::process::Command;
 
 use imirror_tests::netns::with_loopback_only;
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::run_command;
 
@@ -67,5 +67,49 @@ fn internal_server_gets_only_requests_for_repository_files_until_it_is_allowed()
         intranet.put("/storage/1", Page::new(PACKAGE.to_vec()));
         assert_eq!(node.get(&intranet.url("/pool/c_1_all.deb")).body, PACKAGE);
         assert_eq!(Node::start(&[intranet.address()], "").get(&intranet.url("/salaries")).status, 200);
+    });
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn internal_web_page_is_withheld_even_under_the_name_of_a_package() {
+    with_loopback_only(|| {
+        let wiki = start_server("10.30.0.2");
+        let node = Node::start(&[], "");
+        let labelled = |body: &[u8]| Page::new(body.to_vec()).with_header("Content-Type: text/html");
+        wiki.put("/", labelled(b"<!DOCTYPE html><p>For staff only"));
+        wiki.put("/a.rpm", redirect_to(wiki.url("/")));
+        wiki.put("/wiki/Release", wiki.page("/"));
+        wiki.put("/b.rpm", wiki.page("/").with_status(404));
+        for (path, status) in [("/a.rpm", 403), ("/wiki/Release", 403), ("/b.rpm", 404)] {
+            for headers in [&[][..], &["Range: bytes=5-", "Cookie: a=b"]] {
+                let response = node.get_with_headers(&wiki.url(path), headers);
+                assert!(!String::from_utf8_lossy(&response.body).contains("staff"), "{path} {headers:?}");
+                assert!(!headers.is_empty() || response.status == status, "{path}: {}", response.status);
+            }
+        }
+        wiki.put("/pool/b_1_all.deb", labelled(PACKAGE));
+        assert_eq!(node.get(&wiki.url("/pool/b_1_all.deb")).body, PACKAGE);
+    });
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn internal_host_is_recognised_by_any_of_its_addresses_and_behind_a_parent_proxy() {
+    with_loopback_only(|| {
+        let parent = Origin::start();
+        parent.set_handler(|_| Page::new(PACKAGE.to_vec()));
+        let hosts = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&hosts, "203.0.113.2 wiki.example.org\n10.30.0.2 wiki.example.org\n").unwrap();
+        for config in [String::new(), format!("proxy = '{}'", parent.address())] {
+            let mut node = Node::new(reserve_loopback_port(), &[], &config).with_hosts_file(hosts.path());
+            node.run();
+            for (method, target) in [("GET", "http://wiki.example.org/salaries"), ("CONNECT", "wiki.example.org:443")] {
+                let response = node.request(method, target, &node.address(), &[]);
+                let text = String::from_utf8(response.body).unwrap();
+                assert!(response.status == 403 && text.contains("\"10.30.0.2:"), "{config} {target}: {text}");
+            }
+        }
+        assert!(parent.all_requests().is_empty());
     });
 }

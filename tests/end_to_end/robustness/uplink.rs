@@ -298,7 +298,12 @@ fn wrong_or_missing_parent_proxy_password_gets_502_with_an_explanation() {
 #[test]
 fn proxy_login_is_only_for_repositories_and_listed_hosts() {
     let parent = Origin::start();
-    parent.set_handler(|_| Page::new(b"!<arch>\n".to_vec()));
+    parent.set_handler(|request| {
+        if request.path.ends_with("/b_1_all.deb") {
+            return Page::new(b"<html>Chat".to_vec()).with_header("Content-Type: text/html");
+        }
+        Page::new(b"!<arch>\n".to_vec())
+    });
     let proxy = format!("proxy = 'lab:secret@{}'\n", parent.address());
     let node = Node::start(&[], &proxy);
     for (method, target) in [
@@ -313,6 +318,7 @@ fn proxy_login_is_only_for_repositories_and_listed_hosts() {
     }
     assert!(parent.all_requests().is_empty());
     assert_eq!(node.get("http://example.org/a_1_all.deb").status, 200);
+    assert_eq!(node.get("http://example.org/b_1_all.deb").status, 403, "a redirect can lead to any page");
 
     let node = Node::start(&[], &format!("{proxy}[clients]\nconnect_hosts = ['example.org']"));
     assert_eq!(["org", "net"].map(|domain| node.get(&format!("http://example.{domain}/chat")).status), [200, 403]);

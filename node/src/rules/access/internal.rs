@@ -5,32 +5,36 @@
 
 use std::net::IpAddr;
 
-use http::Method;
+use http::header::CONTENT_ENCODING;
+use http::{HeaderMap, Method, StatusCode};
 
 use super::{AccessRules, Admitted, Route, is_private_address, normalise};
+use crate::config::ClientNetwork;
 use crate::content::{Url, is_same_origin};
-use crate::family::{AmbiguousFile, ContentClass, Family, RegistryPath, classify_url};
+use crate::family::{AmbiguousFile, ContentClass, Family, RegistryPath, classify_url, first_bytes_match_file_type};
 use crate::rules::build_files::may_leave_its_directory;
+use crate::rules::packages::has_html_content_type;
 use crate::telemetry::text::matches_wildcard_pattern;
 
-/// Patterns for the names of repository files that no family recognises, in lower case and separated by spaces. Unlike
-/// those in `content.rs`, they must not match backups, private keys or web pages.
-const NAME_PATTERNS: &str = "*rpm-gpg-key* gpg-key* *.asc *.gpg *.pgp *.rsa.pub gpg gpgkey release.key public.key \
-                             *.repo *.sources repoindex.xml metalink mirrorlist mirror.list mirrors.txt mirrors.lst \
+/// Patterns for the names of repository files that no family recognises, in lower case and separated by spaces. A name
+/// that also suits a backup or a private key must be an [`AmbiguousFile`].
+const NAME_PATTERNS: &str = "*rpm-gpg-key* gpg-key* *.asc *.gpg *.pgp *.pub *.key gpg gpgkey pubkey gpg_key_content \
+                             *.repo *.sources repoindex.xml metalink metalink.xml mirrorlist mirrorlist.* mirror.list \
+                             mirrors.txt mirrors.lst meta-release* *_changelog contents-*.gz \
                              summary.idx summary.idx.sig summary.sig *.commitmeta *.flatpakref *.flatpakrepo \
-                             *.conda repodata.json* *.snap";
+                             *.conda *repodata.json* *.snap";
 
 /// The same for whole paths.
 const PATH_PATTERNS: &str = "/v2/ /-/health */repo/config */repo/summary */repo/refs/heads/* */summaries/*.gz \
                              */delta-indexes/*.index */deltas/*/superblock */@v/*.zip */@v/*.mod */@v/*.info \
                              */linux-*/*-*.tar.bz2 */noarch/*-*.tar.bz2 */packages/*-*.tar.gz */simple/*/*-*.tar.gz \
-                             */+f/*-*.tar.gz";
+                             */+f/*-*.tar.gz */@v/list */dist-upgrader-all/* */api/gpg/key/public";
 
 /// The query parameters of mirror lists and registries. With any other, a web application could select a page.
-const QUERY_PARAMETERS: &str = "repo arch release infra content protocol country countme ns";
+const QUERY_PARAMETERS: &str = "repo arch release infra content protocol country countme cookies ns n last";
 
-/// Some storage servers move the first two of a SHA-256 digest's 64 digits into the directory.
-const DIGEST_DIGITS_MIN: usize = 62;
+/// Some storage servers name a file by its SHA-1.
+const DIGEST_DIGITS_MIN: usize = 40;
 
 /// The internal addresses that one upstream request can reach without an entry in `[upstream] allow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +54,33 @@ pub enum Referral {
     TokenService,
     /// A Python index page on the same server links to the file.
     IndexPage,
+    /// The server has failed, and the node tests whether it has recovered. No client receives the response.
+    Outage,
+}
+
+/// What the body of a response must be in order to count as a repository file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ContentTest {
+    /// No body counts, and package managers need only the status.
+    ErrorPage,
+    /// The body is labelled as HTML, which mirrors also do by mistake.
+    NoWebPage,
+    /// The name is also common for private files.
+    NoPrivateFile,
+}
+
+impl ContentTest {
+    pub fn accepts(self, url: &Url, status: StatusCode, headers: &HeaderMap, first_bytes: &[u8]) -> bool {
+        // A range or a content coding would let the client choose the first bytes.
+        if status != StatusCode::OK || headers.contains_key(CONTENT_ENCODING) {
+            return false;
+        }
+        match (self, AmbiguousFile::of_url(url)) {
+            (Self::ErrorPage, _) => false,
+            (_, Some(kind)) => kind.can_start_with(first_bytes),
+            (_, None) => first_bytes_match_file_type(url, first_bytes),
+        }
+    }
 }
 
 impl AccessRules {
@@ -75,8 +106,9 @@ impl AccessRules {
                     server.is_some_and(is_private_address) && self.is_in_named_repository(from);
                 is_from_named_repository || is_named_by_digest(url)
             }
-            Some(Referral::TokenService) => matches!(name, "token" | "auth"),
+            Some(Referral::TokenService) => is_token_service(url),
             Some(Referral::IndexPage) => name.ends_with(".tar.gz") || name.ends_with(".zip"),
+            Some(Referral::Outage) => true,
             None => false,
         };
         if is_expected {
@@ -88,12 +120,38 @@ impl AccessRules {
         }
     }
 
-    /// Returns the kind of file that an internal address must send, if `url` alone does not show a repository file.
-    pub fn required_internal_file(&self, admitted: &Admitted, url: &Url) -> Option<AmbiguousFile> {
-        if admitted.facts().route == Route::Private || self.is_in_named_repository(url) {
-            return None;
-        }
-        AmbiguousFile::of_url(url)
+    /// Returns the test for the body of a response to a GET request, if that body may be no repository file.
+    pub fn content_test(
+        &self,
+        admitted: &Admitted,
+        url: &Url,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> Option<ContentTest> {
+        let test = if status.is_client_error() || status.is_server_error() {
+            // Container tools read the reason from a registry's errors.
+            RegistryPath::parse(url.path()).is_none().then_some(ContentTest::ErrorPage)
+        } else if !status.is_success() {
+            None
+        } else if has_html_content_type(headers) && !is_python_project_page(url) {
+            Some(ContentTest::NoWebPage)
+        } else {
+            AmbiguousFile::of_url(url).map(|_| ContentTest::NoPrivateFile)
+        };
+        let is_exempt = || {
+            matches!(admitted.facts().route, Route::Private | Route::NamedRepository | Route::Probe)
+                || matches!(admitted.referral(), Some(Referral::Outage))
+                || self.is_in_named_repository(url)
+        };
+        test.filter(|_| !is_exempt())
+    }
+
+    /// Returns whether `address` is this machine's own, or is in a network of its clients. A campus can have public
+    /// addresses, but an entry that admits most of the internet is not a campus.
+    pub fn is_in_own_network(&self, address: IpAddr) -> bool {
+        const CAMPUS_PREFIX_BITS_MIN: u8 = 8;
+        let is_campus = |network: &ClientNetwork| matches!(network, ClientNetwork::Net(net) if net.prefix_len() >= CAMPUS_PREFIX_BITS_MIN && net.contains(&address));
+        self.clients.allow.iter().any(is_campus) || ClientNetwork::DirectlyConnected.contains(address)
     }
 
     /// Returns the reach of a client's tunnel to `host`. A wildcard in `[clients] connect_hosts` opens no internal host.
@@ -114,8 +172,8 @@ impl AccessRules {
 fn is_repository_file(url: &Url) -> bool {
     let name = file_name(url).to_ascii_lowercase();
     let classified = classify_url(url);
-    // A server can decode the slash, and then serve a file with another name.
-    if name.contains("%2f") || name.contains("%5c") || name.contains('\\') {
+    // A server can decode the slash or ignore what follows a semicolon, and then serve a file with another name.
+    if name.contains("%2f") || name.contains("%5c") || name.contains(['\\', ';']) {
         return false;
     }
     if may_leave_its_directory(url) {
@@ -137,6 +195,12 @@ fn is_repository_file(url: &Url) -> bool {
         || matches(PATH_PATTERNS, url.path())
 }
 
+/// The node sends a field of the response to the registry, which any client can run. Other URLs must not qualify.
+fn is_token_service(url: &Url) -> bool {
+    let name = url.path().trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    matches!(name, "token" | "auth" | "authenticate") && !may_leave_its_directory(url)
+}
+
 fn is_python_project_page(url: &Url) -> bool {
     let mut segments = url.path().trim_end_matches('/').rsplit('/');
     let is_page = url.path().ends_with('/') || !file_name(url).contains('.');
@@ -145,7 +209,7 @@ fn is_python_project_page(url: &Url) -> bool {
 
 /// Returns whether `url` has the form under which registries keep a layer on a separate storage server.
 fn is_named_by_digest(url: &Url) -> bool {
-    let name = url.path().trim_end_matches("/data").rsplit('/').next().unwrap_or_default();
+    let name = url.path().trim_end_matches("/data").rsplit(['/', ':', '-']).next().unwrap_or_default();
     let is_digest = name.len() >= DIGEST_DIGITS_MIN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_digest && !may_leave_its_directory(url)
 }

@@ -126,7 +126,7 @@ fn only_repository_files_are_requested_from_an_internal_address() {
     let permitted = "/pool/a_1_all.deb /dists/a/InRelease /a/repodata/repomd.xml?countme=1 /a/../b/a-1-1.noarch.rpm \
                      /RPM-GPG-KEY-lab /metalink?repo=a /v2/lab/image/manifests/1 /simple/a/ /packages/a-1.tar.gz \
                      /linux-64/a-1-0.conda /lab /lab/page.html?a";
-    let refused = "/ /salaries /backup.tar.gz /server.pem /server.key /changelog /labs/page.html /lab/../page.html \
+    let refused = "/ /salaries /backup.tar.gz /server.pem /salaries;a.rpm /changelog /labs/page.html /lab/../page.html \
                    /index.php/a_1_all.deb?title=Salaries /?release=1&arch=1&repo=1 /simple/../salaries/ \
                    /repodata/..%2Fsalaries /RPM-GPG-KEY/salaries /simple/a/b/ /token";
     for (paths, expected) in [(permitted, InternalReach::Everywhere), (refused, InternalReach::Nowhere)] {
@@ -156,6 +156,14 @@ fn referral_opens_only_its_own_server_or_a_url_of_the_expected_form() {
         (Referral::IndexPage, "/salaries", Nowhere),
     ] {
         assert_eq!(reach(&rules, Method::GET, path, Some(referral)), expected, "{path}");
+    }
+}
+
+#[test]
+fn network_of_the_clients_is_internal_unless_it_is_the_internet() {
+    for (network, expected) in [("198.51.100.0/24", true), ("0.0.0.0/0", false), ("private", false)] {
+        let rules = rules(&format!("clients.allow = ['{network}']")).unwrap();
+        assert_eq!(rules.is_in_own_network([198, 51, 100, 2].into()), expected, "{network}");
     }
 }
 

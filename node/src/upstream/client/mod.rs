@@ -7,6 +7,7 @@ mod repetition;
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use http::header::LOCATION;
 use imirror_protocol::NodeId;
 
@@ -202,7 +203,7 @@ impl UpstreamClient {
     }
 
     async fn send_once(&self, request: Request, sender: Sender) -> Result<UpstreamResponse, Fault> {
-        let (request, body) = self.transport.prepare(request, sender)?;
+        let (request, body) = self.transport.prepare(request, sender).boxed().await?;
         let exchange = if sender == Sender::Node && request.is_repeatable {
             self.limits.send(&request).await?
         } else {

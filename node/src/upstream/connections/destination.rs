@@ -62,11 +62,11 @@ pub fn is_ordinary_destination(address: SocketAddr) -> bool {
     check_address_allowed(address.ip(), address.port(), &[], &no_listen_address).is_ok()
 }
 
-/// Returns whether `address` leads to a private address or to one of `own_addresses`.
-pub(in crate::upstream) fn is_internal_address(address: IpAddr, own_addresses: &[IpAddr]) -> bool {
+/// Returns whether `address` leads to a private address, or to one for which `is_on_lan` holds.
+pub(in crate::upstream) fn is_internal_address(address: IpAddr, is_on_lan: impl Fn(IpAddr) -> bool) -> bool {
     let mut effective_addresses =
         std::iter::once(address).chain(embedded_ipv4_addresses(address).into_iter().flatten());
-    effective_addresses.any(|address| is_private_address(address) || own_addresses.contains(&address))
+    effective_addresses.any(|address| is_private_address(address) || is_on_lan(address))
 }
 
 /// Checks whether a node is allowed to connect to `host` and `port`, without resolving the host name. Used for requests
@@ -245,7 +245,7 @@ mod tests {
         for (address, expected) in
             [("10.0.0.1", true), ("fd00::1", true), ("192.0.2.5", true), ("64:ff9b::a00:1", true), ("192.0.2.6", false)]
         {
-            assert_eq!(is_internal_address(address.parse().unwrap(), &own), expected, "{address}");
+            assert_eq!(is_internal_address(address.parse().unwrap(), |it| own.contains(&it)), expected, "{address}");
         }
     }
 

@@ -7,6 +7,7 @@ use http::header::RANGE;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::os::{entropy, tasks};
+use crate::rules::access::Referral;
 use crate::rules::quirks;
 use crate::upstream::client::UpstreamClient;
 use crate::upstream::host_health::{DownHost, HostHealth};
@@ -51,7 +52,8 @@ async fn probe_until_up(host: DownHost, host_health: Arc<HostHealth>, upstreams:
             headers.insert(RANGE, range);
         }
         let url = if attempt % 4 < 2 { &root } else { &host.url };
-        let request = Request::new(method, url.clone(), headers, Requester::for_all_clients(&host.admitted));
+        let requester = Requester::for_all_clients(&host.admitted.referred_by(Referral::Outage));
+        let request = Request::new(method, url.clone(), headers, requester);
 
         let _permit = CONCURRENT_PROBE_PERMITS.acquire().await;
         if let Err(fault) = upstreams.send_and_record_health(request, Sender::Node).await {
