@@ -143,24 +143,16 @@ print_section() {
       save_further_urls
       find_own_metadata "$alias"
       printf '%s\t%s\n' "$url" "$own_metadata/$REPOMD" >>"$work/own-metadata"
-      # If the vendor refuses a token, an old libzypp takes a `plugin:` URL for an empty directory despite its type. It
-      # also does that if a first refresh fails, so a command that gets no old copy would report that all is well.
-      case $has_type:${query%%=*}:$url in
-        yes:url:*\?*) if is_known_rpm_md; then print_base_urls; fi ;;
-        yes:*) if ! limits_old_copies || is_known_rpm_md; then print_base_urls; fi ;;
-        *) if is_known_rpm_md; then echo type=rpm-md && print_base_urls; fi ;;
-      esac
+      if [ -n "$has_type" ]; then
+        print_base_urls
+      elif is_known_rpm_md; then
+        echo type=rpm-md && print_base_urls
+      fi
     fi
   elif [ -n "$alias" ]; then
     case $newline$excluded in *"$newline$alias: "*) disable_dead_proxy ;; *) printf '%s' "$proxy_setting" ;; esac
   fi
   printf '%s' "${body#*"$newline"}$last_urls"
-}
-
-# Succeeds if the wrapper has left one of its markers for the URL resolver's `may_use_old_copy`.
-# Reads $work.
-limits_old_copies() {
-  [ -e "$work/checks-for-updates" ] || [ -e "$work/may-downgrade" ]
 }
 
 # Passes the current repository's further base URLs to the URL resolver. They are not part of the `plugin:` URL, because

@@ -5,6 +5,9 @@
 # directory of the current run. Only the name of that directory is taken from `ZYPP_CONF`, because the full path
 # resolves only in libzypp's process. PackageKit sets no variables and uses a fixed directory.
 
+# A path that cannot be a repository, which libzypp skips at once.
+MISSING_MIRROR=dir:/dev/null
+
 work=${ZYPP_CONF%/*}
 work=${work##*/}
 work=$RUN/${work:-packagekit} url='' list='' again='' mirror_number='' proxy=''
@@ -154,6 +157,39 @@ resolve_with_node() {
   [ "$working_kind" != direct ] || { line=$working_url && add_upstream_url; }
 }
 
+# Uses the repository's own mirrors, although none is known to work. Before version 17.29, libzypp takes a `plugin:`
+# URL whose server fails for an empty directory, replaces its metadata with nothing, and reports success. Such a libzypp
+# therefore gets only a tested mirror, or else continues with the repository's own URLs.
+# Reads $mirrors, $url, $node. Sets $results, $metadata_path, $run_id.
+resolve_to_upstream() {
+  if has_old_libzypp; then
+    metadata_path=$REPOMD first_passing=''
+    # With a node, the mirrors have already failed their test.
+    if [ -z "$node" ] && [ "$mirrors" != "$url" ]; then
+      choose_run_id
+      find_first_passing mirror_serves <<END
+$(printf '%s\n' "$mirrors" | sed -n "1,${LIVE_ENTRIES_MAX}p")
+END
+    fi
+    [ -n "$first_passing" ] || { results=" $MISSING_MIRROR" && return; }
+    mirrors=$first_passing
+  fi
+  for_each_line "$mirrors" add_upstream_url
+}
+
+# Succeeds before libzypp 17.29. The first two numbers in the library's name add up to the version, such as 1725.
+# Uses no variables.
+has_old_libzypp() {
+  set +f
+  set -- /usr/lib*/libzypp.so.*.*.* /usr/lib/*/libzypp.so.*.*.*
+  set -f
+  for library; do
+    version=${library##*.so.} && version=${version%.*}
+    case $version in *[!0-9.]* | *.*.*) ;; *) return $((${version%.*} + ${version#*.} >= 1729)) ;; esac
+  done
+  return 1
+}
+
 # Uses the node's login for a repository with a token, if that works.
 # Reads $url, $is_signed. Sets $results, or $why if it fails.
 resolve_with_login() {
@@ -174,14 +210,13 @@ resolve_opensuse_mirrors() {
   for_each_line "$(print_mirrors "$strings" | sed 8q)" add_upstream_url
 }
 
-# Prints the result that libzypp has requested. A path that cannot be a repository stands for a missing mirror, because
-# libzypp skips it at once.
+# Prints the result that libzypp has requested.
 # Reads $results, $again, $mirror_number, $url, $list.
 print_result() {
   # shellcheck disable=SC2086
   set -- $results
   if [ -n "$mirror_number" ]; then
-    if [ $# -ge "$mirror_number" ]; then shift $((mirror_number - 1)); else set -- dir:/dev/null; fi
+    if [ $# -ge "$mirror_number" ]; then shift $((mirror_number - 1)); else set -- $MISSING_MIRROR; fi
   elif [ -z "$list" ] && [ $# -gt 0 ]; then
     shift $(((${again:-1} - 1) % $#))
   fi
@@ -208,7 +243,7 @@ if [ -z "$node$mirror_number" ] || ! load_result; then
     load_mirrors
     load_postponed_run
     case ${node:+node}:$url in node:*\?*) resolve_with_login ;; node:*) resolve_with_node ;; esac
-    [ -n "$results" ] || for_each_line "$mirrors" add_upstream_url
+    [ -n "$results" ] || resolve_to_upstream
     case $dns_results in *" silent$newline"*) true >"$work/no-dns" ;; esac
   fi
   [ -z "$node$mirror_number" ] || printf '%s\t%s\t%s\n' "$requested_url" "${results:- }" "$why" >>"$work/results"

@@ -96,3 +96,23 @@ fn commands_that_check_for_updates_or_can_downgrade_get_no_old_copy() {
         assert_gets_old_copy(&lab, command);
     }
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn zypper_refresh_without_a_usable_source_fails_and_keeps_the_metadata() {
+    let mut lab = HooksFixture::new("dash");
+    let (command, path) = REFRESH_COMMANDS[2];
+    let own_metadata = "/var/cache/zypp/raw/lab/repodata/repomd.xml";
+    refresh_and_break_mirror(&lab, command, path);
+    lab.client.sh(&format!("sed -i 's,<timestamp>,&1,' {own_metadata}"));
+    let assert_forced_refresh_fails = |lab: &HooksFixture| {
+        assert_fails_without_old_copy(lab, &format!("{command} --force"));
+        assert!(lab.client.path(own_metadata).exists());
+    };
+
+    assert_forced_refresh_fails(&lab);
+    lab.node.stop();
+    assert_forced_refresh_fails(&lab);
+    lab.client.sh("rm -r /var/cache/zypp");
+    assert_fails_without_old_copy(&lab, command);
+}

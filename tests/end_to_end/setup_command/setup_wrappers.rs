@@ -259,12 +259,14 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
         lab.node.address()
     ));
     assert!(client.sh(&copied).starts_with("[lab]\nproxy=_none_\n"));
-    // If no node is available, imirror's libzypp URL resolver plugin returns the upstream URL unchanged.
+    client.sh(&format!(
+        "rm -f /usr/local/lib/imirror/site; : >/usr/local/lib/imirror/nodes; {ZYPPER_COMMAND} refresh -f"
+    ));
+
+    // If no node is available, a recent libzypp gets the upstream URL unchanged from imirror's URL resolver plugin.
     let request = format!("RESOLVEURL\\nurl:{}\\nproxy:_none_\\n\\n", lab.origin.url(""));
     let resolve = "ZYPP_CONF=/tmp/zypp.conf /usr/lib/zypp/plugins/urlresolver/imirror | tr -d '\\0'";
-    let response = client.sh(&format!(
-        "rm -f /usr/local/lib/imirror/site; : >/usr/local/lib/imirror/nodes; printf '{request}' | {resolve}"
-    ));
+    let response = client.sh(&format!("touch /usr/lib/libzypp.so.1735.0.0; printf '{request}' | {resolve}"));
     assert_eq!(response, format!("RESOLVEDURL\n\n{}?proxy=_none_", lab.origin.url("")));
 }
 
