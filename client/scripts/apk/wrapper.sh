@@ -243,15 +243,16 @@ can_rename_indexes() {
 
 # Links each index in apk's cache to the file name that apk derives from the index's URL on the node, so that apk does
 # not download the index again. Fails if an index cannot be linked.
-# Reads $repositories, $cache_directory, $is_uncached. Sets $index_names to words of the form UPSTREAM_NAME:NODE_NAME.
+# Reads $repositories, $cache_directory, $is_uncached. Sets $index_names to words of the form UPSTREAM_NAME:NODE_NAME,
+# and $unchecked_names to the upstream names that are going to hold an unchecked old copy.
 link_indexes() {
-  index_names=''
+  index_names='' unchecked_names=''
   [ -n "$is_uncached" ] || for_each_line "$repositories" link_index
 } 2>/dev/null
 
 # If $line is a `#+ UPSTREAM_URL NODE_URL` comment, hard-links apk's cached index from the file name for the first URL
 # to the file name for the second.
-# Reads $line, $cache_directory. Sets $index_names.
+# Reads $line, $cache_directory. Sets $index_names, $unchecked_names.
 link_index() {
   case $line in '#+ '*) line=${line#??\ } ;; *) return 0 ;; esac
   for sum in sha1sum sha256sum; do
@@ -259,9 +260,25 @@ link_index() {
     name_index $sum "${line##* }"
     index_names="$index_names $upstream_name:$name"
     set -- "$cache_directory/$upstream_name" "$cache_directory/$name"
+    case ${line##* } in
+      "http://$node/-/kept/"*)
+        if [ ! -e "$1" ] || is_unchecked_copy "$1"; then unchecked_names="$unchecked_names $upstream_name"; fi
+        ;;
+    esac
     [ ! -e "$1" ] || ln -f "$1" "$2" || cp -p "$1" "$2" || { rm -f "$2"; return 1; }
   done
 }
+
+# Uses no variables.
+is_unchecked_copy() { # INDEX
+  [ "$(exec stat -c %Y "$1")" = $UNCHECKED_COPY_TIME ]
+}
+
+# Deletes the unchecked old copies from earlier commands. apk would use them after a failed download.
+# Reads $cache_directory.
+drop_unchecked_copies() {
+  for file in "$cache_directory"/APKINDEX.*; do ! is_unchecked_copy "$file" || rm -f "$file"; done
+} 2>/dev/null
 
 # Sets $name to the file name under which apk caches the index at URL.
 name_index() { # SUM_PROGRAM URL
@@ -270,7 +287,7 @@ name_index() { # SUM_PROGRAM URL
 }
 
 # Renames the indexes in apk's cache back to the file names that apk derives from their upstream URLs.
-# Reads $index_names, $cache_directory.
+# Reads $index_names, $unchecked_names, $cache_directory.
 restore_indexes() {
   for pair in $index_names; do
     set -- "$cache_directory/${pair#*:}" "$cache_directory/${pair%:*}"
@@ -279,6 +296,7 @@ restore_indexes() {
     [ ! -e "$1" ] || mv -f "$1" "$2"
     [ ! -e "$1" ] || rm -f "$1"
   done
+  for name in $unchecked_names; do touch -c -d @$UNCHECKED_COPY_TIME "$cache_directory/$name"; done
 } 2>/dev/null
 
 # --- Running apk
@@ -337,6 +355,7 @@ if [ "$1" = --imirror ]; then
 fi
 find_program apk
 if parse_arguments "$@" && may_download && can_rename_indexes; then
+  [ "$command:$may_downgrade" != upgrade:yes ] || drop_unchecked_copies
   unset_node_proxy
   generate_repositories
   if run_with_node "$@"; then

@@ -14,6 +14,10 @@ run_id=''
 # machine's own metadata, hide its updates, and let it downgrade. Two kinds of command accept no copy at all: those whose
 # exit status says whether updates exist, and those that downgrade to whatever the metadata lists.
 kept_since='' NO_OLD_COPY=9999999999999
+# An old copy is unchecked if the machine had no metadata of its own to compare it with. It can be older than the
+# installed packages, so no later command may downgrade to it. The hooks for pacman and apk give it this modification
+# time, which also makes the next refresh replace it.
+UNCHECKED_COPY_TIME=1
 
 # Runs `COMMAND KIND URL` for each entry of the translated list. Fails if no entry is on the node.
 # Reads $is_signed, $run_id, $kept_since. Sets $node, $mirror and $position for COMMAND, and $why if it fails.

@@ -22,3 +22,6 @@ else
   mkdir -m 700 "$directory" 2>/dev/null
   [ "$(stat -c '%u %F %a' "$directory" 2>/dev/null)" != "${directory##*-} directory 700" ] || RUN=$directory
 fi
+
+# This file in zypper's cache lists the unchecked old copies by their latest timestamps. See shared/mirrors.sh.
+UNCHECKED_COPIES_FILE=imirror-old-copies

@@ -45,10 +45,11 @@ zypper_proxy() {
     sed -n 's/^HTTPS\{0,1\}_PROXY="\{0,1\}\([^"]*\).*/\1/p' "$root/etc/sysconfig/proxy"
 }
 
-# Deletes the marker of zypper/logins.sh.
+# Deletes the hook's files from zypper's cache.
 # Reads $root.
 zypper_remove_results() {
   remove "$root/var/cache/zypp/imirror-logins"
+  remove "$root/var/cache/zypp/imirror-old-copies"
 }
 
 # Tests that the zypper wrapper runs, and reports which repositories a node serves.

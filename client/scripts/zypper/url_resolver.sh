@@ -108,7 +108,7 @@ add_upstream_url() {
 }
 
 # Succeeds if zypper may take the node's old repomd.xml, which is TEXT. Without metadata of its own, `zypper dup` cannot
-# know whether that copy would downgrade the machine.
+# know whether that copy would downgrade the machine. Such a copy is recorded for the wrapper's `drop_unchecked_copies`.
 # Reads $work, $url, $list. Sets $kept_since.
 may_use_old_copy() { # TEXT
   [ ! -e "$work/checks-for-updates" ] || return
@@ -119,7 +119,12 @@ may_use_old_copy() { # TEXT
     [ "${latest_timestamp:-0}" -le "${kept_since:-0}" ] || kept_since=$latest_timestamp
   done <"$work/own-metadata"
   [ -n "$kept_since" ] || [ ! -e "$work/may-downgrade" ] || return
-  is_recent_enough "$1"
+  is_recent_enough "$1" || return
+
+  IFS=$tab read -r _ own_file <"$work/own-metadata"
+  record=${own_file%/raw/*}/$UNCHECKED_COPIES_FILE
+  [ -z "$kept_since" ] || grep -qsx "$kept_since" "$record" || return 0
+  { mkdir -p "${record%/*}" && printf '%s\n' "$latest_timestamp" >>"$record"; } || :
 }
 
 # Finds the URLs of a repository while a node responds.

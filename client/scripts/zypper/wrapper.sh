@@ -169,6 +169,20 @@ expire_unconfirmed_metadata() {
   rm -f "$RUN/zypper-unconfirmed"
 } 2>/dev/null
 
+# Deletes the metadata that is still an unchecked old copy. zypper then refreshes those repositories, even without
+# `autorefresh`.
+# Reads $root.
+drop_unchecked_copies() {
+  cache=$root/var/cache/zypp
+  [ -e "$cache/$UNCHECKED_COPIES_FILE" ] || return 0
+  for directory in "$cache"/raw/*; do
+    find_latest_timestamp "$directory/$REPOMD"
+    ! grep -qx "${latest_timestamp:-none}" "$cache/$UNCHECKED_COPIES_FILE" ||
+      rm -rf "$directory" "$cache/solv/${directory##*/}" || return
+  done
+  rm -f "$cache/$UNCHECKED_COPIES_FILE"
+} 2>/dev/null
+
 find_program zypper
 parse_arguments
 case $1 in
@@ -197,8 +211,8 @@ if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$H
   expire_unconfirmed_metadata
   # The URL resolver's `may_use_old_copy` looks for these markers.
   case $command in
-    patch-check | pchk) true >"$work/checks-for-updates" ;;
-    dist-upgrade | dup) true >"$work/may-downgrade" ;;
+    patch-check | pchk) true >"$work/checks-for-updates" && drop_unchecked_copies ;;
+    dist-upgrade | dup) true >"$work/may-downgrade" && drop_unchecked_copies ;;
   esac
   if ! copy_settings; then
     remove_copies

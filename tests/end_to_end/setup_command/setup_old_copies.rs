@@ -116,3 +116,30 @@ fn zypper_refresh_without_a_usable_source_fails_and_keeps_the_metadata() {
     lab.client.sh("rm -r /var/cache/zypp");
     assert_fails_without_old_copy(&lab, command);
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn later_command_does_not_downgrade_to_an_old_copy_that_replaced_no_metadata() {
+    let lab = HooksFixture::new("dash");
+    lab.client.sh("zypper modifyrepo --no-refresh lab");
+    for ((refresh, path), metadata, downgrade) in [
+        (REFRESH_COMMANDS[2], "/var/cache/zypp/raw/lab", "zypper --non-interactive --no-gpg-checks dup"),
+        (REFRESH_COMMANDS[3], "/var/lib/pacman/sync/lab.db", "pacman -Suu --noconfirm"),
+        (REFRESH_COMMANDS[4], "/var/cache/apk/APKINDEX.*", "(apk upgrade --available; ls /var/cache/apk/APKINDEX.*)"),
+    ] {
+        let page = lab.origin.page(path);
+        refresh_and_break_mirror(&lab, refresh, path);
+        assert_gets_old_copy(&lab, refresh);
+        lab.client.sh(downgrade);
+
+        lab.client.sh(&format!("rm -r {metadata}"));
+        // The second refresh must not take the first one's copy for the machine's own metadata.
+        assert_gets_old_copy(&lab, refresh);
+        assert_gets_old_copy(&lab, refresh);
+        assert_fails_without_old_copy(&lab, downgrade);
+
+        lab.origin.put(path, page);
+        wait_for_live_status(&lab, path, 200);
+        lab.client.sh(&format!("{refresh}; {downgrade}"));
+    }
+}
