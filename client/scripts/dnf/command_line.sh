@@ -9,11 +9,13 @@
 #   other     anything else
 # Sets $is_refreshing if the command expires all metadata, and $loads_repositories if it is known to load them all.
 # Sets $is_timer for `makecache --timer`, which often does nothing.
-# Sets $refuses_old_copies if the command can downgrade packages, or if its exit status says whether updates exist.
+# Sets $refuses_old_copies if the command can downgrade packages, if its exit status says whether updates exist, or if it
+# is a service.
 classify_command() { # PROCESS
   command_kind=download words='' is_refreshing='' loads_repositories='' sets_urls='' is_timer='' refuses_old_copies=''
   # shellcheck disable=SC2046
   set -- $(exec tr '\0 ' '\n_' <"/proc/$1/cmdline")
+  case ${1##*/} in packagekitd | dnf5daemon-server) refuses_old_copies=yes ;; esac
   # Skip an interpreter and its options.
   while [ $# -gt 0 ]; do
     case ${1##*/} in dnf | dnf[45] | dnf-3 | dnf5-in-front | yum | microdnf) break ;; *) shift ;; esac

@@ -124,10 +124,10 @@ map_and_print() {
   print_changes
 }
 
-# Finds the time of this machine's own metadata for the repository. microdnf and PackageKit pass no $cachedir.
-# Reads $refuses_old_copies, $stage, $id, $original, $cachedir, $system_cachedir. Sets $kept_since.
+# Finds the time of this machine's own metadata for the repository. microdnf passes no $cachedir.
+# Reads $refuses_old_copies, $is_service, $stage, $id, $original, $cachedir, $system_cachedir. Sets $kept_since.
 limit_old_copies() {
-  if [ -n "$refuses_old_copies" ]; then
+  if [ -n "$refuses_old_copies$is_service" ]; then
     kept_since=$NO_OLD_COPY
     return
   fi
@@ -139,7 +139,7 @@ limit_old_copies() {
     set -- "$cachedir/$id-$url_hash/$REPOMD" ${system_cachedir:+"$system_cachedir/$id-$url_hash/$REPOMD"}
   else
     set +f
-    set -- /var/cache/yum/metadata/"$id"-[0-9]*/"$REPOMD" /var/cache/PackageKit/*/metadata/"$id"-[0-9]*/"$REPOMD"
+    set -- /var/cache/yum/metadata/"$id"-[0-9]*/"$REPOMD"
     set -f
   fi
   find_latest_timestamp "$@"

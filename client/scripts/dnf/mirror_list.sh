@@ -77,10 +77,12 @@ map_list_within() { # CONNECT_SECONDS SECONDS
 }
 
 # Lets the node choose among the list's mirrors. A metalink's checksum makes them equivalent.
-# Reads $list_on_node, $upstream_urls, $node_mirrors. Sets $list_entry, $entries.
+# Reads $list_on_node, $upstream_urls, $node_mirrors, $is_service. Sets $list_entry, $entries.
 use_list_entry() {
   at=$list_on_node
   state_repomd_digest
+  # This keeps the node from serving an old copy under the list's URL, which already has a query.
+  [ -z "$is_service" ] || at="$at&imirror-repomd=current"
   # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
   # directories above the repository, which the node's /-/list/ URLs cannot address.
   first=${upstream_urls%%"$newline"*}

@@ -346,14 +346,14 @@ case $1 in
     ;;
   --imirror=*)
     # Write a pacman.conf for a service such as PackageKit. The file is created only if a repository uses the node.
-    file=${1#*=}
+    file=${1#*=} kept_since=$NO_OLD_COPY
     parse_arguments
     rm -f "$file"
     mkdir -p "${file%/*}" && generate_settings && printf %s "$settings" >"$file.$$" && mv "$file.$$" "$file"
     exit
     ;;
   --imirror-list=*)
-    file=${1#*=}
+    file=${1#*=} kept_since=$NO_OLD_COPY
     mkdir -p "${file%/*}" && copy_mirror_list "$file"
     exit
     ;;

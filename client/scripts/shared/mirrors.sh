@@ -11,8 +11,8 @@
 LIVE_ENTRIES_MAX=8
 run_id=''
 # If $kept_since is set, the node refuses a `kept` copy from before that Unix time. An older copy would replace the
-# machine's own metadata, hide its updates, and let it downgrade. Two kinds of command accept no copy at all: those whose
-# exit status says whether updates exist, and those that downgrade to whatever the metadata lists.
+# machine's own metadata, hide its updates, and let it downgrade. No copy at all goes to commands whose exit status says
+# whether updates exist, to those that downgrade to whatever the metadata lists, and to services, which show no warning.
 kept_since='' NO_OLD_COPY=9999999999999
 # An old copy is unchecked if the machine had no metadata of its own to compare it with. It can be older than the
 # installed packages, so no later command may downgrade to it. The hooks for pacman and apk give it this modification

@@ -17,7 +17,9 @@ begin_service() { # FILE
   # Skip the refresh of repository services, so that PackageKit's startup does not wait for any server.
   skips_refresh=yes
   rm -rf "$work"
-  mkdir -p "${1%/*}" && mkdir -m 700 "$work" && copy_settings && print_enabled >"$work/enabled" || return
+  mkdir -p "${1%/*}" && mkdir -m 700 "$work" || return
+  # PackageKit cannot show the warning about an old copy, and would report that there are no updates.
+  true >"$work/checks-for-updates" && copy_settings && print_enabled >"$work/enabled" || return
   # PackageKit's working directory is $work, so paths under /proc/self/cwd resolve to the copies. The install scripts of
   # packages read the same zypp.conf but run in /, so for them the paths resolve to the original directories.
   mkdir -p "$work${repositories_directory%/*}" "$work${services_directory%/*}" &&

@@ -190,6 +190,11 @@ pub fn stated_repomd_digest(query: &str) -> Option<Digest> {
     Digest::from_hex(Algorithm::Sha256, query.split('&').find_map(|part| part.strip_prefix(REPOMD_PARAMETER))?)
 }
 
+/// Returns whether the query of a `/-/list/` URL refuses an old copy, without stating a version.
+pub fn requires_current_repomd(query: &str) -> bool {
+    query.split('&').any(|part| part.strip_prefix(REPOMD_PARAMETER) == Some("current"))
+}
+
 /// Parses a target under `/-/list/`, which stands for a mirror list. dnf and zypper insert the file's path before the
 /// query, so the query belongs to the mirror list.
 fn parse_mirror_list_path(target: &str) -> Option<Result<ParsedTarget, Fault>> {

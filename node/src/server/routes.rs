@@ -26,7 +26,8 @@ use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 use crate::proxy::hook_target::{HookRun, parse_run};
 use crate::proxy::target::{
-    ParsedTarget, parse_target, stated_repomd_digest, unknown_path_error, url_for_unqualified_host,
+    ParsedTarget, parse_target, requires_current_repomd, stated_repomd_digest, unknown_path_error,
+    url_for_unqualified_host,
 };
 use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent, StatedRepomd};
 use crate::python_index;
@@ -475,6 +476,7 @@ impl ClientService {
         let route = file.route;
         let named = file.named.clone();
         let stated_repomd = request.extensions().get::<StatedRepomd>().cloned();
+        let refuses_old_copy = route == Route::MirrorList && request.uri().query().is_some_and(requires_current_repomd);
         let (mut client_request, body) = self.admit_client_request(request, file.upstream_url(), file, recorder)?;
         let is_upload = matches!(client_request.method, Method::PUT | Method::PATCH | Method::DELETE);
         if is_upload && self.repos.is_read_only(&client_request.key) {
@@ -496,7 +498,8 @@ impl ClientService {
             return Ok(self.proxy.handle(client_request, Some(MinimumRateRequestBody::new(body).boxed_unsync())).await);
         }
         let url = client_request.url.clone();
-        let mut response = self.handle_withholding_stale_metadata(client_request, route, &named).await;
+        let mut response =
+            self.handle_withholding_stale_metadata(client_request, route, &named, refuses_old_copy).await;
         if route == Route::NamedRepository && response.outcome == Outcome::Pass {
             translate_location(&mut response.headers, &url, &self.repos);
         }

@@ -58,10 +58,11 @@ impl ClientService {
         request: ClientRequest,
         route: Route,
         named: &Url,
+        refuses_old_copy: bool,
     ) -> ProxyResponse {
         match kind_of_metadata(&request.key) {
             Some(kind) if !RequestDirectives::from_headers(&request.headers).only_if_cached => {
-                Box::pin(self.handle_metadata_request(request, kind, route, named)).await
+                Box::pin(self.handle_metadata_request(request, kind, route, named, refuses_old_copy)).await
             }
             _ => self.proxy.handle(request, None).await,
         }
@@ -73,6 +74,7 @@ impl ClientService {
         kind: MetadataKind,
         route: Route,
         named: &Url,
+        refuses_old_copy: bool,
     ) -> ProxyResponse {
         let run = run_of_request(&request.headers);
         let facts = MetadataRequest {
@@ -82,7 +84,7 @@ impl ClientService {
             always_serve_stale: self.always_serve_stale,
             is_read_only: self.clients.repositories_only || self.repos.is_read_only(&request.key),
         };
-        let stale_copy_use = facts.stale_copy_use();
+        let stale_copy_use = if refuses_old_copy { StaleCopyUse::Never } else { facts.stale_copy_use() };
         if kind == MetadataKind::VersionList && stale_copy_use == StaleCopyUse::Never {
             // The period of `[freshness] metadata` would hide the newer versions too.
             request.headers.append(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));

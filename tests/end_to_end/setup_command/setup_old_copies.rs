@@ -143,3 +143,20 @@ fn later_command_does_not_downgrade_to_an_old_copy_that_replaced_no_metadata() {
         lab.client.sh(&format!("{refresh}; {downgrade}"));
     }
 }
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn packagekit_gets_no_old_copy_from_the_hooks_inside_apt_and_dnf() {
+    let lab = HooksFixture::new("dash");
+    lab.client.sh("echo skip_if_unavailable=0 >>/etc/yum.repos.d/lab.repo; mkdir /apt /dnf
+                   ln -s /usr/bin/apt-get /apt/packagekitd; ln -s /usr/bin/python3 /dnf/packagekitd");
+    for ((command, path), as_packagekit) in [
+        (REFRESH_COMMANDS[0], "/apt/packagekitd update --error-on=any"),
+        (REFRESH_COMMANDS[1], "/dnf/packagekitd /usr/bin/dnf --releasever=1 makecache --refresh"),
+    ] {
+        lab.client.sh(as_packagekit);
+        refresh_and_break_mirror(&lab, command, path);
+        assert_gets_old_copy(&lab, command);
+        assert_fails_without_old_copy(&lab, as_packagekit);
+    }
+}

@@ -8,7 +8,7 @@ use imirror_tests::client_machine::ClientDistribution;
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository};
 use imirror_tests::{run_command, sha256_hex};
 use tempfile::TempDir;
@@ -75,6 +75,23 @@ impl PackageServicesFixture {
         let output = work();
         assert!(!self.origin.requests(path).is_empty(), "{path}: {output}");
         direct() > before
+    }
+
+    /// Runs the command `refresh` in a service, which must succeed at first, and fail once the mirror fails for `path`.
+    fn assert_gets_no_old_copy(&self, service: &str, refresh: &str, path: &str) {
+        assert!(!self.bypasses_node(path, || self.run_in_service_namespace(service, refresh)), "{refresh}");
+        let page = self.origin.page(path);
+        let wait_for_live_status = |status| {
+            self.node.wait_for(|| self.node.get(&format!("/-/live/{}{path}", self.origin.address())).status == status);
+        };
+        self.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::Status(500)));
+        wait_for_live_status(302);
+        self.client.shell(&format!("systemctl stop {service}"));
+        self.run_in_service_namespace(service, &format!("! {refresh}"));
+
+        self.origin.put(path, page);
+        wait_for_live_status(200);
+        self.client.shell(&format!("systemctl stop {service}"));
     }
 
     fn read(&self, path: &str) -> String {
@@ -178,6 +195,20 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
         "without a node, the service sees the real files"
     );
     assert!(lab.client.shell("ls -A /etc/yum.repos.d") == "lab.repo\n");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn packagekit_on_libdnf_gets_no_old_copy() {
+    let lab = fixture_with_packagekit_on_libdnf();
+    let mirrors = format!("{}\n{}\n", lab.origin.url("/two"), lab.origin.url("/gone"));
+    lab.origin.put("/mirrorlist", Page::new(mirrors.into_bytes()));
+    let listed = format!("[listed]\nmirrorlist={}\n", lab.origin.url("/mirrorlist"));
+    std::fs::write(lab.client.path("/etc/yum.repos.d/listed.repo"), listed).unwrap();
+    for (id, server) in [("one", "one"), ("listed", "two")] {
+        let refresh = format!("python3 /libdnf.py refresh {id}");
+        lab.assert_gets_no_old_copy("packagekit", &refresh, &format!("/{server}/repodata/repomd.xml"));
+    }
 }
 
 /// GNOME Software upgrades the system by requesting another release from PackageKit. The releases in this test are
@@ -406,6 +437,7 @@ fn packagekit_on_libzypp_uses_the_node_and_edits_the_original_repo_files() {
         files.extend((system == ClientDistribution::Stable).then_some(("/etc/zypp/zypp.conf", "[main]\n")));
         let lab = PackageServicesFixture::new(system, &files);
         lab.set_up("zypper");
+        lab.assert_gets_no_old_copy("packagekit", "/usr/bin/zypper -n refresh --force", "/one/repodata/repomd.xml");
         let zypper = |line: &str| {
             lab.run_in_service_namespace("packagekit", &format!("/usr/bin/zypper --non-interactive {line}"))
         };
@@ -473,7 +505,7 @@ fn pamac_uses_the_node_and_can_write_its_settings() {
     );
     lab.set_up("pacman");
     let refresh = || lab.run_in_service_namespace("pamac-daemon", "/usr/bin/pacman -Syy");
-    assert!(!lab.bypasses_node("/one/lab.db", refresh));
+    lab.assert_gets_no_old_copy("pamac-daemon", "/usr/bin/pacman -Syy", "/one/lab.db");
     // Write the files as pamac and its mirror selection tool do.
     let other = format!("Server = {}\n", lab.origin.url("/two"));
     lab.run_in_service_namespace(
