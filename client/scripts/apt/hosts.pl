@@ -5,31 +5,49 @@
 # Caches the results of `find_address_conflict` by node and host.
 my %address_conflicts;
 
-# The seconds after which a machine counts as having no name server, and whether that has happened.
+# The seconds that each name server gets, and whether none has responded in time.
 my ($DNS_TIMEOUT, $is_dns_silent) = (1, 0);
 
-# Returns an explanation if this machine has its own address for the lower-case host, and the node does not confirm that
-# address. Without such an address, no request is sent.
+# Returns an explanation if this machine has an address to compare for the lower-case host, and the node does not confirm
+# that address.
 sub find_address_conflict {
   my ($host) = @_;
   return $address_conflicts{"$node $host"} //= do {
-    my $text = lc read_file($HOSTS_FILE);
-    # The search for the plain name is much faster in a long file, such as a block list.
-    my $addresses = index($text, $host) >= 0 && join q{,}, $text =~ /^\h*([^\s#]+)[^#\n]*\h\Q$host\E(?![^\s#])/gm;
-    my $source = $addresses ? '/etc/hosts has an address for' : 'DNS has a private address for';
-    $addresses ||= look_up_private_addresses($host);
-    my $is_alike = !$addresses || query_node("/-/resolves/$host?$addresses", qr/\A\S+ 200/);
+    my ($source, @addresses) = find_addresses_to_compare($host);
+    my $is_alike = !@addresses || node_confirms_addresses($host, @addresses);
     $is_alike ? q{} : "$source $host, and the node does not confirm that it uses the same one";
   };
 }
 
-# Returns the private addresses of a host name, separated by commas.
-sub look_up_private_addresses {
+# Returns the start of the explanation, followed by the addresses.
+sub find_addresses_to_compare {
   my ($host) = @_;
-  return q{} if $is_dns_silent || $host !~ /\A[\w.-]*[a-z][\w.-]*\z/a;
-  my $addresses = run_probe(sub { join q{,}, grep { is_private_address($_) } resolve($host) }, $DNS_TIMEOUT);
+  my $text = lc read_file($HOSTS_FILE);
+  # The search for the plain name is much faster in a long file, such as a block list.
+  my @addresses = index($text, $host) < 0 ? () : $text =~ /^\h*([^\s#]+)[^#\n]*\h\Q$host\E(?![^\s#])/gm;
+  return ('/etc/hosts has an address for', @addresses) if @addresses;
+
+  @addresses = look_up_addresses($host) or return;
+  my @private_addresses = grep { is_private_address($_) } @addresses;
+  return ('DNS has a private address for', @private_addresses) if @private_addresses;
+  return node_confirms_addresses($host, 'private') ? ('DNS has a public address for', @addresses) : ();
+}
+
+sub node_confirms_addresses {
+  my ($host, @addresses) = @_;
+  return query_node("/-/resolves/$host?" . join(q{,}, @addresses), qr/\A\S+ 200/);
+}
+
+# Returns the addresses of a host name. The system's resolver tries up to three name servers, one after another.
+sub look_up_addresses {
+  my ($host) = @_;
+  return if $is_dns_silent || $host !~ /\A[\w.-]*[a-z][\w.-]*\z/a;
+  my $server_count = () = read_file('/etc/resolv.conf') =~ /^nameserver\h/gm;
+  my $timeout = $DNS_TIMEOUT * ($server_count > 3 ? 3 : $server_count || 1);
+  local $ENV{RES_OPTIONS} = "timeout:$DNS_TIMEOUT attempts:2";
+  my $addresses = run_probe(sub { join q{,}, resolve($host) }, $timeout);
   $is_dns_silent = $? != 0;
-  return $addresses;
+  return split /,/, $addresses;
 }
 
 sub resolve {

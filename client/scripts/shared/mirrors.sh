@@ -25,7 +25,7 @@ for_each_entry() { # COMMAND MIRROR…
   entry_command=$1 position=0 redirecting=' ' kept_mirrors=''
   shift
   # One query after another would cost a round trip for each mirror.
-  if [ $# -gt 1 ] && is_cacheable "$1" "${is_signed:-}" && require_node "$1"; then look_up_hosts "$@"; fi
+  if [ $# -gt 1 ] && is_cacheable "$1" "${is_signed:-}" && require_node "$1"; then look_up_mirrors "$@"; fi
   for mirror; do
     [ $((position += 1)) -le $LIVE_ENTRIES_MAX ] || break
     if ! may_request_from_node "$mirror" || ! live_at_node "$mirror"; then
@@ -45,6 +45,18 @@ for_each_entry() { # COMMAND MIRROR…
   [ -n "$kept_mirrors" ] || return
   "$entry_command" kept "http://$node/-/kept/$run_id/${kept_since:+since-$kept_since/}${kept_mirrors#/-or-/}/-file-"
   return 0
+}
+
+# Looks up the hosts of the first cacheable mirrors. The node must not learn the names of the others.
+# Reads $is_signed. Sets the variables of `look_up_hosts`.
+look_up_mirrors() { # MIRROR…
+  url_number=0
+  for mirror; do
+    [ $((url_number += 1)) -le $LIVE_ENTRIES_MAX ] || break
+    [ $url_number != 1 ] || set --
+    ! is_cacheable "$mirror" "${is_signed:-}" || set -- "$@" "$mirror"
+  done
+  look_up_hosts "$@"
 }
 
 # Succeeds if URL may be requested from a node. The node is chosen when the first cacheable URL is found.

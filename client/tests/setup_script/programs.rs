@@ -31,7 +31,7 @@ fn run_with_interpreter(interpreter: &[&str], text: &str, input: Stdio) -> Strin
 
 /// Returns the apt transport with `code` in place of its call of `main`, and without DNS queries.
 fn apt_transport_with_main(code: &str) -> String {
-    let without_dns = "{ no warnings 'redefine'; *look_up_private_addresses = sub { q{} } }\n";
+    let without_dns = "{ no warnings 'redefine'; *look_up_addresses = sub { () } }\n";
     [installable_script_text("apt.pl").strip_suffix("main();\n").unwrap(), without_dns, code].concat()
 }
 
@@ -105,7 +105,7 @@ fn shell_and_perl_query_the_node_once_and_only_about_hosts_with_an_entry() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let shell_code = format!(
         "{}HOSTS_FILE={} node=node:1; node_confirms() {{ printf '%s ' \"$1\" >&2; [ \"$1\" = \"${{1%.3}}\" ]; }}
-         print_private_addresses() {{ echo \"$1 \"; }}
+         print_addresses_to_compare() {{ echo \"$1 \"; }}
          for url in {urls}; do node_resolves_alike $url; printf $?; done",
         installable_script_text("client.sh"),
         file.path().display()
@@ -129,11 +129,11 @@ fn shell_and_perl_query_the_node_once_and_only_about_hosts_with_an_entry() {
 
 #[test]
 #[ignore = "needs dash and busybox"]
-fn hooks_compare_only_private_addresses_from_dns_and_wait_for_a_silent_name_server_once() {
+fn hooks_compare_public_addresses_only_with_private_ones_and_wait_for_a_silent_name_server_once() {
     let directory = tempfile::tempdir().unwrap();
     let getent = directory.path().join("getent");
     let responses = "case $2 in
-          public.*) echo 203.0.113.1 STREAM ;;
+          public.* | split.*) echo 203.0.113.1 STREAM ;;
           mixed.*) printf '%s STREAM\\n' 203.0.113.1 10.0.0.1 10.0.0.1 fd00::1 ;;
           silent.*) exit 124 ;;
           later.*) echo 10.0.0.2 STREAM ;;
@@ -141,14 +141,17 @@ fn hooks_compare_only_private_addresses_from_dns_and_wait_for_a_silent_name_serv
     fs::write(&getent, format!("#!/bin/sh\n{responses}")).unwrap();
     fs::set_permissions(&getent, fs::Permissions::from_mode(0o755)).unwrap();
     let code = format!(
-        "{}PATH={}:$PATH HOSTS_FILE=/dev/null DNS_TIMEOUT=60 node=node:1; node_confirms() {{ printf %s \"$1\" >&2; false; }}
-         for name in public mixed unknown silent later; do node_resolves_alike http://$name.example.org; printf $?; done",
+        "{}PATH={}:$PATH HOSTS_FILE=/dev/null DNS_TIMEOUT=60 node=node:1; exec 3>&2
+         node_confirms() {{ printf '%s ' \"$1\" >&3; [ \"$1\" = '/-/resolves/split.example.org?private' ]; }}
+         for name in public split mixed unknown silent later; do node_resolves_alike http://$name.example.org; printf $?; done",
         installable_script_text("client.sh"),
         directory.path().display()
     );
     for shell in SHELLS {
         let output = run_with_interpreter(shell, &code, Stdio::null());
-        assert_eq!(output, "01000/-/resolves/mixed.example.org?10.0.0.1,fd00::1", "{shell:?}");
+        let expected = "011000/-/resolves/public.example.org?private /-/resolves/split.example.org?private \
+                        /-/resolves/split.example.org?203.0.113.1 /-/resolves/mixed.example.org?10.0.0.1,fd00::1 ";
+        assert_eq!(output, expected, "{shell:?}");
     }
 }
 

@@ -362,7 +362,9 @@ impl ClientService {
                 }
                 let lookup = self.routes.resolved_addresses(target.subpath());
                 let ends = ConnectionEnds { client: client.address, node: client.local.map(|local| local.ip()) };
-                compare_addresses(target.query, lookup, ends).await
+                let url = Url::from_parts(false, target.subpath(), "/");
+                let uses_parent_proxy = url.is_ok_and(|url| self.routes.uses_parent_proxy(&url));
+                compare_addresses(target.query, lookup, ends, uses_parent_proxy).await
             }
             Endpoint::LiveUrlCheck => {
                 self.telemetry.record_hook(self.clock.now(), client.address, false);

@@ -243,33 +243,63 @@ fn repository_bypasses_the_node_only_if_the_hosts_file_gives_it_another_address(
     }
 }
 
-/// Starts a name server that gives every name the address 127.0.0.1, and returns its own address. Resolvers accept no
-/// other port than 53, so the address is specific to this process.
-fn start_name_server() -> Ipv4Addr {
-    let address = Ipv4Addr::from(0x7f80_0000 | std::process::id());
-    let socket = UdpSocket::bind((address, 53)).unwrap();
+/// Binds the socket of the name server `number`, from 0 to 2. Resolvers accept no other port than 53, so the address is
+/// specific to this process.
+fn bind_name_server(number: u32) -> (UdpSocket, Ipv4Addr) {
+    let address = Ipv4Addr::from(0x7f00_0000 | ((number + 1) << 22) | std::process::id());
+    (UdpSocket::bind((address, 53)).unwrap(), address)
+}
+
+/// Starts a name server that gives every name the address `result`, and returns its own address.
+fn start_name_server(number: u32, result: [u8; 4]) -> Ipv4Addr {
+    let (socket, address) = bind_name_server(number);
     std::thread::spawn(move || {
         let mut query = [0; 512];
+        let ipv4_record = [&b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04"[..], &result].concat();
         while let Ok((length, client)) = socket.recv_from(&mut query) {
             let is_for_ipv4 = query[length - 3] == 1;
             let header = [0x81, 0x80, 0, 1, 0, u8::from(is_for_ipv4), 0, 0, 0, 0];
-            let record: &[u8] = if is_for_ipv4 { b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04\x7f\0\0\x01" } else { b"" };
+            let record: &[u8] = if is_for_ipv4 { &ipv4_record } else { b"" };
             socket.send_to(&[&query[..2], &header, &query[12..length], record].concat(), client).unwrap();
         }
     });
     address
 }
 
+/// Gives all repositories the host name `host`, and makes the client resolve it with these name servers.
+fn use_name_servers(lab: &HooksFixture, host: &str, servers: &[Ipv4Addr]) {
+    let servers: Vec<_> = servers.iter().map(Ipv4Addr::to_string).collect();
+    lab.client.sh(&format!(
+        "sed -i s,//127.0.0.1,//{host}, /etc/apt/sources.list /etc/yum.repos.d/* /etc/zypp/repos.d/* \
+           /etc/pacman.conf /etc/apk/repositories
+         echo 'hosts: dns' >/etc/nsswitch.conf; rm -f /etc/resolv.conf /etc/hosts
+         printf 'nameserver %s\\n' {} >/etc/resolv.conf",
+        servers.join(" ")
+    ));
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn repository_bypasses_the_node_if_only_the_node_gives_it_a_private_address_even_with_a_silent_first_name_server() {
+    let mut lab = HooksFixture::new("dash");
+    let hosts = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&hosts, "127.0.0.1 localhost split.invalid\n").unwrap();
+    lab.node.stop();
+    lab.node = lab.node.with_hosts_file(hosts.path());
+    lab.node.run();
+    let (_socket, silent_server) = bind_name_server(1);
+    use_name_servers(&lab, "split.invalid", &[silent_server, start_name_server(2, [203, 0, 113, 1])]);
+
+    let status = lab.client.sh("imirror-setup --status");
+    // The three repositories that are named `lab` share a line.
+    assert_eq!(status.matches("DNS has a public address for split.invalid").count(), 3, "{status}");
+}
+
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn repository_bypasses_the_node_if_only_the_clients_name_server_gives_it_a_private_address() {
     let lab = HooksFixture::new("dash");
-    lab.client.sh(&format!(
-        "sed -i s,//127.0.0.1,//staging.invalid, /etc/apt/sources.list /etc/yum.repos.d/* /etc/zypp/repos.d/* \
-           /etc/pacman.conf /etc/apk/repositories
-         echo 'hosts: dns' >/etc/nsswitch.conf; rm -f /etc/resolv.conf; echo nameserver {} >/etc/resolv.conf",
-        start_name_server()
-    ));
+    use_name_servers(&lab, "staging.invalid", &[start_name_server(0, [127, 0, 0, 1])]);
     let status = lab.client.sh("imirror-setup --status");
     // The three repositories that are named `lab` share a line.
     assert_eq!(status.matches("DNS has a private address for staging.invalid").count(), 3, "{status}");
