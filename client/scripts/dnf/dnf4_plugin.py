@@ -36,6 +36,13 @@ def has_headers(repo: Any) -> bool:
     return hasattr(repo, 'get_http_headers') and bool(repo.get_http_headers())
 
 
+def list_plugin_code(conf: Any) -> 'list[str]':
+    """Returns dnf's plugin directories, and the files of the other loaded modules in which a plugin can add headers."""
+    modules = [module for name, module in list(sys.modules.items()) if name.split('.')[0] not in ('dnf', 'libdnf')]
+    files = [str(getattr(module, '__file__', '')) for module in modules]
+    return [*conf.pluginpath, *(file for file in files if '-packages/' in file and file.endswith('.py'))]
+
+
 class Imirror(dnf.Plugin):
     """Redirects repositories to a node. After any error, dnf continues as if the plugin were not installed."""
 
@@ -94,7 +101,7 @@ class Imirror(dnf.Plugin):
             indexes = list(getattr(conf, 'optional_metadata_types', []))
             indexes += ['other' for repo in repos.values() if repo.load_metadata_other]
             settings = f'basearch={conf.basearch}\nreleasever={conf.releasever}\nreposdir={",".join(conf.reposdir)}\n'
-            settings += f'sets_no_proxy=yes\nmay_use_logins=yes\npluginpath={",".join(conf.pluginpath)}\n'
+            settings += f'sets_no_proxy=yes\nmay_use_logins=yes\npluginpath={",".join(list_plugin_code(conf))}\n'
             settings += f'optional_metadata_types={",".join(indexes)}\n' + ''.join(map(describe, repos.values()))
             # Use a file rather than a pipe, because dnf exits silently if it writes to a pipe that has no reader.
             with tempfile.TemporaryFile() as file:

@@ -364,12 +364,13 @@ may_use_node() {
 
 # Succeeds if a plugin contains code that adds headers, which can hold a login. dnf sends them to every URL of a
 # repository. dnf5 does not show them to a hook, and a plugin of dnf 4 can add them when the URLs can no longer change.
-# Reads $pluginpath. Sets $plugins_set_headers, which caches the result.
+# Reads $pluginpath, which can also name Python files. Sets $plugins_set_headers, which caches the result.
 may_plugins_set_headers() {
   if [ -z "$plugins_set_headers" ]; then
     IFS=', '
     set +f --
     for plugins in $pluginpath; do
+      case $plugins in *.py) set -- "$@" "$plugins" && continue ;; esac
       set -- "$@" "$plugins"/*.py "$plugins"/*/*.py "$plugins"/*.so
       case $plugins in
         */libdnf5/*)

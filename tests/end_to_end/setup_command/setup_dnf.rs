@@ -414,13 +414,15 @@ fn dnf_gets_an_entry_on_the_node_for_each_mirror_and_spare_entries_for_two() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn header_from_a_dnf_plugin_never_reaches_the_node() {
-    for hook in ["config", "sack"] {
+    for (hook, file) in [("config", "dnf-plugins/login.py"), ("sack", "dnf-plugins/login.py"), ("sack", "vendor.py")] {
         let lab = DnfFixture::new(ClientDistribution::Stable);
+        let modules = lab.client.path("/usr/lib/python3/dist-packages");
+        std::fs::write(modules.join("dnf-plugins/login.py"), "from vendor import Login\n").unwrap();
         let plugin = format!(
             "import dnf\nclass Login(dnf.Plugin):\n name = 'login'\n def {hook}(self):\n  \
              self.base.repos['lab1'].set_http_headers(['X-Login: secret'])\n"
         );
-        std::fs::write(lab.client.path("/usr/lib/python3/dist-packages/dnf-plugins/login.py"), plugin).unwrap();
+        std::fs::write(modules.join(file), plugin).unwrap();
         // dnf imports the key in this run, and then ignores further changes of that repository's URLs.
         lab.client.sh("rm -rf /var/cache/dnf");
         let output = lab
