@@ -22,9 +22,7 @@ use crate::cluster::site::{NodeSettings, Site};
 use crate::cluster::site_keys::{SiteSigningKeys, discard_server_secrets};
 use crate::config::{self, Config, ConfigSources, LoadedConfig, SiteSettings};
 use crate::fault::Fault;
-use crate::fetch::{
-    ActiveDownloads, FetchComponents, FetchOptions, NodeHandles, PeerFetcher, Purger, SilenceWatch, StoredCopies,
-};
+use crate::fetch::{ActiveDownloads, FetchComponents, FetchOptions, NodeHandles, PeerFetcher, Purger, SilenceWatch};
 use crate::logins::Logins;
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::{Clock, Timestamp};
@@ -68,7 +66,6 @@ pub(super) struct Components {
     pub(super) upstream: UpstreamComponents,
     pub(super) downloads: ActiveDownloads,
     pub(super) hops: Arc<NodeHeaderIdentity>,
-    pub(super) copies: Arc<StoredCopies>,
     pub(super) silence: Arc<SilenceWatch>,
     pub(super) peers: Arc<PeerFetcher>,
     pub(super) purger: Arc<Purger>,
@@ -227,7 +224,6 @@ impl Components {
             upstream: node.upstream,
             downloads: node.downloads,
             hops: node.hops,
-            copies: fetch.copies,
             silence: fetch.silence,
             peers: fetch.peers,
             purger: fetch.purger,
@@ -337,7 +333,6 @@ impl Components {
             site: self.site.clone(),
             generations: self.generations.clone(),
             hops: self.hops.clone(),
-            copies: self.copies.clone(),
             silence: self.silence.clone(),
             always_serve_stale: self.config.freshness.always_serve_stale,
             repos: self.repos.clone(),

@@ -38,7 +38,7 @@ use crate::cluster::site::Site;
 use crate::config;
 use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
-use crate::fetch::{SilenceWatch, StoredCopies};
+use crate::fetch::SilenceWatch;
 use crate::logins::Logins;
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
@@ -124,7 +124,6 @@ pub struct ClientService {
     pub(crate) site: Site,
     pub(crate) generations: Arc<MetadataGenerations>,
     pub(crate) hops: Arc<NodeHeaderIdentity>,
-    pub(crate) copies: Arc<StoredCopies>,
     pub(crate) silence: Arc<SilenceWatch>,
     pub always_serve_stale: bool,
     pub repos: Arc<KnownRepositories>,

@@ -9,7 +9,6 @@ mod connection_limit;
 pub mod detour;
 mod early_requests;
 mod fast_path;
-mod freshness;
 pub mod front;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -261,11 +261,6 @@ impl ClientService {
             Ok(target) if target.is_for_monitoring() => {
                 Ok(self.serve_monitoring_endpoint(path, target, request, client).await)
             }
-            Ok(target) if target.endpoint == Endpoint::Freshness => {
-                let metadata = path.strip_prefix("/-/freshness").and_then(|rest| rest.parse().ok());
-                let metadata = metadata.map(|uri| self.parse_uri(method, &uri, headers, client)).transpose()?;
-                self.report_freshness(metadata, headers, client.address).await
-            }
             Ok(target) => self.serve_node_endpoint(target, method, headers, client).await,
             Err(refusal) => Ok(into_proxy_response(refusal.into_response())),
         }
@@ -366,10 +361,9 @@ impl ClientService {
                 let uses_parent_proxy = url.is_ok_and(|url| self.routes.uses_parent_proxy(&url));
                 compare_addresses(target.query, lookup, ends, uses_parent_proxy).await
             }
-            Endpoint::LiveUrlCheck => {
-                self.telemetry.record_hook(self.clock.now(), client.address, false);
-                return Ok(respond_to_live_url_check(may_use_login));
-            }
+            Endpoint::LiveUrlCheck => return Ok(respond_to_live_url_check(may_use_login)),
+            // Older hooks try their mirror first after a 502. After a 404, they would take an old copy for current.
+            Endpoint::Freshness => text_response(StatusCode::BAD_GATEWAY, "text/plain", "stale\n"),
             Endpoint::RunReport => {
                 let run = parse_run(target.subpath());
                 let run = run.ok_or_else(|| Fault::bad_request("a run must have up to 16 hexadecimal digits"))?;

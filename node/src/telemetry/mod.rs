@@ -297,16 +297,6 @@ impl Telemetry {
         self.savings.record_machine(now, client, machine_id, host_name);
     }
 
-    /// Records whether a client's hook for dnf, pacman or zypper is that of release 0.14.0 or earlier.
-    pub fn record_hook(&self, now: Timestamp, client: IpAddr, is_earlier: bool) {
-        self.savings.record_hook(now, client, is_earlier);
-    }
-
-    /// Returns the addresses of the clients that have recently used an earlier hook.
-    pub fn clients_with_earlier_hooks(&self, now: Timestamp) -> Vec<String> {
-        self.savings.clients_with_earlier_hooks(now)
-    }
-
     /// Replaces a client's report of its repositories.
     pub fn record_repository_report(&self, client: IpAddr, report: RepositoryReport) {
         self.savings.record_repository_report(client, report);

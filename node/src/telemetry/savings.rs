@@ -27,9 +27,6 @@ const USAGE_TABLE_ENTRIES_MAX: usize = 2048;
 /// The maximum number of notes about clients in the node's status.
 const CLIENT_NOTES_MAX: usize = 200;
 
-/// How long the status names a client after it has used the hook of an earlier release.
-const EARLIER_HOOK_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
-
 /// The maximum number of slow clients in the node's status, and how long a slow download keeps a client among them.
 const SLOW_CLIENTS_MAX: usize = 100;
 const SLOW_CLIENT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -64,8 +61,6 @@ struct UsageTables {
     clients: HashMap<IpAddr, (ClientUsage, Timestamp)>,
     /// Each client's operating system, and when it was inferred.
     systems: HashMap<IpAddr, (String, Timestamp)>,
-    /// When each client has last used a hook that cannot request kept metadata.
-    earlier_hooks: HashMap<IpAddr, ((), Timestamp)>,
     servers: HashMap<Box<str>, UsageTotals>,
     servers_of_earlier_runs: Vec<UpstreamServerTraffic>,
     refused: HashMap<IpAddr, (UsageTotals, Timestamp)>,
@@ -207,22 +202,6 @@ impl UsageStatistics {
         let known = systems.remove(&client).map(|(name, _)| name);
         systems.insert(client, (evidence.refine(known), now));
         shrink_table_if_full(systems, KNOWN_CLIENTS_MAX);
-    }
-
-    pub(super) fn record_hook(&self, now: Timestamp, client: IpAddr, is_earlier: bool) {
-        let earlier_hooks = &mut self.0.lock().earlier_hooks;
-        if is_earlier {
-            earlier_hooks.insert(client, ((), now));
-            shrink_table_if_full(earlier_hooks, USAGE_TABLE_ENTRIES_MAX);
-        } else {
-            earlier_hooks.remove(&client);
-        }
-    }
-
-    pub(super) fn clients_with_earlier_hooks(&self, now: Timestamp) -> Vec<String> {
-        let earlier_hooks = &mut self.0.lock().earlier_hooks;
-        earlier_hooks.retain(|_, ((), at)| now.since(*at) < EARLIER_HOOK_LIFETIME);
-        highest_priority_entries(earlier_hooks, CLIENT_NOTES_MAX, |client, _| client.to_string())
     }
 
     pub(super) fn record_client_error(&self, now: Timestamp, client: IpAddr, server: Option<String>, cause: &str) {

@@ -354,7 +354,7 @@ fn only_the_web_ui_list_gets_details_and_all_clients_get_what_they_need() {
         assert_eq!([CLIENT, [127, 0, 0, 1]].map(|client| get(client, path).status), [403, 200], "{path}");
     }
     let open = "/-/health /-/setup /-/setup.sh /-/program/install /-/proxy.pac /-/mirrorlist/example.org/a /-/machine?a \
-                /-/api/store-ids?a /-/freshness/example.org/dists/a/InRelease /-/tunnels/example.org \
+                /-/api/store-ids?a /-/tunnels/example.org \
                 /-/resolves/127.0.0.1?127.0.0.1";
     for path in open.split(' ') {
         assert_eq!(get(CLIENT, path).status, 200, "{path}");

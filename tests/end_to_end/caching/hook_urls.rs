@@ -235,17 +235,16 @@ fn hooks_direct_request_through_a_proxy_never_gets_a_stale_copy() {
 }
 
 #[test]
-fn status_names_a_client_with_an_earlier_hook_until_it_has_the_current_one() {
-    let node = Node::start(&[], "");
-    let is_named = || {
-        let status = String::from_utf8(node.command(&["status"]).output().unwrap().stdout).unwrap();
-        status.contains("127.0.0.1 has a hook of imirror 0.14.0")
-    };
-    for (path, expected) in [
-        ("/-/freshness/example.org/dists/a/InRelease", false),
-        ("/-/freshness/example.org/repodata/repomd.xml", true),
-        ("/-/live/", false),
-    ] {
-        assert_eq!((node.get(path).status, is_named()), (200, expected), "{path}");
+fn older_hook_is_always_told_that_the_copy_is_stale() {
+    let mirror = Origin::start();
+    let node = Node::start(&[mirror.address()], "");
+    publish_deb_repository(&mirror, 1, &[]);
+    fetch_metadata(&node, &mirror);
+    for path in [format!("{}{RELEASE_PATH}", mirror.address()), "unknown/repodata/repomd.xml".into()] {
+        for method in ["GET", "HEAD"] {
+            let response = node.request(method, &format!("/-/freshness/{path}"), &node.address(), &[]);
+            assert_eq!(response.status, 502, "{method} {path}");
+        }
     }
+    assert_eq!(mirror.requests(RELEASE_PATH).len(), 1);
 }

@@ -158,11 +158,11 @@ fn metadata_is_stale_while_its_metalink_cannot_be_refreshed() {
         &[origin.address()],
         &format!("[freshness]\nalways_serve_stale = true\n[repos.lab]\nmetalink = \"{}\"\n", origin.url(METALINK_PATH)),
     );
-    for (misbehaviour, status) in [(Misbehaviour::Status(500), 502), (Misbehaviour::None, 200)] {
+    for (misbehaviour, status) in [(Misbehaviour::Status(500), 302), (Misbehaviour::None, 200)] {
         assert_eq!(get(&node, "/lab/repodata/repomd.xml").body, repomd);
         origin.put(METALINK_PATH, origin.page(METALINK_PATH).with_misbehaviour(misbehaviour));
         node.signal("-HUP");
-        node.wait_for(|| get(&node, "/-/freshness/lab/repodata/repomd.xml").status == status);
+        node.wait_for(|| get(&node, &format!("/-/live/{}/r/repodata/repomd.xml", origin.address())).status == status);
     }
 }
 

@@ -107,7 +107,6 @@ impl TestNode {
             site: node.site.clone(),
             generations: node.generations.clone(),
             hops: node.hops.clone(),
-            copies: fetch.copies.clone(),
             silence: fetch.silence.clone(),
             always_serve_stale: false,
             repos,
