@@ -188,7 +188,8 @@ impl UplinkChecks {
         if unreachable_servers > 1 || self.lacks_route_to(failed, deadline).await {
             UplinkState::Down
         } else {
-            UplinkState::Up
+            // All other servers are on the site's own network.
+            UplinkState::Unknown
         }
     }
 
