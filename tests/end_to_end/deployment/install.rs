@@ -244,6 +244,7 @@ fn install_script_of_a_release_turns_a_fresh_system_into_a_node() {
         let assert_installs_node = |line: &str| {
             let output = machine.shell(line);
             assert!(output.contains("is installed and running as a service"), "{}: {output}", root.display());
+            assert!(output.contains("/-/?key="), "{output}");
             assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
         };
         assert_installs_node(&line);

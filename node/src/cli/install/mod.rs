@@ -489,7 +489,9 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
         }
         (address, next_step)
     };
-    let web_ui = token.map_or_else(|| format!("http://{address}/-/"), |token| site::web_ui_link(token, &address));
+    let saved_token = loaded.config.site.token.clone().map(|token| loaded.config.token_for_role(token));
+    let link = saved_token.map(|token| site::web_ui_link(&token, &address));
+    let web_ui = link.unwrap_or_else(|| format!("http://{address}/-/"));
     let role = if loaded.config.is_workstation() { "workstation" } else { "service" };
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
     let findings = doctor::run_checks(&loaded.config);
