@@ -156,7 +156,7 @@ fn parse_node_list_response(request: &NodeListRequest, response: Response) -> Re
     match response.status {
         200 => request.verify_response(&response.body).map_err(|error| error.to_string()),
         404 => Err("does not serve a signed node list".to_owned()),
-        403 => Err("denied access; add this machine to `[clients] allow` on the node".to_owned()),
+        403 => Err("denied access; `sudo imirror doctor` on that node names the setting to change".to_owned()),
         status => Err(format!("responded with status {status}")),
     }
 }

@@ -246,7 +246,7 @@ pub(super) fn node_install_command(token: &str, node: &str, binary_info: &Binary
         &format!("u={}", binary::install_script_url(node)),
         // The script contains the `Host` of its request, from which wget2 omits the port.
         &format!(
-            r#"s=$(if command -v curl >/dev/null; then curl -fsS --noproxy "*" $u; else no_proxy="*" wget --proxy=off --header "Host: {node}" -qO- $u; fi) || no "cannot fetch $u""#
+            r#"s=$(if command -v curl >/dev/null; then curl -fsS --noproxy "*" $u; else no_proxy="*" wget --proxy=off --header "Host: {node}" -qO- $u; fi) || no "cannot fetch $u. For error 403, add this machine to clients.allow on that node""#
         ),
         &format!(
             r#"[ "$(printf "%s\n" "$s" | sha256sum)" = "{sha256:x}  -" ] || no "$u does not match the checksum in this command. Get a new command from imirror site show""#

@@ -337,6 +337,8 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
     assert!(output.contains("allow = [\"192.0.2.0/24\", \"127.0.0.1\"]"), "{output}");
     let refused = node.get(&origin.url("/p_1.deb"));
     assert!(refused.status == 403 && String::from_utf8_lossy(&refused.body).contains("\"127.0.0.1\"]"), "{refused:?}");
+    let doctor = String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap();
+    assert!(doctor.contains("To serve them, add their network"), "{doctor}");
 }
 
 #[test]

@@ -277,8 +277,8 @@ impl Status {
             let node = clients[0].0;
             let names = Vec::from_iter(clients.iter().take(NAMED_CLIENTS_MAX).map(|(_, client)| client.name.as_str()));
             let summary = format!("{node} refused clients that are not in `[clients] allow`");
-            Problem::new(ProblemKind::Refused, node, summary, "Run `imirror clients` on that machine for details")
-                .because(&names.join(", "))
+            let advice = "To serve them, add their network. `sudo imirror clients` on that machine prints the line";
+            Problem::new(ProblemKind::Refused, node, summary, advice).because(&names.join(", "))
         });
         notes.chain(self.earlier_hook_problem()).chain(refusals).collect()
     }
