@@ -1,4 +1,4 @@
-//! Remembers the hosts to which the safe defaults have refused requests, so that `imirror status` can name them.
+//! Remembers the hosts to which the access rules have refused requests, so that `imirror status` can name them.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -82,7 +82,7 @@ impl Routes {
         self.access_rules.decide(Step::AcceptClients(self.missing_restriction.lock().as_ref())).err()
     }
 
-    /// Lists the hosts to which a safe default has recently refused a request, each as `HOST: REASON`.
+    /// Lists the hosts to which the access rules have recently refused a request, each as `HOST: REASON`.
     pub fn refused_hosts(&self) -> Vec<String> {
         self.refusals.describe()
     }
@@ -121,7 +121,14 @@ impl Routes {
         {
             return Err(Fault::forbidden(reason));
         }
-        self.access_rules.admit(request).map_err(Fault::forbidden)
+        // A probe is no request for content, and hooks send one for every host that they know.
+        let host = (request.client.is_some() && request.route != Route::Probe).then(|| request.host.clone());
+        self.access_rules.admit(request).map_err(|reason| {
+            if let Some(host) = host {
+                self.refusals.record(&host, &reason);
+            }
+            Fault::forbidden(reason)
+        })
     }
 
     /// Admits a request with these `headers` to a login that is for the networks `clients`.

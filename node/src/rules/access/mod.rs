@@ -147,6 +147,8 @@ pub enum Step<'a> {
     UseLogin { request: &'a AccessRequest, headers: &'a HeaderMap, clients: &'a [ClientNetwork] },
     /// Send its login to the parent proxy in a request for `host`, which a redirect may have named.
     UseProxyLogin { request: &'a AccessRequest, host: &'a str },
+    /// Give its own client something from `host` without the central proxy's rules.
+    BypassCentralProxy { request: &'a AccessRequest, host: &'a str },
     /// Send a request through another node's uplink.
     SendToPeer(&'a AccessRequest),
     /// Use its own uplink for another node.
@@ -173,6 +175,7 @@ pub struct AccessRules {
     repository_urls: Vec<Url>,
     allowed_destinations: Vec<AllowedDestination>,
     unsupported_proxy_variable: Option<&'static str>,
+    has_central_proxy: bool,
 }
 
 impl AccessRules {
@@ -190,6 +193,7 @@ impl AccessRules {
             repository_urls,
             allowed_destinations: config.upstream.allow.clone(),
             unsupported_proxy_variable: config.unsupported_proxy_variable,
+            has_central_proxy: config.central_proxy.address.is_some(),
         }
     }
 
@@ -210,6 +214,7 @@ impl AccessRules {
             repository_hosts: Vec::new(),
             repository_urls: Vec::new(),
             unsupported_proxy_variable: None,
+            has_central_proxy: false,
             allowed_destinations: ["0.0.0.0/0", "::/0"]
                 .into_iter()
                 .filter_map(units::parse_upstream_allow_entry)
@@ -226,7 +231,7 @@ impl AccessRules {
             Step::AcceptClients(None) => Ok(()),
             Step::AcceptClients(Some(MissingRestriction { key, server })) => Err(format!(
                 "This server lacks the site's restriction `{key}`, and therefore serves no clients. Run `sudo imirror site \
-                 copy-settings {server}` on its machine, or add the key to `[site] own_settings`"
+                 copy-settings {server}` on its machine, set the key, or add it to `[site] own_settings`"
             )),
             // The `[clients]` section does not restrict the node, which also reads directory listings.
             Step::Serve(request) if request.route == Route::Node => self.check_host(request),
@@ -235,11 +240,12 @@ impl AccessRules {
             {
                 Err("a private file is available only from a server with a login for it".into())
             }
-            Step::Serve(request) => self.check_client(request),
+            Step::Serve(request) => self.check_client(request).and(self.check_bypass_of_central_proxy(request, &request.host)),
             Step::UseLogin { request, headers, clients } => {
                 check_user_of_login(request.client, headers, clients).and(self.check_client(request))
             }
             Step::UseProxyLogin { request, host } => self.check_use_of_proxy_login(request, host),
+            Step::BypassCentralProxy { request, host } => self.check_bypass_of_central_proxy(request, host),
             Step::SendToPeer(_) if !self.may_use_other_uplinks => {
                 refuse("this server uses no other server's uplink".into(), "[upstream] through_peers")
             }
@@ -308,10 +314,25 @@ impl AccessRules {
         Ok(())
     }
 
-    fn check_use_of_proxy_login(&self, request: &AccessRequest, host: &str) -> Result<(), String> {
+    /// Returns whether a client may get `request` from `host` even if the site's proxy would refuse that client.
+    fn is_exempt_from_proxy_rules(&self, request: &AccessRequest, host: &str) -> bool {
         let is_administrators_choice = matches!(request.route, Route::NamedRepository | Route::Private | Route::Node);
         let is_download = request.route != Route::Tunnel && request.content != Content::Other;
-        if is_administrators_choice || is_download || matches_any(&self.clients.connect_hosts, host) {
+        is_administrators_choice || is_download || matches_any(&self.clients.connect_hosts, host)
+    }
+
+    fn check_bypass_of_central_proxy(&self, request: &AccessRequest, host: &str) -> Result<(), String> {
+        if !self.has_central_proxy || self.is_exempt_from_proxy_rules(request, host) {
+            return Ok(());
+        }
+        Err(format!(
+            "in front of a central proxy, the node's own port is only for downloads from repositories (use the port in \
+             `[central_proxy] listen`, or the administrator can add \"{host}\" to `[clients] connect_hosts`)"
+        ))
+    }
+
+    fn check_use_of_proxy_login(&self, request: &AccessRequest, host: &str) -> Result<(), String> {
+        if self.is_exempt_from_proxy_rules(request, host) {
             return Ok(());
         }
         Err(format!(

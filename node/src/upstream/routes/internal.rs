@@ -103,9 +103,15 @@ impl Routes {
             self.look_up_internal_name(host, InternalReach::Nowhere).await;
         }
         let for_other_content = AccessRequest { content: Content::Other, ..admitted.facts().clone() };
-        let judge_login =
-            || if test == ContentTest::NoWebPage { self.judge_login(&for_other_content, host) } else { Ok(()) };
-        let Err(reason) = judge_address().and_then(|()| judge_login()) else { return Ok(()) };
+        let judge_proxies = || {
+            // A request for other content has been judged as such already.
+            if test != ContentTest::NoWebPage || admitted.facts().content == Content::Other {
+                return Ok(());
+            }
+            self.judge_login(&for_other_content, host)?;
+            self.access_rules.decide(Step::BypassCentralProxy { request: &for_other_content, host })
+        };
+        let Err(reason) = judge_address().and_then(|()| judge_proxies()) else { return Ok(()) };
         let first_bytes = response.body.peek_first_chunk().await?;
         if !test.accepts(&url, response.status, &response.headers, &first_bytes) {
             self.refusals.record(host, &reason);

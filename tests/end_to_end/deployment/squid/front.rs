@@ -545,3 +545,34 @@ fn uncached_package_is_downloaded_only_if_squid_would_deliver_it() {
     // The hit adds nothing to the access check and the delivery check of the miss.
     squid.wait_for_log_entry(&origin.url(&path("second")), 2);
 }
+
+#[test]
+fn own_port_serves_only_repository_content_and_the_hosts_that_the_administrator_lists() {
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
+    let body = publish_numbered_package(&origin, 1);
+    origin.put("/news", Page::new(b"news".to_vec()));
+    let port = origin.address().rsplit(':').next().unwrap();
+    let start = |hosts: &str| {
+        let clients = format!("[clients]\nconnect_ports = [{port}]\nconnect_hosts = [{hosts}]\n");
+        start_node_in_front_of_proxy(&origin, &central.address(), &clients).0
+    };
+    let page_and_tunnel = |node: &Node| {
+        [node.get(&origin.url("/news")), node.request("CONNECT", origin.address(), origin.address(), &[])]
+    };
+
+    let node = start("");
+    assert_body(&node.get(&origin.url(&numbered_package_path(1))), &body);
+    for refusal in page_and_tunnel(&node) {
+        let text = String::from_utf8_lossy(&refusal.body);
+        assert!(refusal.status == 403 && text.contains("`[clients] connect_hosts`"), "{text}");
+    }
+    origin.put("/news_1_all.deb", Page::new(Vec::new()).with_status(302).with_header("Location: /notice"));
+    origin.put("/notice", Page::new(b"<html>notice</html>".into()).with_header("Content-Type: text/html"));
+    assert_eq!(node.get(&origin.url("/news_1_all.deb")).status, 403);
+    let status = String::from_utf8(node.command(&["status"]).output().unwrap().stdout).unwrap();
+    assert!(status.contains("refused a request for 127.0.0.1"), "{status}");
+
+    let node = start("'127.0.0.1'");
+    assert_body(&node.get(&origin.url("/news")), b"news");
+}
