@@ -19,7 +19,7 @@ use super::planner::FetchPlanner;
 use super::stored::StoredCopies;
 use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, PeerReader, SharedFetchKey};
 use crate::cluster::description::{ObjectMetadata, decode_object_metadata};
-use crate::content::{KeyHash, Url};
+use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url, package_manager_for_user_agent};
 use crate::fault::Fault;
 use crate::os::tasks;
@@ -225,6 +225,29 @@ impl PeerSupplier {
         let Some(entry) = entry else { return Ok(ContentForPeer::Nothing) };
         let blob = self.store.open_blob(&entry).await?;
         Ok(ContentForPeer::Stored(entry, blob))
+    }
+
+    /// Returns `content`, unless it is cached and lacks `digest`. Computes the real digest once the file is complete, so
+    /// that requests for other mirrors find the file too.
+    pub(crate) async fn compute_and_compare_digest(&self, content: ContentForPeer, digest: &Digest) -> ContentForPeer {
+        let algorithm = digest.algorithm();
+        match content {
+            ContentForPeer::Stored(entry, blob) => match self.store.entry_with_digest(&entry, algorithm).await {
+                Ok(entry) if entry.digest.as_ref() == Some(digest) => ContentForPeer::Stored(entry, blob),
+                _ => ContentForPeer::Nothing,
+            },
+            ContentForPeer::Partial(ref reader) => {
+                let store = self.store.clone();
+                let download = reader.download().clone();
+                tasks::spawn("compute a digest", async move {
+                    if let Some(entry) = download.wait_until_stored().await {
+                        let _ = store.entry_with_digest(&entry, algorithm).await;
+                    }
+                });
+                content
+            }
+            ContentForPeer::Nothing => content,
+        }
     }
 
     /// Builds the fetch that a node in another zone has requested from this node in `delegation`. Returns `None` if

@@ -35,11 +35,11 @@ use tokio::time::{Instant, timeout};
 
 use super::admission::admit_delegation;
 use super::upload_limit::{LIMITED_WRITE_BYTES_MAX, UploadLimit};
-use super::workstation_requests::restrict_delegation;
+use super::workstation_requests::{PermittedDownload, restrict_delegation};
 use crate::cluster::description::encode_object_metadata;
 use crate::cluster::site::Site;
 use crate::config::Role;
-use crate::content::KeyHash;
+use crate::content::{Digest, KeyHash};
 use crate::fetch::{
     ContentForPeer, FetchComponents, NodeHandles, PeerReader, PeerSupplier, RELAY_PIECE_BYTES, RelayFailure,
 };
@@ -222,26 +222,29 @@ impl PeerTransferService {
         };
         let requester = UnadmittedRequester::for_client(client, Parallelism::Unchanged);
         let _presence = requester.presence();
+        let PeerTransferServiceInner { supplier, routes, site, repos, generations, .. } = &*self.0;
+        let download = match &request.delegation.0 {
+            Some(delegation) if is_workstation => match restrict_delegation(repos, generations, &key, delegation) {
+                None => return stream.send_object_not_found().await,
+                download => download,
+            },
+            delegation => delegation.clone().map(|it| PermittedDownload { key, delegation: it, ignored_digest: None }),
+        };
         let mut content = pin!(async {
-            match &request.delegation.0 {
-                Some(delegation) => {
-                    let PeerTransferServiceInner { routes, site, repos, generations, .. } = &*self.0;
-                    let download = if is_workstation {
-                        restrict_delegation(repos, generations, &key, delegation)
-                    } else {
-                        Some((key, delegation.clone()))
-                    };
-                    let Some((key, delegation)) = download else { return Ok(ContentForPeer::Nothing) };
-                    let Some(admitted) = admit_delegation(routes, site, repos, generations, peer, &key, &delegation)
+            match &download {
+                Some(PermittedDownload { key, delegation, ignored_digest }) => {
+                    let Some(admitted) = admit_delegation(routes, site, repos, generations, peer, key, delegation)
                     else {
                         return Ok(ContentForPeer::Nothing);
                     };
                     let requester = requester.admitted_as(admitted);
-                    self.0.supplier.fetch_for_other_zone(&key, &delegation, &requester, is_workstation).await
+                    let content = supplier.fetch_for_other_zone(key, delegation, &requester, is_workstation).await?;
+                    match ignored_digest {
+                        Some(digest) => Ok(supplier.compute_and_compare_digest(content, digest).await),
+                        None => Ok(content),
+                    }
                 }
-                None => {
-                    self.0.supplier.find_content_for_peer(&key, request.known_object.map(ObjectId), &requester).await
-                }
+                None => supplier.find_content_for_peer(&key, request.known_object.map(ObjectId), &requester).await,
             }
         });
         let content = loop {
@@ -254,7 +257,10 @@ impl PeerTransferService {
             Ok(ContentForPeer::Stored(entry, blob)) => {
                 self.send_cached_object(stream, request, received_at, &entry, &blob).await
             }
-            Ok(ContentForPeer::Partial(reader)) => self.send_running_download(stream, request, reader).await,
+            Ok(ContentForPeer::Partial(reader)) => {
+                let ignored_digest = download.as_ref().and_then(|it| it.ignored_digest.as_ref());
+                self.send_running_download(stream, request, reader, ignored_digest).await
+            }
             Ok(ContentForPeer::Nothing) | Err(_) => stream.send_object_not_found().await,
         }
     }
@@ -316,6 +322,7 @@ impl PeerTransferService {
         stream: &mut PeerRequestStream<'_, S>,
         request: &GetRequest,
         mut reader: Box<PeerReader>,
+        ignored_digest: Option<&Digest>,
     ) -> io::Result<TransferOutcome> {
         let metadata = reader.download().object_metadata();
         let total = reader.download().total_len();
@@ -327,7 +334,9 @@ impl PeerTransferService {
         // A peer that has requested a digest must learn whose server the unverified bytes come from.
         let is_requested_by_url = KeyHash(request.key.0) == metadata.url.key_hash();
         let url = if is_requested_by_url { metadata.url.clone() } else { reader.download().originally_requested_url() };
-        let response = encode_object_metadata(&url, &metadata.head, metadata.class, metadata.digest.as_ref())
+        // The response must name the digest that the peer has requested. The peer verifies the bytes itself.
+        let digest = metadata.digest.as_ref().or(ignored_digest);
+        let response = encode_object_metadata(&url, &metadata.head, metadata.class, digest)
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total, confirmed_age }));
         let frame = response.and_then(|response| response.encode().ok());
         let Some(frame) = frame else { return stream.send_object_not_found().await };

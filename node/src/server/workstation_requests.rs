@@ -8,40 +8,52 @@ use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
 use imirror_protocol::wire::OptionalTrailingField;
 
 use crate::cluster::description::{decode_object_metadata, encode_object_metadata};
-use crate::content::{KeyHash, Url};
+use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ExpectedChecksum, classify_url};
 use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules::CachedResponseHead;
 use crate::upstream::package_manager_user_agent;
 
-/// Returns the cache key and the download that this node performs for a workstation, or `None` if it declines.
+/// The download that this node performs for a peer.
+pub(super) struct PermittedDownload {
+    pub(super) key: KeyHash,
+    pub(super) delegation: DelegatedDownload,
+    /// The digest that the peer expects, if the download itself ignores it.
+    pub(super) ignored_digest: Option<Digest>,
+}
+
+/// Returns the download that this node performs for a workstation, or `None` if it declines.
 ///
-/// Unless the URL or this node's own metadata confirms the digest, the file is cached like one under `/by-digest/`.
+/// If neither the URL nor this node's metadata confirms the digest, an unlisted package is downloaded by its URL alone.
+/// Any other file is then cached like one under `/by-digest/`.
 pub(super) fn restrict_delegation(
     repos: &KnownRepositories,
     generations: &MetadataGenerations,
     key: &KeyHash,
     delegation: &DelegatedDownload,
-) -> Option<(KeyHash, DelegatedDownload)> {
+) -> Option<PermittedDownload> {
     let claimed = decode_object_metadata(key, &delegation.description)?;
     let digest = claimed.digest?;
     let source = Url::parse(std::str::from_utf8(&delegation.source).ok()?).ok()?;
 
     let own_url = repos.resolve(&source).key;
-    let own = classify_url(&own_url);
-    let is_listed = || generations.current_checksum(&own_url).is_some_and(|listed| listed.digest == digest);
-    let is_confirmed = own.class.is_repository_content() && (own.digest.as_ref() == Some(&digest) || is_listed());
-    let is_by_digest = DigestRequest::from_cache_url(claimed.url.as_str()).is_some();
-    let url = if is_confirmed && !is_by_digest {
-        own_url
+    let own = classify_url(&own_url).expected_content();
+    let own_digest = own.digest().cloned().or_else(|| Some(generations.current_checksum(&own_url)?.digest));
+    let may_use_url =
+        own.class.is_repository_content() && DigestRequest::from_cache_url(claimed.url.as_str()).is_none();
+    let checksum = ExpectedChecksum { digest: digest.clone(), size: delegation.size };
+    let (url, expected, ignored_digest) = if may_use_url && own_digest.as_ref() == Some(&digest) {
+        (own_url, own.with_checksum(&checksum), None)
+    } else if may_use_url && own_digest.is_none() && !own.may_change() {
+        (own_url, own, Some(digest))
     } else {
-        let url = DigestRequest { digest: digest.clone(), url: source }.cache_url().ok()?;
+        let url = DigestRequest { digest, url: source }.cache_url().ok()?;
         // Only some algorithms, and no URL with a query, can be requested by digest.
-        DigestRequest::from_cache_url(url.as_str()).and(Some(url))?
+        DigestRequest::from_cache_url(url.as_str())?;
+        let expected = classify_url(&url).expected_content();
+        (url, expected, None)
     };
 
-    let checksum = ExpectedChecksum { digest, size: delegation.size };
-    let expected = classify_url(&url).expected_content().with_checksum(&checksum);
     let head = CachedResponseHead { headers: package_manager_user_agent(&claimed.head.headers), ..claimed.head };
     let restricted = DelegatedDownload {
         description: encode_object_metadata(&url, &head, expected.class, expected.digest())?,
@@ -49,7 +61,7 @@ pub(super) fn restrict_delegation(
         client: OptionalTrailingField(RequestingClient::Unknown),
         ..delegation.clone()
     };
-    Some((expected.cache_lookup_key(&url), restricted))
+    Some(PermittedDownload { key: expected.cache_lookup_key(&url), delegation: restricted, ignored_digest })
 }
 
 #[cfg(test)]
@@ -59,13 +71,13 @@ mod tests {
     use imirror_protocol::wire::BoundedBytes;
 
     use super::*;
-    use crate::content::{Algorithm, Digest};
+    use crate::content::Algorithm;
     use crate::family::ContentClass;
     use crate::fetch::tests::handles_caching_in;
     use crate::os::clock::Clock;
 
     #[tokio::test]
-    async fn file_is_cached_under_a_url_only_if_that_url_confirms_the_digest() {
+    async fn claimed_digest_is_never_combined_with_a_plain_url() {
         let dir = tempfile::tempdir().unwrap();
         let node = handles_caching_in(&dir, &Clock::system());
         let digest = Digest::new(Algorithm::Sha256, &[0xaa; 32]).unwrap();
@@ -82,22 +94,24 @@ mod tests {
                 client: OptionalTrailingField(RequestingClient::Node),
                 run: OptionalTrailingField(0),
             };
-            let (key, restricted) =
+            let PermittedDownload { key, delegation: restricted, .. } =
                 restrict_delegation(&node.repos, &node.generations, &claimed.key_hash(), &delegation)?;
             let metadata = decode_object_metadata(&key, &restricted.description).unwrap();
             assert_eq!(metadata.head.headers.keys().collect::<Vec<_>>(), [USER_AGENT]);
             assert_eq!(restricted.client.0, RequestingClient::Unknown);
-            Some(metadata.url.to_string())
+            Some((metadata.url.to_string(), metadata.digest.is_some()))
         };
 
         let package = "http://deb.example.org/pool/a_1_all.deb";
         let other = "http://other.example.org/a_1_all.deb";
         let index = format!("http://deb.example.org/dists/stable/main/binary-amd64/by-hash/SHA256/{}", "a".repeat(64));
-        let by_digest = |url: &str| Some(format!("{url}/imirror-by-digest/{digest}"));
-        assert_eq!(cached_url(package, package, Some(&digest)), by_digest(package));
-        assert_eq!(cached_url(package, other, Some(&digest)), by_digest(other));
-        assert_eq!(cached_url(package, &index, Some(&digest)), Some(index.clone()));
-        assert_eq!(cached_url(package, &format!("{package}?a"), Some(&digest)), None);
+        let image = "http://deb.example.org/disk.iso";
+        let by_digest = format!("{image}/imirror-by-digest/{digest}");
+        assert_eq!(cached_url(package, package, Some(&digest)), Some((package.into(), false)));
+        assert_eq!(cached_url(package, other, Some(&digest)), Some((other.into(), false)));
+        assert_eq!(cached_url(package, &index, Some(&digest)), Some((index.clone(), true)));
+        assert_eq!(cached_url(package, image, Some(&digest)), Some((by_digest, true)));
+        assert_eq!(cached_url(package, &format!("{image}?a"), Some(&digest)), None);
         assert_eq!(cached_url(package, package, None), None);
     }
 }

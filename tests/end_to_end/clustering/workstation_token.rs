@@ -7,6 +7,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::site::{SITE_TOKEN, knows_object_count_of_peer, live_node_count, start_site_with_roles};
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
 use super::corrupt_peer::{CorruptPeer, PeerBehaviour};
 
@@ -64,6 +65,25 @@ fn server_takes_nothing_from_a_holder_of_the_workstation_token_that_claims_to_be
     let joining = Node::new(reserve_loopback_port(), &[], "");
     let output = joining.command(&["join", SITE_TOKEN, "--node", &address.to_string()]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains("is a workstation. Name a server"), "{output:?}");
+}
+
+#[test]
+fn server_without_metadata_caches_a_workstations_package_under_its_url_and_its_digest() {
+    let origin = Origin::start();
+    let body = pseudo_random_bytes(1, 300_000);
+    let url = origin.url(&pool_path("hello"));
+    publish_deb_repository(&origin, 3, &[("hello", &body)]);
+    let mut site = start_site_with_roles(origin.address(), &["server", "workstation"]);
+    fetch_metadata(&site[1], &origin);
+    assert!(site[1].get(&url).body == body);
+    site[1].stop();
+
+    let server = &site[0];
+    let only_cached = ["Cache-Control: only-if-cached"];
+    let by_digest = format!("/by-digest/sha256:{:x}/example.org/hello", Sha256::digest(&body));
+    server.wait_for(|| server.get_with_headers(&url, &only_cached).body == body);
+    server.wait_for(|| server.request("GET", &by_digest, &server.address(), &only_cached).body == body);
+    assert_eq!(origin.body_bytes_sent(&pool_path("hello")), body.len());
 }
 
 #[test]

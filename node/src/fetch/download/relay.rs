@@ -40,7 +40,7 @@ impl PeerReader {
     }
 
     /// Returns the download that is being relayed.
-    pub fn download(&self) -> &Download {
+    pub fn download(&self) -> &Arc<Download> {
         &self.reader.download
     }
 
