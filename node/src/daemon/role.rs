@@ -5,7 +5,7 @@
 //! 1. `config/load.rs` lowers the defaults, and this module turns the role into ordinary settings such as trust and the
 //!    upload limit. The modules that handle requests do not know the role. `cli/install/workstation.rs` sets up the
 //!    machine's package managers.
-//! 2. Peers may supply only content with a known digest, which `snapshots/index_loading.rs` looks up if the package
+//! 2. Peers may supply only content with a known digest, which `snapshots/indexes/mod.rs` looks up if the package
 //!    manager has not requested the index.
 //! 3. `protocol/src/cluster/workstations.rs` decides which server downloads for a workstation, and
 //!    `server/workstation_requests.rs` what that server accepts.

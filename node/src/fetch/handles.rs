@@ -29,6 +29,7 @@ pub struct FetchOptions {
 }
 
 /// Exists only while a node is assembled. A constructor clones the handles that it needs, and nothing keeps the whole set.
+#[derive(Clone)]
 pub struct NodeHandles {
     pub options: FetchOptions,
     pub store: Store,

@@ -86,6 +86,7 @@ use zchunk::ZchunkFetcher;
 use zones::ZoneFetcher;
 
 /// The components that other modules use. A constructor clones the ones that it needs, and nothing keeps the whole set.
+#[derive(Clone)]
 pub struct FetchComponents {
     pub(crate) planner: Arc<FetchPlanner>,
     pub(crate) copies: Arc<StoredCopies>,

@@ -141,6 +141,7 @@ impl Prefetcher {
         if let Err(fault) = self
             .0
             .snapshots
+            .metadata
             .prefetch_top_level_metadata(&top_level.key, METADATA_REVALIDATION_AGE_MAX, &self.0.throttle)
             .await
         {
@@ -163,7 +164,7 @@ impl Prefetcher {
     /// Downloads an initial set of package indexes for `top_level`, unless one of its indexes has already been parsed.
     pub(super) async fn fetch_initial_indexes(&self, top_level: &Url) {
         for index in select_initial_indexes(top_level, self.0.generations.indexes_if_none_parsed(top_level), ARCH) {
-            if let Err(fault) = self.0.snapshots.prefetch_package_index(&index, &self.0.throttle).await {
+            if let Err(fault) = self.0.snapshots.metadata.prefetch_package_index(&index, &self.0.throttle).await {
                 tracing::info!(url = %index.url, %fault, "cannot prefetch a package index");
             }
         }

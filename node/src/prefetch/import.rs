@@ -6,7 +6,7 @@
 //! 1. The command line hashes the packages and sends them over the control socket (`import/stream.rs`).
 //! 2. This module distributes the packages among four threads. `import/package.rs` caches each package under its digest
 //!    and under a URL made from its file name.
-//! 3. When a client requests a file with such a name, `snapshots/imported.rs` first loads the package index that lists
+//! 3. When a client requests a file with such a name, `snapshots/indexes/imported.rs` first loads the package index that lists
 //!    its digest. The normal lookup by digest then finds the package.
 
 mod package;

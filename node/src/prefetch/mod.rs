@@ -417,7 +417,7 @@ impl Prefetcher {
             views.into_iter().filter(|view| plan::is_repository_in_use(view, now))
         };
         for view in repositories_in_use() {
-            if let Err(fault) = snapshots.prefetch_top_level_metadata(&view.url, age, &self.0.throttle).await {
+            if let Err(fault) = snapshots.metadata.prefetch_top_level_metadata(&view.url, age, &self.0.throttle).await {
                 tracing::info!(url = %view.url, %fault, "the prefetcher cannot check for new metadata");
             }
         }
@@ -426,7 +426,7 @@ impl Prefetcher {
             // Clients that already have the package indexes never request them from a new node, so fetch them here.
             self.fetch_initial_indexes(&view.url).await;
             for index in &view.missing {
-                if let Err(fault) = snapshots.prefetch_package_index(index, &self.0.throttle).await {
+                if let Err(fault) = snapshots.metadata.prefetch_package_index(index, &self.0.throttle).await {
                     tracing::info!(url = %index.url, %fault, "the prefetcher cannot get a package index");
                 }
             }

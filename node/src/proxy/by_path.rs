@@ -24,7 +24,7 @@ impl Proxy {
     /// `path` must start with a slash.
     pub fn resolve_path_outside_repository(&self, client: ClientConnection, path: &str) -> Option<ResolvedUrl> {
         let repos = &self.0.repos;
-        let name = self.0.snapshots.repository_used_by_client(client)?;
+        let name = self.0.snapshots.refreshes.repository_used_by_client(client)?;
         let mirrors = repos.mirrors(&name);
         let key = repos.resolve_path(&name, &format!("{PARENT_DIR_SEGMENT}{path}")).ok()?.key;
         let sources: Vec<Url> = mirrors.iter().flat_map(|mirror| urls_in_parent_dirs(mirror, path)).collect();
@@ -44,8 +44,13 @@ impl Proxy {
             return None;
         }
         let client = request.client?;
-        let mut checksums =
-            self.0.snapshots.checksums_by_path(&request.key, client).into_iter().map(|(_, checksum)| checksum);
+        let mut checksums = self
+            .0
+            .snapshots
+            .refreshes
+            .checksums_by_path(&request.key, client)
+            .into_iter()
+            .map(|(_, checksum)| checksum);
         let checksum = checksums.next()?;
         // Two repositories can use one path for different files. An outdated package index cannot rule that out.
         let is_unambiguous = checksums.all(|other| other.digest == checksum.digest)

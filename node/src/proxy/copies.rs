@@ -47,7 +47,7 @@ impl Proxy {
         };
         let status = status_of(&result);
         if status == StatusCode::NOT_MODIFIED {
-            self.0.snapshots.wait_for_arriving_top_level(&request.key).await;
+            self.0.snapshots.refreshes.wait_for_arriving_top_level(&request.key).await;
         }
         if matches!(status.as_u16(), 404 | 410 | 429 | 500..)
             && let Some(response) = self.serve_most_likely_build(request, needed).await
@@ -85,7 +85,13 @@ impl Proxy {
         let agent = request.headers.get(USER_AGENT);
         let is_package_manager = agent.is_some_and(|agent| package_manager_for_user_agent(agent.as_bytes()).is_some());
         let needs_body_of = |entry: &CacheEntry| request.needs_body_of(entry);
-        if self.0.snapshots.is_recheck_due(&request.key, needed, client, is_package_manager, needs_body_of).await {
+        if self
+            .0
+            .snapshots
+            .rechecks
+            .is_recheck_due(&request.key, needed, client, is_package_manager, needs_body_of)
+            .await
+        {
             Cow::Owned(needed.clone().requiring_new_download())
         } else {
             Cow::Borrowed(needed)
@@ -119,7 +125,7 @@ impl Proxy {
             Some(response) = if_mirror_is_silent => return Ok(response),
         };
         match status_of(&result).as_u16() {
-            200 => self.0.snapshots.keep_signature_as_substitute(&request.key, request.client),
+            200 => self.0.snapshots.substitutes.keep_signature_as_substitute(&request.key, request.client),
             403 | 404 | 410 => {
                 if let Some(substitute) = self.serve_substitute_signature(request).await
                     && !self.mirror_has_signed_package(request, needed).await
@@ -143,7 +149,7 @@ impl Proxy {
     }
 
     async fn serve_substitute_signature(&self, request: &ClientRequest) -> Option<ProxyResponse> {
-        let key = self.0.snapshots.find_substitute_signature(&request.key, request.client).await?;
+        let key = self.0.snapshots.substitutes.find_substitute_signature(&request.key, request.client).await?;
         let directives = RequestDirectives { only_if_cached: true, ..RequestDirectives::default() };
         let needed = self.0.planner.requirement_for(&key, classify_url(&key).expected_content(), directives);
         let request = ClientRequest { sources: vec![key.clone()], key, line: None, ..request.clone() };
@@ -248,7 +254,7 @@ impl Proxy {
             // A parent cache probably has the same content as the copy that was refused.
             fetch = fetch.forcing_revalidation();
         }
-        let SharedOutcome { outcome, has_joined } = self.0.snapshots.fetch(fetch).await;
+        let SharedOutcome { outcome, has_joined } = self.0.snapshots.metadata.fetch(fetch).await;
         if matches!(outcome, FetchOutcome::UpstreamOlder)
             && let Some(address) = address
         {
@@ -272,7 +278,7 @@ impl Proxy {
     ) -> Option<Result<ProxyResponse, Fault>> {
         let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
         let fetch = self.fetch_past_damaged_copies(request, needed);
-        match self.0.snapshots.find_signature(&top_level, fetch, request.client).await? {
+        match self.0.snapshots.signatures.find_signature(&top_level, fetch, request.client).await? {
             SignatureOutcome::Paired(entry, upstream, outcome) => {
                 let stored = StoredContent { blob: self.0.store.open_blob(&entry).await.ok()?, entry };
                 self.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)
@@ -287,7 +293,7 @@ impl Proxy {
     fn serve_open_object(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
         let hot = self.0.store.lookup_open_object(&request.key.key_hash())?;
         let permit = judge(needed, facts_of_entry(&hot.entry)).permit()?;
-        if self.0.snapshots.checks_signature_of(&request.key) {
+        if self.0.snapshots.verifier.checks_signature_of(&request.key) {
             return None;
         }
         let stored = StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() };
@@ -321,7 +327,7 @@ impl Proxy {
     ) -> Option<(StoredContent, Option<Permit>)> {
         let entry = self.0.copies.find_cached_and_link_url(&request.key, &needed.expected).await?;
         let UsableCopy { entry, permit } = self.0.copies.judge_stored(needed, entry).await?;
-        if !self.0.snapshots.passes_signature_check(&request.key, &entry).await {
+        if !self.0.snapshots.verifier.passes_signature_check(&request.key, &entry).await {
             return None;
         }
         let blob = self.0.store.open_blob(&entry).await.ok()?;

@@ -59,7 +59,7 @@ impl Proxy {
         // this client.
         let response = if fetch.needed.expected.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
-            match self.0.snapshots.fetch(fetch.clone()).await.outcome {
+            match self.0.snapshots.metadata.fetch(fetch.clone()).await.outcome {
                 FetchOutcome::Downloading(download) => match open_replacement(&download, &fetch).await {
                     Some(reader) => return Ok(reader),
                     None => None,

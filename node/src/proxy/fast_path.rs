@@ -219,7 +219,9 @@ impl Proxy {
     ) -> Option<FastPathHit> {
         let entry = self.0.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.top_level.is_some_and(|top_level| !self.0.snapshots.is_top_level_confirmed(top_level, client, now))
+        if entry
+            .top_level
+            .is_some_and(|top_level| !self.0.snapshots.refreshes.is_top_level_confirmed(top_level, client, now))
             || entry.needed.listed.change_count != self.0.generations.checksum_change_count()
         {
             return None;
@@ -237,16 +239,16 @@ impl Proxy {
         now: Timestamp,
     ) -> Option<BoxFuture<'static, ()>> {
         let entry = self.0.fast_path_entries.get(&line)?;
-        if self.0.snapshots.is_top_level_confirmed(entry.top_level?, client, now) {
+        if self.0.snapshots.refreshes.is_top_level_confirmed(entry.top_level?, client, now) {
             return None;
         }
-        let snapshots = self.0.snapshots.clone();
+        let refreshes = self.0.snapshots.refreshes.clone();
         let top_level = entry.needed.listed.top_level.clone()?;
         Some(Box::pin(async move {
             let named_mirror = if entry.names_mirror { Some(&entry.url) } else { None };
             let request =
                 WaitingRequest { client: Some(client), named_mirror, deadline: Instant::now() + timeouts::DEADLINE };
-            snapshots.confirm_top_level_metadata(&top_level, entry.class, request).await
+            refreshes.confirm_top_level_metadata(&top_level, entry.class, request).await
         }))
     }
 

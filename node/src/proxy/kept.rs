@@ -57,7 +57,8 @@ impl Proxy {
             return None;
         }
         let directives = RequestDirectives::ONLY_IF_CACHED;
-        let needed = self.0.snapshots.requirement(&request.key, &classification, request.client, directives).await;
+        let needed =
+            self.0.snapshots.requirements.requirement(&request.key, &classification, request.client, directives).await;
         let mut response = self.serve_with_fallbacks(request, &needed).await.ok()?;
         if classification.class == ContentClass::MutableMetadata {
             response.outcome = Outcome::Stale;

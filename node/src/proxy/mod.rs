@@ -304,26 +304,26 @@ impl Proxy {
             return Ok(response);
         }
 
-        let snapshots = &self.0.snapshots;
+        let RepositorySnapshots { requirements, metadata, .. } = &self.0.snapshots;
         let url = &request.key;
         let directives = RequestDirectives::from_headers(&request.headers);
         let deadline = request.requester.deadline();
         let waiting = WaitingRequest { client: request.client, named_mirror: request.named_mirror(), deadline };
-        let mut needed = snapshots.prepare_requirement(url, classification, waiting, directives).await;
+        let mut needed = requirements.prepare_requirement(url, classification, waiting, directives).await;
         if needed.has_metadata_period() {
-            needed = Box::pin(snapshots.requirement_for_own_mirror(self.fetch_for(request, &needed))).await;
+            needed = Box::pin(metadata.requirement_for_own_mirror(self.fetch_for(request, &needed))).await;
         }
 
         // The first attempt is skipped if a mismatch is already known.
         let mut failed_attempt = None;
-        if !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {
+        if !requirements.has_upstream_checksum_mismatch(url, &needed.expected).await {
             let response = self.serve_and_count(request, &needed).await;
-            if response.is_ok() || !snapshots.has_upstream_checksum_mismatch(url, &needed.expected).await {
+            if response.is_ok() || !requirements.has_upstream_checksum_mismatch(url, &needed.expected).await {
                 return response;
             }
             failed_attempt = Some(response);
         }
-        let decision = snapshots.decide_checksum_after_mismatch(url, &request.sources, classification, &needed);
+        let decision = requirements.decide_checksum_after_mismatch(url, &request.sources, classification, &needed);
         match Box::pin(decision).await {
             ChecksumMismatchDecision::Enforced(current) => {
                 // A second attempt with the same checksum would fail in the same way.
@@ -395,7 +395,7 @@ impl Proxy {
         // After a failed refresh, apt tries to resume even a complete file. It keeps that file if the response is 416.
         let client_has_version = matches!(status, StatusCode::NOT_MODIFIED | StatusCode::RANGE_NOT_SATISFIABLE);
         if request.method == Method::GET && (status.is_success() || client_has_version) {
-            self.0.snapshots.record_metadata_served_to_client(request.client, &request.key, top_level);
+            self.0.snapshots.refreshes.record_metadata_served_to_client(request.client, &request.key, top_level);
         }
     }
 

@@ -35,7 +35,12 @@ impl Proxy {
         let (entry, decision) = if uses_rfc9111 {
             self.rfc9111_cache_decision(key).await
         } else {
-            let needed = self.0.snapshots.requirement(key, &classification, None, RequestDirectives::default()).await;
+            let needed = self
+                .0
+                .snapshots
+                .requirements
+                .requirement(key, &classification, None, RequestDirectives::default())
+                .await;
             let copy = self.0.copies.find_usable_copy(key, &needed).await;
             expected = needed.expected;
             match copy {
@@ -73,7 +78,7 @@ impl Proxy {
         // Squid never revalidates what a sibling serves, although package managers demand that for metadata.
         let revalidate = classification.class == ContentClass::MutableMetadata;
         let directives = RequestDirectives { revalidate, ..RequestDirectives::ONLY_IF_CACHED };
-        let needed = self.0.snapshots.requirement(key, &classification, None, directives).await;
+        let needed = self.0.snapshots.requirements.requirement(key, &classification, None, directives).await;
         if let Some(copy) = self.0.copies.find_usable_copy(key, &needed).await {
             return copy.permit.is_some();
         }
@@ -142,10 +147,15 @@ impl Proxy {
             .filter_map(|entry| entry.cache_url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
         let url = self.0.repos.resolve(url).key;
-        let needed = self.0.snapshots.requirement(&url, &classify_url(&url), None, RequestDirectives::default()).await;
+        let needed = self
+            .0
+            .snapshots
+            .requirements
+            .requirement(&url, &classify_url(&url), None, RequestDirectives::default())
+            .await;
         keys.extend([url.key_hash(), needed.expected.cache_lookup_key(&url)]);
         keys.extend(needed.listed.current.and_then(|current| current.digest.content_cache_key()));
-        keys.extend(self.0.snapshots.current_signature_cache_key(&url));
+        keys.extend(self.0.snapshots.verifier.current_signature_cache_key(&url));
         if let Some(entry) = self.0.store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_cache_key));
         }

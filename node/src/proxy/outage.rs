@@ -13,7 +13,7 @@ impl Proxy {
         if !root::has_separate_package_indexes(&request.key) || request.headers.contains_key(IF_NONE_MATCH) {
             return None;
         }
-        let entry = Box::pin(self.0.snapshots.fallback_for_outage(&request.key)).await?;
+        let entry = Box::pin(self.0.snapshots.fallback.fallback_for_outage(&request.key)).await?;
         if date_header(&request.headers, IF_MODIFIED_SINCE) > date_header(&entry.head.headers, LAST_MODIFIED) {
             return None;
         }

@@ -84,11 +84,11 @@ impl Proxy {
         let client = request.client?;
         let needed = self.requirement_of_claim(&stated.url, ContentClass::MutableMetadata, &stated.digest);
         let (entry, permit) = self.find_claimed_copy(stated.url.key_hash(), &needed).await?;
-        if !self.0.snapshots.passes_signature_check(&stated.url, &entry).await {
+        if !self.0.snapshots.verifier.passes_signature_check(&stated.url, &entry).await {
             return None;
         }
 
-        self.0.snapshots.record_revalidation_for(client, &stated.url).await;
+        self.0.snapshots.refreshes.record_revalidation_for(client, &stated.url).await;
         if request.key == stated.url { self.serve_claimed_copy(request, entry, permit).await } else { None }
     }
 

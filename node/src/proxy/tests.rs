@@ -115,8 +115,14 @@ impl ProxyWithUpstream {
         let url = request.url.clone();
         let mut parsed = self.proxy.0.generations.subscribe_to_parsed_metadata();
         let response = self.proxy.handle(request, None).await;
-        let expected =
-            self.proxy.0.snapshots.requirement(&url, &classify_url(&url), None, Default::default()).await.expected;
+        let expected = self
+            .proxy
+            .0
+            .snapshots
+            .requirements
+            .requirement(&url, &classify_url(&url), None, Default::default())
+            .await
+            .expected;
         if let Some(download) = self.proxy.0.downloads.find_joinable(&expected.cache_lookup_key(&url)) {
             download.wait_for_completion().await;
         }

@@ -227,7 +227,7 @@ impl ClientService {
         ended_at.send_replace(Some(self.clock.now()));
         let status = if response.delivers_file() { StatusCode::OK } else { StatusCode::FAILED_DEPENDENCY };
         if response.delivers_file() {
-            self.snapshots.record_revalidation_for(client.in_run(run.id), &request.key).await;
+            self.snapshots.refreshes.record_revalidation_for(client.in_run(run.id), &request.key).await;
         }
 
         // After an update, libzypp tests with a HEAD request that the file exists.
@@ -374,7 +374,7 @@ impl ClientService {
             && response.delivers_file()
             && let Some(early_client) = early.client
         {
-            self.snapshots.copy_served_version(&request.key, early_client, client);
+            self.snapshots.refreshes.copy_served_version(&request.key, early_client, client);
         }
 
         // libzypp requests an optional file again after an update. That is no retry, because it has accepted the 404.

@@ -21,6 +21,8 @@ use crate::upstream::run_of_user_agent;
 /// Maximum number of (client, repository) pairs in each table.
 const TRACKED_CLIENT_REPOSITORY_PAIRS_MAX: usize = 16 * 1024;
 
+const REMEMBERED_REQUESTS_MAX: usize = 32 * 1024;
+
 /// For how long after top-level metadata the requests for other metadata from that address count as the same refresh.
 const REFRESH_DURATION_MAX: Duration = Duration::from_secs(60);
 
@@ -105,9 +107,9 @@ impl Refresh {
 }
 
 /// The last [`Refresh`] of each repository by each connection, and by each address.
-pub(super) struct ClientRefreshes(Cache<(ClientConnection, KeyHash), Refresh>);
+pub(super) struct RefreshTable(Cache<(ClientConnection, KeyHash), Refresh>);
 
-impl ClientRefreshes {
+impl RefreshTable {
     pub(super) fn new() -> Self {
         Self(Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX))
     }
@@ -160,6 +162,22 @@ impl ClientRefreshes {
         let is_part_of = |refresh: &Refresh| class != ContentClass::Package && refresh.is_running(now);
         self.on_connection(client, top_level.key_hash())
             .or_else(|| self.of_address(client, top_level).filter(is_part_of))
+    }
+}
+
+/// The files that each address has requested.
+pub(super) struct RepeatedRequests(Cache<(IpAddr, KeyHash), ()>);
+
+impl RepeatedRequests {
+    pub(super) fn new() -> Self {
+        Self(Cache::new(REMEMBERED_REQUESTS_MAX))
+    }
+
+    /// Records a request, and returns whether the same address has made it before.
+    pub(super) fn record(&self, client: ClientConnection, file: KeyHash) -> bool {
+        let is_repeated = self.0.get(&(client.address, file)).is_some();
+        self.0.insert((client.address, file), ());
+        is_repeated
     }
 }
 
@@ -291,7 +309,7 @@ mod tests {
 
     #[test]
     fn refresh_covers_its_connection_and_for_a_minute_the_metadata_requests_of_its_address() {
-        let refreshes = ClientRefreshes::new();
+        let refreshes = RefreshTable::new();
         let top_level = Url::parse("http://example.org/d/dists/s/InRelease").unwrap();
         let [same, other, stranger] =
             [1, 1, 2].map(|host| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, host])));

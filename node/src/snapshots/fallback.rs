@@ -6,11 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::RepositorySnapshots;
+use super::verification::SignatureVerifier;
 use crate::content::{KeyHash, Url};
 use crate::family::index_identity;
-use crate::repository::ListedFile;
-use crate::store::CacheEntry;
+use crate::fetch::{ActiveDownloads, FetchComponents, NodeHandles, PeerFetcher};
+use crate::repository::{ListedFile, MetadataGenerations};
+use crate::store::{CacheEntry, Store};
 
 /// The fallback's top-level metadata, and how far the current generation has replaced its files.
 struct Fallback {
@@ -21,32 +22,47 @@ struct Fallback {
     has_newer_index: bool,
 }
 
-impl RepositorySnapshots {
+/// Keeps the previous top-level metadata, and decides whether an outage needs it.
+pub(crate) struct OutageFallback {
+    store: Store,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    peers: Arc<PeerFetcher>,
+    verifier: Arc<SignatureVerifier>,
+}
+
+impl OutageFallback {
+    pub(super) fn new(node: &NodeHandles, fetch: &FetchComponents, verifier: Arc<SignatureVerifier>) -> Arc<Self> {
+        let NodeHandles { store, generations, downloads, .. } = node.clone();
+        let FetchComponents { peers, .. } = fetch.clone();
+        Arc::new(Self { store, generations, downloads, peers, verifier })
+    }
+
     /// Returns the version of the top-level metadata at `url` to serve during an outage, unless that is the current one.
     pub(crate) async fn fallback_for_outage(&self, url: &Url) -> Option<Arc<CacheEntry>> {
         // A purge of the current version applies to the fallback too.
-        self.0.store.lookup(url.key_hash()).await.ok()??;
+        self.store.lookup(url.key_hash()).await.ok()??;
         let entry = self.find_fallback(url).await.filter(|fallback| fallback.is_needed)?.entry;
-        self.passes_signature_check(url, &entry).await.then_some(entry)
+        self.verifier.passes_signature_check(url, &entry).await.then_some(entry)
     }
 
     /// Makes `current`, which is about to be replaced, the fallback for `url`, unless none of its new indexes has arrived.
     /// Requiring all of them would let an index that clients no longer use pin the old fallback.
     pub(super) async fn keep_as_fallback(&self, url: &Url, current: &Arc<CacheEntry>) {
         if self.find_fallback(url).await.is_none_or(|old| old.has_newer_index || !old.is_needed) {
-            self.0.store.add_key_for_object(current, fallback_key(url), url.clone()).await;
+            self.store.add_key_for_object(current, fallback_key(url), url.clone()).await;
         }
     }
 
     async fn find_fallback(&self, url: &Url) -> Option<Fallback> {
-        let entry = self.0.store.lookup(fallback_key(url)).await.ok()??;
+        let entry = self.store.lookup(fallback_key(url)).await.ok()??;
         let is_cached =
-            async |file: &ListedFile| self.0.peers.is_cached_on_any_node(&file.url, Some(&file.checksum)).await;
-        let is_unfinished = |key| self.0.downloads.is_downloading(&key) || self.0.store.has_resumable_download(&key);
+            async |file: &ListedFile| self.peers.is_cached_on_any_node(&file.url, Some(&file.checksum)).await;
+        let is_unfinished = |key| self.downloads.is_downloading(&key) || self.store.has_resumable_download(&key);
         let mut old_indexes = BTreeSet::new();
         let mut new_indexes = BTreeSet::new();
         let mut lacks_other_file = false;
-        for change in self.0.generations.files_changed_since(url, &entry.object.0)? {
+        for change in self.generations.files_changed_since(url, &entry.object.0)? {
             if change.is_package_index {
                 old_indexes.extend(is_cached(&change.old).await.then(|| index_identity(change.old.url.as_str())));
                 new_indexes.extend(is_cached(&change.new).await.then(|| index_identity(change.new.url.as_str())));

@@ -7,33 +7,61 @@
 
 use std::sync::Arc;
 
-use futures_util::future::{FutureExt, select_ok};
+use futures_util::FutureExt;
+use futures_util::future::select_ok;
 use imirror_protocol::download::timeouts;
 use tokio::time::timeout;
 
-use super::{ClientConnection, RepositorySnapshots};
+use super::ClientConnection;
+use super::fetcher::MetadataFetcher;
+use super::refreshes::ClientRefreshes;
 use crate::content::Url;
-use crate::family::{ExpectedChecksum, classify_url, signature_of_package, signed_package};
+use crate::family::{classify_url, signature_of_package, signed_package};
+use crate::fetch::{ActiveDownloads, FetchComponents, FetchPlanner, NodeHandles, PeerFetcher};
 use crate::os::tasks;
+use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations};
 use crate::rules::FetchPurpose;
-use crate::store::CacheEntry;
+use crate::store::{CacheEntry, Store};
 
 /// RFC 2606 reserves the domain, so no repository can have these URLs.
 const SUBSTITUTES_BASE: &str = "http://signatures.invalid/";
 
-impl RepositorySnapshots {
+/// Caches and finds the substitutes for signatures.
+pub(crate) struct SubstituteSignatures {
+    store: Store,
+    repos: Arc<KnownRepositories>,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    planner: Arc<FetchPlanner>,
+    peers: Arc<PeerFetcher>,
+    metadata: Arc<MetadataFetcher>,
+    refreshes: Arc<ClientRefreshes>,
+}
+
+impl SubstituteSignatures {
+    pub(super) fn new(
+        node: &NodeHandles,
+        fetch: &FetchComponents,
+        metadata: Arc<MetadataFetcher>,
+        refreshes: Arc<ClientRefreshes>,
+    ) -> Arc<Self> {
+        let NodeHandles { store, repos, generations, downloads, .. } = node.clone();
+        let FetchComponents { planner, peers, .. } = fetch.clone();
+        Arc::new(Self { store, repos, generations, downloads, planner, peers, metadata, refreshes })
+    }
+
     /// Makes the file at `url`, which `client` is receiving, the substitute for its package's signature, if it is one.
-    pub(crate) fn keep_signature_as_substitute(&self, url: &Url, client: Option<ClientConnection>) {
+    pub(crate) fn keep_signature_as_substitute(self: &Arc<Self>, url: &Url, client: Option<ClientConnection>) {
         let Some(substitute) = self.substitute_url(url, client) else { return };
-        let snapshots = self.clone();
+        let this = self.clone();
         let key = url.key_hash();
         tasks::spawn("keep a package's signature", async move {
-            if let Some(download) = snapshots.0.downloads.find_joinable(&key) {
+            if let Some(download) = this.downloads.find_joinable(&key) {
                 download.wait_for_completion().await;
             }
-            let _ = snapshots.0.downloads.join_or_wait_for_commit(&key).await;
-            if let Ok(Some(entry)) = snapshots.0.store.lookup(key).await {
-                snapshots.cache_as_substitute(&entry, substitute).await;
+            let _ = this.downloads.join_or_wait_for_commit(&key).await;
+            if let Ok(Some(entry)) = this.store.lookup(key).await {
+                this.cache_as_substitute(&entry, substitute).await;
             }
         });
     }
@@ -43,15 +71,15 @@ impl RepositorySnapshots {
     pub(crate) async fn find_substitute_signature(&self, url: &Url, client: Option<ClientConnection>) -> Option<Url> {
         let substitute = self.substitute_url(url, client)?;
         let fetch_from = |package: &Url| {
-            let resolved = self.0.repos.resolve(&signature_of_package(package)?);
+            let resolved = self.repos.resolve(&signature_of_package(package)?);
             let expected = classify_url(&resolved.key).expected_content();
-            let fetch = self.0.planner.new_fetch(resolved, expected, FetchPurpose::Node);
-            Some(async move { self.find_or_download(&fetch).await.ok_or(()) }.boxed())
+            let fetch = self.planner.new_fetch(resolved, expected, FetchPurpose::Node);
+            Some(async move { self.metadata.find_or_download(&fetch).await.ok_or(()) }.boxed())
         };
-        let others = self.0.generations.urls_on_other_mirrors(&signed_package(url)?);
+        let others = self.generations.urls_on_other_mirrors(&signed_package(url)?);
         let fetches: Vec<_> = others.iter().filter_map(fetch_from).collect();
         if !fetches.is_empty()
-            && !self.0.peers.is_cached_on_any_node(&substitute, None).await
+            && !self.peers.is_cached_on_any_node(&substitute, None).await
             && let Ok(Ok((entry, _))) = timeout(timeouts::DEADLINE, select_ok(fetches)).await
         {
             self.cache_as_substitute(&entry, substitute.clone()).await;
@@ -75,18 +103,18 @@ impl RepositorySnapshots {
         package: &Url,
         client: Option<ClientConnection>,
     ) -> Option<(Url, ExpectedChecksum)> {
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         let listed = generations.listed_versions(package, &classify_url(package));
         if let Some(found) = listed.top_level.zip(listed.current) {
             return Some(found);
         }
-        let mut listings = self.checksums_by_path(package, client?).into_iter();
+        let mut listings = self.refreshes.checksums_by_path(package, client?).into_iter();
         let (database, checksum) = listings.next()?;
         listings.all(|(other, listed)| other != database || listed == checksum).then_some((database, checksum))
     }
 
     async fn cache_as_substitute(&self, entry: &Arc<CacheEntry>, substitute: Url) {
-        let store = &self.0.store;
+        let store = &self.store;
         let key = substitute.key_hash();
         if store.lookup(key).await.is_ok_and(|old| old.is_none_or(|old| old.object != entry.object)) {
             store.add_key_for_object(entry, key, substitute).await;

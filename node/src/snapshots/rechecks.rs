@@ -3,16 +3,19 @@
 //! `rules/copies/damage.rs` decides for most files. Top-level metadata gives further signs: a client that has rejected
 //! it requests it again in full, and one that has accepted it goes on to the files that it lists.
 
-use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quick_cache::sync::Cache;
 
-use super::{ClientConnection, RepositorySnapshots};
-use crate::content::{KeyHash, Url};
-use crate::fetch::facts_of_entry;
-use crate::os::clock::Timestamp;
-use crate::repository::{ContentId, TRACKED_REPOSITORIES_MAX, root};
+use super::ClientConnection;
+use super::clients::RepeatedRequests;
+use super::refreshes::ClientRefreshes;
+use super::verification::SignatureVerifier;
+use crate::content::Url;
+use crate::fetch::{FetchComponents, IntegrityChecker, NodeHandles, StoredCopies, facts_of_entry};
+use crate::os::clock::{Clock, Timestamp};
+use crate::repository::{ContentId, MetadataGenerations, TRACKED_REPOSITORIES_MAX, root};
 use crate::rules::copies::damage::{Repetition, SMALL_FILE_BYTES_MAX};
 use crate::rules::copies::{Requirement, Verdict, judge};
 use crate::store::CacheEntry;
@@ -25,32 +28,59 @@ const UNSUSPECTED_RECHECK_AGE: Duration = Duration::from_secs(3600);
 const FIRST_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RECHECK_INTERVAL_GROWTH: u32 = 8;
 
-const REMEMBERED_REQUESTS_MAX: usize = 32 * 1024;
+/// When each copy was last downloaded again, and how long the next recheck must wait.
+struct RecheckSchedule(Cache<ContentId, (Timestamp, Duration)>);
 
-pub(super) struct RecheckSchedule {
-    /// When each copy was last downloaded again, and how long the next recheck must wait.
-    last: Cache<ContentId, (Timestamp, Duration)>,
+impl RecheckSchedule {
+    /// Returns whether to recheck the copy `object` now, and records the recheck if so.
+    fn begin_if_due(&self, object: ContentId, age: Duration, is_suspect: bool, now: Timestamp) -> bool {
+        let interval = match self.0.get(&object) {
+            None if is_suspect || age >= UNSUSPECTED_RECHECK_AGE => FIRST_RECHECK_INTERVAL,
+            Some((at, interval)) if is_suspect && now.since(at) >= interval => {
+                interval.saturating_mul(RECHECK_INTERVAL_GROWTH)
+            }
+            _ => return false,
+        };
+        self.0.insert(object, (now, interval));
+        true
+    }
+}
+
+/// Looks for signs that a client has rejected a copy.
+pub(crate) struct DamageRechecks {
+    generations: Arc<MetadataGenerations>,
+    clock: Clock,
+    copies: Arc<StoredCopies>,
+    integrity: Arc<IntegrityChecker>,
+    verifier: Arc<SignatureVerifier>,
+    refreshes: Arc<ClientRefreshes>,
+    schedule: RecheckSchedule,
     /// The copies that a client has accepted.
     accepted: Cache<ContentId, ()>,
     /// The files without a digest that each address has requested.
-    requested: Cache<(IpAddr, KeyHash), ()>,
+    requested: RepeatedRequests,
 }
 
-impl RecheckSchedule {
-    pub(super) fn new() -> Self {
-        Self {
-            last: Cache::new(TRACKED_REPOSITORIES_MAX),
+impl DamageRechecks {
+    pub(super) fn new(
+        node: &NodeHandles,
+        fetch: &FetchComponents,
+        verifier: Arc<SignatureVerifier>,
+        refreshes: Arc<ClientRefreshes>,
+    ) -> Arc<Self> {
+        let NodeHandles { generations, clock, .. } = node.clone();
+        let FetchComponents { copies, integrity, .. } = fetch.clone();
+        Arc::new(Self {
+            generations,
+            clock,
+            copies,
+            integrity,
+            verifier,
+            refreshes,
+            schedule: RecheckSchedule(Cache::new(TRACKED_REPOSITORIES_MAX)),
             accepted: Cache::new(TRACKED_REPOSITORIES_MAX),
-            requested: Cache::new(REMEMBERED_REQUESTS_MAX),
-        }
-    }
-
-    /// Records a request, and returns whether the same address has made it before.
-    fn record_request(&self, client: ClientConnection, url: &Url) -> bool {
-        let key = (client.address(), url.key_hash());
-        let is_repeated = self.requested.get(&key).is_some();
-        self.requested.insert(key, ());
-        is_repeated
+            requested: RepeatedRequests::new(),
+        })
     }
 
     /// Records that a client with the copy `object` has requested a file that it lists.
@@ -58,21 +88,6 @@ impl RecheckSchedule {
         self.accepted.insert(object, ());
     }
 
-    /// Returns whether to recheck the copy `object` now, and records the recheck if so.
-    fn begin_if_due(&self, object: ContentId, age: Duration, is_suspect: bool, now: Timestamp) -> bool {
-        let interval = match self.last.get(&object) {
-            None if is_suspect || age >= UNSUSPECTED_RECHECK_AGE => FIRST_RECHECK_INTERVAL,
-            Some((at, interval)) if is_suspect && now.since(at) >= interval => {
-                interval.saturating_mul(RECHECK_INTERVAL_GROWTH)
-            }
-            _ => return false,
-        };
-        self.last.insert(object, (now, interval));
-        true
-    }
-}
-
-impl RepositorySnapshots {
     /// Returns whether the cached copy of `url`, which no digest verifies, must be downloaded again for `client`.
     /// `needs_body_of` returns false for a copy that the client already has.
     pub(crate) async fn is_recheck_due(
@@ -84,12 +99,12 @@ impl RepositorySnapshots {
         needs_body_of: impl Fn(&CacheEntry) -> bool,
     ) -> bool {
         let is_examined = needed.is_examined_for_damage(url);
-        let is_repeated = self.0.rechecks.record_request(client, url);
+        let is_repeated = self.requested.record(client, url.key_hash());
         let may_be_rejected_package = is_repeated && is_package_manager && needed.listed.retained.is_empty();
         if !is_examined && !may_be_rejected_package {
             return false;
         }
-        let Some(cached) = self.0.copies.lookup_after_commit(url).await.filter(|cached| needs_body_of(cached)) else {
+        let Some(cached) = self.copies.lookup_after_commit(url).await.filter(|cached| needs_body_of(cached)) else {
             return false;
         };
         if root::locate_top_level_metadata(url).is_some() {
@@ -103,8 +118,8 @@ impl RepositorySnapshots {
         } else {
             Repetition::First
         };
-        let examination = Box::pin(self.0.integrity.examine_copy(&cached)).await;
-        examination.needs_new_download(repetition, self.0.clock.now())
+        let examination = Box::pin(self.integrity.examine_copy(&cached)).await;
+        examination.needs_new_download(repetition, self.clock.now())
     }
 
     fn is_top_level_recheck_due(
@@ -114,22 +129,22 @@ impl RepositorySnapshots {
         client: ClientConnection,
         is_package_manager: bool,
     ) -> bool {
-        if self.checks_signature_of(url) {
+        if self.verifier.checks_signature_of(url) {
             return false;
         }
         let object = cached.object.0;
-        let is_unparsable = self.0.generations.is_unparsable(&object);
+        let is_unparsable = self.generations.is_unparsable(&object);
         // A database such as pacman's is large, and parsing it has verified the checksum of its compression format.
         if !is_unparsable && root::is_own_package_index(url) {
             return false;
         }
-        let is_repeated = self.0.refreshes.of_address(client, url).is_some_and(|it| !it.precedes(cached));
+        let is_repeated = self.refreshes.table.of_address(client, url).is_some_and(|it| !it.precedes(cached));
         // A small file is often unsigned, so that a client accepts it despite damage.
-        let is_proven = cached.size > SMALL_FILE_BYTES_MAX && self.0.rechecks.accepted.get(&object).is_some();
+        let is_proven = cached.size > SMALL_FILE_BYTES_MAX && self.accepted.get(&object).is_some();
         let may_have_failed = is_repeated && is_package_manager && !is_proven;
-        let now = self.0.clock.now();
+        let now = self.clock.now();
         let age = now.since(cached.stored_at);
-        self.0.rechecks.begin_if_due(object, age, is_unparsable || is_repeated, now) || may_have_failed
+        self.schedule.begin_if_due(object, age, is_unparsable || is_repeated, now) || may_have_failed
     }
 }
 
@@ -140,7 +155,7 @@ mod tests {
     #[test]
     fn suspect_copy_is_rechecked_at_growing_intervals_and_any_other_once() {
         let minutes_of_rechecks = |is_suspect| {
-            let schedule = RecheckSchedule::new();
+            let schedule = RecheckSchedule(Cache::new(TRACKED_REPOSITORIES_MAX));
             let is_due = |minute: &u64| {
                 schedule.begin_if_due([0; 32], Duration::from_secs(minute * 60), is_suspect, Timestamp(minute * 60_000))
             };

@@ -29,9 +29,9 @@ type RepositoryRecord = (IpAddr, KeyHash, [u8; 32]);
 
 impl RepositorySnapshots {
     pub async fn save_for_restart(&self, state_dir: &Path) {
-        let records = self.0.refreshes.repositories_by_address().map(|(address, key)| (address, key, [0; 32]));
+        let records = self.refreshes.table.repositories_by_address().map(|(address, key)| (address, key, [0; 32]));
         save(state_dir.join(REPOSITORIES_FILE_NAME), records.collect::<Vec<RepositoryRecord>>()).await;
-        if let Some(period) = self.0.host_health.stale_period() {
+        if let Some(period) = self.host_health.stale_period() {
             save(state_dir.join(STALE_PERIOD_FILE_NAME), period).await;
         }
     }
@@ -40,11 +40,11 @@ impl RepositorySnapshots {
     pub async fn load_after_restart(&self, state_dir: &Path) {
         if let Some(bytes) = take(state_dir.join(REPOSITORIES_FILE_NAME)).await {
             for (address, key, _) in postcard::from_bytes::<Vec<RepositoryRecord>>(&bytes).unwrap_or_default() {
-                self.0.refreshes.restore(address, key);
+                self.refreshes.table.restore(address, key);
             }
         }
         if let Some(bytes) = take(state_dir.join(STALE_PERIOD_FILE_NAME)).await {
-            self.0.host_health.restore_stale_period(postcard::from_bytes(&bytes).ok());
+            self.host_health.restore_stale_period(postcard::from_bytes(&bytes).ok());
         }
     }
 }

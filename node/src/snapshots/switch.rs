@@ -3,39 +3,93 @@
 //!
 //! New top-level metadata is downloaded under a temporary key, so that the old version stays available. The new version
 //! is served unless its signature is invalid, or it comes from a lagging mirror that no hook has named. If the repository
-//! has a metalink, `metalinks.rs` chooses the version.
+//! has a metalink, `fetcher/metalinks.rs` chooses the version.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
 use imirror_protocol::download::timeouts;
+use quick_cache::sync::Cache;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::RepositorySnapshots;
+use super::fallback::OutageFallback;
+use super::verification::SignatureVerifier;
+use super::withdrawal::WithdrawalCheck;
 use crate::content::{KeyHash, Url};
 use crate::family::MetadataListing;
 use crate::fault::Fault;
 use crate::fetch::{
-    Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, SharedFetchKey,
-    SourceOutcome, head_with_merged_etags, is_caching_failure,
+    ActiveDownloads, Download, DownloadParameters, DownloadStarter, FetchComponents, FetchOutcome, FetchRequest,
+    Fetcher, MetadataSource, NewTopLevelMetadata, NodeHandles, SharedFetchKey, SourceFetcher, SourceOutcome,
+    StoredCopies, head_with_merged_etags, is_caching_failure,
 };
+use crate::os::clock::Clock;
 use crate::os::tasks;
-use crate::repository::root;
+use crate::repository::{MetadataGenerations, TRACKED_REPOSITORIES_MAX, root};
 use crate::rules::version::VersionOrder;
-use crate::store::{CacheEntry, NewObjectMetadata};
+use crate::store::{CacheEntry, NewObjectMetadata, Store};
 use crate::telemetry::status::MirrorWeakness;
+use crate::upstream::{HostHealth, UplinkChecks, UpstreamComponents};
 
-impl RepositorySnapshots {
+/// Decides whether a new version of top-level metadata replaces the served one.
+pub(super) struct MetadataSwitch {
+    store: Store,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    clock: Clock,
+    host_health: Arc<HostHealth>,
+    uplink_checks: Arc<UplinkChecks>,
+    copies: Arc<StoredCopies>,
+    starter: Arc<DownloadStarter>,
+    source_fetcher: Arc<SourceFetcher>,
+    fetcher: Arc<Fetcher>,
+    verifier: Arc<SignatureVerifier>,
+    fallback: Arc<OutageFallback>,
+    withdrawals: Arc<WithdrawalCheck>,
+    /// Held while the top-level metadata with this key is switched to a downloaded version.
+    switch_locks: Cache<KeyHash, Arc<Mutex<()>>>,
+}
+
+impl MetadataSwitch {
+    pub(super) fn new(
+        node: &NodeHandles,
+        fetch: &FetchComponents,
+        verifier: Arc<SignatureVerifier>,
+        fallback: Arc<OutageFallback>,
+        withdrawals: Arc<WithdrawalCheck>,
+    ) -> Arc<Self> {
+        let NodeHandles { store, generations, downloads, clock, upstream, .. } = node.clone();
+        let UpstreamComponents { host_health, uplink_checks, .. } = upstream;
+        let FetchComponents { copies, starter, source_fetcher, fetcher, .. } = fetch.clone();
+        Arc::new(Self {
+            store,
+            generations,
+            downloads,
+            clock,
+            host_health,
+            uplink_checks,
+            copies,
+            starter,
+            source_fetcher,
+            fetcher,
+            verifier,
+            fallback,
+            withdrawals,
+            switch_locks: Cache::new(TRACKED_REPOSITORIES_MAX),
+        })
+    }
+
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also decides
     /// whether to serve that version.
-    pub(super) async fn fetch_file_or_switch_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
-        if self.0.generations.is_being_replaced(&fetch.url)
+    pub(super) async fn fetch_file_or_switch_metadata(self: &Arc<Self>, mut fetch: FetchRequest) -> FetchOutcome {
+        if self.generations.is_being_replaced(&fetch.url)
             && let Some(download) = self.streamable_next_version(&fetch)
         {
             return FetchOutcome::Downloading(download);
         }
-        let next = match self.0.source_fetcher.fetch_from_sources(&mut fetch).await {
+        let next = match self.source_fetcher.fetch_from_sources(&mut fetch).await {
             SourceOutcome::Final(outcome) => return outcome,
             SourceOutcome::NewTopLevel(next) => next,
         };
@@ -58,7 +112,7 @@ impl RepositorySnapshots {
         let result = tokio::select! {
             biased;
             () = self.wait_until_given_up(&fetch, &supplier), if has_own_mirror_responded => return outcome,
-            result = self.0.source_fetcher.fetch_from_sources(&mut retry) => result,
+            result = self.source_fetcher.fetch_from_sources(&mut retry) => result,
         };
         match result {
             SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
@@ -69,15 +123,19 @@ impl RepositorySnapshots {
 
     /// Waits for as long as the client of `fetch` may wait for `mirror`, which is another client's.
     async fn wait_until_given_up(&self, fetch: &FetchRequest, mirror: &Url) {
-        if !self.0.uplink_checks.should_avoid_silent_mirror(mirror, &fetch.requester) {
-            let began_at = self.0.clock.now();
+        if !self.uplink_checks.should_avoid_silent_mirror(mirror, &fetch.requester) {
+            let began_at = self.clock.now();
             tokio::time::sleep(timeouts::DEADLINE).await;
-            self.0.host_health.record_silence(mirror, began_at);
+            self.host_health.record_silence(mirror, began_at);
         }
     }
 
     /// Downloads the new top-level metadata `next` and starts to serve it, or joins the request that is already doing so.
-    pub(super) async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
+    pub(super) async fn switch_to_new_metadata(
+        self: &Arc<Self>,
+        fetch: &FetchRequest,
+        next: NewTopLevelMetadata,
+    ) -> FetchOutcome {
         let NewTopLevelMetadata { mut download, from, mut lease } = next;
         let key = next_version_key(fetch);
         download.metadata =
@@ -85,16 +143,16 @@ impl RepositorySnapshots {
         download.options.withhold_tail = false;
         download.options.on_complete = None;
         download.options.throttle = None;
-        let shared = self.0.fetcher.join_pending(SharedFetchKey::NextMetadata(key), fetch);
-        let snapshots = self.clone();
+        let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(key), fetch);
+        let this = self.clone();
         let old = fetch.clone();
-        let work = async move { snapshots.cache_metadata_or_pass_through(&old, &from, download).await };
+        let work = async move { this.cache_metadata_or_pass_through(&old, &from, download).await };
         let mut switch = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed)).boxed();
         let outcome = tokio::select! {
             biased;
             outcome = &mut switch => outcome,
             Some(download) = self.next_version_if_slow(fetch) => {
-                let replacement = self.0.generations.begin_replacement(&fetch.url);
+                let replacement = self.generations.begin_replacement(&fetch.url);
                 tasks::spawn("switch to streamed metadata", switch.map(|_| drop(replacement)));
                 download.keep_running();
                 return FetchOutcome::Downloading(download);
@@ -118,7 +176,7 @@ impl RepositorySnapshots {
     /// If `url` is listed by top-level metadata whose next version has been streamed, waits briefly for the switch. A
     /// package index could otherwise be neither verified nor recognised.
     pub(super) async fn wait_for_switch(&self, url: &Url) {
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         let Some(top_level) = generations.top_level_url_for_file(url) else { return };
         let mut parsed = generations.subscribe_to_parsed_metadata();
         let deadline = Instant::now() + timeouts::SILENT_MIRROR;
@@ -127,7 +185,7 @@ impl RepositorySnapshots {
 
     /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first.
     fn streamable_next_version(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let download = self.0.downloads.find_joinable(&next_version_key(fetch))?;
+        let download = self.downloads.find_joinable(&next_version_key(fetch))?;
         (fetch.plan.may_pass_through() && fetch.needed.expected.digest().is_none()).then_some(download)
     }
 
@@ -139,7 +197,7 @@ impl RepositorySnapshots {
         from: &MetadataSource,
         download: DownloadParameters,
     ) -> FetchOutcome {
-        let (fault, pass_through) = match self.0.starter.start_download(download).await {
+        let (fault, pass_through) = match self.starter.start_download(download).await {
             Ok(download) => match self.finish_download_and_activate(fetch, from, &download).await {
                 Ok(outcome) => return outcome,
                 Err(fault) => {
@@ -154,7 +212,7 @@ impl RepositorySnapshots {
             Some(outcome) => {
                 // Discard the parsed old metadata, because clients now request the files that the new metadata lists.
                 // The old checksums may not match those files.
-                self.0.generations.remove_top_level_metadata(&fetch.url);
+                self.generations.remove_top_level_metadata(&fetch.url);
                 outcome
             }
             None => FetchOutcome::Failed(fault),
@@ -173,12 +231,12 @@ impl RepositorySnapshots {
             .ok_or_else(|| Fault::internal("the new top-level metadata could not be downloaded and cached"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
-                self.0.store.mark_revalidated_with_head(cached, head_with_merged_etags(cached, &entry.head)).await;
+                self.store.mark_revalidated_with_head(cached, head_with_merged_etags(cached, &entry.head)).await;
                 Ok(FetchOutcome::Revalidated)
             }
             None => fetch.requester.run_local_task(self.activate_new_metadata(fetch, from, &entry).boxed()).await,
         };
-        let _ = self.0.store.remove(entry.key).await;
+        let _ = self.store.remove(entry.key).await;
         switched
     }
 
@@ -189,18 +247,18 @@ impl RepositorySnapshots {
         entry: &Arc<CacheEntry>,
     ) -> Result<FetchOutcome, Fault> {
         let url = &fetch.url;
-        let generations = &self.0.generations;
-        self.fetch_and_verify_signature(fetch, from, entry).await?;
+        let generations = &self.generations;
+        self.verifier.fetch_and_verify_signature(fetch, from, entry).await?;
         let location = root::locate_top_level_metadata(url)
             .ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
-        let blob = self.0.store.open_blob(entry).await?;
+        let blob = self.store.open_blob(entry).await?;
         let parsed = tasks::run_blocking("read top-level metadata", move || {
             root::parse_top_level_metadata(location.kind, &root::read_top_level_metadata(blob.reader())?)
         });
         let listing = parsed.await.ok().and_then(Result::ok);
 
         // Several mirrors can deliver updates at once, and an older one must not replace a newer one.
-        let Ok(lock) = self.0.switch_locks.get_or_insert_with(&url.key_hash(), || Ok::<_, Infallible>(Arc::default()));
+        let Ok(lock) = self.switch_locks.get_or_insert_with(&url.key_hash(), || Ok::<_, Infallible>(Arc::default()));
         let _switching = lock.lock().await;
         if let Some(served) = self.find_concurrent_switch(fetch, from, entry, listing.as_ref()).await {
             return Ok(FetchOutcome::Replaced(served));
@@ -209,29 +267,32 @@ impl RepositorySnapshots {
         // Check the new metadata's age. Metadata that cannot be parsed is served without this check.
         if let (Some(listing), Some(cached)) = (listing, &fetch.cached) {
             let is_older = generations.is_older_than_served_metadata(url, &listing);
-            if is_older && !accepts_older_version(fetch, from) && !self.is_withdrawn(fetch, from, cached).await {
+            if is_older
+                && !accepts_older_version(fetch, from)
+                && !self.withdrawals.is_withdrawn(fetch, from, cached).await
+            {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 if let MetadataSource::Mirror(mirror) = from {
                     fetch.requester.record_older_version(mirror);
-                    self.0.host_health.record_weakness(mirror, MirrorWeakness::Lagging);
+                    self.host_health.record_weakness(mirror, MirrorWeakness::Lagging);
                 }
                 return Ok(FetchOutcome::UpstreamOlder);
             }
             if root::has_separate_package_indexes(url) {
-                self.keep_as_fallback(url, cached).await;
+                self.fallback.keep_as_fallback(url, cached).await;
             }
         }
 
-        self.activate_signature(url, entry).await;
+        self.verifier.activate_signature(url, entry).await;
         // The checksums in the new metadata must be known before any client receives it.
-        self.0.copies.parse_metadata_if_new(url, entry).await;
+        self.copies.parse_metadata_if_new(url, entry).await;
         let removed_error =
             || Fault::internal("the new top-level metadata was removed from the cache during the update");
         let linked =
-            self.0.store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(removed_error)?;
+            self.store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(removed_error)?;
         if matches!(from, MetadataSource::Mirror(_)) {
             // A hook queries the freshness next, which should not cost another upstream request.
-            self.0.store.mark_revalidated(&linked);
+            self.store.mark_revalidated(&linked);
         }
         Ok(FetchOutcome::Replaced(linked))
     }
@@ -244,7 +305,7 @@ impl RepositorySnapshots {
         entry: &CacheEntry,
         listing: Option<&MetadataListing>,
     ) -> Option<Arc<CacheEntry>> {
-        let served = self.0.store.lookup(fetch.url.key_hash()).await.ok()??;
+        let served = self.store.lookup(fetch.url.key_hash()).await.ok()??;
         let has_switched = match &fetch.cached {
             Some(cached) => served.object != cached.object,
             None => served.revalidated_at() > fetch.needed.requested_at,
@@ -252,7 +313,7 @@ impl RepositorySnapshots {
         if !fetch.can_mirrors_differ() || !has_switched {
             return None;
         }
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         let has_earlier_date = served.version_identifiers().compare(entry.version_identifiers(), false)
             == VersionOrder::Older
             && !matches!(from, MetadataSource::Mirror(mirror) if fetch.overrides_date_of(mirror, &served.head.headers));

@@ -6,11 +6,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 
-use super::RepositorySnapshots;
 use crate::content::Url;
-use crate::fetch::{FetchRequest, MetadataSource};
+use crate::fetch::{FetchComponents, FetchRequest, MetadataSource, MirrorClient, NodeHandles, ResponseEvaluator};
 use crate::rules::version::{conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
-use crate::store::CacheEntry;
+use crate::store::{CacheEntry, Store};
 
 /// How long upstream may take to show which version of the metadata it has.
 const METADATA_COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,7 +17,20 @@ const METADATA_COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many mirrors besides the supplier are queried before a version counts as withdrawn.
 const OTHER_MIRRORS_QUERIED_MAX: usize = 3;
 
-impl RepositorySnapshots {
+/// Compares a cached version with the one on the mirrors.
+pub(super) struct WithdrawalCheck {
+    store: Store,
+    mirror_client: Arc<MirrorClient>,
+    evaluator: Arc<ResponseEvaluator>,
+}
+
+impl WithdrawalCheck {
+    pub(super) fn new(node: &NodeHandles, fetch: &FetchComponents) -> Arc<Self> {
+        let NodeHandles { store, .. } = node.clone();
+        let FetchComponents { mirror_client, evaluator, .. } = fetch.clone();
+        Arc::new(Self { store, mirror_client, evaluator })
+    }
+
     /// Returns whether older metadata from the source `from` means that the publisher has withdrawn the `cached`
     /// version, and not that the source is lagging.
     pub(super) async fn is_withdrawn(
@@ -31,7 +43,7 @@ impl RepositorySnapshots {
         if is_named_by_metalink {
             return true;
         }
-        let has_long_been_older = || !self.0.evaluator.should_ignore_older_version(fetch, cached);
+        let has_long_been_older = || !self.evaluator.should_ignore_older_version(fetch, cached);
         let Some(supplier) = fetch.supplier_of_cached_version() else { return has_long_been_older() };
         if !matches!(from, MetadataSource::Mirror(mirror) if mirror == supplier) {
             return false;
@@ -41,7 +53,7 @@ impl RepositorySnapshots {
         let others = fetch.sources.iter().filter(|mirror| *mirror != supplier).take(OTHER_MIRRORS_QUERIED_MAX);
         let (at_supplier, at_others) = tokio::join!(query(supplier), join_all(others.map(query)));
         if at_supplier == Some(true) || at_others.contains(&Some(true)) {
-            self.0.store.mark_revalidated(cached);
+            self.store.mark_revalidated(cached);
             return false;
         }
         let is_withdrawn = at_supplier.is_some() && (at_others.is_empty() || at_others.contains(&Some(false)));
@@ -62,7 +74,7 @@ impl RepositorySnapshots {
         let cached_headers = Some(&metadata.head.headers).filter(|it| has_reliable_etag(it));
         check.headers.extend(cached_headers.map(conditional_headers).unwrap_or_default());
         let compare = async {
-            let (mut response, _) = self.0.mirror_client.first_mirror_response(&check, &Method::GET).await.ok()?;
+            let (mut response, _) = self.mirror_client.first_mirror_response(&check, &Method::GET).await.ok()?;
             match response.status {
                 StatusCode::NOT_MODIFIED => {
                     Some(not_modified_confirms_cached_response(cached_headers?, &response.headers))

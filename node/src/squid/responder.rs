@@ -147,7 +147,7 @@ impl IcpResponder {
     async fn follow_refresh(&self, url: &Url) {
         let key = self.repos.resolve(url).key;
         if self.generations.has_top_level_metadata(&key) {
-            self.snapshots.revalidate_top_level_metadata(&key, RequestDirectives::default()).await;
+            self.snapshots.metadata.revalidate_top_level(&key, None, RequestDirectives::default()).await;
         }
     }
 

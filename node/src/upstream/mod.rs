@@ -70,6 +70,7 @@ use limits::queue::{HostQueue, HostQueues};
 use uplink_checks::recovery::probe_down_hosts;
 
 /// The assembled components, each of which uses only earlier ones. Give each user only the handles that it needs.
+#[derive(Clone)]
 pub struct UpstreamComponents {
     /// The permitted destinations, and the route to each.
     pub routes: Arc<Routes>,

@@ -145,6 +145,7 @@ pub(super) async fn serve_node_list(
                 Some(permitted) => Some(permitted),
                 None => service
                     .snapshots
+                    .requirements
                     .digest_and_size_for_metalink(&resolved.key)
                     .await
                     .map(|current| RepomdVersions { current, older: Vec::new() }.into()),

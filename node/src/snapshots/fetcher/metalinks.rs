@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::RepositorySnapshots;
+use super::MetadataFetcher;
 use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, SourceOutcome};
 use crate::repository::ExpectedChecksum;
@@ -10,7 +10,7 @@ use crate::repository::metalink::RepomdVersions;
 use crate::store::CacheEntry;
 use crate::telemetry::status::MirrorWeakness;
 
-impl RepositorySnapshots {
+impl MetadataFetcher {
     /// Fetches the newest version of `repomd.xml` if the site has it. Otherwise a mirror is asked, because a cached
     /// alternate confirms nothing. Its version is served unless the node has a newer valid one.
     pub(super) async fn fetch_repomd_listed_in_metalink(
@@ -27,25 +27,25 @@ impl RepositorySnapshots {
         if let Some((0, entry)) = &cached {
             return self.use_cached_repomd(&fetch, entry).await;
         }
-        if newest.plan.may_use_peers() && self.0.site.is_available_from_peers(&newest.key) {
-            return self.register_repomd(self.fetch_file_or_switch_metadata(newest).await).await;
+        if newest.plan.may_use_peers() && self.site.is_available_from_peers(&newest.key) {
+            return self.register_repomd(self.switch.fetch_file_or_switch_metadata(newest).await).await;
         }
 
-        let found = match self.0.mirror_client.find_listed_version(&newest, &valid).await {
+        let found = match self.mirror_client.find_listed_version(&newest, &valid).await {
             Ok(found) => found,
             Err(fault) if fetch.cached.is_some() => return FetchOutcome::Stale(fault),
             Err(fault) => return FetchOutcome::Failed(fault),
         };
         if let Some((rank, entry)) = cached.filter(|(rank, _)| *rank <= found.rank) {
             if rank < found.rank {
-                self.0.host_health.record_weakness(&found.mirror, MirrorWeakness::Lagging);
+                self.host_health.record_weakness(&found.mirror, MirrorWeakness::Lagging);
             }
             return self.use_cached_repomd(&fetch, &entry).await;
         }
         let fetch = fetch.with_checksum(&valid[found.rank]);
-        let outcome = match self.0.evaluator.evaluate_found_version(&fetch, found).await {
+        let outcome = match self.evaluator.evaluate_found_version(&fetch, found).await {
             SourceOutcome::Final(outcome) => outcome,
-            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
+            SourceOutcome::NewTopLevel(next) => self.switch.switch_to_new_metadata(&fetch, *next).await,
         };
         self.register_repomd(outcome).await
     }
@@ -58,7 +58,7 @@ impl RepositorySnapshots {
     ) -> Option<(usize, Arc<CacheEntry>)> {
         for (rank, checksum) in valid.iter().enumerate() {
             let expected = fetch.needed.expected.clone().with_checksum(checksum);
-            if let Some(entry) = self.0.copies.find_cached_entry(&fetch.url, &expected).await {
+            if let Some(entry) = self.copies.find_cached_entry(&fetch.url, &expected).await {
                 return Some((rank, entry));
             }
         }
@@ -73,12 +73,12 @@ impl RepositorySnapshots {
             let failure = self.mirror_list_of(url).and_then(|(lists, repo)| lists.refresh_failure(&repo));
             return failure.map_or(FetchOutcome::Revalidated, FetchOutcome::Stale);
         }
-        let Some(linked) = self.0.store.add_key_for_object(entry, url.key_hash(), url.clone()).await else {
+        let Some(linked) = self.store.add_key_for_object(entry, url.key_hash(), url.clone()).await else {
             return FetchOutcome::Failed(Fault::internal(
                 "The cached file was removed while this request was being handled. Try again.",
             ));
         };
-        self.0.copies.parse_metadata_if_new(url, &linked).await;
+        self.copies.parse_metadata_if_new(url, &linked).await;
         FetchOutcome::Replaced(linked)
     }
 
@@ -94,7 +94,7 @@ impl RepositorySnapshots {
             },
             _ => return outcome,
         };
-        self.0.store.link_url_and_digest(&entry).await;
+        self.store.link_url_and_digest(&entry).await;
         outcome
     }
 }

@@ -4,26 +4,33 @@
 //! Without the digest, each request for a cached package costs a revalidation, which cannot expose damage. An index can
 //! be far larger than the packages, so the node spends on it only what those packages have saved the uplink.
 
+mod imported;
+mod patches;
+
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use imirror_protocol::download::timeouts;
 use quick_cache::sync::Cache;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::{ClientConnection, RepositorySnapshots, WaitingRequest};
-use crate::content::{Digest, KeyHash, Url};
+use crate::cluster::site::Site;
+use crate::content::{Digest, Url};
 use crate::family::{ContentClass, classify_url, index_identity, package_name_with_arch};
-use crate::fetch::{FetchOutcome, FetchRequest};
-use crate::os::clock::Timestamp;
+use crate::fetch::{ActiveDownloads, FetchComponents, NodeHandles, PeerFetcher, StoredCopies};
+use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
-use crate::repository::ListedFile;
-use crate::rules::FetchPurpose;
-use crate::store::CacheEntry;
+use crate::repository::{ListedFile, MetadataGenerations};
+use crate::snapshots::clients::RepeatedRequests;
+use crate::snapshots::fetcher::MetadataFetcher;
+use crate::snapshots::refreshes::ClientRefreshes;
+use crate::snapshots::{ClientConnection, WaitingRequest};
+use crate::store::Store;
+
+pub use imported::imported_package_url;
 
 /// How long a package index that could not be loaded is not tried again.
 const INDEX_RETRY_DELAY: Duration = Duration::from_secs(600);
@@ -38,11 +45,10 @@ const INDEXES_PER_REQUEST_MAX: usize = 64;
 const SUITES_PER_REQUEST_MAX: usize = 8;
 
 const REMEMBERED_INDEX_ATTEMPTS_MAX: usize = 1024;
-const REMEMBERED_UNVERIFIED_REQUESTS_MAX: usize = 16 * 1024;
 
 /// Why the node loads the index of a package. The numbers are the size of its cached copy, or zero if only a peer has one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum IndexDemand {
+enum IndexDemand {
     /// The request needs the digest.
     Required,
     /// The same address has requested the cached package before. A package manager keeps what it downloads, so it may
@@ -52,45 +58,17 @@ pub(super) enum IndexDemand {
     Earned(u64),
 }
 
-/// The packages that each address has requested while their digests were unknown.
-pub(super) struct UnverifiedRequests(Cache<(IpAddr, KeyHash), ()>);
-
-impl UnverifiedRequests {
-    pub(super) fn new() -> Self {
-        Self(Cache::new(REMEMBERED_UNVERIFIED_REQUESTS_MAX))
-    }
-
-    /// Records a request, and returns whether the same address has made it before.
-    fn record(&self, client: ClientConnection, package: KeyHash) -> bool {
-        let is_repeated = self.0.get(&(client.address(), package)).is_some();
-        self.0.insert((client.address(), package), ());
-        is_repeated
-    }
-}
-
-/// The last attempt to load or patch each package index, by its [`index_identity`]. The lock is held during an attempt, so
-/// that pipelined requests do not all parse the index, and do not download an index that is being patched.
-pub(super) struct IndexLoadAttempts(Cache<String, Arc<Mutex<LastAttempt>>>);
-
 #[derive(Default)]
-pub(super) struct LastAttempt {
+struct LastAttempt {
     /// The digest of the file that the node last tried to load, and the time of that attempt.
     tried: Option<(Digest, Timestamp)>,
     /// The bytes that unverified packages have saved the uplink since then.
     saved_bytes: u64,
 }
 
-impl IndexLoadAttempts {
-    pub(super) fn of(&self, index: &ListedFile) -> Arc<Mutex<LastAttempt>> {
-        let Ok(attempt) =
-            self.0.get_or_insert_with(&index_identity(index.url.as_str()), || Ok::<_, Infallible>(Arc::default()));
-        attempt
-    }
-}
-
 impl LastAttempt {
     /// Records an attempt to load `index` and returns true, unless the same file has been tried recently.
-    pub(super) fn begin_if_due(&mut self, index: &ListedFile, now: Timestamp) -> bool {
+    fn begin_if_due(&mut self, index: &ListedFile, now: Timestamp) -> bool {
         let digest = &index.checksum.digest;
         let is_due = self.tried.as_ref().is_none_or(|(last, at)| last != digest || now.since(*at) >= INDEX_RETRY_DELAY);
         if is_due {
@@ -111,38 +89,86 @@ fn is_covered_by(index: &ListedFile, saved_bytes: u64) -> bool {
     index.checksum.size.is_some_and(|size| size <= saved_bytes.max(SMALL_INDEX_BYTES_MAX))
 }
 
-impl Default for IndexLoadAttempts {
-    fn default() -> Self {
-        Self(Cache::new(REMEMBERED_INDEX_ATTEMPTS_MAX))
-    }
+/// Downloads or patches the package indexes that no client requests.
+pub(super) struct IndexLoader {
+    store: Store,
+    site: Site,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    clock: Clock,
+    copies: Arc<StoredCopies>,
+    peers: Arc<PeerFetcher>,
+    metadata: Arc<MetadataFetcher>,
+    refreshes: Arc<ClientRefreshes>,
+    trusts_peers: bool,
+    /// The last attempt to load or patch each package index, by its [`index_identity`]. The lock is held during an attempt,
+    /// so that pipelined requests do not all parse the index, and do not download an index that is being patched.
+    attempts: Cache<String, Arc<Mutex<LastAttempt>>>,
+    /// The packages that each address has requested while their digests were unknown.
+    unverified_requests: RepeatedRequests,
+    /// Lets one package index be patched at a time, which bounds the memory for patches.
+    patching_slot: Semaphore,
 }
 
-impl RepositorySnapshots {
+impl IndexLoader {
+    pub(super) fn new(
+        node: &NodeHandles,
+        fetch: &FetchComponents,
+        metadata: Arc<MetadataFetcher>,
+        refreshes: Arc<ClientRefreshes>,
+    ) -> Arc<Self> {
+        let NodeHandles { store, site, generations, downloads, clock, .. } = node.clone();
+        let FetchComponents { copies, peers, .. } = fetch.clone();
+        Arc::new(Self {
+            store,
+            site,
+            generations,
+            downloads,
+            clock,
+            copies,
+            peers,
+            metadata,
+            refreshes,
+            trusts_peers: node.options.trusts_peers,
+            attempts: Cache::new(REMEMBERED_INDEX_ATTEMPTS_MAX),
+            unverified_requests: RepeatedRequests::new(),
+            patching_slot: Semaphore::new(1),
+        })
+    }
+
+    fn last_attempt(&self, index: &ListedFile) -> Arc<Mutex<LastAttempt>> {
+        let Ok(attempt) = self
+            .attempts
+            .get_or_insert_with(&index_identity(index.url.as_str()), || Ok::<_, Infallible>(Arc::default()));
+        attempt
+    }
+
     /// Loads the index of the package at `url` if no digest is known, and if one is needed or worth its cost. Returns
     /// whether the client may have rejected the site's copy, which an index that is still missing could verify.
-    pub(super) async fn load_index_if_useful(&self, url: &Url, request: WaitingRequest<'_>) -> bool {
+    pub(super) async fn load_index_if_useful(self: &Arc<Self>, url: &Url, request: WaitingRequest<'_>) -> bool {
         let key = url.key_hash();
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         if generations.current_checksum(url).is_some() {
             return false;
         }
         // No copy of an untrusted peer is accepted without a digest.
-        if !self.0.trusts_peers && !self.0.site.has_no_peers() {
+        if !self.trusts_peers && !self.site.has_no_peers() {
             self.load_index_that_lists(url, request, IndexDemand::Required).await;
             return false;
         }
-        let repeating = request.client.filter(|client| self.0.unverified_requests.record(*client, key));
+        let repeating = request.client.filter(|client| self.unverified_requests.record(*client, key));
         // A client can repeat its request before the file that it has just received is committed.
-        let _ = self.0.downloads.join_or_wait_for_commit(&key).await;
-        let stored_bytes = self.0.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);
-        let is_in_site = stored_bytes.is_some() || self.0.site.is_available_from_peers(&key);
+        let _ = self.downloads.join_or_wait_for_commit(&key).await;
+        let stored_bytes = self.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);
+        let is_in_site = stored_bytes.is_some() || self.site.is_available_from_peers(&key);
         if !is_in_site || package_name_with_arch(url).is_none() {
             return false;
         }
         // A package that no known index lists may be newer than the node's top-level metadata.
         if !generations.is_listed_in_retained_metadata(url) {
             let top_levels = generations.top_level_urls_for_package(url);
-            let confirm = |top_level| self.confirm_top_level_metadata(top_level, ContentClass::Package, request);
+            let confirm =
+                |top_level| self.refreshes.confirm_top_level_metadata(top_level, ContentClass::Package, request);
             join_all(top_levels.iter().take(SUITES_PER_REQUEST_MAX).map(confirm)).await;
         }
         let demand = if repeating.is_some() { IndexDemand::Repeated } else { IndexDemand::Earned };
@@ -154,8 +180,8 @@ impl RepositorySnapshots {
 
     /// Loads package indexes until one lists the package at `url`, unless its checksum is already known. A request that
     /// does not require the digest waits only for an index that is no larger than its package.
-    pub(super) async fn load_index_that_lists(&self, url: &Url, request: WaitingRequest<'_>, demand: IndexDemand) {
-        let generations = &self.0.generations;
+    async fn load_index_that_lists(self: &Arc<Self>, url: &Url, request: WaitingRequest<'_>, demand: IndexDemand) {
+        let generations = &self.generations;
         if generations.listed_versions_after_parsing(url, &classify_url(url)).await.current.is_some() {
             return;
         }
@@ -174,19 +200,19 @@ impl RepositorySnapshots {
 
     /// Loads the package indexes that may list the package at `url`, until one of them does or is not justified.
     async fn load_indexes_until_listed(
-        self,
+        self: Arc<Self>,
         url: Url,
         client: Option<ClientConnection>,
         mut demand: IndexDemand,
         is_awaited: bool,
     ) {
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         let mut examined = Vec::new();
         let unparsed = || generations.unparsed_indexes_for_package(&url);
         while let Some(index) = unparsed().into_iter().find(|index| !examined.contains(index))
             && examined.len() < INDEXES_PER_REQUEST_MAX
         {
-            let attempt = self.0.index_load_attempts.of(&index);
+            let attempt = self.last_attempt(&index);
             let attempt = if is_awaited { Ok(attempt.lock_owned().await) } else { attempt.try_lock_owned() };
             let Ok(mut attempt) = attempt else { return };
             if generations.current_checksum(&url).is_some() || !attempt.is_justified(&index, demand) {
@@ -195,10 +221,10 @@ impl RepositorySnapshots {
             if let Some(top_level) = generations.top_level_url_for_file(&index.url) {
                 let request =
                     WaitingRequest { client, named_mirror: None, deadline: Instant::now() + timeouts::DEADLINE };
-                self.confirm_top_level_metadata(&top_level, ContentClass::Package, request).await;
+                self.refreshes.confirm_top_level_metadata(&top_level, ContentClass::Package, request).await;
             }
             // The index may have been patched or replaced in the meantime.
-            if unparsed().contains(&index) && attempt.begin_if_due(&index, self.0.clock.now()) {
+            if unparsed().contains(&index) && attempt.begin_if_due(&index, self.clock.now()) {
                 self.load_index(&index, is_awaited).await;
                 if let IndexDemand::Earned(_) = demand {
                     demand = IndexDemand::Earned(0);
@@ -210,36 +236,12 @@ impl RepositorySnapshots {
 
     /// Downloads and parses a package index. Unless a client is waiting, the download uses only spare bandwidth.
     async fn load_index(&self, index: &ListedFile, is_awaited: bool) {
-        let mut fetch = self.fetch_for_listed_file(index, false);
+        let mut fetch = self.metadata.fetch_for_listed_file(index, false);
         if !is_awaited {
             fetch.requester = fetch.requester.to_extra_work();
         }
-        if let Some(entry) = self.find_or_download(&fetch).await {
-            self.0.copies.parse_metadata_if_new(&fetch.url, &entry).await;
+        if let Some(entry) = self.metadata.find_or_download(&fetch).await {
+            self.copies.parse_metadata_if_new(&fetch.url, &entry).await;
         }
-    }
-
-    /// Builds the node's own fetch of `file`. `is_by_hash` says whether the repository has `by-hash` URLs.
-    pub(super) fn fetch_for_listed_file(&self, file: &ListedFile, is_by_hash: bool) -> FetchRequest {
-        let repos = &self.0.repos;
-        let mut resolved = repos.resolve(&file.url);
-        if is_by_hash && let Some(hashed) = file.by_hash_url() {
-            // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
-            // URL.
-            resolved.sources.splice(0..0, repos.resolve(&hashed).sources);
-        }
-        let expected = classify_url(&resolved.key).expected_content().with_checksum(&file.checksum);
-        self.0.planner.new_fetch(resolved, expected, FetchPurpose::Node)
-    }
-
-    /// Returns the cached file of `fetch`, after downloading it if necessary.
-    pub(super) async fn find_or_download(&self, fetch: &FetchRequest) -> Option<Arc<CacheEntry>> {
-        let find = || self.0.copies.find_cached_entry(&fetch.url, &fetch.needed.expected);
-        if find().await.is_none()
-            && let FetchOutcome::Downloading(download) = self.0.fetcher.fetch(fetch.clone()).await.outcome
-        {
-            download.wait_for_completion().await;
-        }
-        find().await
     }
 }

@@ -3,9 +3,11 @@
 //! The mirrors share one stored copy, and with it one time of confirmation. A lagging mirror's 304 would therefore keep
 //! renewing the period for the clients of a mirror that has an update.
 
+use std::sync::Arc;
+
 use quick_cache::sync::Cache;
 
-use super::RepositorySnapshots;
+use super::MetadataFetcher;
 use crate::content::{KeyHash, Url};
 use crate::fetch::{FetchOutcome, FetchRequest};
 use crate::os::clock::Timestamp;
@@ -31,12 +33,12 @@ fn url_with_own_period(fetch: &FetchRequest) -> Option<KeyHash> {
     if has_own_period { fetch.sources.first().map(Url::key_hash) } else { None }
 }
 
-impl RepositorySnapshots {
+impl MetadataFetcher {
     /// Returns the requirement of `fetch`, for which only a confirmation by the client's mirror counts.
     pub(crate) async fn requirement_for_own_mirror(&self, fetch: FetchRequest) -> Requirement {
         let Some(url) = url_with_own_period(&fetch) else { return fetch.needed };
-        let stored = self.0.store.lookup(fetch.key).await.unwrap_or_default();
-        let confirmed_at = match self.0.confirmations.0.get(&url).zip(stored) {
+        let stored = self.store.lookup(fetch.key).await.unwrap_or_default();
+        let confirmed_at = match self.confirmations.0.get(&url).zip(stored) {
             Some(((object, confirmed_at), stored)) if object == stored.object => confirmed_at,
             _ => Timestamp::default(),
         };
@@ -44,14 +46,14 @@ impl RepositorySnapshots {
     }
 
     /// Records what `outcome` shows about the mirror of `fetch`.
-    pub(super) fn record_confirmation(&self, fetch: &FetchRequest, outcome: &FetchOutcome) {
+    pub(super) fn record_confirmation(self: &Arc<Self>, fetch: &FetchRequest, outcome: &FetchOutcome) {
         let Some(url) = url_with_own_period(fetch) else { return };
         match (outcome, &fetch.cached) {
             (FetchOutcome::Revalidated, Some(entry)) | (FetchOutcome::Replaced(entry), _) => {
-                self.0.confirmations.0.insert(url, (entry.object, entry.revalidated_at()));
+                self.confirmations.0.insert(url, (entry.object, entry.revalidated_at()));
             }
             (FetchOutcome::Downloading(download), _) => {
-                let state = self.0.clone();
+                let state = self.clone();
                 let download = download.clone();
                 tasks::spawn("record a mirror's version", async move {
                     if let Some(entry) = download.wait_until_stored().await {

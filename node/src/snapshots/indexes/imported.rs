@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use percent_encoding::percent_decode_str;
 
-use super::index_loading::IndexDemand;
-use super::{RepositorySnapshots, WaitingRequest};
+use super::{IndexDemand, IndexLoader};
 use crate::content::{Algorithm, Url};
 use crate::family::{ContentClass, classify_url};
 use crate::repository::{ExpectedChecksum, IMPORTED_PACKAGES_BASE, package_request_url};
+use crate::snapshots::WaitingRequest;
 use crate::store::CacheEntry;
 
 /// Returns the URL under which an imported file with this name is cached, in addition to its digest. Returns `None` if
@@ -29,18 +29,18 @@ pub fn imported_package_url(file_name: &str) -> Option<Url> {
     url_of(&format.importable_file_name(file_name)?)
 }
 
-impl RepositorySnapshots {
+impl IndexLoader {
     /// If a package with the file name in `url` has been imported, makes sure that the lookup for `url` finds that
     /// package if it has the checksum that the repository lists.
-    pub(super) async fn prepare_imported_package(&self, url: &Url, request: WaitingRequest<'_>) {
+    pub(crate) async fn prepare_imported_package(self: &Arc<Self>, url: &Url, request: WaitingRequest<'_>) {
         let file_name = percent_decode_str(url.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
         let Some(key) = imported_package_url(&file_name).map(|imported| imported.key_hash()) else { return };
-        let entry = self.0.store.lookup(key).await.unwrap_or_default();
-        if entry.is_none() && !self.0.site.is_available_from_peers(&key) {
+        let entry = self.store.lookup(key).await.unwrap_or_default();
+        if entry.is_none() && !self.site.is_available_from_peers(&key) {
             return;
         }
         self.load_index_that_lists(url, request, IndexDemand::Required).await;
-        if let Some(checksum) = self.0.generations.current_checksum(url)
+        if let Some(checksum) = self.generations.current_checksum(url)
             && let Some(entry) = entry
         {
             self.link_if_other_digest_matches(&entry, url, &checksum).await;
@@ -49,7 +49,7 @@ impl RepositorySnapshots {
 
     /// Caches an imported package under `url` too, if `checksum` is not a SHA-256 digest and the package matches it.
     async fn link_if_other_digest_matches(&self, imported: &Arc<CacheEntry>, url: &Url, checksum: &ExpectedChecksum) {
-        let store = &self.0.store;
+        let store = &self.store;
         let algorithm = checksum.digest.algorithm();
         if algorithm == Algorithm::Sha256
             || checksum.exact_size() != Some(imported.size)

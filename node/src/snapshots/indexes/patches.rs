@@ -11,8 +11,7 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 
-use super::RepositorySnapshots;
-use super::signatures::read_metadata_into_memory;
+use super::IndexLoader;
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::pdiff::{ListedPatch, PatchList, locate_patched_index};
 use crate::family::{ContentClass, classify_url};
@@ -21,6 +20,7 @@ use crate::os::tasks;
 use crate::repository::patching::{PATCH_BYTES_MAX, apply_patches};
 use crate::repository::{ExpectedChecksum, ListedFile};
 use crate::rules::packages;
+use crate::snapshots::verification::read_metadata_into_memory;
 use crate::store::{Blob, CacheEntry, NewObjectMetadata, PartialObject, WritePurpose};
 
 /// How many versions the node's copy of an index can be behind. Debian keeps the patches for 56 versions.
@@ -31,27 +31,27 @@ const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 /// A list of up to this size is parsed for each request of a patch. It needs about 400 bytes for each patch.
 const SEARCHED_LIST_BYTES_MAX: u64 = 256 * 1024;
 
-impl RepositorySnapshots {
+impl IndexLoader {
     /// Returns the checksum of the patch `name` in the cached list that has the checksum `list`.
-    pub(super) async fn checksum_of_patch(
+    pub(crate) async fn checksum_of_patch(
         &self,
         list_url: &Url,
         list: Option<ExpectedChecksum>,
         name: &str,
     ) -> Option<ExpectedChecksum> {
         let expected = classify_url(list_url).expected_content().with_checksum(&list?);
-        let entry = self.0.copies.find_cached_entry(list_url, &expected).await?;
+        let entry = self.copies.find_cached_entry(list_url, &expected).await?;
         if entry.size > SEARCHED_LIST_BYTES_MAX {
             return None;
         }
-        let text = read_metadata_into_memory(&self.0.store, &entry).await.ok()?;
+        let text = read_metadata_into_memory(&self.store, &entry).await.ok()?;
         PatchList::parse(&text).ok()?.checksum_of(name).cloned()
     }
 
     /// If a client has requested a patch for a package index at `url`, updates that index in the background.
-    pub(crate) fn follow_patch_request(&self, url: &Url) {
+    pub(crate) fn follow_patch_request(self: &Arc<Self>, url: &Url) {
         let Some((index, list)) = locate_patched_index(url) else { return };
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         let listed = |url: Url| Some(ListedFile { checksum: generations.current_checksum(&url)?, url });
         let (Some(index), Some(list)) = (listed(index), listed(list)) else { return };
         let digest_in_url = classify_url(url).digest;
@@ -60,11 +60,11 @@ impl RepositorySnapshots {
         if !is_patch || formats.iter().any(|format| generations.has_parsed_index(format)) {
             return;
         }
-        let Ok(mut attempt) = self.0.index_load_attempts.of(&index).try_lock_owned() else { return };
-        if attempt.begin_if_due(&index, self.0.clock.now()) {
-            let snapshots = self.clone();
+        let Ok(mut attempt) = self.last_attempt(&index).try_lock_owned() else { return };
+        if attempt.begin_if_due(&index, self.clock.now()) {
+            let this = self.clone();
             tasks::spawn("patch a package index", async move {
-                if let Err(error) = snapshots.patch_index(&index, &list, digest_in_url.is_some()).await {
+                if let Err(error) = this.patch_index(&index, &list, digest_in_url.is_some()).await {
                     tracing::info!(url = %index.url, %error, "cannot patch a package index, so its packages will be revalidated");
                 }
                 drop(attempt);
@@ -73,9 +73,9 @@ impl RepositorySnapshots {
     }
 
     async fn patch_index(&self, index: &ListedFile, list: &ListedFile, is_by_hash: bool) -> io::Result<()> {
-        let store = &self.0.store;
-        let generations = &self.0.generations;
-        let entry = self.download_for_patching(&self.fetch_for_listed_file(list, is_by_hash)).await?;
+        let store = &self.store;
+        let generations = &self.generations;
+        let entry = self.download_for_patching(&self.metadata.fetch_for_listed_file(list, is_by_hash)).await?;
         let patch_list = PatchList::parse(&read_metadata_into_memory(store, &entry).await.map_err(io::Error::other)?)?;
         let (base_digest, base, listed_patches) = self.open_newest_base(index, &patch_list).await?;
         let mut patches = Vec::new();
@@ -89,7 +89,7 @@ impl RepositorySnapshots {
             return Ok(());
         };
         let patched = self.cache_patched_index(index, base, patches).await?;
-        self.0.copies.run_metadata_parse_job(&patched, parse_job).await;
+        self.copies.run_metadata_parse_job(&patched, parse_job).await;
         if patched.key != patched_index_key(base_digest) {
             let _ = store.remove(patched_index_key(base_digest)).await;
         }
@@ -102,8 +102,8 @@ impl RepositorySnapshots {
         index: &ListedFile,
         list: &'l PatchList,
     ) -> io::Result<(&'l Digest, Arc<Blob>, &'l [ListedPatch])> {
-        let store = &self.0.store;
-        let generations = &self.0.generations;
+        let store = &self.store;
+        let generations = &self.generations;
         for (digest, patches) in list.upgrade_paths().take(VERSIONS_BEHIND_MAX) {
             if patches.iter().filter_map(|patch| patch.checksum.size).fold(0, u64::saturating_add) > PATCH_BYTES_MAX {
                 break;
@@ -114,7 +114,7 @@ impl RepositorySnapshots {
                 return Ok((digest, blob, patches));
             }
             for format in generations.formats_of_index(&index.url, digest) {
-                if let Some(blob) = self.0.peers.open_file_within_site(&format).await {
+                if let Some(blob) = self.peers.open_file_within_site(&format).await {
                     return Ok((digest, blob, patches));
                 }
             }
@@ -126,11 +126,14 @@ impl RepositorySnapshots {
     fn fetch_for_patch(&self, list: &ListedFile, patch: &ListedPatch, is_by_hash: bool) -> io::Result<FetchRequest> {
         let dir = list.url.as_str().trim_end_matches(|c| c != '/');
         let url = Url::parse(&format!("{dir}{}", patch.file_name)).map_err(io::Error::other)?;
-        Ok(self.fetch_for_listed_file(&ListedFile { url, checksum: patch.checksum.clone() }, is_by_hash))
+        Ok(self.metadata.fetch_for_listed_file(&ListedFile { url, checksum: patch.checksum.clone() }, is_by_hash))
     }
 
     async fn download_for_patching(&self, fetch: &FetchRequest) -> io::Result<Arc<CacheEntry>> {
-        self.find_or_download(fetch).await.ok_or_else(|| io::Error::other(format!("cannot cache {}", fetch.url)))
+        self.metadata
+            .find_or_download(fetch)
+            .await
+            .ok_or_else(|| io::Error::other(format!("cannot cache {}", fetch.url)))
     }
 
     async fn cache_patched_index(
@@ -139,9 +142,9 @@ impl RepositorySnapshots {
         base: Arc<Blob>,
         patches: Vec<Arc<Blob>>,
     ) -> io::Result<Arc<CacheEntry>> {
-        let store = self.0.store.clone();
+        let store = self.store.clone();
         let ListedFile { url, checksum } = index.clone();
-        let head = packages::status_and_headers_to_cache(&HeaderMap::new(), self.0.clock.now());
+        let head = packages::status_and_headers_to_cache(&HeaderMap::new(), self.clock.now());
         let metadata = NewObjectMetadata::new(
             url,
             patched_index_key(&checksum.digest),
@@ -149,7 +152,7 @@ impl RepositorySnapshots {
             head,
             None,
         );
-        let _permit = self.0.patching_slot.acquire().await;
+        let _permit = self.patching_slot.acquire().await;
         let patch = move || {
             let partial = store.begin_download(metadata, WritePurpose::Needed).map_err(io::Error::other)?;
             let output = BufWriter::with_capacity(WRITE_BUFFER_BYTES, Appender(&partial));
