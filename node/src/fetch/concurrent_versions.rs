@@ -1,4 +1,5 @@
-//! Orders the concurrent downloads of a file without a digest from several mirrors of one repository.
+//! Orders the concurrent downloads of a file without a digest from several mirrors of one repository, or for several
+//! hooks. A response is dropped if its version is already arriving from the same mirror.
 //!
 //! The mirrors share the file's cache key and its stored copy, but a client joins only a download from its own mirror.
 //! The download of the newest version has the cache key. Any other is *set aside*: it is not cached, and serves the
@@ -61,19 +62,12 @@ impl ConcurrentVersions {
         mirror: &Url,
         offered: FileVersion<'_>,
     ) -> Option<FetchOutcome> {
-        if !fetch.can_mirrors_differ() {
+        if !fetch.can_overlap() {
             return None;
         }
-        let is_sufficient = |other: FileVersion<'_>| match other.compare(offered, false) {
-            VersionOrder::Same => !fetch.conditions.may_be_damaged,
-            VersionOrder::Older => fetch.conditions.is_top_level && !fetch.prefers_despite_date(mirror, other.headers),
-            VersionOrder::Newer => false,
-        };
-
-        if let Some(download) = self.find_download_from(mirror, fetch.key)
-            && is_sufficient(download.content_version())
-        {
-            return Some(FetchOutcome::Downloading(download));
+        let is_sufficient = |other: FileVersion<'_>| is_sufficient(fetch, mirror, other, offered);
+        if let Some(outcome) = self.join_download_of_version(fetch, mirror, offered) {
+            return Some(outcome);
         }
         if let Some(other) = self.downloads.find_joinable(&fetch.key)
             && is_sufficient(other.content_version())
@@ -93,8 +87,22 @@ impl ConcurrentVersions {
         }
     }
 
-    /// Starts a download from `mirror`. If another mirror's download is running, one of the two is set aside.
-    pub(super) async fn start_beside_other_mirrors(
+    fn join_download_of_version(
+        &self,
+        fetch: &FetchRequest,
+        mirror: &Url,
+        offered: FileVersion<'_>,
+    ) -> Option<FetchOutcome> {
+        let download = self.find_download_from(mirror, fetch.key)?;
+        if !is_sufficient(fetch, mirror, download.content_version(), offered) {
+            return None;
+        }
+        download.mark_revalidated();
+        Some(FetchOutcome::Downloading(download))
+    }
+
+    /// Starts a download from `mirror`. If another version's download is running, one of the two is set aside.
+    pub(super) async fn start_beside_other_versions(
         &self,
         fetch: &FetchRequest,
         mirror: &Url,
@@ -107,6 +115,9 @@ impl ConcurrentVersions {
 
         let metadata = &parameters.metadata;
         let offered = FileVersion { headers: &metadata.head.headers, total: metadata.total, digest: None };
+        if let Some(outcome) = self.join_download_of_version(fetch, mirror, offered) {
+            return outcome;
+        }
         let takes_cache_key = match other.content_version().compare(offered, false) {
             // Versions without dates have no order, and each of them counts as newer than the other.
             VersionOrder::Newer if offered.compare(other.content_version(), false) == VersionOrder::Older => true,
@@ -128,6 +139,15 @@ impl ConcurrentVersions {
             downloads.set_aside(download, key);
         }
         outcome
+    }
+}
+
+/// Returns whether the `other` version makes the one unnecessary that `mirror` has `offered` to `fetch`.
+fn is_sufficient(fetch: &FetchRequest, mirror: &Url, other: FileVersion<'_>, offered: FileVersion<'_>) -> bool {
+    match other.compare(offered, !fetch.can_mirrors_differ()) {
+        VersionOrder::Same => !fetch.conditions.may_be_damaged,
+        VersionOrder::Older => fetch.conditions.is_top_level && !fetch.prefers_despite_date(mirror, other.headers),
+        VersionOrder::Newer => false,
     }
 }
 

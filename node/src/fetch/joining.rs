@@ -1,7 +1,8 @@
 //! Lets concurrent requests share a fetch of repository content, and decides when a request stops waiting for it.
 //!
-//! Without a digest, only requests for the same mirror share a fetch. All requests for one digest share one, although
-//! their URLs may name unrelated servers. If that fetch fails or misses a request's deadline, the clients of each other
+//! Without a digest, only requests for the same mirror share a fetch, and a hook's request for metadata shares none.
+//! All requests for one digest share one, although their URLs may name unrelated servers.
+//! If that fetch fails or misses a request's deadline, the clients of each other
 //! mirror share a second fetch from their own. The first download to start ends all the fetches that can use it.
 //! `attempts.rs` keeps the clients of one mirror from depending on one request.
 
@@ -131,6 +132,9 @@ impl Fetcher {
     }
 
     fn sharing_key(&self, fetch: &FetchRequest) -> SharedFetchKey {
+        if fetch.needs_own_confirmation() {
+            return SharedFetchKey::OneRequest(fetch.requester.id());
+        }
         let Some(own) = fetch.deciding_mirror() else { return SharedFetchKey::Content(fetch.key) };
         // Once the client's mirror is known to fail, a request must not join a fetch that still waits for it.
         let mirrors = self.mirror_order.mirrors_to_try(fetch);
@@ -139,13 +143,14 @@ impl Fetcher {
     }
 
     async fn join_download_or_run(self: Arc<Self>, fetch: FetchRequest, work: FetchWork) -> FetchOutcome {
-        if let Some(download) = self.concurrent_versions.find_running_download(&fetch) {
+        let may_share = !fetch.needs_own_confirmation();
+        if may_share && let Some(download) = self.concurrent_versions.find_running_download(&fetch) {
             download.add_waiter(&fetch.requester);
             if self.revalidator.join_unless_outdated(&fetch, &download).await {
                 return FetchOutcome::Downloading(download);
             }
         }
-        if self.was_cached_since_lookup(&fetch).await {
+        if may_share && self.was_cached_since_lookup(&fetch).await {
             return FetchOutcome::AlreadyStored;
         }
 

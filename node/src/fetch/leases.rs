@@ -58,7 +58,7 @@ impl UpstreamAccessLeases {
 
 /// Derives a version ID from upstream's `ETag` and `Last-Modified`, so that all nodes compute the same ID. Returns
 /// `None` if there are no validators.
-pub(super) fn version_id_from_validators(headers: &HeaderMap) -> Option<protocol::ObjectVersion> {
+pub(crate) fn version_id_from_validators(headers: &HeaderMap) -> Option<protocol::ObjectVersion> {
     let value = |name: HeaderName| headers.get(name).map_or(&b""[..], |value| value.as_bytes());
     let etag = value(ETAG);
     let date = value(LAST_MODIFIED);

@@ -57,6 +57,8 @@ pub(crate) use for_peers::PeerSupplier;
 pub use handles::{FetchOptions, NodeHandles};
 pub(crate) use integrity::IntegrityChecker;
 pub(crate) use joining::Fetcher;
+pub(crate) use leases::version_id_from_validators;
+pub(crate) use mirror_client::listed_version::find_listed_version;
 pub(crate) use mirror_client::{MirrorClient, read_small_response};
 pub(crate) use mirror_order::MirrorOrder;
 pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};

@@ -103,7 +103,8 @@ impl PeerStageRunner {
             let download = match self.fetch_from_peers(fetch, sources).await {
                 PeerStageResult::Obtained(SourceOutcome::Final(FetchOutcome::Downloading(download)))
                     if fetch.needed.expected.class != ContentClass::Package
-                        && judge(&fetch.needed, download.facts()) == Verdict::Revalidate =>
+                        && (fetch.needs_own_confirmation()
+                            || judge(&fetch.needed, download.facts()) == Verdict::Revalidate) =>
                 {
                     download
                 }
@@ -130,8 +131,10 @@ impl PeerStageRunner {
             sources.join_chain(site, &fetch.key, fetch.needed.expected.size());
         }
 
-        let mut search =
-            sources.search(site, PeerScope::Near, fetch.possible_cache_keys()).asking_coordinator(fetch.key);
+        let mut search = sources.search(site, PeerScope::Near, fetch.possible_cache_keys());
+        if !fetch.needs_own_confirmation() {
+            search = search.asking_coordinator(fetch.key);
+        }
         while let Some(mut candidate) =
             search.next_peer_announcing(|| _ = announcement.get_or_insert_with(announce)).await
         {
@@ -195,7 +198,7 @@ impl PeerStageRunner {
         let Some(entry) = &fetch.cached else {
             return PeerStageResult::obtained_or_upstream(None);
         };
-        if self.site.has_no_peers() {
+        if self.site.has_no_peers() || fetch.needs_own_confirmation() {
             return PeerStageResult::obtained_or_upstream(None);
         }
         let age = fetch.prefetch.as_ref().map_or(fetch.needed.accepted_confirmation_age(), |prefetch| prefetch.age);

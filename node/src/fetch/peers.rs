@@ -220,9 +220,9 @@ impl PeerFetcher {
         candidate: &PeerCandidate,
         response: (PeerDownload, AcceptedOffer),
     ) -> Option<Arc<Download>> {
-        // The fetch for another mirror may already be copying the same object.
+        // Another fetch may already be copying the same object.
         self.downloads.wait_while_starting(&fetch.key).await;
-        if fetch.can_mirrors_differ()
+        if fetch.can_overlap()
             && response.1.object.is_some()
             && let Some(running) = find_download_to_join(&self.downloads, fetch)
             && running.expected_object_id() == response.1.object

@@ -25,6 +25,8 @@ pub(crate) enum SharedFetchKey {
     Content(KeyHash),
     /// Requests for `content` that depend on the same mirror, which the hash `url` identifies.
     OwnSources { content: KeyHash, url: KeyHash },
+    /// The request with this ID, and its retry.
+    OneRequest(u64),
     /// Requests that have found a new version of the top-level metadata that is downloaded under this key.
     NextMetadata(KeyHash),
 }
@@ -181,7 +183,7 @@ impl<T: Send + Sync> Registration<T> {
     /// clients usually download the file themselves, so the node's download would put a second copy on the uplink.
     async fn wait_until_abandoned(&self) {
         let ends_with_its_clients = self.request.plan.ends_with_its_clients() || self.request.is_for_build_tool;
-        if !ends_with_its_clients || self.request.cached.is_some() {
+        if (!ends_with_its_clients || self.request.cached.is_some()) && !self.request.needs_own_confirmation() {
             // As extra work, a slow revalidation might never finish on a busy node, so the node takes it over.
             self.sender.closed().await;
             if self.request.prefetch.is_none() {

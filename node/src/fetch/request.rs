@@ -161,6 +161,18 @@ impl FetchRequest {
         self.sources.len() > 1 && self.needed.expected.digest().is_none()
     }
 
+    /// Returns whether the fetch must send its own request to the mirror. A request that another client or node has
+    /// already sent could miss an update, and waiting for it first would double the wait.
+    pub(super) fn needs_own_confirmation(&self) -> bool {
+        self.is_for_hook && self.needed.is_always_confirmed()
+    }
+
+    /// Returns whether other fetches of the same cache key can run at the same time, and bring other versions.
+    pub(super) fn can_overlap(&self) -> bool {
+        let expected = &self.needed.expected;
+        self.can_mirrors_differ() || (expected.class == ContentClass::MutableMetadata && expected.digest().is_none())
+    }
+
     /// Returns the client's mirror if the others must not speak for it. Pending work is then shared only within that mirror.
     pub(crate) fn deciding_mirror(&self) -> Option<&Url> {
         if self.can_mirrors_differ() { self.named_mirror.as_ref() } else { None }

@@ -425,8 +425,8 @@ impl ResponseEvaluator {
         {
             return FetchOutcome::Downloading(other).into();
         }
-        if fetch.can_mirrors_differ() && partial.is_none() {
-            return self.concurrent_versions.start_beside_other_mirrors(fetch, source, download).await.into();
+        if fetch.can_overlap() && partial.is_none() {
+            return self.concurrent_versions.start_beside_other_versions(fetch, source, download).await.into();
         }
         self.starter.start_download_or_pass_through(DownloadParameters { resumed: partial, ..download }).await.into()
     }

@@ -40,8 +40,6 @@ impl Proxy {
         let is_package_signature = signed_package(&request.key).is_some();
         let result = if is_package_signature && !needed.directives.only_if_cached {
             Box::pin(self.fetch_signature_or_substitute(request, needed)).await
-        } else if request.needs_new_confirmation {
-            Box::pin(self.serve_after_new_confirmation(request, needed)).await
         } else {
             self.look_up_and_serve(request, needed).await
         };
@@ -55,24 +53,6 @@ impl Proxy {
             return Ok(response);
         }
         result
-    }
-
-    /// Like [`Self::look_up_and_serve`], but does not rely on the confirmation of another client or node, which may have
-    /// been requested earlier. All requests that have waited for that confirmation share the next one.
-    async fn serve_after_new_confirmation(
-        &self,
-        request: &ClientRequest,
-        needed: &Requirement,
-    ) -> Result<ProxyResponse, Fault> {
-        let response = self.look_up_and_serve(request, needed).await?;
-        let is_confirmed = response.delivers_file() && response.outcome != Outcome::Stale;
-        let is_shared =
-            (is_confirmed || response.status == StatusCode::NOT_FOUND) && !request.requester.has_asked_upstream();
-        if is_shared && let Some(needed) = needed.confirmed_after(self.0.clock.now()) {
-            drop(response);
-            return self.look_up_and_serve(request, &needed).await;
-        }
-        Ok(response)
     }
 
     /// Returns `needed`, or else a requirement for a new download if the cached copy may be damaged.
@@ -191,13 +171,17 @@ impl Proxy {
         {
             return Ok(self.respond_from_cache(request, stored, permit, Outcome::Stale));
         }
-        if let Some(response) = self.serve_open_object(request, needed) {
+        let accepts_earlier_confirmation =
+            !request.needs_new_confirmation || !needed.is_always_confirmed() || needed.directives.only_if_cached;
+        if accepts_earlier_confirmation && let Some(response) = self.serve_open_object(request, needed) {
             return Ok(response);
         }
         let checked_at = self.0.store.entry_insertion_count();
-        let download = self.running_download(request, needed).await;
+        let download = self.running_download(request, needed).await.filter(|_| accepts_earlier_confirmation);
         let cached = match self.open_usable_copy(request, needed).await {
-            Some((stored, Some(permit))) => return Ok(self.respond_from_cache(request, stored, permit, Outcome::Hit)),
+            Some((stored, Some(permit))) if accepts_earlier_confirmation => {
+                return Ok(self.respond_from_cache(request, stored, permit, Outcome::Hit));
+            }
             copy => copy.map(|(stored, _)| stored),
         };
         if (request.method == Method::GET || needed.directives.only_if_cached)

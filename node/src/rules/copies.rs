@@ -285,11 +285,9 @@ impl Requirement {
         Self { confirmed_at_most: Some(time), ..self }
     }
 
-    /// Returns this requirement for a request that has shared a confirmation until the time `now`, and must not rely on
-    /// it. Returns `None` if a digest or a period of freshness makes that confirmation sufficient.
-    pub fn confirmed_after(&self, now: Timestamp) -> Option<Self> {
-        let needs_confirmation = self.expected.digest().is_none() && self.max_age == Some(Duration::ZERO);
-        needs_confirmation.then(|| Self { requested_at: now, not_before: Timestamp(now.0 + 1), ..self.clone() })
+    /// Returns whether neither a digest nor a period of freshness can replace upstream's confirmation.
+    pub fn is_always_confirmed(&self) -> bool {
+        self.expected.digest().is_none() && self.max_age == Some(Duration::ZERO)
     }
 
     /// Returns whether a digest exposes any damage of a copy.

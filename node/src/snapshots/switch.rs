@@ -23,7 +23,7 @@ use crate::fault::Fault;
 use crate::fetch::{
     ActiveDownloads, Download, DownloadParameters, DownloadStarter, FetchComponents, FetchOutcome, FetchRequest,
     Fetcher, MetadataSource, NewTopLevelMetadata, NodeHandles, SharedFetchKey, SourceFetcher, SourceOutcome,
-    StoredCopies, head_with_merged_etags, is_caching_failure,
+    StoredCopies, head_with_merged_etags, is_caching_failure, version_id_from_validators,
 };
 use crate::os::clock::Clock;
 use crate::os::tasks;
@@ -84,11 +84,6 @@ impl MetadataSwitch {
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also decides
     /// whether to serve that version.
     pub(super) async fn fetch_file_or_switch_metadata(self: &Arc<Self>, mut fetch: FetchRequest) -> FetchOutcome {
-        if self.generations.is_being_replaced(&fetch.url)
-            && let Some(download) = self.streamable_next_version(&fetch)
-        {
-            return FetchOutcome::Downloading(download);
-        }
         let next = match self.source_fetcher.fetch_from_sources(&mut fetch).await {
             SourceOutcome::Final(outcome) => return outcome,
             SourceOutcome::NewTopLevel(next) => next,
@@ -137,7 +132,7 @@ impl MetadataSwitch {
         next: NewTopLevelMetadata,
     ) -> FetchOutcome {
         let NewTopLevelMetadata { mut download, from, mut lease } = next;
-        let key = next_version_key(fetch);
+        let key = next_version_key(fetch, &download.metadata);
         download.metadata =
             NewObjectMetadata { key, digest: fetch.needed.expected.digest().cloned(), ..download.metadata };
         download.options.withhold_tail = false;
@@ -151,7 +146,7 @@ impl MetadataSwitch {
         let outcome = tokio::select! {
             biased;
             outcome = &mut switch => outcome,
-            Some(download) = self.next_version_if_slow(fetch) => {
+            Some(download) = self.next_version_if_slow(fetch, key) => {
                 let replacement = self.generations.begin_replacement(&fetch.url);
                 tasks::spawn("switch to streamed metadata", switch.map(|_| drop(replacement)));
                 download.keep_running();
@@ -166,10 +161,16 @@ impl MetadataSwitch {
     }
 
     /// Returns the download of the next version if its bytes are still arriving although a second attempt has had its
-    /// time. It is then streamed to the clients, which would otherwise time out.
-    async fn next_version_if_slow(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        tokio::time::sleep(timeouts::SILENT_MIRROR).await;
-        let download = self.streamable_next_version(fetch)?;
+    /// time. It is then streamed to the clients, which would otherwise time out, unless a keyring or a metalink must vouch
+    /// for it first.
+    async fn next_version_if_slow(&self, fetch: &FetchRequest, key: KeyHash) -> Option<Arc<Download>> {
+        if !fetch.plan.may_pass_through() || fetch.needed.expected.digest().is_some() {
+            return None;
+        }
+        if !self.generations.is_being_replaced(&fetch.url) || self.downloads.find_joinable(&key).is_none() {
+            tokio::time::sleep(timeouts::SILENT_MIRROR).await;
+        }
+        let download = self.downloads.find_joinable(&key)?;
         download.advances_without_ending().await.then_some(download)
     }
 
@@ -181,12 +182,6 @@ impl MetadataSwitch {
         let mut parsed = generations.subscribe_to_parsed_metadata();
         let deadline = Instant::now() + timeouts::SILENT_MIRROR;
         while generations.is_being_replaced(&top_level) && timeout_at(deadline, parsed.changed()).await.is_ok() {}
-    }
-
-    /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first.
-    fn streamable_next_version(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let download = self.downloads.find_joinable(&next_version_key(fetch))?;
-        (fetch.plan.may_pass_through() && fetch.needed.expected.digest().is_none()).then_some(download)
     }
 
     /// Switches to new top-level metadata. If the store cannot cache the metadata, it is passed through, because
@@ -291,13 +286,12 @@ impl MetadataSwitch {
         let linked =
             self.store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(removed_error)?;
         if matches!(from, MetadataSource::Mirror(_)) {
-            // A hook queries the freshness next, which should not cost another upstream request.
             self.store.mark_revalidated(&linked);
         }
         Ok(FetchOutcome::Replaced(linked))
     }
 
-    /// Returns the version to which another mirror's fetch has switched during `fetch`, unless `entry` is newer.
+    /// Returns the version to which another fetch has switched during `fetch`, unless `entry` is newer.
     async fn find_concurrent_switch(
         &self,
         fetch: &FetchRequest,
@@ -310,7 +304,7 @@ impl MetadataSwitch {
             Some(cached) => served.object != cached.object,
             None => served.revalidated_at() > fetch.needed.requested_at,
         };
-        if !fetch.can_mirrors_differ() || !has_switched {
+        if !has_switched {
             return None;
         }
         let generations = &self.generations;
@@ -328,11 +322,11 @@ fn accepts_older_version(fetch: &FetchRequest, from: &MetadataSource) -> bool {
     matches!(from, MetadataSource::Mirror(mirror) if fetch.accepts_older_version_from(mirror))
 }
 
-/// Returns the cache key under which `fetch` downloads a new version of top-level metadata.
-fn next_version_key(fetch: &FetchRequest) -> KeyHash {
-    let url = &fetch.url;
-    match fetch.deciding_mirror() {
-        Some(mirror) => KeyHash::of(format!("next {url} from {mirror}").as_bytes()),
-        None => KeyHash::of(format!("next {url}").as_bytes()),
-    }
+/// Returns the cache key under which `fetch` downloads the `offered` version of top-level metadata. Fetches share that key
+/// only if the validators show that they were offered the same version.
+fn next_version_key(fetch: &FetchRequest, offered: &NewObjectMetadata) -> KeyHash {
+    let version = version_id_from_validators(&offered.head.headers).ok_or_else(|| fetch.requester.id());
+    KeyHash::of(
+        format!("next {} from {:?} {version:?}", fetch.url, fetch.deciding_mirror().map(Url::as_str)).as_bytes(),
+    )
 }

@@ -1,13 +1,13 @@
 //! Tests the two ways in which a hook saves round trips: early requests for metadata, and a stated digest.
 
-use imirror_tests::http::Response;
+use imirror_tests::http::{Connection, Response};
 use imirror_tests::metadata::{
     RELEASE_PATH, fetch_metadata, metalink_page, pool_path, publish_arch_repository, publish_deb_repository, repomd_xml,
 };
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::sha256_hex;
 use imirror_tests::site::{start_site_for_origins, wait_until_all_know_object_count};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
 
 const DATABASE_PATH: &str = "/core/core.db";
 const MISSING_PATH: &str = "/suse/media.1/media";
@@ -78,36 +78,58 @@ fn confirmation_from_before_a_command_never_counts_for_it() {
 }
 
 #[test]
-fn hooks_do_not_rely_on_a_running_confirmation_but_share_the_next() {
-    let lab = Fixture::new();
-    lab.mirror.put(DATABASE_PATH, lab.mirror.page(DATABASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
-    let lab = &lab;
-    let update = std::thread::scope(|scope| {
-        scope.spawn(|| lab.get("live", DATABASE_PATH));
-        lab.node.wait_for(|| lab.mirror.requests(DATABASE_PATH).len() == 2);
-        let update = lab.publish(2);
-        for run in 1..=2 {
-            scope.spawn(move || lab.get(&format!("early/command-{run}"), DATABASE_PATH));
-        }
-        let ordinary = scope.spawn(|| lab.get("live", DATABASE_PATH));
-        let revalidations = || {
-            let metrics = String::from_utf8(lab.node.get("/-/metrics").body).unwrap();
-            let count = metrics.lines().find_map(|line| line.strip_prefix("imirror_revalidations_total "));
-            count.unwrap().parse::<u64>().unwrap()
-        };
-        // A waiting request can count again, so the count can pass 4 between two checks.
-        lab.node.wait_for(|| revalidations() >= 4);
-        lab.mirror.release_stalled_responses();
-        assert_eq!(ordinary.join().unwrap().body, update);
-        update
-    });
+fn hook_neither_waits_for_nor_relies_on_an_earlier_request() {
+    for fault in [Misbehaviour::NoResponse, Misbehaviour::StallAt(10)] {
+        for (nodes, is_cached) in [(1, false), (1, true), (2, false), (2, true)] {
+            let mirror = Origin::start();
+            let site = start_site_for_origins(nodes, &[mirror.address()]);
+            let url = format!("/-/live/{}{DATABASE_PATH}", mirror.address());
+            if is_cached {
+                publish_arch_repository(&mirror, 1, &[1]);
+                site.iter().for_each(|node| assert_eq!(node.get(&url).status, 200));
+            }
+            publish_arch_repository(&mirror, 2, &[2]);
+            mirror.put(DATABASE_PATH, mirror.page(DATABASE_PATH).with_misbehaviour(fault.clone()));
+            let _earlier = begin_request(&site[0], &mirror, &url);
 
-    let requests = lab.mirror.requests(DATABASE_PATH).len();
-    for run in 1..=2 {
-        assert_eq!(lab.get(&format!("live/command-{run}"), DATABASE_PATH).body, update);
+            publish_arch_repository(&mirror, 3, &[3]);
+            let response = site[nodes - 1].get(&url);
+            assert!(
+                response.body == *mirror.page(DATABASE_PATH).body,
+                "{fault:?}, {nodes}, {is_cached}: {}",
+                response.status
+            );
+        }
     }
-    assert_eq!(lab.mirror.requests(DATABASE_PATH).len(), requests);
-    assert_eq!(lab.mirror.requests(DATABASE_PATH)[2..].iter().filter(|request| request.sent > 0).count(), 1);
+}
+
+#[test]
+fn overlapping_hooks_share_the_download_of_one_version() {
+    const DATABASE_BYTES: usize = 24 << 20;
+    let lab = Fixture::new();
+    for path in [DATABASE_PATH, "/extra/extra.db"] {
+        let page =
+            Page::new(pseudo_random_bytes(1, DATABASE_BYTES)).with_last_modified("Wed, 01 Jan 2025 00:00:00 GMT");
+        lab.mirror.stall_responses_again();
+        lab.mirror.put(path, page.with_misbehaviour(Misbehaviour::StallAt(1000)));
+        let url = format!("/-/live/no-timeout/{}{path}", lab.mirror.address());
+        let clients = [(); 3].map(|()| begin_request(&lab.node, &lab.mirror, &url));
+        lab.mirror.release_stalled_responses();
+        for mut client in clients {
+            assert!(client.read_response(false).unwrap().body == *lab.mirror.page(path).body, "{path}");
+        }
+        assert!(lab.mirror.body_bytes_sent(path) < 2 * DATABASE_BYTES, "{path}: {}", lab.node.log());
+    }
+}
+
+/// Requests `url` from `node`, and waits until that has caused a request to `mirror`.
+fn begin_request(node: &Node, mirror: &Origin, url: &str) -> Connection {
+    let count = || mirror.all_requests().iter().filter(|request| url.ends_with(&request.path)).count();
+    let before = count();
+    let mut client = Connection::open(&node.address());
+    client.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", node.address()));
+    node.wait_for(|| count() > before);
+    client
 }
 
 #[test]

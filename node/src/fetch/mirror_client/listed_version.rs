@@ -26,54 +26,52 @@ pub(crate) struct FoundVersion {
     pub(in crate::fetch) response: MirrorResponse,
 }
 
-impl MirrorClient {
-    /// Returns the first of the `valid` versions that a mirror of `fetch` sends.
-    ///
-    /// # Errors
-    /// Returns the last error if no mirror has a valid version.
-    pub(crate) async fn find_listed_version(
-        &self,
-        fetch: &FetchRequest,
-        valid: &[ExpectedChecksum],
-    ) -> Result<FoundVersion, Fault> {
-        self.race_mirrors(fetch, |mirror| self.request_listed_version(fetch, mirror, valid)).await
+/// Returns the first of the `valid` versions that a mirror of `fetch` sends.
+///
+/// # Errors
+/// Returns the last error if no mirror has a valid version.
+pub(crate) async fn find_listed_version(
+    client: &MirrorClient,
+    fetch: &FetchRequest,
+    valid: &[ExpectedChecksum],
+) -> Result<FoundVersion, Fault> {
+    client.race_mirrors(fetch, |mirror| request_listed_version(client, fetch, mirror, valid)).await
+}
+
+async fn request_listed_version(
+    client: &MirrorClient,
+    fetch: &FetchRequest,
+    mirror: Url,
+    valid: &[ExpectedChecksum],
+) -> Result<FoundVersion, Fault> {
+    if fetch.cached.is_some()
+        && let Some(fault) = client.mirror_order.reason_not_to_wait_for(&mirror, fetch)
+    {
+        return Err(fault);
+    }
+    let mut request = fetch.upstream_request(Method::GET, &mirror, &client.hops);
+    // The mirror need not have the version that `fetch` prefers, and a parent cache can have an older one.
+    request.checksum = None;
+    request.headers.entry(CACHE_CONTROL).or_insert(REVALIDATE_WITH_ORIGIN);
+    let requested_at = client.clock.now();
+    let mut response = client.upstreams.fetch_with_redirect_policy(request, true).await?;
+    let exchange = RequestResponseTimes { requested_at, responded_at: client.clock.now() };
+    if response.status != StatusCode::OK {
+        return Err(Fault::from_http_status(mirror.authority(), response.status, &response.headers));
     }
 
-    async fn request_listed_version(
-        &self,
-        fetch: &FetchRequest,
-        mirror: Url,
-        valid: &[ExpectedChecksum],
-    ) -> Result<FoundVersion, Fault> {
-        if fetch.cached.is_some()
-            && let Some(fault) = self.mirror_order.reason_not_to_wait_for(&mirror, fetch)
-        {
-            return Err(fault);
-        }
-        let mut request = fetch.upstream_request(Method::GET, &mirror, &self.hops);
-        // The mirror need not have the version that `fetch` prefers, and a parent cache can have an older one.
-        request.checksum = None;
-        request.headers.entry(CACHE_CONTROL).or_insert(REVALIDATE_WITH_ORIGIN);
-        let requested_at = self.clock.now();
-        let mut response = self.upstreams.fetch_with_redirect_policy(request, true).await?;
-        let exchange = RequestResponseTimes { requested_at, responded_at: self.clock.now() };
-        if response.status != StatusCode::OK {
-            return Err(Fault::from_http_status(mirror.authority(), response.status, &response.headers));
-        }
+    let (body, read_result) = fetch.requester.run_local_task(response.body.read_up_to(FILE_BYTES_MAX)).await;
+    client.telemetry.count_bytes_from_upstream(body.len() as u64);
+    read_result?;
+    let has_digest = |it: &ExpectedChecksum| digest_of(it.digest.algorithm(), &body).as_ref() == Some(&it.digest);
+    let Some(rank) = valid.iter().position(has_digest) else {
+        let detail = "a version of the metadata that the metalink does not list";
+        return Err(Fault::malformed_response(mirror.authority(), detail));
+    };
 
-        let (body, read_result) = fetch.requester.run_local_task(response.body.read_up_to(FILE_BYTES_MAX)).await;
-        self.telemetry.count_bytes_from_upstream(body.len() as u64);
-        read_result?;
-        let has_digest = |it: &ExpectedChecksum| digest_of(it.digest.algorithm(), &body).as_ref() == Some(&it.digest);
-        let Some(rank) = valid.iter().position(has_digest) else {
-            let detail = "a version of the metadata that the metalink does not list";
-            return Err(Fault::malformed_response(mirror.authority(), detail));
-        };
-
-        response.headers.insert(CONTENT_LENGTH, body.len().into());
-        let (sender, chunks) = mpsc::channel(1);
-        let _ = sender.send(body).await;
-        response.body = UpstreamBody::assembled(chunks, &response.headers, mirror.host());
-        Ok(FoundVersion { rank, mirror, response: MirrorResponse { response, partial: None, exchange } })
-    }
+    response.headers.insert(CONTENT_LENGTH, body.len().into());
+    let (sender, chunks) = mpsc::channel(1);
+    let _ = sender.send(body).await;
+    response.body = UpstreamBody::assembled(chunks, &response.headers, mirror.host());
+    Ok(FoundVersion { rank, mirror, response: MirrorResponse { response, partial: None, exchange } })
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::MetadataFetcher;
 use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, SourceOutcome};
+use crate::fetch::{FetchOutcome, FetchRequest, SourceOutcome, find_listed_version};
 use crate::repository::ExpectedChecksum;
 use crate::repository::metalink::RepomdVersions;
 use crate::store::CacheEntry;
@@ -31,7 +31,7 @@ impl MetadataFetcher {
             return self.register_repomd(self.switch.fetch_file_or_switch_metadata(newest).await).await;
         }
 
-        let found = match self.mirror_client.find_listed_version(&newest, &valid).await {
+        let found = match find_listed_version(&self.mirror_client, &newest, &valid).await {
             Ok(found) => found,
             Err(fault) if fetch.cached.is_some() => return FetchOutcome::Stale(fault),
             Err(fault) => return FetchOutcome::Failed(fault),

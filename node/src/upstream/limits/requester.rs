@@ -78,7 +78,6 @@ pub(in crate::upstream) struct WorkLinks {
 #[derive(Default)]
 struct WorkProgress {
     has_begun: bool,
-    has_asked_upstream: bool,
     unanswered: usize,
     /// When `unanswered` last rose from zero.
     asked_at: Option<Instant>,
@@ -129,7 +128,6 @@ impl WorkProgress {
             self.asked_at = Some(Instant::now());
         }
         *count(self) = count(self).saturating_add_signed(change);
-        self.has_asked_upstream |= self.unanswered > 0;
         self.earlier_queue_time = self.queue_time();
         self.queued_since = self.are_all_queued().then(Instant::now);
     }
@@ -465,11 +463,6 @@ impl<A> Requester<A> {
     pub async fn run_local_task<T>(&self, task: impl Future<Output = T>) -> T {
         let _running = CountedRequest::new(&self.work, |progress| &mut progress.local_tasks);
         task.await
-    }
-
-    /// Returns whether this requester has made an upstream request of its own.
-    pub fn has_asked_upstream(&self) -> bool {
-        self.work.progress.borrow().has_asked_upstream
     }
 
     /// Waits until the first request has reached the limiter of an upstream server.
