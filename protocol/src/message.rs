@@ -1,9 +1,8 @@
 //! The control messages between nodes, with their size limits and encoding.
 //!
 //! The number of a message kind and the order of its fields must never change. A later version can append fields, which
-//! older nodes ignore, and add kinds, which they skip. It must not change a field or add a variant to an enum. Use
-//! [`OptionalTrailingField`] to append a field to a message, and [`VecWithAppendedFields`] to append fields to the
-//! items of a list.
+//! older nodes ignore, and add kinds, which they skip. It must not change a field or add a variant to an enum. A new
+//! field must be optional for as long as peers without it are supported.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -15,14 +14,15 @@ use crate::fingerprints::TableDimensions;
 use crate::identity::{Incarnation, Key, NodeId, ObjectVersion};
 use crate::label::SanitisedText;
 use crate::wire::{
-    self, BODY_MAX, BoundedBytes, BoundedVec, Extended, FrameHeader, OptionalTrailingField, VecWithAppendedFields,
-    WireError, encode_frame, split_frame,
+    self, BODY_MAX, BoundedBytes, BoundedVec, Extended, FrameHeader, VecWithAppendedFields, WireError, encode_frame,
+    split_frame,
 };
 
 /// The protocol version that this code implements.
-pub const VERSION: u16 = 1;
+pub const VERSION: u16 = 2;
 
-/// The oldest protocol version that this code understands.
+/// The oldest protocol version that this code understands. All releases up to 0.15.0 send version 1, so
+/// [`ZoneReport::is_from_supported_release`] distinguishes them.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 
 /// The first message that each side sends on a connection.
@@ -41,13 +41,12 @@ pub struct Hello {
     pub yours: Incarnation,
     /// A checksum of the sender's member list. If the receiver's checksum is equal, no member list needs to be sent.
     pub members: u64,
-    /// The sender's display name in UTF-8. Older imirror versions omit this field.
-    pub name: OptionalTrailingField<BoundedBytes<NODE_NAME_BYTES_MAX>>,
-    /// The TCP port on which the sender serves clients, or zero if it is the port in `addresses`. Older senders omit
-    /// this field.
-    pub client_port: OptionalTrailingField<u16>,
-    /// Whether the sender is a workstation. See [`crate::Config::is_workstation`]. Older senders omit this field.
-    pub is_workstation: OptionalTrailingField<bool>,
+    /// The sender's display name in UTF-8.
+    pub name: BoundedBytes<NODE_NAME_BYTES_MAX>,
+    /// The TCP port on which the sender serves clients, or zero if it is the port in `addresses`.
+    pub client_port: u16,
+    /// Whether the sender is a workstation. See [`crate::Config::is_workstation`].
+    pub is_workstation: bool,
 }
 
 /// A summary of a node's load, free space and cache contents, which is gossiped to the other nodes whenever it changes.
@@ -71,7 +70,7 @@ pub struct NodeStatusSummary {
     pub free_space: u8,
     /// Whether the node is about to leave and accepts no new work.
     pub draining: bool,
-    /// The total size of the node's cached objects, in bytes. Older senders omit this field.
+    /// The total size of the node's cached objects, in bytes.
     #[serde(skip)]
     pub bytes: u64,
 }
@@ -92,10 +91,10 @@ pub struct MemberListEntry {
     /// A summary of the member's load, free space and cache contents. It is the newest one that the sender has
     /// received.
     pub head: Option<NodeStatusSummary>,
-    /// The member's display name, as in [`Hello::name`]. Older imirror versions omit this field.
+    /// The member's display name, as in [`Hello::name`].
     #[serde(skip)]
     pub name: BoundedBytes<NODE_NAME_BYTES_MAX>,
-    /// The member's TCP port for clients, as in [`Hello::client_port`]. Older imirror versions omit this field.
+    /// The member's TCP port for clients, as in [`Hello::client_port`].
     #[serde(skip)]
     pub client_port: u16,
 }
@@ -294,8 +293,7 @@ pub struct PopularityReport {
 }
 
 /// Tells the peers which zone (group of nodes with a fast network between them) a node is in, and the node's transfer
-/// rates. A node sends this report after its `Hello` and whenever the values change. A peer that has not sent a report
-/// runs a version without zone support, and is sent no other message about zones.
+/// rates. A node sends this report after its `Hello` and whenever the values change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZoneReport {
     /// The name of the sender's zone.
@@ -312,14 +310,27 @@ pub struct ZoneReport {
     pub upstream_rate: Option<u64>,
     /// The sender's software version.
     pub version: SanitisedText,
-    /// How far the sender is from the other zones. `None` if the sender reaches no other zone or runs an older version.
-    pub reach: OptionalTrailingField<Option<ZoneReach>>,
-    /// Whether the sender takes part in relay chains. Older senders omit this field.
-    pub supports_chains: OptionalTrailingField<bool>,
-    /// Whether the sender's network interface is wireless. Older senders omit this field.
-    pub is_wireless: OptionalTrailingField<bool>,
-    /// Whether the sender's clients are taking most of its link. Older senders omit this field.
-    pub is_link_busy: OptionalTrailingField<bool>,
+    /// How far the sender is from the other zones. `None` if the sender reaches no other zone.
+    pub reach: Option<ZoneReach>,
+    /// Always true. A node of 0.15.0 would otherwise leave the sender out of its relay chains.
+    pub supports_chains: bool,
+    /// Whether the sender's network interface is wireless.
+    pub is_wireless: bool,
+    /// Whether the sender's clients are taking most of its link.
+    pub is_link_busy: bool,
+}
+
+impl ZoneReport {
+    /// Returns false for a release before 0.15.0, which could pass old metadata off as current.
+    pub fn is_from_supported_release(&self) -> bool {
+        let minor = self.version.strip_prefix("0.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+        minor.is_none_or(|minor| minor >= 15)
+    }
+}
+
+/// Returns whether `bytes` start with a [`Hello`] or a [`ZoneReport`]. Early releases send these with too few fields.
+pub(crate) const fn starts_with_greeting(bytes: &[u8]) -> bool {
+    matches!(bytes, [1 | 27, ..])
 }
 
 /// How far a node is from the other zones, which shows whether its zone is the hub of the site's network.

@@ -21,10 +21,7 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::Key;
-use crate::wire::{
-    BODY_MAX, BoundedBytes, BoundedVec, OptionalTrailingField, WireError, encode_frame, encode_frame_header,
-    split_frame,
-};
+use crate::wire::{BODY_MAX, BoundedBytes, BoundedVec, WireError, encode_frame, encode_frame_header, split_frame};
 
 /// The size in bytes of the smallest block of an object that can be verified on its own.
 /// A block consists of 64 BLAKE3 chunks.
@@ -72,7 +69,7 @@ pub struct GetRequest {
     pub spans: BoundedVec<RequestedByteRange, RANGES_PER_REQUEST_MAX>,
     /// If set, the peer downloads the object on the requester's behalf unless the object is in the peer's cache. This
     /// field is sent only to nodes whose version supports zones.
-    pub delegation: OptionalTrailingField<Option<DelegatedDownload>>,
+    pub delegation: Option<DelegatedDownload>,
 }
 
 /// The details with which a node asks a peer in another zone to download an object from upstream for it.
@@ -90,9 +87,9 @@ pub struct DelegatedDownload {
     /// wait for that lease.
     pub is_direct: bool,
     /// The client on whose behalf the file is requested. The peer applies its access rules to that client.
-    pub client: OptionalTrailingField<RequestingClient>,
-    /// A number that is the same for all requests from one run of a package manager. Versions up to 0.12 omit it.
-    pub run: OptionalTrailingField<u64>,
+    pub client: RequestingClient,
+    /// A number that is the same for all requests from one run of a package manager.
+    pub run: u64,
 }
 
 /// The party for which a node asks a peer to contact upstream.
@@ -173,9 +170,8 @@ pub struct CompleteObjectInfo {
     pub stored_age: u64,
     /// The time since the object was last revalidated with upstream, in milliseconds.
     pub confirmed_age: u64,
-    /// The time between the arrival of the request and the measurement of the ages, in milliseconds. Versions up to
-    /// 0.13 omit it.
-    pub lookup_time: OptionalTrailingField<u64>,
+    /// The time between the arrival of the request and the measurement of the ages, in milliseconds.
+    pub lookup_time: u64,
 }
 
 /// The metadata of an object that is still being downloaded.
@@ -188,7 +184,7 @@ pub struct PartialObjectInfo {
     /// If the download copies another node's cached object, the time since that object was last revalidated with
     /// upstream, in milliseconds. It is zero if the content is arriving from upstream, or if the sender runs an earlier
     /// version that omits this field.
-    pub confirmed_age: OptionalTrailingField<u64>,
+    pub confirmed_age: u64,
 }
 
 /// A frame in the response to a [`GetRequest`].

@@ -182,24 +182,6 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisi
     }
 }
 
-/// A field that was appended to a message in a later version. It takes its default value if an older sender omits it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OptionalTrailingField<T>(pub T);
-
-impl<T: Serialize> Serialize for OptionalTrailingField<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(serializer)
-    }
-}
-
-impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for OptionalTrailingField<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // An older sender omits this field, so decoding hits the end of the message. That error cannot be distinguished
-        // from other errors here, so use the default value after any error.
-        Ok(Self(T::deserialize(deserializer).unwrap_or_default()))
-    }
-}
-
 /// An item of a list in a message, to which a later protocol version has added fields. The item's serde implementation
 /// must skip the added fields, because they are encoded after the list.
 pub trait Extended {
@@ -214,8 +196,7 @@ pub trait Extended {
 }
 
 /// A list of at most `MAX` items that implement [`Extended`]. It is encoded as two lists: the original fields of all
-/// items, then their appended fields. An older reader ignores the second list. If an older sender omits it, the
-/// appended fields keep their defaults.
+/// items, then their appended fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VecWithAppendedFields<T, const MAX: usize>(BoundedVec<T, MAX>);
 
@@ -244,8 +225,7 @@ impl<'de, T: Extended<More: Deserialize<'de>> + Deserialize<'de>, const MAX: usi
     for VecWithAppendedFields<T, MAX>
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (mut items, OptionalTrailingField(extension)) =
-            <(BoundedVec<T, MAX>, OptionalTrailingField<BoundedVec<T::More, MAX>>)>::deserialize(deserializer)?;
+        let (mut items, extension) = <(BoundedVec<T, MAX>, BoundedVec<T::More, MAX>)>::deserialize(deserializer)?;
         items.0.iter_mut().zip(extension).for_each(|(item, extension)| item.set_extension(extension));
         Ok(Self(items))
     }

@@ -14,7 +14,6 @@ use core::time::Duration;
 use crate::identity::NodeId;
 use crate::message::{LinkMeasurement, ZoneReport};
 use crate::time::Instant;
-use crate::wire::OptionalTrailingField;
 
 mod probes;
 mod rates;
@@ -279,10 +278,10 @@ impl Zones {
             interface_speed: self.capacity.interface.speed,
             upstream_rate: self.upstream.get(now),
             version: version.into(),
-            reach: OptionalTrailingField(self.view.own_reach()),
-            supports_chains: OptionalTrailingField(true),
-            is_wireless: OptionalTrailingField(self.capacity.interface.is_wireless),
-            is_link_busy: OptionalTrailingField(self.capacity.is_link_busy(now)),
+            reach: self.view.own_reach(),
+            supports_chains: true,
+            is_wireless: self.capacity.interface.is_wireless,
+            is_link_busy: self.capacity.is_link_busy(now),
         }
     }
 

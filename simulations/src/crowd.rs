@@ -38,7 +38,7 @@ pub struct Crowd<'a> {
 pub struct Machine {
     /// The time from the start of the run until the client starts.
     pub delay: Micros,
-    /// Whether the node knows only download leases, like a node of version 0.9.
+    /// Whether the node uses only download leases, as a baseline for the chains.
     pub ignores_chains: bool,
     /// Whether the node reports that it is far ahead and very fast.
     pub exaggerates: bool,

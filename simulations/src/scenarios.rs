@@ -462,7 +462,7 @@ pub fn rolling_upgrade(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome 
     let seeds = vec![node_address(0), node_address(nodes - 1)];
     for node in 0..nodes {
         run.world.configure_node(node, |config| {
-            config.versions = 1..=2;
+            config.versions = *config.versions.start()..=config.versions.end() + 1;
             config.seeds = seeds.clone();
         });
         drain_and_offer_all_objects(&mut run.world, node);

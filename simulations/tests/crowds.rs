@@ -229,9 +229,3 @@ fn early_node_stays_in_the_chain_while_a_large_crowd_joins_before_it() {
     });
     assert!(outcome.time < 1.3 && outcome.busiest_node < 1.1, "{outcome:.2?}");
 }
-
-#[test]
-fn nodes_without_chains_share_the_download_of_the_chain() {
-    let prepare = |crowd: &mut Crowd<'_>| crowd.machines.iter_mut().step_by(3).for_each(|it| it.ignores_chains = true);
-    OFFICE.assert(prepare, |it| it.time < 2.5 && it.uplink < 1.05);
-}

@@ -452,49 +452,6 @@ mod tests {
             assert_eq!(run_tls_handshake(own.client, other.server), Ok((other.node, own.node)));
             assert_eq!(run_tls_handshake(other.client, own.server), Ok((own.node, other.node)));
         }
-        // An earlier imirror version validates certificates against its system clock. It must accept this version's
-        // certificate at any time from 1970 to the far future.
-        #[derive(Debug)]
-        struct FakeTlsClock(u64);
-        impl TimeProvider for FakeTlsClock {
-            fn current_time(&self) -> Option<UnixTime> {
-                Some(UnixTime::since_unix_epoch(Duration::from_secs(self.0)))
-            }
-        }
-        for seconds in [1, 1_800_000_000, 32_000_000_000] {
-            let own = example_identity(&token);
-            let earlier = example_identity(&token);
-            let mut roots = RootCertStore::empty();
-            roots.add(SiteCertificateAuthority::from_token(&token).unwrap().certificate).unwrap();
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
-            let mut client = ClientConfig::builder_with_details(provider, Arc::new(FakeTlsClock(seconds)))
-                .with_protocol_versions(&[&TLS13])
-                .unwrap()
-                .with_root_certificates(roots)
-                .with_client_cert_resolver(earlier.client.client_auth_cert_resolver.clone());
-            client.alpn_protocols = vec![ALPN.to_vec()];
-            assert_eq!(run_tls_handshake(Arc::new(client), own.server), Ok((own.node, earlier.node)));
-        }
-    }
-
-    #[test]
-    fn workstation_token_admits_a_node_but_does_not_make_it_a_server() {
-        let token = example_site_token(1);
-        let server = example_identity(&token);
-        let [desk, laptop] = [(); 2].map(|()| example_identity(&token.for_workstation()));
-        let foreign = example_identity(&example_site_token(2).for_workstation());
-        let connects = |a: &Identity, b: &Identity| run_tls_handshake(a.client.clone(), b.server.clone()).is_ok();
-        for (one, other, is_site) in
-            [(&server, &desk, true), (&desk, &laptop, true), (&server, &foreign, false), (&desk, &foreign, false)]
-        {
-            assert_eq!([connects(one, other), connects(other, one)], [is_site; 2]);
-        }
-
-        let role_of = |peer: &Identity| {
-            let (_, accepted) = connect(peer.client.clone(), server.server.clone()).unwrap();
-            server.role_verifier.as_ref().unwrap().role_of(&accepted.peer_certificates().unwrap()[0])
-        };
-        assert_eq!([role_of(&example_identity(&token)), role_of(&desk)], [Role::Server, Role::Workstation]);
     }
 
     #[test]

@@ -48,6 +48,6 @@ pub async fn request_site_settings(token: &Token, node: SocketAddr) -> anyhow::R
     endpoint.wait_idle().await;
     decode_response(response).map_err(|error| match error {
         PeerQueryError::NoResponse => silence(),
-        PeerQueryError::Declined => anyhow!("{node} runs an earlier version of imirror, or is a workstation"),
+        PeerQueryError::Declined => anyhow!("{node} is a workstation"),
     })
 }

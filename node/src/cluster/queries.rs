@@ -184,8 +184,6 @@ pub(super) fn decode_response<T: DeserializeOwned>(response: Option<Vec<u8>>) ->
 #[serde(default)]
 pub(crate) struct StatusReportResponse {
     pub(crate) report: PeerStatusReport,
-    /// Hourly traffic totals, newest first.
-    pub(crate) hours: Vec<(Timestamp, TrafficTotals)>,
     /// The peer's transfer rates for the two newest data points of the one-hour traffic chart.
     pub(crate) recent: Option<TrafficRateSeries>,
     /// The traffic totals of all nodes, as known to the peer.

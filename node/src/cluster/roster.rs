@@ -160,20 +160,12 @@ impl Roster {
     }
 
     pub(crate) fn merge(&mut self, update: RosterUpdate, now: Timestamp) {
-        // A node of an earlier version reports absent workstations like servers. In a site with workstations, a node
-        // therefore lists only the servers that it has met.
-        let is_workstation = |node: &NodeId| self.records.get(node).is_some_and(|it| it.profile.is_workstation);
-        let accepts_unknown_nodes = !self.connected.iter().any(is_workstation);
         for mut record in update.records.into_iter().take(ROSTER_ENTRIES_MAX) {
             record.last_seen = now.earlier_by(update.sent_at.since(record.last_seen));
             let Some(known) = self.records.get(&record.node) else {
-                if accepts_unknown_nodes {
-                    self.insert_entry(record);
-                }
+                self.insert_entry(record);
                 continue;
             };
-            // A peer with an earlier version does not know that the node is a workstation.
-            record.profile.is_workstation |= known.profile.is_workstation;
             // If the received and the local `last_seen` times of a node are less than ten seconds apart, both describe
             // the same shutdown, which peers notice at slightly different times. The shutdown counts as clean if either
             // entry says so, because a peer may have missed the stopping node's announcement.

@@ -19,7 +19,7 @@ mod warnings;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -164,6 +164,8 @@ struct SiteState {
     pending_purges: BTreeMap<u64, oneshot::Sender<PurgeResult>>,
     /// The nodes that announced their shutdown and have not returned.
     left: BTreeSet<NodeId>,
+    /// The nodes that were refused for their version, with the address and time of their last connection.
+    incompatible: BTreeMap<NodeId, (IpAddr, tokio::time::Instant)>,
     next_deadline: Option<Instant>,
 }
 
@@ -238,6 +240,7 @@ impl Site {
             pending_handovers: BTreeMap::new(),
             pending_purges: BTreeMap::new(),
             left: BTreeSet::new(),
+            incompatible: BTreeMap::new(),
         };
         Self(Arc::new(SiteInner {
             announcement,

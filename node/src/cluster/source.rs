@@ -338,7 +338,7 @@ fn describe_complete_object(
     finished: &CompleteObjectInfo,
     response_time: Duration,
 ) -> Option<PeerObjectInfo> {
-    let transit_time = response_time.saturating_sub(Duration::from_millis(finished.lookup_time.0));
+    let transit_time = response_time.saturating_sub(Duration::from_millis(finished.lookup_time));
     Some(PeerObjectInfo {
         metadata: decode_for_key(key, &finished.description)?,
         total: Some(finished.size),
@@ -353,7 +353,7 @@ fn describe_partial_object(
     response_time: Duration,
 ) -> Option<PeerObjectInfo> {
     let metadata = decode_for_key(key, &partial.description)?;
-    let confirmed_age = match partial.confirmed_age.0 {
+    let confirmed_age = match partial.confirmed_age {
         // The content is arriving from upstream.
         0 => Duration::ZERO,
         millis => Duration::from_millis(millis).saturating_add(response_time),

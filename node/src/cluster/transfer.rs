@@ -17,7 +17,7 @@ use imirror_protocol::transfer::{
     CompleteObjectInfo, DelegatedDownload, GetRequest, PartialObjectInfo, RANGES_PER_REQUEST_MAX, RequestedByteRange,
     RequestedPart, ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, is_data_frame,
 };
-use imirror_protocol::wire::{self, BoundedVec, OptionalTrailingField};
+use imirror_protocol::wire::{self, BoundedVec};
 use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -152,7 +152,7 @@ where
         want: request.want,
         needs_block_hashes: block_hashes.is_none(),
         spans: BoundedVec::truncated(request.spans.iter().copied()),
-        delegation: OptionalTrailingField(request.delegation.clone()),
+        delegation: request.delegation.clone(),
     };
     debug_assert!(request.spans.len() <= RANGES_PER_REQUEST_MAX, "too many ranges for one request");
     let mut reader = FrameReader {

@@ -18,13 +18,13 @@ use super::{Config, KeyScope, LoadedConfig, is_valid_toml, keys, no_proxy};
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SiteSettings {
     values: BTreeMap<String, Option<String>>,
-    /// The server's name. Earlier versions send neither this field nor the next.
+    /// The server's name.
     #[serde(default)]
     pub name: String,
     /// The keys and sections in which the server deliberately differs, so that it does not know the site's values.
     #[serde(default)]
     own: Vec<String>,
-    /// Whether the absence of `upstream.no_proxy` means that the site has no exceptions. Earlier versions lack that key.
+    /// Always true. A node of 0.15.0 would otherwise keep its copy of `upstream.no_proxy`.
     #[serde(default)]
     supports_no_proxy: bool,
     /// The site-wide keys that are set on this machine, where a copy would not change them.
@@ -101,9 +101,6 @@ impl SiteSettings {
     pub fn copy_for(&self, own: &LoadedConfig) -> Option<SettingsCopy> {
         let mut copy = SettingsCopy::default();
         let mut uncopied = self.own.clone();
-        if !self.supports_no_proxy {
-            uncopied.push(no_proxy::KEY.into());
-        }
         let (known, unknown): (Vec<_>, Vec<_>) = self.values.iter().partition(|(key, _)| is_site_wide(key));
         let unsupported = |name: &str| {
             format!("Not copied: this version of imirror does not support the site's `{name}`. Upgrade this node.")
@@ -266,12 +263,10 @@ mod tests {
     }
 
     #[test]
-    fn exceptions_are_copied_without_the_password_and_survive_a_copy_from_an_earlier_version() {
+    fn exceptions_are_copied_without_the_password() {
         let copied = "upstream.no_proxy = [\"example.org\", \"localhost\"]\n";
         let first = "upstream.proxy = 'ann:sesame@example.org'\nupstream.no_proxy = 'example.org, localhost'";
         assert_eq!(load_files(first, "").site_settings.copy_for(&load_files("", "")).unwrap().toml, copied);
-        let earlier_version: SiteSettings = serde_json::from_str(r#"{"values":{}}"#).unwrap();
-        assert_eq!(earlier_version.copy_for(&load_files("", copied)).unwrap().toml, copied);
         assert_eq!(load_files("", "").site_settings.copy_for(&load_files("", copied)).unwrap().toml, "");
     }
 

@@ -99,7 +99,6 @@ impl NodeQueries for Components {
             refused,
             permit: allow_setting,
             recent_requests: self.telemetry.recent_requests(),
-            earlier_hooks: Vec::new(),
             client_notes: self.failures_at_unproven_servers().notes,
             slow_clients: self.telemetry.slow_clients(self.clock.now()),
             upstream_rates: self.telemetry.upstream_rates(),

@@ -9,7 +9,7 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, COOKIE
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_protocol::download::timeouts::{DEADLINE, SILENT_MIRROR};
 use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
-use imirror_protocol::wire::{BoundedBytes, OptionalTrailingField};
+use imirror_protocol::wire::BoundedBytes;
 use imirror_protocol::{Key, LeaseRequestDetails};
 use parking_lot::Mutex;
 
@@ -334,10 +334,8 @@ impl FetchRequest {
             source: BoundedBytes::truncated(self.sources.first()?.as_str().as_bytes()),
             size: self.needed.expected.size(),
             is_direct,
-            client: OptionalTrailingField(
-                self.requester.client_address().map_or(RequestingClient::Node, RequestingClient::Address),
-            ),
-            run: OptionalTrailingField(self.requester.run_number()),
+            client: self.requester.client_address().map_or(RequestingClient::Node, RequestingClient::Address),
+            run: self.requester.run_number(),
         })
     }
 

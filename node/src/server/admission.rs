@@ -120,7 +120,7 @@ pub(super) fn admit_delegation(
     // A file's cache key has the host that the client has named, even if the source comes from a mirror list.
     let resolved = ResolvedUrl { key: metadata.url.clone(), sources: vec![source.clone()] };
     let file = NamedFile { route: Route::Proxy, named: metadata.url, resolved };
-    let client = site.address_of_forwarded_client(peer, delegation.client.0);
+    let client = site.address_of_forwarded_client(peer, delegation.client);
     let access = file.describe(repos, generations, client, &Method::GET).sent_as(&source, &HeaderMap::new());
     routes.admit_for_peer(access).ok()
 }

@@ -50,12 +50,12 @@ pub(crate) async fn serve_detour(
         let open = async {
             transport.open_tunnel_for_peer(&detour.admit().await?, detour.root.host(), request.port, &hops).await
         };
-        let (mut stream, (mut tunnel, _)) = stream.accept_detour_after(&request, open).await?;
+        let (mut stream, (mut tunnel, _)) = stream.accept_detour_after(open).await?;
         tokio::io::copy_bidirectional(&mut stream, &mut tunnel).await.ok()?;
         stream
     } else {
         let connect = async { transport.connect_for_peer(&detour.admit().await?, &detour.root, &hops).await };
-        let (mut stream, ()) = stream.accept_detour_after(&request, connect).await?;
+        let (mut stream, ()) = stream.accept_detour_after(connect).await?;
         let service =
             service_fn(|request| async move { Ok::<_, Infallible>(into_response(detour.send(request).await)) });
         let mut server = http1::Builder::new();
@@ -70,18 +70,13 @@ pub(crate) async fn serve_detour(
 /// Returns the facts about a detour. Only the peer can know that a URL is the target of a package's redirect, a mirror
 /// from a list, or a registry's token service.
 fn describe_detour(site: &Site, peer: NodeId, request: &DetourRequest, root: &Url) -> AccessRequest {
-    let client = match &request.access {
-        Some(access) => access.client.map_or(RequestingClient::Node, RequestingClient::Address),
-        None => RequestingClient::Unknown,
-    };
+    let client = request.access.client.map_or(RequestingClient::Node, RequestingClient::Address);
     let client = site.address_of_forwarded_client(peer, client);
     let for_root = |route, content| AccessRequest::for_server(client, route, root.host(), root.port(), content);
-    if request.purpose == DetourPurpose::Tunnel {
-        return for_root(Route::Tunnel, Content::Other);
-    }
-    match &request.access {
-        Some(access) if access.route != Route::Tunnel => AccessRequest { client, ..access.clone() },
-        _ => for_root(Route::Proxy, Content::Repository),
+    match (request.purpose, request.access.route) {
+        (DetourPurpose::Tunnel, _) => for_root(Route::Tunnel, Content::Other),
+        (_, Route::Tunnel) => for_root(Route::Proxy, Content::Repository),
+        _ => AccessRequest { client, ..request.access.clone() },
     }
 }
 
@@ -122,9 +117,6 @@ impl ForwardedDetour<'_> {
     /// Corrects the facts about the detour by what the request itself shows.
     fn describe_exchange(&self, method: &Method, url: &Url, headers: &HeaderMap, has_body: bool) -> AccessRequest {
         let mut access = self.access.clone();
-        if self.request.access.is_none() && !self.request.repositories_only {
-            access = AccessRequest::new(access.client, Route::Proxy, method, url, url).sent_as(url, &HeaderMap::new());
-        }
         if has_body || !matches!(*method, Method::GET | Method::HEAD) {
             access.content = Content::Other;
         }

@@ -28,7 +28,7 @@ use imirror_protocol::transfer::{
     CompleteObjectInfo, GetRequest, OBJECT_BYTES_MAX, PartialObjectInfo, RequestedByteRange, RequestedPart,
     ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, data_frame_header,
 };
-use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX, OptionalTrailingField};
+use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -216,14 +216,14 @@ impl PeerTransferService {
         let received_at = Instant::now();
         let key = KeyHash(request.key.0);
         let is_workstation = role == Role::Workstation;
-        let client = match &request.delegation.0 {
-            Some(delegation) if is_workstation => ClientId::WorkstationRun(peer, delegation.run.0),
+        let client = match &request.delegation {
+            Some(delegation) if is_workstation => ClientId::WorkstationRun(peer, delegation.run),
             _ => ClientId::Peer(peer),
         };
         let requester = UnadmittedRequester::for_client(client, Parallelism::Unchanged);
         let _presence = requester.presence();
         let PeerTransferServiceInner { supplier, routes, site, repos, generations, .. } = &*self.0;
-        let download = match &request.delegation.0 {
+        let download = match &request.delegation {
             Some(delegation) if is_workstation => match restrict_delegation(repos, generations, &key, delegation) {
                 None => return stream.send_object_not_found().await,
                 download => download,
@@ -285,7 +285,7 @@ impl PeerTransferService {
                     size: entry.size,
                     stored_age: duration_to_millis(now.since(entry.stored_at)),
                     confirmed_age: duration_to_millis(now.since(entry.revalidated_at())),
-                    lookup_time: OptionalTrailingField(duration_to_millis(received_at.elapsed())),
+                    lookup_time: duration_to_millis(received_at.elapsed()),
                 })
             });
         let frame = response.and_then(|response| response.encode().ok());
@@ -327,7 +327,7 @@ impl PeerTransferService {
         let metadata = reader.download().object_metadata();
         let total = reader.download().total_len();
         let age = metadata.confirmed_at.map_or(Duration::ZERO, |confirmed_at| self.0.clock.now().since(confirmed_at));
-        let confirmed_age = OptionalTrailingField(duration_to_millis(age));
+        let confirmed_age = duration_to_millis(age);
         if total.is_some_and(|total| total > OBJECT_BYTES_MAX) {
             return stream.send_object_not_found().await;
         }

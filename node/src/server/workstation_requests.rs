@@ -5,7 +5,6 @@
 
 use imirror_common::by_digest::DigestRequest;
 use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
-use imirror_protocol::wire::OptionalTrailingField;
 
 use crate::cluster::description::{decode_object_metadata, encode_object_metadata};
 use crate::content::{Digest, KeyHash, Url};
@@ -58,7 +57,7 @@ pub(super) fn restrict_delegation(
     let restricted = DelegatedDownload {
         description: encode_object_metadata(&url, &head, expected.class, expected.digest())?,
         // The access rules then apply to the workstation's own address.
-        client: OptionalTrailingField(RequestingClient::Unknown),
+        client: RequestingClient::Unknown,
         ..delegation.clone()
     };
     Some(PermittedDownload { key: expected.cache_lookup_key(&url), delegation: restricted, ignored_digest })
@@ -91,14 +90,14 @@ mod tests {
                 source: BoundedBytes::truncated(source.as_bytes()),
                 size: None,
                 is_direct: false,
-                client: OptionalTrailingField(RequestingClient::Node),
-                run: OptionalTrailingField(0),
+                client: RequestingClient::Node,
+                run: 0,
             };
             let PermittedDownload { key, delegation: restricted, .. } =
                 restrict_delegation(&node.repos, &node.generations, &claimed.key_hash(), &delegation)?;
             let metadata = decode_object_metadata(&key, &restricted.description).unwrap();
             assert_eq!(metadata.head.headers.keys().collect::<Vec<_>>(), [USER_AGENT]);
-            assert_eq!(restricted.client.0, RequestingClient::Unknown);
+            assert_eq!(restricted.client, RequestingClient::Unknown);
             Some((metadata.url.to_string(), metadata.digest.is_some()))
         };
 

@@ -192,21 +192,17 @@ impl SiteStatistics {
     /// Merges what a peer has reported into this node's statistics. All statistics from peers pass through here.
     fn merge_peer_report(&self, report: PeerReport) {
         let now = self.clock.wall_time();
-        let merge_totals_of = |node: NodeId, totals| {
-            self.recorder.merge_peer_totals(&TotalsByNode::from([(node.to_string(), totals)]), now)
-        };
         match report {
             PeerReport::TrafficTotals(totals) => self.recorder.merge_peer_totals(&totals, now),
             PeerReport::Status(node, response) => {
                 self.recorder.merge_peer_totals(&response.counted, now);
-                // Peers that run older imirror versions leave `counted` empty, and report only their own totals.
-                merge_totals_of(node, response.report.history);
                 self.reports.insert(node, *response);
             }
             PeerReport::RosterAndStatistics(message) => {
                 self.records.roster.lock().merge(message.roster, self.clock.now());
                 if let Some(update) = message.statistics.filter(|it| it.node != self.site.own_node_id()) {
-                    merge_totals_of(update.node, update.totals);
+                    self.recorder
+                        .merge_peer_totals(&TotalsByNode::from([(update.node.to_string(), update.totals)]), now);
                     self.update_statistics_copy(update, now);
                 }
             }

@@ -1,6 +1,6 @@
 //! Keeps the data with which a node can still display a peer that is down: the list of all known nodes (the roster),
 //! and a copy of each peer's statistics. Peers exchange both once a minute, whenever somebody views the status, and
-//! when a node stops. Nodes that run older versions ignore the exchange.
+//! when a node stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

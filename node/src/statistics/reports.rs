@@ -26,9 +26,6 @@ const STATUS_REPORT_REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(1500)
 /// The age at which a peer's status report is discarded.
 const PEER_STATUS_REPORT_TTL: Duration = Duration::from_secs(10);
 
-/// The number of hours of traffic history in a status report. Peers that run older imirror versions need this history
-/// for their traffic charts.
-const TRAFFIC_HOURS_PER_STATUS_REPORT: usize = 24;
 /// The length, in hours, of the hourly traffic history that this node displays: one month.
 const HOURS_PER_MONTH: usize = 31 * 24;
 
@@ -162,16 +159,15 @@ impl SiteStatistics {
     /// Returns the hourly traffic totals of the whole site for the last month, newest first.
     pub(crate) fn site_hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
         self.record_traffic_sample();
-        let mut totals_by_hour: BTreeMap<Timestamp, TrafficTotals> =
-            self.own_hourly_traffic(HOURS_PER_MONTH).into_iter().collect();
+        let mut totals_by_hour: BTreeMap<Timestamp, TrafficTotals> = self
+            .recorder
+            .with_history(|history| history.hourly_totals(self.clock.wall_time(), HOURS_PER_MONTH))
+            .into_iter()
+            .collect();
         let statistics = self.records.statistics.lock();
-        let reports = self.reports.lock_reports();
         let recorded =
             statistics.values().flat_map(|statistics| statistics.traffic.interval_totals(ChartTimeSpan::Month));
-        // Peers that run older imirror versions send no copy of their statistics, so use the 24 hours of traffic
-        // history in their status reports instead.
-        let unrecorded = reports.iter().filter(|(node, _)| !statistics.contains_key(*node));
-        for (at, totals) in recorded.chain(unrecorded.flat_map(|(_, (_, report))| report.hours.iter().copied())) {
+        for (at, totals) in recorded {
             let sum = totals_by_hour.entry(at).or_default();
             *sum = sum.plus(&totals);
         }
@@ -189,7 +185,6 @@ impl SiteStatistics {
     pub(crate) fn respond_to_status_query(&self, report: PeerStatusReport) -> StatusReportResponse {
         StatusReportResponse {
             report: PeerStatusReport { history: self.recorder.own_traffic_totals(self.clock.wall_time()), ..report },
-            hours: self.own_hourly_traffic(TRAFFIC_HOURS_PER_STATUS_REPORT),
             recent: Some(self.own_recent_transfer_rates()),
             counted: self.recorder.traffic_totals_by_node(),
         }
@@ -202,10 +197,6 @@ impl SiteStatistics {
 
     fn own_recent_transfer_rates(&self) -> TrafficRateSeries {
         self.recorder.with_history(|history| history.latest_two_intervals(ChartTimeSpan::Hour, self.clock.wall_time()))
-    }
-
-    fn own_hourly_traffic(&self, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
-        self.recorder.with_history(|history| history.hourly_totals(self.clock.wall_time(), hours))
     }
 
     async fn query_all_peers<T: DeserializeOwned>(&self, query: PeerQuery) -> Vec<(NodeId, T)> {

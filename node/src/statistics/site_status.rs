@@ -111,11 +111,17 @@ impl SiteStatistics {
         // two reads, so the opposite order could make those statistics add up to more than the totals.
         self.record_traffic_sample();
         let history = self.recorder.site_traffic_totals(self.clock.wall_time());
-        let (down, gone) = {
+        let (mut down, gone) = {
             let roster = self.records.roster.lock();
             let now = self.clock.now();
             (roster.down_nodes(now), roster.recently_missing_nodes(now))
         };
+        let mut incompatible = Vec::new();
+        for (node, address) in self.site.incompatible_peers() {
+            let known = down.extract_if(.., |(id, _)| *id == node).next();
+            nodes.retain(|it| it.id != node.to_string());
+            incompatible.push(known.map_or_else(|| address.to_string(), |(_, it)| it.name));
+        }
         let totals = self.recorder.traffic_totals_by_node();
         let today_of = |id: &str| totals.get(id).filter(|it| it.is_for_day(history.midnight)).map(|it| it.today);
         nodes.iter_mut().for_each(|node| node.today = today_of(&node.id));
@@ -129,6 +135,7 @@ impl SiteStatistics {
             history,
             neighbours: neighbours.collect(),
             gone,
+            incompatible,
             down: down.into_iter().map(with_traffic).collect(),
             servers,
             clients_of_absent_nodes,

@@ -72,9 +72,6 @@ pub struct Status {
     /// This node's latest requests for repository content, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recent_requests: Vec<RecentRequest>,
-    /// The addresses of this node's clients whose hook for dnf, pacman or zypper is that of release 0.14.0 or earlier.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub earlier_hooks: Vec<String>,
     /// This node's clients that have recently requested a server that has never worked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<ClientNote>,
@@ -162,6 +159,7 @@ impl Status {
                 history,
                 gone: vec![],
                 down: vec![],
+                incompatible: vec![],
                 servers: vec![],
                 clients_of_absent_nodes: vec![],
                 neighbours: vec![],
@@ -213,7 +211,6 @@ impl Status {
             refused: vec![],
             permit: String::new(),
             recent_requests: vec![],
-            earlier_hooks: vec![],
             client_notes: vec![],
             slow_clients: vec![],
             upstream_rates: vec![],
@@ -253,6 +250,9 @@ pub struct SiteStatus {
     /// All nodes that are stopped or missing, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<DownNode>,
+    /// The name or address of each node that is refused for its version. These nodes are not listed in `down`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub incompatible: Vec<String>,
     /// The traffic of all nodes for each upstream server, sorted by bytes in descending order. It covers the same
     /// period as `history.total`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

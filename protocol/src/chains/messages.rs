@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::CHAINED_DOWNLOADS_MAX;
 use crate::identity::{Key, NodeId};
-use crate::wire::{BoundedVec, OptionalTrailingField};
+use crate::wire::BoundedVec;
 
 /// The maximum number of events in a report, and of assignments in a plan.
 pub(super) const ENTRIES_PER_MESSAGE_MAX: usize = 4 * CHAINED_DOWNLOADS_MAX;
@@ -21,8 +21,8 @@ pub struct ChainReport {
     pub rate: Option<u64>,
     /// The result of a survey: the nearest peers, each with its round-trip time in microseconds.
     pub round_trips: BoundedVec<(NodeId, u32), REPORTED_NEIGHBOURS_MAX>,
-    /// A hash of the origins of the clients' mirrors, for the download that lacks the most bytes. Older senders omit it.
-    pub mirror: OptionalTrailingField<Option<Key>>,
+    /// A hash of the origins of the clients' mirrors, for the download that lacks the most bytes.
+    pub mirror: Option<Key>,
 }
 
 /// The state of one download.

@@ -12,7 +12,7 @@ use crate::identity::{Key, NodeId};
 use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::time::Instant;
-use crate::wire::{BoundedVec, OptionalTrailingField};
+use crate::wire::BoundedVec;
 
 /// A download that gets no assignment within this time leads. The tracker relays files too, so its responses can wait
 /// in a full queue.
@@ -291,7 +291,7 @@ impl Reporter {
         let round_trips =
             if self.survey_started_at.is_none() { core::mem::take(&mut self.round_trips) } else { Vec::new() };
         let longest = self.downloads.values().max_by_key(|it| it.progress.size.saturating_sub(it.progress.received));
-        let mirror = OptionalTrailingField(longest.and_then(OwnDownload::mirrors_hash));
+        let mirror = longest.and_then(OwnDownload::mirrors_hash);
         ChainReport { events, rate: self.rate.take(), round_trips: BoundedVec::truncated(round_trips), mirror }
     }
 

@@ -100,7 +100,7 @@ fn one_follower_with_another_mirror_gets_a_turn_while_no_byte_arrives() {
         let event = if second == 0 { ChainEvent::Joined(None) } else { ChainEvent::Running };
         report.events = BoundedVec::truncated([(report.events[0].0, event)]);
         for number in 0..20 {
-            report.mirror.0 = Some(Key([u8::from(number >= 5); 16]));
+            report.mirror = Some(Key([u8::from(number >= 5); 16]));
             tracker.handle_report(now, node(number), place(number), &report, |_| None);
         }
         for (follower, _) in core::iter::from_fn(|| tracker.poll_plan(now)).filter(|(_, plan)| plan.may_compare) {
@@ -145,7 +145,7 @@ fn survey_rounds_before_demotion(room_in_round: impl Fn(usize) -> &'static [u8])
                 events: BoundedVec::truncated([(progress, event)]),
                 rate: Some(rate),
                 round_trips: BoundedVec::truncated((0..9).map(|peer| (node(peer), micros(peer)))),
-                mirror: crate::wire::OptionalTrailingField(None),
+                mirror: None,
             };
             tracker.handle_report(now, node(number), place(number), &report, |_| None);
         }
@@ -235,7 +235,7 @@ proptest! {
                 events: BoundedVec::truncated([(progress, event)]),
                 rate: Some(rate),
                 round_trips: BoundedVec::truncated([(node(other), size as u32)]),
-                mirror: crate::wire::OptionalTrailingField(Some(Key([other; 16]))),
+                mirror: Some(Key([other; 16])),
             };
             let outside_source = |_| (kind > 5).then(|| link(other));
             tracker.handle_report(now, node(number), (number.into(), link(number)), &report, outside_source);

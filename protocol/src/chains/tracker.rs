@@ -102,7 +102,7 @@ impl Tracker {
     ) {
         self.review_at.get_or_insert(now + REPORT_INTERVAL);
         self.relays.record_report(now, node, (address, link), report.rate);
-        self.relays.update(node, |relay| relay.mirror = report.mirror.0.or(relay.mirror));
+        self.relays.update(node, |relay| relay.mirror = report.mirror.or(relay.mirror));
         let plan = self.unsent.entry(node).or_default();
         if let Some((survey, _)) = &mut self.survey {
             // Each node starts with its next report. If all pinged at once, they would measure the queue of their pings.

@@ -134,7 +134,7 @@ impl Cluster {
     fn chain_candidates(&self) -> impl Iterator<Item = (NodeId, Option<u32>)> {
         self.zones.view.coordinators.iter().filter_map(|&node| {
             let report = if node == self.own { &self.zone_report } else { self.zones.zone_report_of(node)? };
-            report.supports_chains.0.then_some((node, report.interface_speed))
+            Some((node, report.interface_speed))
         })
     }
 }

@@ -10,6 +10,8 @@ const FRAMES_PER_INPUT_MAX: usize = 64;
 /// Each peer has a rate limit for the messages that it sends, measured in cost units. A message costs one extra unit
 /// for every this many bytes.
 const BYTES_PER_RATE_LIMIT_UNIT: usize = 512;
+use crate::message::starts_with_greeting;
+use crate::wire::WireError;
 
 impl Cluster {
     pub(super) fn handle_received_frames(&mut self, from: NodeId, bytes: &[u8]) {
@@ -29,6 +31,7 @@ impl Cluster {
             }
             let (message, remaining) = match Message::decode(rest) {
                 Ok(decoded) => decoded,
+                Err(WireError::BadBody) if starts_with_greeting(rest) => return self.refuse_version_of(from),
                 Err(_) => return self.report_protocol_violation(from, PeerFault::Malformed),
             };
             let length = rest.len() - remaining.len();
@@ -99,6 +102,7 @@ impl Cluster {
                 self.handle_inventory_response(from, message)
             }
 
+            Message::Zone(report) if !report.is_from_supported_release() => self.refuse_version_of(from),
             Message::Zone(report) => self.handle_zone_report(from, report),
             Message::Measured(node, measurement) => self.record_link_measurement(node, measurement),
 

@@ -17,7 +17,7 @@ use crate::message::{
 };
 use crate::output::{Output, PeerFault};
 use crate::popularity::{COUNTER_UNITS_PER_REQUEST, DecayingCounter};
-use crate::wire::{BoundedBytes, BoundedVec, OptionalTrailingField, VecWithAppendedFields};
+use crate::wire::{BoundedBytes, BoundedVec, VecWithAppendedFields};
 
 /// The interval at which this node compares member lists with a random peer, in seconds.
 const MEMBER_LIST_SYNC_INTERVAL_SECONDS: u64 = 10;
@@ -148,25 +148,28 @@ impl Cluster {
             addresses: BoundedVec::truncated(self.config.addresses.iter().copied()),
             yours: self.membership.incarnation_of(peer).unwrap_or_default(),
             members: self.membership.member_list_checksum(),
-            name: OptionalTrailingField(self.own_profile().encoded_display_name()),
-            client_port: OptionalTrailingField(self.config.client_port),
-            is_workstation: OptionalTrailingField(self.config.is_workstation),
+            name: self.own_profile().encoded_display_name(),
+            client_port: self.config.client_port,
+            is_workstation: self.config.is_workstation,
         };
         self.send(peer, Message::Hello(hello));
+    }
+
+    pub(super) fn refuse_version_of(&mut self, peer: NodeId) {
+        let until = self.peers.record_incompatible_version(self.now, peer);
+        self.disconnect(peer, PeerFault::Version);
+        self.dialler.postpone_dials(peer, until);
     }
 
     pub(super) fn handle_hello(&mut self, from: NodeId, hello: &Hello) {
         let now = self.now;
         let supported_versions = &self.config.versions;
         if hello.oldest > *supported_versions.end() || hello.version < *supported_versions.start() {
-            let until = self.peers.record_incompatible_version(now, from);
-            self.disconnect(from, PeerFault::Version);
-            self.dialler.postpone_dials(from, until);
-            return;
+            return self.refuse_version_of(from);
         }
-        self.profiles.insert(from, AdvertisedProfile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
+        self.profiles.insert(from, AdvertisedProfile::from_wire(&hello.name, hello.client_port, &hello.addresses));
         let has_workstation_certificate = self.peers.get(from).is_some_and(|peer| peer.is_workstation);
-        self.record_role(from, hello.is_workstation.0 || has_workstation_certificate);
+        self.record_role(from, hello.is_workstation || has_workstation_certificate);
         if hello.yours > self.membership.own_swim_identity().incarnation {
             // A workstation must not be able to make a server replace its private key.
             if self.reads_from(from) {

@@ -129,7 +129,7 @@ impl Cluster {
                     leases.decide_url_lease_request(context.now, context.own, alias)
                 }))
             }
-            Some(coordinator) if self.zones.zone_report_of(coordinator).is_some() => {
+            Some(coordinator) => {
                 self.send(coordinator, Message::UrlLeaseRequest(scope, key, alias));
                 UrlLeaseState::Pending {
                     coordinator,
@@ -138,10 +138,7 @@ impl Cluster {
                             .max(self.membership.response_timeouts().for_lease_from(coordinator)),
                 }
             }
-            // The node that grants download leases for this URL runs an earlier imirror version, which would not
-            // respond to this kind of request. Do not send it. That node learns of the download when this node renews
-            // its leases.
-            _ => UrlLeaseState::Resolved(None),
+            None => UrlLeaseState::Resolved(None),
         }
     }
 

@@ -5,9 +5,9 @@ use alloc::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::message::{Hello, MemberListEntry, MemberState};
+use crate::message::{Hello, MemberListEntry, MemberState, ZoneReport};
 use crate::output::PeerFault;
-use crate::wire::{BoundedBytes, BoundedVec, OptionalTrailingField, VecWithAppendedFields};
+use crate::wire::{BoundedBytes, BoundedVec, VecWithAppendedFields};
 
 const PEER: NodeId = NodeId([9; 16]);
 const KEY: Key = Key([3; 16]);
@@ -46,9 +46,9 @@ fn connect_peer(cluster: &mut Cluster, peer: NodeId) {
         addresses: BoundedVec::truncated(["192.0.2.9:3142".parse().unwrap()]),
         yours: Incarnation(0),
         members: 0,
-        name: OptionalTrailingField(BoundedBytes::truncated(b"lab9")),
-        client_port: OptionalTrailingField(8080),
-        is_workstation: OptionalTrailingField(false),
+        name: BoundedBytes::truncated(b"lab9"),
+        client_port: 8080,
+        is_workstation: false,
     };
     cluster.handle(instant_at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
 }
@@ -512,4 +512,20 @@ fn node_with_a_disk_problem_has_the_lowest_weight_and_is_listed_last() {
     }
     cluster.handle(instant_at(3), Input::DiskProblem(false));
     assert!(cluster.node_network_info(own).weight > 1);
+}
+
+#[test]
+fn peer_of_a_release_before_0_15_is_refused() {
+    let report =
+        |version: &str| Message::Zone(ZoneReport { version: version.into(), ..ZoneReport::default() }).encode();
+    let is_refused = |bytes: Vec<u8>| {
+        let mut cluster = cluster_with_peer();
+        cluster.handle(instant_at(3), Input::Received { from: PEER, bytes });
+        take_outputs(&mut cluster).iter().any(|it| matches!(it, Output::Disconnect { why: PeerFault::Version, .. }))
+    };
+    assert_eq!(
+        ["0.9.0", "0.14.0+1a2b3c4d", "0.15.0+1a2b3c4d", "1.0.0"].map(|it| is_refused(report(it))),
+        [true, true, false, false]
+    );
+    assert!(is_refused(vec![1, 2, 1, 1]), "a Hello that ends after its versions");
 }

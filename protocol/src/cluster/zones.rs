@@ -50,7 +50,7 @@ pub struct NodeNetworkInfo {
     pub is_parent: bool,
     /// Whether the node is a workstation. See [`crate::Config::is_workstation`].
     pub is_workstation: bool,
-    /// The node's imirror version, or `None` if the node runs an older version that does not support zones.
+    /// The node's imirror version, or `None` until the node has reported it.
     pub version: Option<String>,
     /// The addresses at which the node serves clients, best first.
     pub client_addresses: Vec<SocketAddr>,
@@ -117,7 +117,7 @@ impl Cluster {
     }
 
     pub(super) fn has_busy_link(&self, peer: NodeId) -> bool {
-        self.zones.zone_report_of(peer).is_some_and(|report| report.is_link_busy.0)
+        self.zones.zone_report_of(peer).is_some_and(|report| report.is_link_busy)
     }
 
     /// Returns how long to allow for a response from the peer that is slowest to reach. See
@@ -301,7 +301,7 @@ impl Cluster {
 
     /// Returns what the network interface of `node` permits, which can be this node or a peer.
     pub(super) fn link_of(&self, node: NodeId) -> Link {
-        let reported = |it: &ZoneReport| NetworkInterface { speed: it.interface_speed, is_wireless: it.is_wireless.0 };
+        let reported = |it: &ZoneReport| NetworkInterface { speed: it.interface_speed, is_wireless: it.is_wireless };
         let interface = if node == self.own {
             self.zones.capacity.interface
         } else {

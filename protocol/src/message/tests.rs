@@ -58,9 +58,9 @@ fn example_messages() -> Vec<Message> {
             addresses: example_addresses(),
             yours: Incarnation(8),
             members: 77,
-            name: OptionalTrailingField(BoundedBytes::truncated(b"lab1")),
-            client_port: OptionalTrailingField(3142),
-            is_workstation: OptionalTrailingField(true),
+            name: BoundedBytes::truncated(b"lab1"),
+            client_port: 3142,
+            is_workstation: true,
         }),
         Message::Swim(BoundedBytes::truncated(b"swim")),
         Message::Members(VecWithAppendedFields::truncated([member])),
@@ -116,10 +116,10 @@ fn example_messages() -> Vec<Message> {
             interface_speed: Some(1000),
             upstream_rate: None,
             version: "1.2".into(),
-            reach: OptionalTrailingField(Some(ZoneReach { zones: 2, farthest_micros: 300 })),
-            supports_chains: OptionalTrailingField(true),
-            is_wireless: OptionalTrailingField(true),
-            is_link_busy: OptionalTrailingField(true),
+            reach: Some(ZoneReach { zones: 2, farthest_micros: 300 }),
+            supports_chains: true,
+            is_wireless: true,
+            is_link_busy: true,
         }),
         Message::Measured(EXAMPLE_NODE, LinkMeasurement::Rate(300)),
         Message::ZoneLeaseRequest(KEY, Some(EXAMPLE_NODE)),
@@ -135,7 +135,7 @@ fn example_messages() -> Vec<Message> {
             )]),
             rate: Some(7),
             round_trips: BoundedVec::truncated([(OTHER_NODE, 9)]),
-            mirror: OptionalTrailingField(Some(KEY)),
+            mirror: Some(KEY),
         }),
         Message::ChainPlan(ChainPlan {
             assignments: BoundedVec::truncated([(KEY, Assignment::Follow(OTHER_NODE))]),
@@ -165,63 +165,6 @@ fn encoding_of_every_kind_matches_the_golden_file() {
     let golden = include_str!("golden.txt");
     let current: String = example_messages().iter().map(|message| format!("{}\n", to_hex(&message.encode()))).collect();
     assert_eq!(current, golden, "the wire format has changed, which breaks other versions");
-}
-
-/// Nodes with an older imirror version omit the fields that were later appended to a message. Their messages must still
-/// decode.
-#[test]
-fn messages_without_appended_fields_are_decoded() {
-    let without_extension = NodeStatusSummary { bytes: 0, ..EXAMPLE_STATUS };
-    let expected: Vec<Message> = example_messages()
-        .into_iter()
-        .filter_map(|message| match message {
-            Message::Hello(hello) => Some(Message::Hello(Hello {
-                name: OptionalTrailingField::default(),
-                client_port: OptionalTrailingField(0),
-                is_workstation: OptionalTrailingField(false),
-                ..hello
-            })),
-            Message::Members(members) => {
-                Some(Message::Members(VecWithAppendedFields::truncated(members.iter().map(|member| MemberListEntry {
-                    head: Some(without_extension),
-                    name: BoundedBytes::default(),
-                    client_port: 0,
-                    ..member.clone()
-                }))))
-            }
-            Message::StatusSummaries(_) => {
-                Some(Message::StatusSummaries(VecWithAppendedFields::truncated([without_extension])))
-            }
-            Message::Zone(report) => Some(Message::Zone(ZoneReport {
-                reach: OptionalTrailingField(None),
-                supports_chains: OptionalTrailingField(false),
-                is_wireless: OptionalTrailingField(false),
-                is_link_busy: OptionalTrailingField(false),
-                ..report
-            })),
-            Message::ChainReport(report) => {
-                Some(Message::ChainReport(ChainReport { mirror: OptionalTrailingField(None), ..report }))
-            }
-            _ => None,
-        })
-        .collect();
-    let parse_hex_line = |line: &str| {
-        let plain = |id: [u8; 16]| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        let hex = line
-            .replace("<node>", &plain(EXAMPLE_NODE.0))
-            .replace("<other>", &plain(OTHER_NODE.0))
-            .replace("<key>", &plain(KEY.0));
-        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect::<Vec<u8>>()
-    };
-    let golden: Vec<Vec<u8>> = include_str!("golden_before.txt").lines().map(parse_hex_line).collect();
-    assert_eq!(golden.len(), expected.len());
-    for (bytes, message) in golden.iter().zip(expected) {
-        assert_eq!(Message::decode(bytes), Ok((Some(message.clone()), &[][..])));
-        // Older nodes can also read the current encoding, because the original fields come first.
-        let current = message.encode();
-        let before = split_frame(bytes).unwrap().1;
-        assert_eq!(&split_frame(&current).unwrap().1[..before.len()], before);
-    }
 }
 
 #[test]
@@ -290,9 +233,9 @@ fn longest_message_of_each_kind_fits_its_limit() {
             addresses: BoundedVec::truncated([v6; 4]),
             yours: Incarnation::MAX,
             members: u64::MAX,
-            name: OptionalTrailingField(BoundedBytes::truncated(&[b'n'; NODE_NAME_BYTES_MAX])),
-            client_port: OptionalTrailingField(u16::MAX),
-            is_workstation: OptionalTrailingField(true),
+            name: BoundedBytes::truncated(&[b'n'; NODE_NAME_BYTES_MAX]),
+            client_port: u16::MAX,
+            is_workstation: true,
         }),
         Message::Swim(BoundedBytes::truncated(&[255; SWIM_PAYLOAD_BYTES_MAX])),
         Message::Members(VecWithAppendedFields::truncated(vec![member; MEMBERS_PER_SENT_MESSAGE_MAX])),

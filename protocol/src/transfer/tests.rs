@@ -20,7 +20,7 @@ fn example_request() -> GetRequest {
         want: RequestedPart::Content,
         needs_block_hashes: true,
         spans: BoundedVec::truncated([RequestedByteRange { start: 1, end: 300 }]),
-        delegation: OptionalTrailingField(None),
+        delegation: None,
     }
 }
 
@@ -35,11 +35,7 @@ fn example_description() -> ObjectDescription {
 }
 
 fn example_partial_info() -> PartialObjectInfo {
-    PartialObjectInfo {
-        description: example_description(),
-        total: Some(70_000),
-        confirmed_age: OptionalTrailingField(4),
-    }
+    PartialObjectInfo { description: example_description(), total: Some(70_000), confirmed_age: 4 }
 }
 
 fn example_responses() -> Vec<ResponseFrame> {
@@ -49,7 +45,7 @@ fn example_responses() -> Vec<ResponseFrame> {
         size: 70_000,
         stored_age: 5,
         confirmed_age: 4,
-        lookup_time: OptionalTrailingField(3),
+        lookup_time: 3,
     };
     vec![
         ResponseFrame::Finished(finished),
@@ -74,26 +70,14 @@ fn encoding_matches_the_golden_bytes() {
         source: BoundedBytes::truncated(b"c:d"),
         size: Some(5),
         is_direct: true,
-        client: OptionalTrailingField(RequestingClient::Address([10, 0, 0, 1].into())),
-        run: OptionalTrailingField(9),
+        client: RequestingClient::Address([10, 0, 0, 1].into()),
+        run: 9,
     };
-    let delegated = GetRequest { delegation: OptionalTrailingField(Some(delegation)), ..example_request() };
+    let delegated = GetRequest { delegation: Some(delegation), ..example_request() };
     let client = "02000a000001";
     assert_eq!(
         hex(&delegated.encode()),
         format!("015d{key}01{sevens}01010101ac0201{described}03633a64010501{client}09")
-    );
-    // Version 0.12 omits the run.
-    let earlier = GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &delegated.encode()[2..2 + 0x5c]));
-    assert_eq!(earlier.unwrap().unwrap().delegation.0.unwrap().run.0, 0);
-    // Versions of imirror up to 0.11 omit the client.
-    let earlier = GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &delegated.encode()[2..2 + 0x56]));
-    assert_eq!(earlier.unwrap().unwrap().delegation.0.unwrap().client.0, RequestingClient::Unknown);
-    // Versions of imirror without zones omit the last field, `delegation`.
-    let body = &example_request().encode()[2..];
-    assert_eq!(
-        GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &body[..body.len() - 1])),
-        Ok(Some(example_request()))
     );
     let golden = [
         format!("023d{described}{eights}f0a204050403"),
@@ -123,17 +107,6 @@ fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
     }
     assert_eq!(ResponseFrame::decode(&encode_frame(99, b"later")), Ok(None));
     assert_eq!(GetRequest::decode(&encode_frame(99, b"later")), Ok(None));
-}
-
-#[test]
-fn partial_object_info_from_an_earlier_version_has_age_zero() {
-    let frame = ResponseFrame::Partial(example_partial_info()).encode().unwrap();
-    let (kind, body, _) = split_frame(&frame).unwrap();
-    let expected = PartialObjectInfo { confirmed_age: OptionalTrailingField(0), ..example_partial_info() };
-    assert_eq!(
-        ResponseFrame::decode(&encode_frame(kind, &body[..body.len() - 1])),
-        Ok(Some(ResponseFrame::Partial(expected)))
-    );
 }
 
 #[test]

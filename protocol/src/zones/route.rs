@@ -86,10 +86,7 @@ impl Zones {
         let has_parent_failed = broken
             .is_some_and(|broken| self.is_in_parent_zone(broken) && holders.iter().all(|(peer, _)| *peer != broken));
         let holder = holders.iter().copied().find(|(peer, _)| Some(*peer) != broken);
-        // Do not ask the parent zone to download the object if this zone has a node with an earlier imirror version.
-        // Such a node finds running downloads only through the site-wide download lease, which this node would not
-        // request.
-        let can_delegate = details.can_delegate && !has_parent_failed && !self.view.has_legacy_neighbour;
+        let can_delegate = details.can_delegate && !has_parent_failed;
         let parent = if can_delegate { self.parent_zone() } else { None };
         let parent = parent.and_then(|zone| {
             coordinator_for_key(key, zone.delegates.iter().copied().filter(|peer| Some(*peer) != broken))

@@ -40,17 +40,15 @@ pub(crate) struct ZoneTopology {
     pub(crate) coordinators: Vec<NodeId>,
     /// The nodes with which this node shares revalidation results: the nodes of this zone and of nearby zones.
     pub(crate) revalidation_coordinators: Vec<NodeId>,
-    /// Whether a node of this zone runs an imirror version without zones.
-    pub(super) has_legacy_neighbour: bool,
 }
 
 /// The nodes of one zone (a group of nodes with a fast network between them) and the zone's measured transfer rates, in
 /// bytes per second.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Zone {
-    /// Each node of the zone, and whether its imirror version supports zones.
+    /// Each node of the zone, and whether it has sent its zone report.
     pub(super) members: Vec<(NodeId, bool)>,
-    /// The peers in the zone that can download on behalf of another zone: the servers whose version supports zones.
+    /// The peers in the zone that can download on behalf of another zone: the servers that have sent their report.
     pub(super) delegates: Vec<NodeId>,
     /// The highest download rate from upstream that any node of the zone has measured.
     pub(super) upstream_rate: Option<u64>,
@@ -72,15 +70,10 @@ impl Zone {
         if let Some(report) = &peer.report {
             self.upstream_rate = self.upstream_rate.max(report.upstream_rate);
             self.reach =
-                self.reach.into_iter().chain(report.reach.0).min_by_key(|it| (Reverse(it.zones), it.farthest_micros));
+                self.reach.into_iter().chain(report.reach).min_by_key(|it| (Reverse(it.zones), it.farthest_micros));
             self.has_parent |= report.has_parent;
             self.weight_max = self.weight_max.max(report.weight);
         }
-    }
-
-    /// Returns the zone's nodes whose imirror version supports zones.
-    fn members_with_zone_support(&self) -> impl Iterator<Item = NodeId> {
-        self.members.iter().filter(|(_, supports_zones)| *supports_zones).map(|(node, _)| *node)
     }
 
     /// Returns whether another zone, whose own rate from upstream is `upstream_rate`, should read content from this
@@ -165,12 +158,10 @@ impl ZoneTopology {
     }
 
     /// Returns whether a download from upstream needs the site-wide download lease in addition to this zone's lease.
-    /// The site-wide lease is needed if a node that does not use this zone's lease could share the download: a node
-    /// with an earlier imirror version, or a node of another zone. Zones that download through a parent zone do not
+    /// That is so if a node of another zone could share the download. Zones that download through a parent zone do not
     /// count, because they send their requests to that parent.
     pub(crate) fn needs_site_wide_download_lease(&self) -> bool {
-        self.has_legacy_neighbour
-            || self.far.values().any(|zone| !zone.has_parent && zone.is_preferable_to_upstream(self.own.upstream_rate))
+        self.far.values().any(|zone| !zone.has_parent && zone.is_preferable_to_upstream(self.own.upstream_rate))
     }
 }
 
@@ -199,8 +190,8 @@ impl Zones {
             }
         }
         view.name = self.choose_zone_name(&view.own, name_of);
-        view.coordinators = view.own.members_with_zone_support().collect();
-        view.has_legacy_neighbour = view.coordinators.len() < view.own.members.len();
+        view.coordinators =
+            view.own.members.iter().filter_map(|(node, has_reported)| has_reported.then_some(*node)).collect();
         view.coordinators.retain(|node| self.is_workstation(*node).is_none_or(|it| it == self.is_workstation));
         let upstream_rate = view.own.upstream_rate;
         view.parent = view.choose_parent_zone();

@@ -34,7 +34,18 @@ const REMEMBERED_PEER_ADDRESSES_MAX: usize = 1024;
 /// The interval at which the node reports its load and its round-trip times to the cluster state machine.
 pub(super) const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A node with an incompatible version connects again every 30 seconds, until it is upgraded or stopped.
+const INCOMPATIBLE_PEER_TTL: Duration = Duration::from_secs(75);
+
 impl Site {
+    /// Returns the nodes that are refused for their version, each with its address.
+    pub(crate) fn incompatible_peers(&self) -> Vec<(NodeId, IpAddr)> {
+        let mut state = self.0.lock_state();
+        let connected: Vec<NodeId> = state.links.keys().copied().collect();
+        state.incompatible.retain(|node, (_, at)| at.elapsed() < INCOMPATIBLE_PEER_TTL && !connected.contains(node));
+        state.incompatible.iter().map(|(node, (address, _))| (*node, *address)).collect()
+    }
+
     /// Keeps dialling the servers that `roster` lists, and drops the addresses of those that have been removed.
     pub(crate) fn dial_servers_of(&self, roster: &mut Roster) {
         for (node, address) in roster.take_removed_servers() {

@@ -19,8 +19,6 @@ use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 use crate::rules::access::AccessRequest;
 
-/// The response of version 0.11, and the only acceptance that it understands.
-const ACCEPTED_WITHIN_STREAM_LIMIT: u8 = 1;
 const ACCEPTED: u8 = 2;
 const REFUSED_BY_RULE: u8 = 3;
 const CANNOT_CONNECT: u8 = 4;
@@ -30,17 +28,16 @@ const NEXT_SERVER_DELAY: Duration = Duration::from_millis(500);
 const SERVERS_ASKED_MAX: usize = 32;
 const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A server's request for a detour. Nodes of all versions exchange it.
+/// A server's request for a detour.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DetourRequest {
     pub host: String,
     pub port: u16,
     pub purpose: DetourPurpose,
-    /// Whether the sender has made sure that the request is for repository content.
+    /// Unused, but a node of 0.15.0 refuses a request without this field.
     pub repositories_only: bool,
-    /// The request that has led to this server. Version 0.11 neither sends nor reads it.
-    #[serde(default)]
-    pub access: Option<AccessRequest>,
+    /// The request that has led to this server.
+    pub access: AccessRequest,
     /// Whether the sender's `[upstream] hosts` permits this server only at a public address.
     #[serde(default)]
     pub needs_public_address: bool,
@@ -49,8 +46,6 @@ pub struct DetourRequest {
 pub struct AcceptedDetour {
     pub server: NodeId,
     pub stream: PeerStream,
-    /// Whether the stream takes one of those that carry files, because the server runs version 0.11.
-    pub is_within_stream_limit: bool,
 }
 
 /// Why no server provides a detour. One reason of each kind is kept, so that the order of the responses does not matter.
@@ -137,10 +132,7 @@ impl Site {
         let mut stream = self.open_stream(server, StreamKind::Detour).await.ok()?.exempt_from_limits()?;
         stream.write_all(&[&u16::try_from(json.len()).ok()?.to_be_bytes()[..], &json].concat()).await.ok()?;
         let decline: fn(String) -> DeclinedDetour = match stream.read_u8().await.ok()? {
-            ACCEPTED => return Some(Ok(AcceptedDetour { server, stream, is_within_stream_limit: false })),
-            ACCEPTED_WITHIN_STREAM_LIMIT => {
-                return Some(Ok(AcceptedDetour { server, stream, is_within_stream_limit: true }));
-            }
+            ACCEPTED => return Some(Ok(AcceptedDetour { server, stream })),
             REFUSED_BY_RULE => |reason| DeclinedDetour { refusal: Some(reason), outage: None },
             CANNOT_CONNECT => |reason| DeclinedDetour { refusal: None, outage: Some(reason) },
             _ => return None,
@@ -164,10 +156,9 @@ impl PeerStream {
         Some((self.exempt_from_limits()?, request))
     }
 
-    /// Accepts `request` if `connecting` succeeds while the peer is still waiting, and declines it if that fails.
+    /// Accepts the detour if `connecting` succeeds while the peer is still waiting, and declines it if that fails.
     pub async fn accept_detour_after<T>(
         mut self,
-        request: &DetourRequest,
         connecting: impl Future<Output = Result<T, Fault>>,
     ) -> Option<(Self, T)> {
         let result = tokio::select! {
@@ -175,10 +166,7 @@ impl PeerStream {
             () = self.wait_until_cancelled() => return None,
         };
         let (code, reason) = match result {
-            Ok(connected) => {
-                let code = if request.access.is_some() { ACCEPTED } else { ACCEPTED_WITHIN_STREAM_LIMIT };
-                return self.write_u8(code).await.ok().map(|()| (self, connected));
-            }
+            Ok(connected) => return self.write_u8(ACCEPTED).await.ok().map(|()| (self, connected)),
             Err(Fault { cause: Cause::DestinationForbidden { detail }, .. }) => (REFUSED_BY_RULE, detail.to_string()),
             Err(fault) => (CANNOT_CONNECT, fault.to_string()),
         };

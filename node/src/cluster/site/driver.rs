@@ -127,6 +127,9 @@ impl SiteInner {
                 if let Some(link) = link
                     && why != PeerFault::Spare
                 {
+                    if why == PeerFault::Version {
+                        state.incompatible.insert(peer, (link.remote_ip().to_canonical(), tokio::time::Instant::now()));
+                    }
                     link.close(why);
                 }
             }

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use imirror_protocol::PeerFault;
 use imirror_protocol::message::{Hello, Message, NodeStatusSummary, VERSION};
-use imirror_protocol::wire::{BoundedVec, OptionalTrailingField, VecWithAppendedFields};
+use imirror_protocol::wire::{BoundedVec, VecWithAppendedFields};
 use quinn::{Connection, ConnectionError, ReadToEndError, RecvStream, SendStream};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -451,9 +451,9 @@ async fn replayed_messages_are_ignored_without_banning_the_peer() {
         addresses: BoundedVec::truncated([]),
         yours: Incarnation(0),
         members: 0,
-        name: OptionalTrailingField::default(),
-        client_port: OptionalTrailingField::default(),
-        is_workstation: OptionalTrailingField::default(),
+        name: Default::default(),
+        client_port: Default::default(),
+        is_workstation: Default::default(),
     });
     let hello = hello.encode();
     peer.send_message(&hello).await;

@@ -33,7 +33,7 @@ fn complete_object_info(content: &[u8]) -> CompleteObjectInfo {
         size: content.len() as u64,
         stored_age: 1,
         confirmed_age: 0,
-        lookup_time: OptionalTrailingField(0),
+        lookup_time: 0,
     }
 }
 
@@ -322,7 +322,7 @@ async fn cancelled_read_loses_no_data() {
 }
 
 fn response_for_partial_object(total: Option<u64>) -> Vec<u8> {
-    let confirmed_age = OptionalTrailingField(0);
+    let confirmed_age = 0;
     encode_frame(&ResponseFrame::Partial(PartialObjectInfo { description: example_metadata(), total, confirmed_age }))
 }
 

@@ -94,8 +94,7 @@ impl AccessRequest {
         Self::new(None, Route::Node, &Method::GET, key, source)
     }
 
-    /// Returns the facts to send to a peer. Version 0.12 sends [`Route::Node`] with a mirror's host instead of the cache
-    /// key's, so no peer can check the host on that route.
+    /// Returns the facts to send to a peer. A node of 0.15.0 does not check the host of [`Route::Node`].
     #[must_use]
     pub fn for_peer(&self) -> Self {
         let route = if self.route == Route::Node { Route::NamedRepository } else { self.route };
@@ -294,10 +293,7 @@ impl AccessRules {
         if host == IMPORTED_PACKAGES_HOST {
             return Err("an imported package is available only from a repository that lists its digest".into());
         }
-        // Only version 0.12 sends this route to a peer, as `AccessRequest::for_peer` explains.
-        if request.route != Route::Node {
-            self.check_host(request)?;
-        }
+        self.check_host(request)?;
         if request.route != Route::Tunnel {
             let reason =
                 "a request that is not a download from a package repository (see `[clients] repositories_only`)";

@@ -95,7 +95,6 @@ fn own_work_is_judged_by_the_host_of_its_cache_key() {
         assert_eq!(rules.admit(request).is_ok(), is_admitted);
     }
     assert!(rules.admit(AccessRequest::for_node(&listing, &listing)).is_ok());
-    assert!(rules.admit_for_peer(AccessRequest::for_node(&mirror, &mirror)).is_ok(), "version 0.12 names the mirror");
 }
 
 #[test]

@@ -377,7 +377,7 @@ async fn running_download_is_offered_with_the_age_of_the_file_that_it_copies() {
         let head = ObjectRequest { want: RequestedPart::Head, ..object_request(origin.url().as_str()) };
         let (reply, _) = node.send_request(head, async |reply| reply).await;
         let Ok(PeerResponse::PartialHead(offer)) = reply else { panic!("{reply:?}") };
-        assert_eq!(offer.confirmed_age.0, expected_millis);
+        assert_eq!(offer.confirmed_age, expected_millis);
         node.downloads.suspend_all().await;
     }
 }

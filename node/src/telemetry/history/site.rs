@@ -114,7 +114,6 @@ impl SiteTrafficTotals {
             }
             return;
         }
-        let reported = reported.with_missing_fields_filled_in(now);
         // Ignore the daily totals of a node whose clock is in the future. The later day wins in a merge, so those
         // totals would hide the node's real daily totals even after its clock is corrected.
         let is_ahead = reported.midnight > now && reported.midnight.since(now) > SAME_DAY_TOLERANCE;
@@ -165,18 +164,6 @@ impl SiteTrafficTotals {
             midnight,
         };
         self.nodes.values().fold(DailyAndAllTimeTraffic { midnight, ..DailyAndAllTimeTraffic::default() }, sum)
-    }
-}
-
-impl DailyAndAllTimeTraffic {
-    /// Estimates `midnight` and `bytes_saved` for totals from a peer that runs an older version of imirror, which does
-    /// not send these fields.
-    fn with_missing_fields_filled_in(self, now: Timestamp) -> Self {
-        if self.midnight != Timestamp::default() {
-            return self;
-        }
-        let [today, total] = [self.today, self.total].map(TrafficTotals::with_estimated_bytes_saved);
-        Self { today, total, midnight: now.start_of_local_day() }
     }
 }
 
@@ -360,16 +347,16 @@ mod tests {
     }
 
     #[test]
-    fn totals_are_reset_on_joining_another_site_and_totals_from_older_versions_are_accepted() {
+    fn totals_are_reset_on_joining_another_site() {
         let mut known = SiteTrafficTotals::default().resume_after_restart(
             "site".into(),
             "a".into(),
             &DailyAndAllTimeTraffic::default(),
         );
-        let sums = TrafficTotals { bytes_to_clients: 30, bytes_from_upstream: 10, ..TrafficTotals::default() };
+        let sums = TrafficTotals { bytes_saved: 20, ..TrafficTotals::default() };
         known.merge_node_totals(
             "b",
-            DailyAndAllTimeTraffic { today: sums, total: sums, midnight: Timestamp(0) },
+            DailyAndAllTimeTraffic { today: sums, total: sums, midnight: START_TIME.start_of_local_day() },
             START_TIME,
         );
         let sum = known.site_totals(START_TIME.start_of_local_day());

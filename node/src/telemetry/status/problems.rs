@@ -212,6 +212,12 @@ impl Status {
 
     fn membership_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::from_iter(self.site.down.iter().map(|node| self.down_node_problem(node)));
+        for node in &self.site.incompatible {
+            let summary = format!("{node} runs an incompatible version of imirror");
+            let advice = "Upgrade the older node. This node works only with peers of 0.15.0 or later";
+            let problem = Problem::new(ProblemKind::Down, node, summary, advice);
+            problems.push(problem.with_effect("The two nodes share no files").with_hint("Upgrade the older node"));
+        }
         for node in self.site.nodes.iter().filter(|node| node.state == "suspect") {
             let summary = format!("{} does not respond at {}", node.name, node.address);
             let advice = "If it is running, allow UDP on its port in both directions";
@@ -280,25 +286,7 @@ impl Status {
             let advice = "To serve them, add their network. `sudo imirror clients` on that machine prints the line";
             Problem::new(ProblemKind::Refused, node, summary, advice).because(&names.join(", "))
         });
-        notes.chain(self.earlier_hook_problem()).chain(refusals).collect()
-    }
-
-    fn earlier_hook_problem(&self) -> Option<Problem> {
-        let at_peers = self.peer_status_reports().flat_map(|(_, report)| &report.earlier_hooks);
-        let mut clients: Vec<&str> = self.earlier_hooks.iter().chain(at_peers).map(String::as_str).collect();
-        clients.sort_unstable();
-        clients.dedup();
-
-        let first = *clients.first()?;
-        let names = clients[..clients.len().min(NAMED_CLIENTS_MAX)].join(", ");
-        let subject = match clients.len() {
-            1 => format!("{names} has"),
-            ..=NAMED_CLIENTS_MAX => format!("{names} have"),
-            count => format!("{names} and {} more have", count - NAMED_CLIENTS_MAX),
-        };
-        let summary = format!("{subject} a hook of imirror 0.14.0 or earlier");
-        let problem = Problem::new(ProblemKind::Client, first, summary, "Run the setup command there again");
-        Some(problem.because("that hook gets no cached metadata while only its mirrors are down"))
+        notes.chain(refusals).collect()
     }
 }
 

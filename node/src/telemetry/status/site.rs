@@ -19,7 +19,7 @@ pub struct PeerStatusReport {
     #[serde(rename = "flights")]
     pub downloads: Vec<DownloadProgress>,
     pub history: DailyAndAllTimeTraffic,
-    /// The cache usage as measured by the node itself. Older versions do not send it.
+    /// The cache usage as measured by the node itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheUsage>,
     /// Recent failures, newest first.
@@ -32,8 +32,6 @@ pub struct PeerStatusReport {
     pub refused: Vec<RefusedClient>,
     pub popular: Vec<PopularPackage>,
     pub recent_requests: Vec<RecentRequest>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub earlier_hooks: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<ClientNote>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -121,7 +119,6 @@ impl PeerStatusReport {
             mut refused,
             popular,
             recent_requests,
-            earlier_hooks,
             client_notes,
             slow_clients,
             upstream_rates,
@@ -144,7 +141,6 @@ impl PeerStatusReport {
             refused,
             popular,
             recent_requests,
-            earlier_hooks,
             client_notes,
             slow_clients,
             upstream_rates,
@@ -332,14 +328,6 @@ impl Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn status_report_from_an_older_version_is_accepted() {
-        let report: PeerStatusReport =
-            serde_json::from_str(r#"{"flights":[],"degraded":["disk full"],"clients":[]}"#).unwrap();
-        assert_eq!(report.health, Health { degraded: vec!["disk full".into()], ..Health::default() });
-        assert_eq!(serde_json::to_value(report).unwrap()["degraded"][0], "disk full");
-    }
 
     #[test]
     fn popular_packages_include_those_that_only_a_peer_reports() {

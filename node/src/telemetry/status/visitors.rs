@@ -12,6 +12,7 @@ impl Status {
             history: self.site.history,
             gone: self.site.gone,
             down: self.site.down,
+            incompatible: self.site.incompatible,
             twin: self.site.twin,
             ..SiteStatus::default()
         };

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::Notify;
 
 use crate::upstream::limits::limiter::count;
 
@@ -28,8 +28,6 @@ pub(super) struct Slots {
 pub(in crate::upstream) struct DetourSlot {
     slots: Arc<Slots>,
     client: Option<IpAddr>,
-    /// One of the few streams of a server that runs version 0.11.
-    pub(super) limited_stream: Option<OwnedSemaphorePermit>,
 }
 
 impl Slots {
@@ -38,7 +36,7 @@ impl Slots {
         let free = SLOTS_MAX.saturating_sub(taken.values().sum());
         (taken.get(&client).unwrap_or(&0) * FREE_SLOTS_PER_TAKEN < free).then(|| {
             count(&mut taken, client, 1);
-            DetourSlot { slots: self.clone(), client, limited_stream: None }
+            DetourSlot { slots: self.clone(), client }
         })
     }
 

@@ -83,7 +83,7 @@ impl RepositoryPauses {
     }
 }
 
-/// Returns the site's key for a pause. Release 0.12.0 announces pauses of several hours under the hash of the bare URL.
+/// Returns the site's key for a pause.
 fn pause_key(base_url: &str) -> KeyHash {
     KeyHash::of(format!("pause {base_url}").as_bytes())
 }

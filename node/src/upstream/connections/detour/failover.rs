@@ -18,7 +18,7 @@ use crate::rules::packages::has_html_content_type;
 use crate::upstream::blocked::is_squid_error;
 use crate::upstream::connections::dial::SLOW_HOST_RESPONSE_TIME;
 
-/// A server adds this header to an error that no parent proxy can have sent. Versions up to 0.12 never add it.
+/// A server adds this header to an error that no parent proxy can have sent.
 pub(in crate::upstream) const ERROR_FROM_HOST: &str = "imirror-error-from-host";
 
 /// The next server is tried too after this time without a response. A proxy without an uplink can be silent for minutes.

@@ -23,7 +23,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either};
 use imirror_protocol::NodeId;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::connect::{ConnectDeadline, Connector};
@@ -43,17 +42,13 @@ pub(in crate::upstream) use race::{DetourFailure, Usability};
 use race::{OwnRoute, RaceFailure};
 
 const OWN_ROUTE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Detours must leave some of the 32 streams to a server of version 0.11 for files.
-const LIMITED_EXCHANGES_MAX: usize = 16;
-const LIMITED_TUNNELS_MAX: usize = 8;
-
 /// Opens this node's detours through the other servers, and probes the routes that they replace.
 pub(in crate::upstream) struct Detours {
     routes: Arc<Routes>,
     connector: Arc<Connector>,
-    exchanges: (Arc<Slots>, Arc<Semaphore>),
+    exchanges: Arc<Slots>,
     /// Tunnels have their own limits, because they can be idle for hours.
-    tunnels: (Arc<Slots>, Arc<Semaphore>),
+    tunnels: Arc<Slots>,
 }
 
 /// A connection that another server may have to provide.
@@ -70,8 +65,7 @@ pub(in crate::upstream) struct Detour<'a> {
 
 impl Detours {
     pub(in crate::upstream) fn new(routes: Arc<Routes>, connector: Arc<Connector>) -> Self {
-        let limits = |streams_max| (Arc::default(), Arc::new(Semaphore::new(streams_max)));
-        Self { routes, connector, exchanges: limits(LIMITED_EXCHANGES_MAX), tunnels: limits(LIMITED_TUNNELS_MAX) }
+        Self { routes, connector, exchanges: Arc::default(), tunnels: Arc::default() }
     }
 
     /// Returns the result of `own`, which reports to `dial`. If that gets no connection, and `detour` is permitted,
@@ -162,18 +156,19 @@ impl Detours {
         excluded: Vec<NodeId>,
     ) -> Result<(NodeId, Connection), DetourFailure> {
         let Detour { host, port, purpose, access, requester, .. } = detour;
-        let (slots, limited_streams) = if purpose == DetourPurpose::Tunnel { &self.tunnels } else { &self.exchanges };
+        let slots = if purpose == DetourPurpose::Tunnel { &self.tunnels } else { &self.exchanges };
         let deadline = Instant::now() + detour.timeout;
-        let at_limit = |limit: &str| {
-            let detail = format!("this server cannot connect to {host}, and has reached its limit of {limit}").into();
-            DetourFailure::Failed(Fault::new(Cause::Limit { detail }))
-        };
-        let mut slot = match slots.try_take(access.client) {
+        let slot = match slots.try_take(access.client) {
             Some(slot) => slot,
             None => {
                 let _queued = requester.count_queued();
-                let limit = format!("{SLOTS_MAX} connections through other servers, or this client's share of them");
-                timeout_at(deadline, slots.take(access.client)).await.map_err(|_| at_limit(&limit))?
+                timeout_at(deadline, slots.take(access.client)).await.map_err(|_| {
+                    let detail = format!(
+                        "this server cannot connect to {host}, and has reached its limit of {SLOTS_MAX} connections through \
+                         other servers, or this client's share of them"
+                    );
+                    DetourFailure::Failed(Fault::new(Cause::Limit { detail: detail.into() }))
+                })?
             }
         };
         let request = DetourRequest {
@@ -181,36 +176,25 @@ impl Detours {
             port,
             purpose,
             repositories_only: access.content == Content::Repository,
-            access: Some(access.for_peer()),
+            access: access.for_peer(),
             needs_public_address: self.routes.needs_public_address(host),
         };
-        loop {
-            let preferred = self.routes.blocked_hop(host, port).and_then(|hop| hop.preferred);
-            let opening = async {
-                let skipped = [&excluded[..], detour.avoided_servers].concat();
-                let opened = site.open_detour(&request, preferred, &skipped).await;
-                // A request without any detour would make the host count as down.
-                if opened.is_err() && excluded.is_empty() && !skipped.is_empty() {
-                    return site.open_detour(&request, preferred, &[]).await;
-                }
-                opened
-            };
-            let opened = timeout_at(deadline, opening).await;
-            let AcceptedDetour { server, stream, is_within_stream_limit } =
-                opened.unwrap_or(Err(DeclinedDetour::default())).map_err(DetourFailure::Declined)?;
-            if is_within_stream_limit {
-                slot.limited_stream = slot.limited_stream.take().or(limited_streams.clone().try_acquire_owned().ok());
+        let preferred = self.routes.blocked_hop(host, port).and_then(|hop| hop.preferred);
+        let opening = async {
+            let skipped = [&excluded[..], detour.avoided_servers].concat();
+            let opened = site.open_detour(&request, preferred, &skipped).await;
+            // A request without any detour would make the host count as down.
+            if opened.is_err() && excluded.is_empty() && !skipped.is_empty() {
+                return site.open_detour(&request, preferred, &[]).await;
             }
-            if !is_within_stream_limit || slot.limited_stream.is_some() {
-                requester.record_activity();
-                let hop = NextHop::Peer(DetourServer { node: server, name: site.node_display_name(server) });
-                return Ok((server, Connection { stream: UpstreamStream::detour(stream, slot), hop }));
-            }
-            drop(stream);
-            let _queued = requester.count_queued();
-            let permit = timeout_at(deadline, limited_streams.clone().acquire_owned()).await;
-            slot.limited_stream = permit.map_err(|_| at_limit("connections through a server of version 0.11"))?.ok();
-        }
+            opened
+        };
+        let opened = timeout_at(deadline, opening).await;
+        let AcceptedDetour { server, stream } =
+            opened.unwrap_or(Err(DeclinedDetour::default())).map_err(DetourFailure::Declined)?;
+        requester.record_activity();
+        let hop = NextHop::Peer(DetourServer { node: server, name: site.node_display_name(server) });
+        Ok((server, Connection { stream: UpstreamStream::detour(stream, slot), hop }))
     }
 }
 
