@@ -7,6 +7,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
+use data_encoding::BASE32_NOPAD;
+
 /// A 160-bit secret. Anyone who has a site token can join the site in any role, and anyone who has a workstation token
 /// can join it as a workstation.
 #[derive(Clone, PartialEq, Eq)]
@@ -35,8 +37,6 @@ const WORKSTATION_TOKEN_PREFIX: &str = "im1_workstation_";
 const SECRET_LEN: usize = 20;
 const SITE_ID_LEN: usize = 10;
 const CHECKSUM_LEN: usize = 5;
-/// The alphabet of RFC 4648, section 6, in lower case because that is easier to read aloud and to type.
-const BASE32_ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 impl Token {
     /// Creates a token from `secret`, which must come from the operating system's random number generator.
@@ -74,7 +74,7 @@ impl Token {
             return Err(BadToken::Length);
         }
 
-        let bytes = decode_base32(digits.as_bytes())?;
+        let bytes = BASE32_NOPAD.decode(digits.to_ascii_uppercase().as_bytes()).map_err(|_| BadToken::Character)?;
         let (secret, rest) = bytes.split_first_chunk().ok_or(BadToken::Length)?;
         let token = Self { secret: *secret, site_of_workstation: rest.first_chunk().copied().map(SiteId) };
         if token.to_bytes() == bytes { Ok(token) } else { Err(BadToken::CheckSum) }
@@ -83,14 +83,9 @@ impl Token {
     /// Returns the token as text. This is the secret itself: write it only to a file with mode 0600 or show it to a
     /// user who requested it, and never log it.
     pub fn to_text(&self) -> String {
-        let mut text = String::from(if self.is_for_workstation() { WORKSTATION_TOKEN_PREFIX } else { TOKEN_PREFIX });
-        for group in self.to_bytes().chunks_exact(5) {
-            let word = group.iter().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
-            for index in (0..8).rev() {
-                text.push(char::from(BASE32_ALPHABET[(word >> (5 * index)) as usize & 31]));
-            }
-        }
-        text
+        let prefix = if self.is_for_workstation() { WORKSTATION_TOKEN_PREFIX } else { TOKEN_PREFIX };
+        // Lower case is easier to read aloud and to type.
+        String::from(prefix) + &BASE32_NOPAD.encode(&self.to_bytes()).to_ascii_lowercase()
     }
 
     /// Returns the seed for the Ed25519 key of the site's certificate authority. The seed is as secret as the token.
@@ -127,19 +122,6 @@ fn derive_bytes<const LEN: usize>(context: &str, material: &[u8]) -> [u8; LEN] {
     let mut bytes = [0; LEN];
     blake3::Hasher::new_derive_key(context).update(material).finalize_xof().fill(&mut bytes);
     bytes
-}
-
-fn decode_base32(text: &[u8]) -> Result<Vec<u8>, BadToken> {
-    let mut bytes = Vec::new();
-    for characters in text.chunks_exact(8) {
-        let mut word = 0u64;
-        for character in characters {
-            let digit = BASE32_ALPHABET.iter().position(|letter| letter == character).ok_or(BadToken::Character)?;
-            word = word << 5 | digit as u64;
-        }
-        bytes.extend_from_slice(&word.to_be_bytes()[3..]);
-    }
-    Ok(bytes)
 }
 
 impl fmt::Debug for Token {

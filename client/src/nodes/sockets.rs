@@ -240,8 +240,10 @@ fn parse_response(bytes: &[u8]) -> Result<Response, String> {
     if bytes.len() > NODE_RESPONSE_BYTES_MAX {
         return Err(format!("the response exceeds the limit of {NODE_RESPONSE_BYTES_MAX} bytes"));
     }
-    let status = bytes.strip_prefix(b"HTTP/1.").and_then(|rest| str::from_utf8(rest.get(2..5)?).ok()?.parse().ok());
-    let headers_end = bytes.windows(4).position(|window| window == b"\r\n\r\n");
-    let (status, headers_end) = status.zip(headers_end).ok_or("the response is not valid HTTP")?;
-    Ok(Response { status, body: bytes[headers_end + 4..].to_vec() })
+    let mut headers = [httparse::EMPTY_HEADER; 64];
+    let mut head = httparse::Response::new(&mut headers);
+    let (Ok(httparse::Status::Complete(head_len)), Some(status)) = (head.parse(bytes), head.code) else {
+        return Err("the response is not valid HTTP".into());
+    };
+    Ok(Response { status, body: bytes[head_len..].to_vec() })
 }

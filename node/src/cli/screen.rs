@@ -4,6 +4,8 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use unicode_truncate::UnicodeTruncateStr;
+
 use super::tables::wrap_lines;
 use crate::config::{DisplayedSetting, LoadedConfig};
 use crate::os::clock::Timestamp;
@@ -223,9 +225,6 @@ pub(super) fn truncate(text: &str, width: usize) -> String {
     if text_width(text) <= width {
         return text.to_owned();
     }
-    let starts = text.char_indices().skip(1).take(width).map(|(end, _)| &text[..end]);
-    starts
-        .take_while(|start| text_width(start) + 2 <= width)
-        .last()
-        .map_or_else(String::new, |start| format!("{start}.."))
+    let (start, _) = text.unicode_truncate(width.saturating_sub(2));
+    if start.is_empty() { String::new() } else { format!("{start}..") }
 }

@@ -6,32 +6,9 @@ use super::waits::bytes_per_second;
 use crate::os::clock::Timestamp;
 pub use crate::os::terminal::{quote_for_shell, replace_control_character, replace_control_characters};
 
-/// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
+/// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single character.
 pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
-    let pattern = pattern.as_bytes();
-    let name = name.as_bytes();
-    let mut p = 0;
-    let mut n = 0;
-    // For backtracking, remember the position of the last `*` and where its match currently ends in `name`.
-    let mut star: Option<(usize, usize)> = None;
-    while n < name.len() {
-        match pattern.get(p) {
-            Some(b'*') => {
-                star = Some((p, n));
-                p += 1;
-            }
-            Some(c) if *c == b'?' || *c == name[n] => (p, n) = (p + 1, n + 1),
-            _ => match star {
-                Some((at, taken)) => {
-                    star = Some((at, taken + 1));
-                    p = at + 1;
-                    n = taken + 1;
-                }
-                None => return false,
-            },
-        }
-    }
-    pattern[p..].iter().all(|c| *c == b'*')
+    wildmatch::WildMatch::new(pattern).matches(name)
 }
 
 /// A run of at least this many hexadecimal digits counts as a digest. MD5, the shortest in use, has 32.

@@ -21,8 +21,7 @@ pub(crate) fn percent_decode(text: &str) -> String {
 
 /// Returns the value of the parameter `name` in a query string, as an HTML form encodes it.
 pub(crate) fn form_parameter(query: &str, name: &str) -> Option<String> {
-    let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
-    Some(percent_decode(&value.replace('+', " ")).trim().to_owned())
+    form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name).map(|(_, value)| value.trim().to_owned())
 }
 
 /// Formats the query string for `/-/files` and `/-/api/list`.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use serde::{Deserialize, Serialize};
 
 use crate::url::KeyHash;
@@ -79,9 +80,7 @@ impl Digest {
         if hex.len() != 2 * algorithm.digest_len() {
             return None;
         }
-        let digit = |c: u8| char::from(c).to_digit(16).and_then(|d| u8::try_from(d).ok());
-        let bytes: Option<Box<[u8]>> = hex.chunks_exact(2).map(|p| Some(digit(p[0])? << 4 | digit(p[1])?)).collect();
-        Some(Self { algorithm, bytes: bytes? })
+        Some(Self { algorithm, bytes: HEXLOWER_PERMISSIVE.decode(hex).ok()?.into() })
     }
 
     /// Parses a hexadecimal digest and infers the algorithm from its length.
@@ -137,11 +136,7 @@ impl Digest {
 
     /// Returns the digest in lower-case hexadecimal, without the algorithm.
     pub fn hex(&self) -> String {
-        use fmt::Write;
-        self.bytes.iter().fold(String::with_capacity(2 * self.bytes.len()), |mut s, b| {
-            let _ = write!(s, "{b:02x}");
-            s
-        })
+        HEXLOWER_PERMISSIVE.encode(&self.bytes)
     }
 }
 

@@ -185,10 +185,10 @@ async fn read_response_headers(stream: &mut (impl AsyncRead + Unpin)) -> std::io
 }
 
 pub(super) fn parse_status_code(head: &[u8]) -> Option<u16> {
-    let line = head.split(|b| *b == b'\r').next()?;
-    let mut words = std::str::from_utf8(line).ok()?.splitn(3, ' ');
-    words.next().filter(|version| version.starts_with("HTTP/1."))?;
-    words.next().filter(|status| status.len() == 3)?.parse().ok()
+    let mut response = httparse::Response::new(&mut []);
+    // The parser reads the status line before it fails on the first header.
+    let _ = response.parse(head);
+    response.code
 }
 
 /// Returns the `Proxy-Authorization` header line, or an empty string if no credentials are configured.
