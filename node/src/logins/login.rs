@@ -74,7 +74,9 @@ impl LoginFiles {
     /// Fails if a file is malformed, or if the certificate is not valid at `now`.
     pub fn parse(&self, now: Timestamp) -> Result<LoadedLogin, LoginError> {
         let mut login = LoadedLogin {
-            bases: self.urls.parse(|bytes| parse_url_file(&String::from_utf8_lossy(bytes)))?,
+            bases: self.urls.parse(|bytes| {
+                parse_url_file(str::from_utf8(bytes).map_err(|_| "the file is not UTF-8; save it in that encoding")?)
+            })?,
             certificate: None,
         };
 

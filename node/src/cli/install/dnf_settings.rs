@@ -47,13 +47,15 @@ impl DnfSettings {
         Self { main, enabled_repositories: repositories }
     }
 
-    /// Returns the URL of the proxy in `[main]`, with its login.
+    /// Returns the URL of the proxy in `[main]`, with its login unless that is not UTF-8. The proxy test then asks for it.
     pub(super) fn proxy(&self) -> Option<String> {
         let mut url: ProxyUrl = self.main.get("proxy")?.parse().ok()?;
         let encoded = |name: &str| Some(utf8_percent_encode(self.main.get(name)?, NON_ALPHANUMERIC).to_string());
         if let Some(user) = encoded("proxy_username").filter(|user| !user.is_empty()) {
             url.login = Some(format!("{user}:{}", encoded("proxy_password").unwrap_or_default()));
         }
+        let is_altered = |name: &str| self.main.get(name).is_some_and(|it| it.contains(char::REPLACEMENT_CHARACTER));
+        url.login.take_if(|_| ["proxy", "proxy_username", "proxy_password"].into_iter().any(is_altered));
         Some(url.to_full_url(DEFAULT_HTTP_PROXY_PORT))
     }
 
@@ -122,6 +124,15 @@ fn read_file(path: &Path) -> Vec<Section> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn password_that_is_not_utf8_is_omitted_instead_of_altered() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("etc/dnf")).unwrap();
+        let text = b"[main]\nproxy=http://example.org:3128\nproxy_username=ann\nproxy_password=s\xe9same";
+        fs::write(root.path().join("etc/dnf/dnf.conf"), text).unwrap();
+        assert!(!DnfSettings::read_under(root.path()).proxy().unwrap().contains('@'));
+    }
 
     #[test]
     fn proxy_and_sources_of_enabled_repositories_are_read_from_all_directories() {
