@@ -140,7 +140,7 @@ fn failure_as_not_found(url: &Url, response: ProxyResponse) -> ProxyResponse {
     let reason = match (response.status.as_u16(), &response.content) {
         // Forward the registry's own 404 unchanged.
         (404, _) => return response,
-        (300..400, _) => {
+        (300..=399, _) => {
             format!("{} redirects to a server that the node cannot use (see `[upstream] allow`)", url.authority())
         }
         (401 | 403, _) => format!("{} requires an account for this request", url.authority()),
