@@ -8,7 +8,7 @@ permissions:
   contents: read
 env:
   # Each new version of clippy adds warnings.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 jobs:
   lint:
     runs-on: ubuntu-24.04

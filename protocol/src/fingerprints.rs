@@ -191,8 +191,7 @@ impl Page {
         if !has_valid_bucket_count || total * 2 != remainders.len() {
             return None;
         }
-        let remainders: Vec<u16> =
-            remainders.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]])).collect();
+        let remainders: Vec<u16> = remainders.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect();
         let mut from = 0;
         for count in counts {
             let bucket = &remainders[from..from + usize::from(*count)];

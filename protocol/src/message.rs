@@ -614,7 +614,7 @@ impl Message {
 
 fn encode_body<T: Serialize>(fields: &T) -> Vec<u8> {
     // Encoding fails only for sequences of unknown length, and no message contains one.
-    let bytes = postcard::to_allocvec(fields);
+    let bytes = postcard::to_vec(fields);
     debug_assert!(bytes.is_ok(), "a message that can't be encoded");
     bytes.unwrap_or_default()
 }

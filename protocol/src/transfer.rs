@@ -227,7 +227,7 @@ impl GetRequest {
     /// Encodes this request as a frame.
     pub fn encode(&self) -> Vec<u8> {
         // Encoding fails only for sequences of unknown length, and a request contains none.
-        encode_frame(GET_REQUEST_FRAME_KIND, &postcard::to_allocvec(self).unwrap_or_default())
+        encode_frame(GET_REQUEST_FRAME_KIND, &postcard::to_vec(self).unwrap_or_default())
     }
 
     /// Decodes the request in a frame. Returns `None` if this version does not know the frame's kind.
@@ -257,10 +257,10 @@ impl ResponseFrame {
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
         let (kind, body, size_limit) = match self {
             Self::Finished(finished) => {
-                (kind::COMPLETE_OBJECT_INFO_FRAME, postcard::to_allocvec(finished), METADATA_FRAME_BYTES_MAX)
+                (kind::COMPLETE_OBJECT_INFO_FRAME, postcard::to_vec(finished), METADATA_FRAME_BYTES_MAX)
             }
             Self::Partial(partial) => {
-                (kind::PARTIAL_OBJECT_INFO_FRAME, postcard::to_allocvec(partial), METADATA_FRAME_BYTES_MAX)
+                (kind::PARTIAL_OBJECT_INFO_FRAME, postcard::to_vec(partial), METADATA_FRAME_BYTES_MAX)
             }
             Self::NotHere => (kind::OBJECT_NOT_FOUND_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
             Self::Busy => (kind::PEER_BUSY_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
@@ -268,7 +268,7 @@ impl ResponseFrame {
                 return Ok(encode_frame(kind::DATA_FRAME, bytes));
             }
             Self::Piece(_) => return Err(WireError::TooLong(DATA_FRAME_BYTES_MAX as u64)),
-            Self::Complete(object) => (kind::END_OF_DATA_FRAME, postcard::to_allocvec(object), STATUS_FRAME_BYTES_MAX),
+            Self::Complete(object) => (kind::END_OF_DATA_FRAME, postcard::to_vec(object), STATUS_FRAME_BYTES_MAX),
             Self::Retracted => (kind::DATA_RETRACTED_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
             Self::Interrupted => (kind::TRANSFER_INTERRUPTED_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
         };

@@ -298,9 +298,9 @@ mod tests {
 
     #[test]
     fn oversized_lists_are_refused() {
-        let huge_length = postcard::to_allocvec(&u64::MAX).unwrap();
+        let huge_length = postcard::to_vec(&u64::MAX).unwrap();
         assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&huge_length).is_err());
-        let ten = postcard::to_allocvec(&alloc::vec![0u8; 10]).unwrap();
+        let ten = postcard::to_vec(&alloc::vec![0u8; 10]).unwrap();
         assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&ten).is_err());
         assert!(postcard::from_bytes::<BoundedBytes<9>>(&ten).is_err());
         assert_eq!(postcard::from_bytes::<BoundedBytes<10>>(&ten).unwrap().len(), 10);

@@ -518,8 +518,8 @@ fn package_requests_are_counted_for_the_whole_site() {
     }
     world.handle_input(0, Input::RequestedName { name: "mc.x86_64".into(), amount: COUNTER_UNITS_PER_REQUEST });
     world.run(seconds(61));
-    for node in 0..3 {
-        let names = world.nodes[node].cluster.as_ref().unwrap().popular_package_names(5);
+    for node in &world.nodes[..3] {
+        let names = node.cluster.as_ref().unwrap().popular_package_names(5);
         assert_eq!(names[0].0, "vlc.x86_64");
         assert!(names[0].1 >= 4 * 256, "{names:?}");
     }

@@ -15,6 +15,7 @@ use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use data_encoding::HEXLOWER;
 use imirror_tests::http::connect_from;
 use imirror_tests::node::{Node, cpu_time, reserve_loopback_port};
 use imirror_tests::site::{configure_site_node, wait_until_joined};
@@ -128,8 +129,8 @@ impl Mirror {
         let piece = [b"!<arch>\n", &pseudo_random_bytes(1, PIECE_BYTES - 8)[..]].concat();
         let common = Sha256::new_with_prefix(piece.repeat(PIECE_COUNT as usize));
         let paragraph = |number: usize| {
-            let digest = common.clone().chain_update(number.to_le_bytes()).finalize();
-            let file = format!("Filename: pool/p{number}_1_all.deb\nSize: {}\nSHA256: {digest:x}", package_bytes());
+            let digest = HEXLOWER.encode(&common.clone().chain_update(number.to_le_bytes()).finalize());
+            let file = format!("Filename: pool/p{number}_1_all.deb\nSize: {}\nSHA256: {digest}", package_bytes());
             format!("Package: p{number}\nVersion: 1\nArchitecture: all\n{file}\n\n")
         };
         let index: String = (0..package_count).map(paragraph).collect();

@@ -318,7 +318,7 @@ impl Origin {
         let mut reader = BufReader::new(stream);
         let OriginState { connections, connections_max, refused, .. } = &*self.0;
         let increment_below_limit = |open| (open < connections_max.load(Ordering::SeqCst)).then_some(open + 1);
-        if connections.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment_below_limit).is_ok() {
+        if connections.try_update(Ordering::SeqCst, Ordering::SeqCst, increment_below_limit).is_ok() {
             self.serve_requests(reader, client_certificate);
             connections.fetch_sub(1, Ordering::SeqCst);
         } else if read_request(&mut reader).is_some() {

@@ -56,7 +56,7 @@ impl CertificateAuthority {
     pub fn server_config_asking_for_certificate(&self, name: &str) -> Arc<ServerConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.pem.as_bytes()).unwrap()).unwrap();
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = imirror_common::ciphers::PreferredCipher::Aes.crypto_provider();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.into());
         self.server_config_with_verifier(&[name], (2000, 2100), verifier.allow_unauthenticated().build().unwrap())
     }
@@ -80,7 +80,7 @@ impl CertificateAuthority {
         verifier: Arc<dyn ClientCertVerifier>,
     ) -> Arc<ServerConfig> {
         let (certificate, key) = self.issue(names, years);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(imirror_common::ciphers::PreferredCipher::Aes.crypto_provider());
         let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         Arc::new(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use imirror_common::digest::Algorithm;
-use imirror_common::hashing::digest_of;
+use imirror_common::hashing::sha256_hex;
 use imirror_common::registry::host_serving_registry;
 
 use super::WRITTEN_BY_IMIRROR_COMMENT;
@@ -149,10 +149,6 @@ pub(super) fn is_unedited_imirror_text(text: &str) -> bool {
     let (header, body) = text.split_once('\n').unwrap_or((text, ""));
     header.starts_with("# Written by imirror")
         && header.split_once(CHECKSUM_LABEL).is_none_or(|(_, checksum)| checksum == sha256_hex(body))
-}
-
-pub(super) fn sha256_hex(text: &str) -> String {
-    digest_of(Algorithm::Sha256, text.as_bytes()).map(|digest| digest.hex()).unwrap_or_default()
 }
 
 /// Returns the path, `/HTTPS///HOST/PATH`, under which the local proxy serves an `https://` URL.

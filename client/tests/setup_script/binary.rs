@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sha2::{Digest, Sha256};
+use imirror_common::hashing::sha256_hex;
 
 use super::*;
 
@@ -38,8 +38,7 @@ impl FakeNodeServingBinary {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let architecture = String::from_utf8(Command::new("uname").arg("-m").output().unwrap().stdout).unwrap();
-        let checksums =
-            format!("\nIMIRROR_BINARIES='00 vax\n{:x} {}'\n", Sha256::digest(expected), architecture.trim());
+        let checksums = format!("\nIMIRROR_BINARIES='00 vax\n{} {}'\n", sha256_hex(expected), architecture.trim());
         let base_script = script().replacen('\n', &checksums, 1);
         let script =
             format!("IMIRROR_SITE='{address}'\nIMIRROR_SITE_KEY=right\nIMIRROR_SOURCE='{address}'\n{base_script}");
@@ -175,8 +174,8 @@ fn binary_is_chosen_by_the_user_space_instead_of_the_kernel() {
         machine.install_fake_program("getconf", &format!("#!/bin/sh\necho {bits}\n"));
         machine.write("usr/bin/ldd", c_library.as_bytes());
         // Only the expected choice has the checksum of the binary that the node serves.
-        let checksum = |target| Sha256::digest(if target == chosen { FAKE_BINARY } else { "other" });
-        let lines: String = offered.split(' ').map(|target| format!("{:x} {target}\n", checksum(target))).collect();
+        let checksum = |target| sha256_hex(if target == chosen { FAKE_BINARY } else { "other" });
+        let lines: String = offered.split(' ').map(|target| format!("{} {target}\n", checksum(target))).collect();
         let script = node.script.replace("\n{ main", &format!("\nIMIRROR_BINARIES='{lines}'\n{{ main"));
         let path = format!("PATH={}:/usr/bin:/bin", machine.path("bin").display());
         let (code, output) = machine.run_script(&script, &["env", &path, "sh"], "");

@@ -7,9 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use imirror_common::hashing::sha256_hex;
 use imirror_protocol::token::Token;
 use serde::Serialize;
-use sha2::{Digest, Sha256};
 
 use super::{UsageError, control, install, prompt, request_node_api, site_settings};
 use crate::cluster::discovery::addresses_to_advertise;
@@ -238,7 +238,7 @@ fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(String, I
 /// contains the digest of the imirror binary, so the binary is verified too. The site token is passed on standard
 /// input, because other users can see a process's arguments. Options for `imirror install` can be appended.
 pub(super) fn node_install_command(token: &str, node: &str, binary_info: &BinaryInfo) -> String {
-    let sha256 = Sha256::digest(binary::install_script(binary_info, node));
+    let sha256 = sha256_hex(binary::install_script(binary_info, node));
     let steps = [
         // The brackets of an IPv6 address must not match file names.
         "set -f",
@@ -249,7 +249,7 @@ pub(super) fn node_install_command(token: &str, node: &str, binary_info: &Binary
             r#"s=$(if command -v curl >/dev/null; then curl -fsS --noproxy "*" $u; else no_proxy="*" wget --proxy=off --header "Host: {node}" -qO- $u; fi) || no "cannot fetch $u. For error 403, add this machine to clients.allow on that node""#
         ),
         &format!(
-            r#"[ "$(printf "%s\n" "$s" | sha256sum)" = "{sha256:x}  -" ] || no "$u does not match the checksum in this command. Get a new command from imirror site show""#
+            r#"[ "$(printf "%s\n" "$s" | sha256sum)" = "{sha256}  -" ] || no "$u does not match the checksum in this command. Get a new command from imirror site show""#
         ),
         &format!(r#"sh -c "$s" sh --join - --node {node} "$@""#),
     ];

@@ -522,7 +522,7 @@ fn control_characters_in_output_are_replaced() {
 fn manual_pages_and_completions_come_from_the_same_definition() {
     let dir = tempfile::tempdir().unwrap();
     let man = parse(&format!("imirror man --dir {}", dir.path().display())).unwrap();
-    dispatch(man).unwrap();
+    assert_eq!(dispatch(man).unwrap(), ExitCode::SUCCESS);
     let mut pages: Vec<String> =
         std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
     pages.sort();

@@ -243,7 +243,7 @@ fn set_name_serial_and_validity(params: &mut CertificateParams, name: &str) {
 /// Fails if the system cannot provide random numbers.
 pub fn generate_site_token() -> anyhow::Result<Token> {
     let mut secret = [0; 20];
-    let provider: CryptoProvider = rustls::crypto::ring::default_provider();
+    let provider: CryptoProvider = PreferredCipher::Aes.crypto_provider();
     provider
         .secure_random
         .fill(&mut secret)
@@ -399,7 +399,7 @@ mod tests {
         let trusting_client = |certificate: Option<&Identity>| {
             let mut roots = RootCertStore::empty();
             roots.add(SiteCertificateAuthority::from_token(&example_site_token(1)).unwrap().certificate).unwrap();
-            let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            let builder = ClientConfig::builder_with_provider(Arc::new(PreferredCipher::Aes.crypto_provider()))
                 .with_protocol_versions(&[&TLS13])
                 .unwrap()
                 .with_root_certificates(roots);

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_common::certificates::tls_client_config;
+use imirror_common::ciphers::PreferredCipher;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -24,7 +24,7 @@ pub(super) fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'stati
 pub(super) fn parse_key(chain: Vec<CertificateDer<'static>>, key: &[u8]) -> Result<Arc<CertifiedKey>, String> {
     // The parser's own error can quote the file.
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "expected an unencrypted private key in PEM format")?;
-    match CertifiedKey::from_der(chain, key, &default_provider()) {
+    match CertifiedKey::from_der(chain, key, &PreferredCipher::Aes.crypto_provider()) {
         Ok(certified) => Ok(Arc::new(certified)),
         Err(Error::InconsistentKeys(_)) => Err("the key belongs to another certificate; copy both files again".into()),
         Err(error) => Err(format!("the key or its certificate is not supported: {error}")),
@@ -49,7 +49,9 @@ pub(super) fn check_validity_period(certificate: &CertificateDer<'static>, now: 
     let verify = || {
         let mut roots = RootCertStore::empty();
         roots.add(certificate.clone()).ok()?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into()).build();
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(roots.into(), PreferredCipher::Aes.crypto_provider().into())
+                .build();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now.unix_seconds()));
         verifier.ok()?.verify_server_cert(certificate, &[], &ServerName::try_from("invalid").ok()?, &[], now).err()
     };

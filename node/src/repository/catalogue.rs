@@ -422,7 +422,7 @@ fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -
             needs: &package.relations.needs,
             recommends: &package.relations.recommends,
         };
-        let record = postcard::to_allocvec(&record).map_err(io::Error::other)?;
+        let record = postcard::to_vec(&record).map_err(io::Error::other)?;
         let length = u32::try_from(record.len()).map_err(io::Error::other)?;
         out.write_all(&length.to_le_bytes())?;
         out.write_all(&record)?;
@@ -442,7 +442,7 @@ fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -
         out.write_all(hash)?;
         out.write_all(&offset.to_le_bytes())?;
     }
-    out.write_all(&postcard::to_allocvec(&(arches, parent_dirs)).map_err(io::Error::other)?)?;
+    out.write_all(&postcard::to_vec(&(arches, parent_dirs)).map_err(io::Error::other)?)?;
     out.write_all(&(index.len() as u64).to_le_bytes())?;
     out.write_all(&at.to_le_bytes())?;
     out.flush()?;

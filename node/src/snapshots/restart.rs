@@ -50,7 +50,7 @@ impl RepositorySnapshots {
 }
 
 async fn save(path: PathBuf, record: impl Serialize) {
-    let Ok(bytes) = postcard::to_stdvec(&record) else { return };
+    let Ok(bytes) = postcard::to_vec(&record) else { return };
     let write = move || {
         if let Err(error) = replace_file(&path, &bytes, FileMode::Private, Durability::Unsynced) {
             tracing::warn!(%error, "cannot save {}", path.display());

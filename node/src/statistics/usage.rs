@@ -81,7 +81,7 @@ impl SiteStatistics {
         let write = move || {
             let save =
                 |name, bytes: Vec<u8>| replace_file(&dir.join(name), &bytes, FileMode::Default, Durability::Synced);
-            save(PACKAGE_POPULARITY_FILE, postcard::to_allocvec(&request_counts).map_err(io::Error::other)?)?;
+            save(PACKAGE_POPULARITY_FILE, postcard::to_vec(&request_counts).map_err(io::Error::other)?)?;
             save(CLIENT_STATISTICS_FILE, serde_json::to_vec(&clients)?)?;
             save(SERVER_STATISTICS_FILE, serde_json::to_vec(&server_statistics)?)
         };

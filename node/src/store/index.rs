@@ -220,7 +220,8 @@ impl Index {
             return Ok(pending.clone());
         }
         self.with_read_transaction(|read| {
-            let bytes = read.open_table(ENTRIES_TABLE)?.get(&key.0)?;
+            let entries = read.open_table(ENTRIES_TABLE)?;
+            let bytes = entries.get(&key.0)?;
             Ok(bytes.map(|bytes| self.decode_entry(key, bytes.value())).transpose()?.flatten().map(Arc::new))
         })
     }
@@ -266,8 +267,8 @@ impl Index {
     ) -> Result<(), Fault> {
         self.with_read_transaction(|read| {
             let entries = read.open_table(ENTRIES_TABLE)?;
-            let tail = entries.range::<&[u8; 16]>(&from.0..)?;
-            let head = entries.range::<&[u8; 16]>(..&from.0)?;
+            let tail = entries.range(&from.0..)?;
+            let head = entries.range(..&from.0)?;
             for item in tail.chain(head) {
                 let (key, value) = item?;
                 let key = KeyHash(*key.value());
@@ -309,7 +310,7 @@ impl Index {
     ) -> Result<Option<KeyHash>, Fault> {
         self.with_read_transaction(|read| {
             let entries = read.open_table(ENTRIES_TABLE)?;
-            for (i, item) in entries.range::<&[u8; 16]>(&from.0..)?.enumerate() {
+            for (i, item) in entries.range(&from.0..)?.enumerate() {
                 let (key, value) = item?;
                 if i == max_count {
                     return Ok(Some(KeyHash(*key.value())));

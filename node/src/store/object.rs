@@ -216,7 +216,7 @@ impl From<&CacheEntry> for EntryOnDisk {
 impl EntryOnDisk {
     /// Returns the bytes for the index and for an `.entry` file.
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        Ok(with_checksum(&postcard::to_allocvec(&(self, self.was_listed)).map_err(io::Error::other)?))
+        Ok(with_checksum(&postcard::to_vec(&(self, self.was_listed)).map_err(io::Error::other)?))
     }
 
     /// Reverses [`Self::encode`]. Returns `None` if the bytes are damaged or have no checksum.
@@ -303,7 +303,7 @@ mod tests {
             assert_eq!(EntryOnDisk::decode(&bytes).unwrap().was_listed, was_listed);
             assert!(EntryOnDisk::decode_without_checksum(&bytes).is_none());
 
-            let earlier = postcard::to_allocvec(&on_disk).unwrap();
+            let earlier = postcard::to_vec(&on_disk).unwrap();
             assert!(verify_checksum(&bytes).unwrap().starts_with(&earlier));
             assert_eq!(EntryOnDisk::decode(&with_checksum(&earlier)).unwrap().was_listed, has_digest);
             assert_eq!(EntryOnDisk::decode_without_checksum(&earlier).unwrap().was_listed, has_digest);

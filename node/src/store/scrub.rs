@@ -100,7 +100,7 @@ impl Store {
 
     fn save_scrub_progress(&self, progress: &ScrubProgress) {
         // Write errors are ignored. If the scrub's progress is lost, some objects are merely verified again.
-        if let Ok(bytes) = postcard::to_allocvec(progress) {
+        if let Ok(bytes) = postcard::to_vec(progress) {
             let _ = self.0.files.write_atomically(&self.0.files.path("scrub"), &with_checksum(&bytes));
         }
     }

@@ -12,13 +12,12 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use imirror_common::hashing::digest_of;
+use imirror_common::hashing::sha256_hex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, oneshot};
 
 use super::endpoint::Endpoint;
 use super::response::text_response;
-use crate::content::Algorithm;
 use crate::fault::Fault;
 use crate::os::mapping::FileMapping;
 use crate::os::tasks;
@@ -150,11 +149,6 @@ async fn hash_once(cell: &'static OnceCell<String>, read: fn() -> io::Result<Byt
     })
     .await;
     receiver.await.map_err(|_| Fault::internal("cannot compute the checksum of the imirror binary"))?
-}
-
-/// Returns the SHA-256 of `content` in hexadecimal.
-pub(crate) fn sha256_hex(content: &[u8]) -> String {
-    digest_of(Algorithm::Sha256, content).map(|digest| digest.hex()).unwrap_or_default()
 }
 
 async fn read_on_blocking_thread<T: Send + 'static>(

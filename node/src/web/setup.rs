@@ -38,7 +38,7 @@ pub fn command_with_checksum_check(node: &str, binaries: Option<&BinaryInfo>, si
         "curl -fsS --noproxy '*' --connect-timeout 5 {} -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
          sh setup.sh --site {} --site-key {site_key}",
         quote_for_shell(&format!("http://{node}{}", Endpoint::BareSetupScript.path())),
-        binary::sha256_hex(script_with_checksums(binaries).as_bytes()),
+        imirror_common::hashing::sha256_hex(script_with_checksums(binaries)),
         quote_for_shell(node)
     )
 }

@@ -36,6 +36,7 @@ impl PreferredCipher {
             TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
             TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
         ];
+        #[expect(deprecated, reason = "ring lacks post-quantum key exchange, but aws-lc is a much larger C library")]
         let mut provider = rustls::crypto::ring::default_provider();
         if self == Self::ChaCha20 {
             provider.cipher_suites.sort_by_key(|suite| !chacha_suites.contains(&suite.suite()));

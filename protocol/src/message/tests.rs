@@ -337,7 +337,7 @@ proptest! {
 
     #[test]
     fn huge_list_lengths_are_refused_before_allocation(kind in 1u8..23, declared_length in 1u64<<20..u64::MAX) {
-        let mut body = postcard::to_allocvec(&declared_length).unwrap();
+        let mut body = postcard::to_vec(&declared_length).unwrap();
         body.extend_from_slice(&[0; 32]);
         if [2, 3, 4, 13, 18, 21].contains(&kind) {
             let bytes = encode_frame(kind, &body);

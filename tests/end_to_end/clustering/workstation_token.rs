@@ -5,9 +5,9 @@ use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository}
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::sha256_hex;
 use imirror_tests::site::{SITE_TOKEN, knows_object_count_of_peer, live_node_count, start_site_with_roles};
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 
 use super::corrupt_peer::{CorruptPeer, PeerBehaviour};
 
@@ -80,7 +80,7 @@ fn server_without_metadata_caches_a_workstations_package_under_its_url_and_its_d
 
     let server = &site[0];
     let only_cached = ["Cache-Control: only-if-cached"];
-    let by_digest = format!("/by-digest/sha256:{:x}/example.org/hello", Sha256::digest(&body));
+    let by_digest = format!("/by-digest/sha256:{}/example.org/hello", sha256_hex(&body));
     server.wait_for(|| server.get_with_headers(&url, &only_cached).body == body);
     server.wait_for(|| server.request("GET", &by_digest, &server.address(), &only_cached).body == body);
     assert_eq!(origin.body_bytes_sent(&pool_path("hello")), body.len());

@@ -201,7 +201,7 @@ fn size_that_only_a_peer_states_never_reaches_the_client() {
     let origin = Origin::start();
     let genuine = pseudo_random_bytes(1, 300_000);
     let forged = pseudo_random_bytes(2, 140_000);
-    let path = format!("/debian/dists/stable/main/binary-amd64/by-hash/SHA256/{:x}", Sha256::digest(&genuine));
+    let path = format!("/debian/dists/stable/main/binary-amd64/by-hash/SHA256/{}", imirror_tests::sha256_hex(&genuine));
     origin.put(&path, Page::new(genuine.clone()));
     let site = start_site_with_roles(origin.address(), &["workstation"]);
     let url = origin.url(&path);

@@ -5,6 +5,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
+use imirror_common::digest::Algorithm;
+use imirror_common::hashing::digest_of;
 use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port, run_prefetch_command};
@@ -14,7 +16,6 @@ use imirror_tests::repositories::create_deb_repository;
 use imirror_tests::site::start_site_with_config;
 use imirror_tests::versioned_packages::{package, publish_repository};
 use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
-use sha2::{Digest, Sha512};
 use tempfile::TempDir;
 
 use super::fixtures::get;
@@ -101,10 +102,11 @@ fn imported_package_is_found_in_a_repository_that_lists_only_sha512() {
     let origin = Origin::start();
     let body = pseudo_random_bytes(1, 1000);
     let paragraph = |name: &str, digest| {
-        format!("Package: {name}\nVersion: 1\nFilename: pool/{name}_1_amd64.deb\nSize: 1000\nSHA512: {digest:x}\n\n")
+        format!("Package: {name}\nVersion: 1\nFilename: pool/{name}_1_amd64.deb\nSize: 1000\nSHA512: {digest}\n\n")
     };
     let other = pseudo_random_bytes(2, 1000);
-    let list = paragraph("vlc", Sha512::digest(&body)) + &paragraph("mc", Sha512::digest(&other));
+    let sha512_hex = |body: &[u8]| digest_of(Algorithm::Sha512, body).unwrap().hex();
+    let list = paragraph("vlc", sha512_hex(&body)) + &paragraph("mc", sha512_hex(&other));
     let release = format!("SHA256:\n {} {} main/binary-amd64/Packages\n", sha256_hex(list.as_bytes()), list.len());
     origin.put(RELEASE_PATH, Page::new(release.into()));
     origin.put(PACKAGES_PATH, Page::new(list.into()));

@@ -249,7 +249,7 @@ fn apt_gets_the_old_copy_only_after_as_many_attempts_as_it_makes_directly() {
         lab.client.sh("apt-get update");
         // The node always fails, so that only apt's own requests count.
         lab.origin.set_handler(move |request| {
-            let take_failure = || left.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_ok();
+            let take_failure = || left.try_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_ok();
             let fails = request.headers.contains_key("via") || take_failure();
             if fails { busy_page() } else { release.clone() }
         });

@@ -49,7 +49,7 @@ impl ProxyVariables {
     /// Returns the proxy for the HTTPS server `origin`, or `None` for a direct connection.
     pub(super) fn proxy_for(&self, origin: &Uri) -> Result<Option<ProxyUrl>, String> {
         // The matcher only evaluates the exceptions, because it silently ignores a proxy that it cannot parse.
-        let matcher = Matcher::builder().all("placeholder").no(self.exceptions.clone()).build();
+        let matcher = Matcher::builder().all("placeholder").no(self.exceptions.clone()).build_lossy();
         if matcher.intercept(origin).is_none() {
             return Ok(None);
         }

@@ -233,7 +233,8 @@ pub(super) fn new_certificate() -> (TlsAcceptor, Arc<ClientConfig>) {
     let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let chain = vec![generated.cert.der().clone()];
     let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
-    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder =
+        ServerConfig::builder_with_provider(Arc::new(imirror_common::ciphers::PreferredCipher::Aes.crypto_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     (
         Arc::new(builder.with_single_cert(chain.clone(), key.into()).unwrap()).into(),

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use http::HeaderMap;
+use imirror_common::hashing::sha256_hex;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::geteuid;
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -22,7 +23,6 @@ use super::user_proxy::{self, ProxyIdentity, certificate_variables};
 use crate::PROXY_ADDRESS;
 use crate::proxy::{ProxyVariables, fetch_url_blocking, is_listener_of_root};
 use crate::tools::huggingface::ENDPOINT_ADDRESS;
-use crate::tools::plan::sha256_hex;
 
 /// Timeout for connecting to the socket, whose queue another user could keep full, and for systemd's service.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub(super) fn find_proxy(site: &SiteSettings, is_machine_site: bool, is_verbose:
         return Ok([PROXY_ADDRESS, ENDPOINT_ADDRESS].map(String::from));
     }
     let identity = ProxyIdentity::new(site);
-    let shared_name = format!("imirror-exec-{:.32}", sha256_hex(&format!("{} {}", identity.public, process_scope())));
+    let shared_name = format!("imirror-exec-{:.32}", sha256_hex(format!("{} {}", identity.public, process_scope())));
     let join = |name: &str| {
         if let Ok(listener) = UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?) {
             user_proxy::start(listener, site, is_verbose)?;

@@ -7,12 +7,12 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use imirror_common::hashing::sha256_hex;
 use rustix::fs::{Access, access};
 
 use super::Environment;
 use crate::tools::host::RealHost;
 use crate::tools::machine::Machine;
-use crate::tools::plan::sha256_hex;
 
 /// Creates the directory in the user's home directory, or else in the temporary directory, and returns its path.
 pub(super) fn create_user_directory(environment: &Environment) -> Result<String> {

@@ -10,6 +10,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use anyhow::Result;
+use imirror_common::hashing::sha256_hex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
@@ -17,7 +18,6 @@ use rustix::process::{Pid, geteuid, setsid, test_kill_process};
 
 use super::site::SiteSettings;
 use crate::proxy::{ProxyVariables, TemporaryProxy};
-use crate::tools::plan::sha256_hex;
 
 /// The stable ports are pairs above the range from which Linux chooses free ports.
 const FIRST_STABLE_PORT: u16 = 61_000;
@@ -45,8 +45,8 @@ impl ProxyIdentity {
         let (address, login) = proxy.and_then(Result::ok).map(|proxy| (proxy.address(0), proxy.login)).unzip();
         let user = geteuid().as_raw();
         let certificates = certificate_variables();
-        let public = sha256_hex(&format!("{user} {:?} {address:?} {exceptions:?} {certificates:?}", site.text));
-        Self { private: sha256_hex(&format!("{public} {login:?}")), public }
+        let public = sha256_hex(format!("{user} {:?} {address:?} {exceptions:?} {certificates:?}", site.text));
+        Self { private: sha256_hex(format!("{public} {login:?}")), public }
     }
 
     fn stable_ports(&self) -> impl Iterator<Item = [u16; 2]> {

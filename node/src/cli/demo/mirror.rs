@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use imirror_common::hashing::sha256_hex;
 use parking_lot::FairMutex;
-use sha2::{Digest, Sha256};
 
 pub(super) const UPLINK_MBIT_PER_SECOND: u64 = 50;
 
@@ -91,14 +91,14 @@ fn generate_package(name: &'static str, size: usize) -> MirrorFile {
 fn generate_metadata(packages: &[MirrorFile]) -> [MirrorFile; 2] {
     let describe = |MirrorFile { name, path, content }: &MirrorFile| {
         let size = content.len();
-        let digest = Sha256::digest(content);
+        let digest = sha256_hex(content);
         format!(
-            "Package: {name}\nVersion: 2.0\nArchitecture: amd64\nFilename: {path}\nSize: {size}\nSHA256: {digest:x}\n\n"
+            "Package: {name}\nVersion: 2.0\nArchitecture: amd64\nFilename: {path}\nSize: {size}\nSHA256: {digest}\n\n"
         )
     };
     let index_name = "main/binary-amd64/Packages";
     let index = packages.iter().map(describe).collect::<String>();
-    let release = format!("Suite: demo\nSHA256:\n {:x} {} {index_name}\n", Sha256::digest(&index), index.len());
+    let release = format!("Suite: demo\nSHA256:\n {} {} {index_name}\n", sha256_hex(&index), index.len());
     [("Release", release), (index_name, index)].map(|(name, text)| MirrorFile {
         name,
         path: format!("dists/demo/{name}"),

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use clap::Command;
-use sha2::{Digest, Sha256};
+use imirror_common::hashing::sha256_hex;
 
 use super::files::{self, ReplacedFiles, write_file_atomically};
 use super::machine::{SERVICE_USER, run_system_tool};
@@ -133,8 +133,7 @@ pub(super) fn apply_role(config: &Config) -> anyhow::Result<()> {
 
 fn set_up_clients(root: &Path, node: &str, run: SetupRun) -> anyhow::Result<()> {
     let record_file = root.join(CLIENT_SETUP_RECORD_FILE);
-    let record =
-        format!("{node} {} {:x}\n", imirror_common::build::version_with_commit(), Sha256::digest(setup::script()));
+    let record = format!("{node} {} {}\n", imirror_common::build::version_with_commit(), sha256_hex(setup::script()));
     if run == SetupRun::Unattended && fs::read_to_string(&record_file).is_ok_and(|saved| saved == record) {
         return Ok(());
     }

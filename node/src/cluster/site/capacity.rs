@@ -32,7 +32,7 @@ impl Site {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut written = 0;
         let mut previous = None::<(Instant, Vec<TcpSendStats>)>;
-        for sample in 0u64.. {
+        for sample in 0..u64::MAX {
             ticks.tick().await;
             if sample.is_multiple_of(SAMPLES_PER_INTERFACE_SPEED_CHECK) {
                 self.0.feed_state_machine(Input::Interface(describe_interface(listen)));

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_common::hashing::sha256_hex;
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 
 use crate::os::simulation;
 
@@ -101,10 +101,10 @@ impl Repository {
     fn release(self, version: Version) -> String {
         let index = self.content(File::Index, Version::Old).unwrap();
         format!(
-            "Suite: stable\nDate: {}\n{}SHA256:\n {:x} {} main/binary-amd64/Packages\n",
+            "Suite: stable\nDate: {}\n{}SHA256:\n {} {} main/binary-amd64/Packages\n",
             version.date(),
             self.description(version, 200),
-            Sha256::digest(&index),
+            sha256_hex(&index),
             index.len()
         )
     }
@@ -113,11 +113,11 @@ impl Repository {
         let paragraph = |file: File| {
             let content = package(file, Version::Old);
             format!(
-                "Package: {}\nVersion: 1\nArchitecture: all\nFilename: {}\nSize: {}\nSHA256: {:x}\n{}\n",
+                "Package: {}\nVersion: 1\nArchitecture: all\nFilename: {}\nSize: {}\nSHA256: {}\n{}\n",
                 file.name(),
                 file.path(),
                 content.len(),
-                Sha256::digest(&content),
+                sha256_hex(&content),
                 self.description(version, 20)
             )
         };

@@ -89,13 +89,13 @@ impl MetadataDir {
     }
 
     fn append_record_to_log(&self, record: &RetainedVersionsRecord) -> io::Result<()> {
-        let bytes = postcard::to_allocvec(record).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(record).map_err(io::Error::other)?;
         self.logged_records.fetch_add(1, Ordering::Relaxed);
         fs::File::options().create(true).append(true).open(self.path.join("roots.log"))?.write_all(&bytes)
     }
 
     fn rewrite_all_records(&self, name: &str, records: &[RetainedVersionsRecord]) -> io::Result<()> {
-        self.replace_file(name, &postcard::to_allocvec(records).map_err(io::Error::other)?)?;
+        self.replace_file(name, &postcard::to_vec(records).map_err(io::Error::other)?)?;
         self.logged_records.store(0, Ordering::Relaxed);
         self.delete_files(&["roots.log".to_owned()]);
         Ok(())

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::MutexGuard;
-use redb::{Builder, Database, DatabaseError, ReadTransaction, ReadableDatabase, TableDefinition};
+use redb::{Builder, Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use rustix::io::Errno;
 
 use super::Index;

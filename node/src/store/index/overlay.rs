@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use parking_lot::RwLock;
+use redb::BackendError;
 
 /// A file whose changes stay in memory. Only opening and closing the database change it, because the index refuses
 /// commits while it uses an overlay. The default is an empty file.
@@ -39,15 +40,15 @@ fn distance(start: u64, end: u64, max: usize) -> usize {
 }
 
 impl redb::StorageBackend for MemoryOverlay {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.changes.read().len)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let changes = self.changes.read();
         let len = out.len();
         if distance(offset, changes.len, len) < len {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         out.fill(0);
         if let Some(file) = &self.file {
@@ -62,7 +63,7 @@ impl redb::StorageBackend for MemoryOverlay {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut changes = self.changes.write();
         changes.len = len;
         changes.file_len = changes.file_len.min(len);
@@ -72,11 +73,11 @@ impl redb::StorageBackend for MemoryOverlay {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.changes.write().writes.push((offset, data.to_vec()));
         Ok(())
     }

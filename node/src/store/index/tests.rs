@@ -110,7 +110,7 @@ fn unwritten_objects_count_towards_cache_size_immediately() {
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     let rng: Vec<u8> = (0..40u8).flat_map(|i| *blake3::hash(&[i]).as_bytes()).collect();
     let mut batch = Vec::new();
-    for rng in rng.chunks_exact(3) {
+    for rng in rng.as_chunks::<3>().0 {
         let entry = example_entry(&format!("http://example.org/{}", rng[0] % 8), rng[1] % 6, 1 << (rng[1] % 6));
         let change = if rng[2] % 4 == 0 { IndexChange::Remove(entry.key) } else { IndexChange::Put(entry) };
         index.add_pending_change(&change);
@@ -157,7 +157,7 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
     };
     fill();
     // Write the index entry without a checksum, as earlier versions of imirror did.
-    write(&path, &a.key, Some(&postcard::to_allocvec(&EntryOnDisk::from(&*a)).unwrap()));
+    write(&path, &a.key, Some(&postcard::to_vec(&EntryOnDisk::from(&*a)).unwrap()));
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
     index.check_consistency(true).unwrap();
     assert_eq!((index.look_up(&a.key).unwrap().unwrap().object, index.replacement_count()), (a.object, 0));

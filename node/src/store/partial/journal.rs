@@ -192,7 +192,7 @@ impl PartialObject {
             digest: self.metadata.digest.clone(),
             present,
         };
-        let bytes = postcard::to_allocvec(&(journal, checksum)).map_err(|e| Fault::internal(e.to_string()))?;
+        let bytes = postcard::to_vec(&(journal, checksum)).map_err(|e| Fault::internal(e.to_string()))?;
         let journal = self.store.files().write_temporary_file(&with_checksum(&bytes));
         let journal = journal.and_then(ReplacementFile::synced).map_err(error)?;
         // Hold `partial_dir_lock` until the journal file is renamed into place, so that no other download of this key

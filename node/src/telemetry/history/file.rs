@@ -147,7 +147,7 @@ fn decode_record(bytes: &[u8], record_format: &RecordFormat) -> Option<(u64, Tra
     if sum != record_checksum(fields, record_format) {
         return None;
     }
-    let mut numbers = fields.chunks_exact(8).map(|field| field.try_into().map_or(0, u64::from_le_bytes));
+    let mut numbers = fields.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     let start = numbers.next()?;
     let sums = TrafficTotals::from_field_array(std::array::from_fn(|_| numbers.next().unwrap_or(0)));
     let has_bytes_saved = record_format.totals_field_count == TOTALS_FIELD_COUNT;

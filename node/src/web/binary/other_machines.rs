@@ -9,9 +9,10 @@ use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use imirror_common::hashing::sha256_hex;
 use parking_lot::Mutex;
 
-use super::{BINARY_NAME_PREFIX, BinaryInfo, sha256_hex};
+use super::{BINARY_NAME_PREFIX, BinaryInfo};
 
 /// The maximum size of an imirror binary that the node serves. Larger files are ignored, because the setup script
 /// refuses to download them.
@@ -98,7 +99,7 @@ impl BinaryDirectory {
         let mut files = self.files.lock();
         let file = match files.remove(path).filter(|file| file.version == version) {
             Some(file) => file,
-            None => ChecksummedBinary { version, sha256: sha256_hex(&fs::read(path)?), content: Weak::new() },
+            None => ChecksummedBinary { version, sha256: sha256_hex(fs::read(path)?), content: Weak::new() },
         };
         use_file(files.entry(path.to_owned()).or_insert(file))
     }

@@ -19,7 +19,7 @@ async fn command_with_checksum_check_verifies_the_script_the_binary_and_the_site
     let (status, script) = request_setup_script(None).await;
     assert!(status == 200 && script.starts_with(&format!("#!/bin/sh\nIMIRROR_BINARIES='{}", binaries.sha256)));
     let command = command_with_checksum_check("lab1:3142", Some(&binaries), "abc");
-    assert!(command.contains(&binary::sha256_hex(script.as_bytes())), "{command}");
+    assert!(command.contains(&imirror_common::hashing::sha256_hex(&script)), "{command}");
     assert!(command.ends_with("--site lab1:3142 --site-key abc"), "{command}");
 }
 

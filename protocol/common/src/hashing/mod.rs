@@ -13,6 +13,11 @@ use self::filez::FilezHasher;
 use self::go_module::GoModuleHasher;
 use crate::digest::{Algorithm, Digest};
 
+/// Returns the SHA-256 of `content` in lower-case hexadecimal.
+pub fn sha256_hex(content: impl AsRef<[u8]>) -> String {
+    data_encoding::HEXLOWER.encode(ring::digest::digest(&SHA256, content.as_ref()).as_ref())
+}
+
 /// An incremental hasher for any supported digest algorithm.
 pub struct DigestHasher(AlgorithmHasher);
 

@@ -53,6 +53,7 @@ pub(super) enum RaceFailure {
 }
 
 /// Returns the result of `own`, which reports to `dial`, or else of `use_detour` with the stream from `open_detour`.
+#[expect(clippy::result_large_err, reason = "it is returned once for each connection")]
 pub(super) async fn race<C, S, T, F: Future<Output = Result<T, DetourFailure>>>(
     route: OwnRoute,
     dial: &DialProgress,
