@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::disallowed_methods)] // Waiting for other processes needs the real clock.
 
-mod binary;
+pub mod binary;
 pub mod browser;
 mod cleanup;
 pub mod client_machine;

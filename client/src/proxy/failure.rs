@@ -104,7 +104,7 @@ impl Failure {
     /// Logs the failure and redirects the client, such as pip, to the origin's `url`. The client then uses its own
     /// proxy, certificate authorities and credentials.
     pub(super) fn into_redirect(self, url: &Url) -> Response {
-        let Ok(location) = HeaderValue::try_from(url.as_str()) else {
+        let Ok(location) = HeaderValue::from_bytes(url.as_str().as_bytes()) else {
             return self.into_response(url, StatusCode::BAD_REQUEST);
         };
         self.log(url, "Bypassing the cache with a redirect to");

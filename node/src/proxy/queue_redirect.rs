@@ -32,7 +32,7 @@ pub(super) fn location_for_dnf(request: &ClientRequest) -> Option<HeaderValue> {
         return None;
     }
     let file_name = request.url.path().rsplit('/').next()?;
-    HeaderValue::try_from(format!("./{file_name}")).ok()
+    HeaderValue::from_bytes(format!("./{file_name}").as_bytes()).ok()
 }
 
 /// Returns the response from `handling`, or a redirect to `location` if that response takes long while the download is

@@ -157,7 +157,7 @@ impl ProxyResponse {
 
     /// Replaces a response that is of no use to the client with a redirect to `url`, and keeps the reason.
     pub fn into_redirect_to(self, url: &Url) -> Self {
-        let Ok(location) = HeaderValue::try_from(url.as_str()) else {
+        let Ok(location) = HeaderValue::from_bytes(url.as_str().as_bytes()) else {
             return Self::from_reason(StatusCode::BAD_REQUEST, "the URL cannot be the target of a redirect");
         };
         let proxy_status = self.headers.get(PROXY_STATUS).cloned();

@@ -18,7 +18,7 @@ pub(super) fn translate_location(headers: &mut HeaderMap, requested: &Url, repos
         None if location.starts_with('/') => target.as_str().to_owned(),
         None => return,
     };
-    if let Ok(value) = HeaderValue::try_from(translated) {
+    if let Ok(value) = HeaderValue::from_bytes(translated.as_bytes()) {
         headers.insert(LOCATION, value);
     }
 }

@@ -649,7 +649,7 @@ fn redirect_to_own_address(path: &str, address: Option<String>) -> Result<ProxyR
     let wrong_host_fault =
         || Fault::bad_request("this page is available only at the node's address, `name` or `public_address`");
     let location = format!("http://{}{path}", address.ok_or_else(wrong_host_fault)?);
-    let header = HeaderValue::try_from(&location).map_err(|_| wrong_host_fault())?;
+    let header = HeaderValue::from_bytes(location.as_bytes()).map_err(|_| wrong_host_fault())?;
     let text = format!("This page is available only at the node's address, `name` or `public_address`: {location}\n");
     let mut response = ProxyResponse::text(StatusCode::TEMPORARY_REDIRECT, text, Outcome::Own);
     response.headers.insert(LOCATION, header);

@@ -29,6 +29,7 @@ use super::limits::queue::Ticket;
 use super::limits::requester::{Requester, UnadmittedRequester};
 use super::request::{OutgoingRequest, Request, Sender, Timeouts, UpstreamResponse, origin_of};
 use super::routes::Routes;
+use super::routes::withholding::withhold_other_content;
 use super::{blocked, strip_hop_by_hop};
 use crate::cluster::site::{DeclinedDetour, DetourPurpose};
 use crate::config::ParentProxy;
@@ -230,7 +231,7 @@ impl HttpTransport {
         headers.remove(ERROR_FROM_HOST);
         let mut response = UpstreamResponse { status, headers, body, url: request.url, via: hop };
         if request.head.method() == Method::GET {
-            self.routes.withhold_other_content(&request.access, request.reach, &mut response).boxed().await?;
+            withhold_other_content(&self.routes, &request.access, request.reach, &mut response).boxed().await?;
         }
         Ok(response)
     }

@@ -99,7 +99,8 @@ mod tests {
             (&["imirror_key=k"], "k", None),
             (&["a=1; imirror_key=k", "imirror_key=l;b=é;"], "kl", Some("a=1; b=é")),
         ] {
-            let mut headers = HeaderMap::from_iter(sent.iter().map(|value| (COOKIE, value.parse().unwrap())));
+            let mut headers =
+                HeaderMap::from_iter(sent.iter().map(|value| (COOKIE, value.as_bytes().try_into().unwrap())));
             assert_eq!(PresentedKeys::take_from_cookies(&mut headers).unwrap_or_default().0.concat(), keys);
             assert_eq!(headers.get(COOKIE).map(HeaderValue::as_bytes), remaining.map(str::as_bytes));
         }

@@ -76,7 +76,11 @@ fn shell_and_perl_agree_on_private_addresses() {
         networks.split(' ').any(|network| network.parse::<ipnet::IpNet>().unwrap().contains(&address))
     };
     let machine = TestMachine::with_files(&[]);
-    machine.assert_shell_agrees("line=$input addresses=; add_private_address; [ -n \"$addresses\" ]", &addresses, rule);
+    machine.assert_shell_agrees(
+        "line=$input addresses= public_addresses=; add_address; [ -n \"$addresses\" ]",
+        &addresses,
+        rule,
+    );
     machine.assert_perl_agrees("is_private_address($input)", &addresses, rule);
 }
 

@@ -356,10 +356,10 @@ async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
 #[tokio::test]
 async fn peer_sending_malformed_frames_is_banned() {
     let a = TestNode::start(&example_site_token(1), &[]);
-    // Send malformed `Hello` frames.
+    // Send malformed `Members` frames.
     let mut peer = ScriptedPeer::connect(&example_site_token(1), &a).await;
     for _ in 0..10 {
-        let _ = peer.control.write_all(&[1, 1, 0xff]).await;
+        let _ = peer.control.write_all(&[3, 1, 0xff]).await;
     }
     assert_eq!(peer.wait_for_close_reason().await, PeerFault::Banned.to_string());
     assert_eq!(a.site.peer_traffic_counters().misbehaved, 4);

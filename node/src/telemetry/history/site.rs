@@ -373,8 +373,8 @@ mod tests {
                 .len(),
             0
         );
-        (0..2 * TRACKED_NODES_MAX)
-            .for_each(|i| known.merge_node_totals(&i.to_string(), DailyAndAllTimeTraffic::default(), START_TIME));
+        let idle = DailyAndAllTimeTraffic { midnight: START_TIME.start_of_local_day(), ..Default::default() };
+        (0..2 * TRACKED_NODES_MAX).for_each(|i| known.merge_node_totals(&i.to_string(), idle, START_TIME));
         assert_eq!(known.totals_by_node().len(), TRACKED_NODES_MAX);
     }
 

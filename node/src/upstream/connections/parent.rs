@@ -186,8 +186,7 @@ async fn read_response_headers(stream: &mut (impl AsyncRead + Unpin)) -> std::io
 
 pub(super) fn parse_status_code(head: &[u8]) -> Option<u16> {
     let mut response = httparse::Response::new(&mut []);
-    // The parser reads the status line before it fails on the first header.
-    let _ = response.parse(head);
+    response.parse(head.split_inclusive(|byte| *byte == b'\n').next()?).ok()?;
     response.code
 }
 

@@ -81,12 +81,12 @@ fn base_images() -> [String; 2] {
 
 /// Returns the source files of the binary, according to the compiler's dependency files.
 fn source_files_of_binary() -> Vec<PathBuf> {
-    let parts = std::fs::read_dir(imirror_binary().with_file_name("deps")).expect("the binary was built by cargo");
-    let belongs_to_imirror = |name: &str| ["imirror-", "imirror_"].iter().any(|part| name.starts_with(part));
-    let dependency_files = parts.map(|file| file.unwrap().path()).filter(|path| {
-        path.extension().is_some_and(|extension| extension == "d")
-            && belongs_to_imirror(path.file_name().unwrap().to_str().unwrap())
-    });
+    let binary = imirror_binary();
+    let packages = ["imirror", "imirror-client", "imirror-commit", "imirror-common", "imirror-protocol"];
+    let outputs = packages
+        .into_iter()
+        .flat_map(|package| imirror_tests::binary::build_outputs(binary.parent().unwrap(), package));
+    let dependency_files = outputs.filter(|path| path.extension().is_some_and(|extension| extension == "d"));
     let dependencies: String = dependency_files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
     // Dependency files from earlier builds can list files that no longer exist.
     let is_source =

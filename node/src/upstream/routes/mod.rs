@@ -1,7 +1,7 @@
 //! Decides whether a request may reach its host, and by which route: directly, through the parent proxy, or through
 //! another server. A request is admitted once, and its facts then accompany all upstream requests that it causes.
 
-mod internal;
+pub(super) mod withholding;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::connections::destination::{self, HostSyntax, ListenAddress};
+use super::connections::next_hop::NextHop;
 use super::connections::parent;
 use super::connections::resolve::HostResolver;
 use super::limits::requester::{Requester, UnadmittedRequester};
@@ -23,7 +24,9 @@ use crate::config::{self, ClientNetwork, ParentProxy, ThroughPeers};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::net;
-use crate::rules::access::{AccessRequest, AccessRules, Admitted, Content, MissingRestriction, Route, Step};
+use crate::rules::access::{
+    AccessRequest, AccessRules, Admitted, Content, InternalReach, MissingRestriction, Route, Step,
+};
 use crate::telemetry::status::Health;
 
 /// The start of the name under which a parent proxy is recorded as up or down.
@@ -32,6 +35,9 @@ pub(super) const PARENT_PROXY_KEY_PREFIX: &str = Health::PARENT_PROXY_PREFIX;
 /// A blocked first hop stays an alarm from one daily update to the next.
 const UNUSED_DETOUR_TTL: Duration = Duration::from_secs(25 * 3600);
 const BLOCKED_HOPS_MAX: usize = 256;
+
+/// The site's name server resolves an internal name at once. A node behind a parent proxy may have no name server.
+const INTERNAL_NAME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The access rules, and the route to each host. Apart from DNS lookups, it sends nothing.
 pub struct Routes {
@@ -108,6 +114,69 @@ impl Routes {
         self.look_up_internal_name(host, reach).await;
         self.check_request_to_parent(host, 443, reach)?;
         self.check_name(host, 443, reach)
+    }
+
+    /// Looks up `host`, so that `check_name` can recognise it as internal.
+    pub(super) async fn look_up_internal_name(&self, host: &str, reach: InternalReach) {
+        if reach != InternalReach::Everywhere {
+            let _ = tokio::time::timeout(INTERNAL_NAME_TIMEOUT, self.resolver.resolve(host)).await;
+        }
+    }
+
+    /// Returns why a request with this `reach` must not be sent to `address`, which is one of the addresses of `host`.
+    pub(super) fn check_reach(&self, host: &str, address: SocketAddr, reach: InternalReach) -> Result<(), String> {
+        self.judge(host, Some(address.ip()), address.port(), reach).inspect_err(|it| self.refusals.record(host, it))
+    }
+
+    /// Like [`Self::check_reach`], for a host to which the node does not connect itself.
+    fn check_name(&self, host: &str, port: u16, reach: InternalReach) -> Result<(), Fault> {
+        self.judge(host, None, port, reach).inspect_err(|it| self.refusals.record(host, it)).map_err(Fault::forbidden)
+    }
+
+    /// Checks that a request with this `reach` can use a connection that another request has opened.
+    pub(super) fn check_open_connection(&self, host: &str, hop: &NextHop, reach: InternalReach) -> Result<(), Fault> {
+        let NextHop::Direct(address) = hop else { return Ok(()) };
+        self.check_reach(host, *address, reach).map_err(Fault::forbidden)
+    }
+
+    /// Checks a request for `host` if it goes to the parent proxy.
+    pub(super) fn check_request_to_parent(&self, host: &str, port: u16, reach: InternalReach) -> Result<(), Fault> {
+        if self.parent_proxy_for(host).is_none() {
+            return Ok(());
+        }
+        // All destinations share the connections to the parent proxy, so a check when connecting is not enough.
+        self.check_host_allowed(host, port)?;
+        self.check_name(host, port, reach)
+    }
+
+    /// Checks that `request` is entitled to the parent proxy's login, if a request for `host` needs one.
+    pub(super) fn check_proxy_login(&self, request: &AccessRequest, host: &str) -> Result<(), Fault> {
+        self.judge_login(request, host).inspect_err(|it| self.refusals.record(host, it)).map_err(Fault::forbidden)
+    }
+
+    /// A host is internal if any of its addresses is, because a server on the intranet can also have a global address.
+    fn judge(&self, host: &str, address: Option<IpAddr>, port: u16, reach: InternalReach) -> Result<(), String> {
+        // Most requests are for repository files, and need no list of this machine's addresses.
+        if reach == InternalReach::Everywhere || address.is_some_and(|it| reach == InternalReach::OnlyAt(it)) {
+            return Ok(());
+        }
+        let of_host = match destination::classify_host(host) {
+            HostSyntax::Address(address) => vec![address],
+            HostSyntax::Name | HostSyntax::Invalid => self.resolver.cached_addresses(host),
+        };
+        let is_on_lan = |address| self.access_rules.is_in_own_network(address);
+        let mut addresses = address.into_iter().chain(of_host).map(|address| address.to_canonical());
+        let Some(internal) = addresses.find(|it| destination::is_internal_address(*it, is_on_lan)) else {
+            return Ok(());
+        };
+        self.access_rules.decide(Step::SendToInternalAddress { host, address: SocketAddr::new(internal, port), reach })
+    }
+
+    fn judge_login(&self, request: &AccessRequest, host: &str) -> Result<(), String> {
+        if self.parent_proxy_for(host).is_none_or(|parent| parent.credentials.is_none()) {
+            return Ok(());
+        }
+        self.access_rules.decide(Step::UseProxyLogin { request, host })
     }
 
     /// Admits a request of this node or of its own client.
