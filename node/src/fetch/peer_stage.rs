@@ -102,14 +102,21 @@ impl PeerStageRunner {
         if fetch.cached.is_none() {
             let download = match self.fetch_from_peers(fetch, sources).await {
                 PeerStageResult::Obtained(SourceOutcome::Final(FetchOutcome::Downloading(download)))
-                    if fetch.needed.expected.class != ContentClass::Package
-                        && (fetch.needs_own_confirmation()
-                            || judge(&fetch.needed, download.facts()) == Verdict::Revalidate) =>
+                    if fetch.needed.expected.class != ContentClass::Package =>
                 {
                     download
                 }
                 result => return result,
             };
+            let verdict = judge(&fetch.needed, download.facts());
+            if !fetch.needs_own_confirmation() && verdict != Verdict::Revalidate {
+                // Upstream has confirmed the copy during this fetch, which also counts for the requests that joined later.
+                let is_confirmed = verdict.permit().is_some_and(|permit| !permit.is_stale());
+                if is_confirmed && fetch.needed.is_always_confirmed() && !download.facts().is_arriving {
+                    download.mark_revalidated();
+                }
+                return PeerStageResult::obtained(FetchOutcome::Downloading(download));
+            }
             fetch.cached = download.wait_until_stored().await;
             if fetch.cached.is_none() && download.could_not_be_cached() {
                 return match self.revalidator.revalidate_download(fetch, &download).await {

@@ -343,3 +343,20 @@ fn mirror_completes_a_release_that_is_damaged_on_the_other_server() {
         assert!(refresh_release(&site[1], &origin, 1) == *release, "{}", site[1].log());
     }
 }
+
+#[test]
+fn clients_that_join_the_fetch_of_a_peers_new_release_get_it_as_current() {
+    let origin = Origin::start();
+    let site = start_site(3, &origin);
+    // Only a client that joins after the peer has stored the file is affected, which happens only in some rounds.
+    for round in 0..30 {
+        let path = format!("/{round}/dists/stable/Release");
+        origin.put(&path, Page::new(b"Suite: stable\n".to_vec()).with_last_modified(&http_date(1)));
+        let url = &origin.url(&path);
+        std::thread::scope(|scope| {
+            for node in site.iter().cycle().take(12) {
+                scope.spawn(move || assert_eq!(node.get(url).status, 200, "{url}"));
+            }
+        });
+    }
+}
