@@ -175,13 +175,11 @@ fn node_serves_its_own_endpoints_and_checks_the_host_name() {
 
 #[test]
 fn unauthorised_client_gets_an_explanation() {
-    let mut node = Node::start(&[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
+    let node = Node::start(&[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
     let response = node.get("http://example.org/a.deb");
     let text = String::from_utf8(response.body).unwrap();
     assert_eq!(response.status, 403);
     assert!(text.contains("127.0.0.1") && text.contains("[clients] allow"), "{text}");
-    node.stop();
-    assert!(node.log().contains("will be refused. To serve them, add"), "{}", node.log());
 }
 
 #[test]

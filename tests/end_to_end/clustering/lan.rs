@@ -174,7 +174,7 @@ fn node_started_before_the_network_reports_its_address_later() {
     node.wait_for_log("This machine has no network yet");
     lan.shell("ip -n h1 addr add 10.77.0.9/24 dev eth0", &[]);
     node.wait_for_log("curl -fsS --noproxy '*' --connect-timeout 5 http://10.77.0.9:3142/-/setup");
-    assert!(!node.log().contains("will be refused"), "{}", node.log());
+    assert!(!node.log().contains("are refused"), "{}", node.log());
 }
 
 #[test]
@@ -185,5 +185,5 @@ fn node_on_an_isolated_network_reports_its_address() {
     let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
     node.wait_for_log("curl -fsS --noproxy '*' --connect-timeout 5 http://10.77.0.1:3142/-/setup");
-    assert!(!node.log().contains("will be refused"), "{}", node.log());
+    assert!(!node.log().contains("are refused"), "{}", node.log());
 }

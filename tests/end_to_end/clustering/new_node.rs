@@ -266,7 +266,10 @@ fn refusal_by_one_peer_and_outage_of_another_give_a_stale_copy_or_both_reasons()
     let origin = Origin::start();
     origin.put("/dists/a/Release", Page::new(b"Suite: a\n".to_vec()));
     let mut site = start_branch_and_peers(["hosts = ['example.org']".into(), String::new()]);
-    assert_eq!(site[0].get(&origin.url("/dists/a/Release")).status, 200);
+    site[0].stop();
+    edit_config(&site[0], "[upstream]", "[freshness]\nalways_serve_stale = true\n[upstream]");
+    site[0].run();
+    site[0].wait_for(|| site[0].get(&origin.url("/dists/a/Release")).status == 200);
     site[0].wait_for_objects(1);
     site[2].stop();
     edit_config(&site[2], "[upstream]", &format!("[upstream]\n{}", dead_proxy()));

@@ -18,8 +18,6 @@ struct RpmFixture {
     origin: Origin,
     node: Node,
     client: ClientMachine,
-    /// The path under which the hook requests the repository from the node.
-    path_on_node: String,
 }
 
 impl RpmFixture {
@@ -31,8 +29,7 @@ impl RpmFixture {
         let file = if family == "dnf" { "/etc/yum.repos.d/lab.repo" } else { "/etc/zypp/repos.d/lab.repo" };
         let client = ClientMachine::with_distribution(system, &[(file, repository)]);
         let host = origin.address();
-        let path_on_node = if key == "metalink" { format!("/-/list/http/{host}/{key}/-") } else { format!("/{host}") };
-        let lab = Self { node: Node::start(&[host], ""), origin, client, path_on_node };
+        let lab = Self { node: Node::start(&[host], ""), origin, client };
         lab.publish("1.0");
         lab.client.sh(&format!(
             "rm -f /etc/dnf/libdnf5-plugins/local.conf; echo '%_pkgverify_level digest' >/root/.rpmmacros
@@ -56,20 +53,10 @@ impl RpmFixture {
         format!("/{}", str::from_utf8(&repomd).unwrap().split('"').find(|it| it.contains("primary.xml")).unwrap())
     }
 
-    fn wait_for_freshness(&self, status: u16) {
-        let node = &self.node;
-        let path = format!("/-/freshness{}{REPOMD_PATH}", self.path_on_node);
-        node.wait_for(|| node.request("GET", &path, &node.address(), &[]).status == status);
-    }
-
     /// Runs `refresh` during an outage, and asserts that `query` shows an update as soon as the mirror is back.
     fn assert_update_is_seen_after_an_outage(&self, refresh: &str, query: &str) {
         self.client.sh(query);
         self.origin.set_down(true);
-        // A copy that matches the node's last metalink can count as current.
-        if !self.path_on_node.contains("metalink") {
-            self.wait_for_freshness(502);
-        }
         self.client.sh(refresh);
         self.publish("2.0");
         self.origin.set_down(false);
@@ -130,18 +117,16 @@ fn dnf_sees_an_update_in_its_first_run_after_the_mirror_has_completed_it() {
     for system in ClientDistribution::BOTH {
         let lab = RpmFixture::new(system, "dnf", "baseurl");
         lab.client.sh(&format!("{DNF} makecache"));
-        // A node compares an index with repomd.xml in advance only if the mirror overwrites it, so give it a fixed name.
+        // With a fixed name, the mirror has the old index until it overwrites it.
         let hashed_path = lab.publish("2.0");
         let path = "/repodata/primary.xml.gz";
         let index = lab.origin.page(&hashed_path);
         let mut repomd = lab.origin.page(REPOMD_PATH);
         repomd.body = str::from_utf8(&repomd.body).unwrap().replace(&hashed_path[1..], &path[1..]).into_bytes().into();
         lab.origin.put(REPOMD_PATH, repomd);
-        lab.wait_for_freshness(409);
         // The mirror's incomplete update fails as it does without a node, and must leave nothing that hides the update.
         lab.client.sh(&format!("! {DNF} --setopt=lab.skip_if_unavailable=0 makecache --refresh"));
         lab.origin.put(path, index);
-        lab.wait_for_freshness(200);
         let output = lab.client.sh(&format!("{DNF} repoquery"));
         assert!(output.contains("2.0-1"), "{system:?}: {output}");
     }

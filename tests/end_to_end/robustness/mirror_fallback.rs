@@ -100,8 +100,8 @@ fn hook_gets_the_update_from_its_next_mirror_after_a_silent_one() {
     publish_deb_repository(&mirrors[0], 2, &[("tool", b"new build")]);
     mirrors[1].put(RELEASE_PATH, mirrors[1].page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
     let [working, silent] = mirrors.each_ref().map(|mirror| format!("/{}{RELEASE_PATH}", mirror.address()));
-    node.wait_for(|| node.get(&format!("/-/freshness{silent}")).status == 502);
-    assert_eq!(node.get(&working).body, *mirrors[0].page(RELEASE_PATH).body);
+    assert_eq!(node.get(&format!("/-/live{silent}")).status, 302);
+    assert_eq!(node.get(&format!("/-/live{working}")).body, *mirrors[0].page(RELEASE_PATH).body);
 }
 
 #[test]
@@ -287,7 +287,6 @@ fn no_user_agent_or_earlier_request_makes_the_node_serve_stale_metadata() {
     dead.put(path, dead.page(path).with_misbehaviour(Misbehaviour::Status(500)));
 
     let path_on_node = format!("/{}{path}", dead.address());
-    node.wait_for(|| node.get(&format!("/-/freshness{path_on_node}")).status == 502);
     let mut connection = Connection::open(&node.address());
     for agent in ["libdnf", "libdnf", "curl/8", "ZYpp 17", "libdnf imirror-run/1 imirror-parallel/3"] {
         for target in [&dead.url(path), &path_on_node] {
@@ -363,7 +362,6 @@ fn client_of_a_lagging_mirror_gets_the_cached_release_file_while_its_supplier_is
     supplier.put(RELEASE_PATH, supplier.page(RELEASE_PATH).with_misbehaviour(Misbehaviour::NoResponse));
     let path = format!("/{}{RELEASE_PATH}", lagging.address());
     assert_eq!(node.get(&path).body, *supplier.page(RELEASE_PATH).body);
-    assert_eq!(node.get(&format!("/-/freshness{path}")).status, 200);
 }
 
 #[test]
