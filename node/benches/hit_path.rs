@@ -127,7 +127,7 @@ impl BenchNode {
     fn fast_path_hit(&self, size: u64) -> Option<ProxyResponse> {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers)?;
-        self.proxy.fast_path_hit(line, *CLIENT, self.clock.now()).map(|hit| hit.response())
+        self.proxy.fast_path().find_hit(line, *CLIENT, self.clock.now()).map(|hit| hit.response())
     }
 
     fn key(&self, size: u64) -> KeyHash {
@@ -157,8 +157,8 @@ fn fast_path_lookup_and_response(bencher: Bencher<'_, '_>, size: u64) {
     bencher.bench(|| {
         let line = RequestLineRef::from_request(black_box(&method), &uri, &headers).unwrap();
         let now = node.clock.now();
-        let hit = node.proxy.fast_path_hit(line, *CLIENT, now).unwrap();
-        node.proxy.record_hit_statistics(&hit, now);
+        let hit = node.proxy.fast_path().find_hit(line, *CLIENT, now).unwrap();
+        node.proxy.fast_path().record_hit_statistics(&hit, now);
         let response = hit.response();
         assert!(matches!(response.content, ResponseContent::Stored(..)));
         response
@@ -178,9 +178,9 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
         let headers = request.headers.iter().map(|header| (header.name, header.value));
         let line = RequestLineRef::from_parts(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
         let now = node.clock.now();
-        let hit = node.proxy.fast_path_hit(line, *CLIENT, now).unwrap();
+        let hit = node.proxy.fast_path().find_hit(line, *CLIENT, now).unwrap();
         assert!(hit.hot.blob.locate_verified_bytes(&(0..size), now).is_some());
-        node.proxy.record_hit_statistics(&hit, now);
+        node.proxy.fast_path().record_hit_statistics(&hit, now);
         hit
     });
 }

@@ -52,7 +52,7 @@ pub(super) async fn sample_periodically(components: Arc<Components>, mut stoppin
         if components.clock.now().since(cleaned_up_at) >= CLEANUP_INTERVAL {
             cleaned_up_at = components.clock.now();
             components.purger.drop_unused_repositories().await;
-            components.proxy.drop_unusable_fast_path_entries();
+            components.proxy.fast_path().drop_unusable();
         }
     }
 }

@@ -283,7 +283,7 @@ impl Proxy {
         let stored = StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() };
         let response = self.respond_from_cache(request, stored, permit, Outcome::Hit);
         if !needed.is_examined_for_damage(&request.key) {
-            self.cache_fast_path_entry(request, needed, &hot, &response);
+            self.0.fast_path.insert(request, needed, &hot, &response);
         }
         Some(response)
     }

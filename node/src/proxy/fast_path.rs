@@ -14,26 +14,26 @@ use http::header::{AGE, DATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use imirror_protocol::download::timeouts;
 use quick_cache::Equivalent;
+use quick_cache::sync::Cache;
 use tokio::time::Instant;
 
-use super::{
-    ClientConnection, ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent,
-};
-use crate::cluster::site::ObjectRequestCounter;
+use super::{ClientConnection, ClientRequest, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent};
+use crate::cluster::site::{ObjectRequestCounter, Site};
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ContentClass, classify_url, package_name_with_arch};
-use crate::fetch::facts_of_entry;
-use crate::os::clock::Timestamp;
+use crate::fetch::{NodeHandles, facts_of_entry};
+use crate::os::clock::{Clock, Timestamp};
+use crate::repository::MetadataGenerations;
 use crate::rules;
 use crate::rules::access::RequestedUrl;
 use crate::rules::copies::{Permit, Requirement, judge_at};
 use crate::rules::quirks::is_above_repository_base;
-use crate::snapshots::WaitingRequest;
-use crate::store::HotObject;
+use crate::snapshots::{ClientRefreshes, WaitingRequest};
+use crate::store::{HotObject, Store};
 use crate::telemetry::Outcome;
 
 /// Maximum number of request lines for which a prepared response to a cache hit is kept. Each uses about a kilobyte.
-pub(super) const FAST_PATH_ENTRIES_MAX: usize = 8192;
+const FAST_PATH_ENTRIES_MAX: usize = 8192;
 
 /// No prepared response is kept for a request target longer than this many bytes.
 const FAST_PATH_TARGET_BYTES_MAX: usize = 1024;
@@ -208,21 +208,29 @@ pub struct FastPathHit {
     permit: Permit,
 }
 
-impl Proxy {
+/// The prepared responses for repeated cache hits, by request line.
+pub struct FastPathCache {
+    pub(super) entries: Cache<RequestLine, Arc<FastPathEntry>>,
+    store: Store,
+    site: Site,
+    clock: Clock,
+    generations: Arc<MetadataGenerations>,
+    refreshes: Arc<ClientRefreshes>,
+}
+
+impl FastPathCache {
+    pub(super) fn new(node: &NodeHandles, refreshes: Arc<ClientRefreshes>) -> Self {
+        let NodeHandles { store, site, clock, generations, .. } = node.clone();
+        Self { entries: Cache::new(FAST_PATH_ENTRIES_MAX), store, site, clock, generations, refreshes }
+    }
+
     /// Looks up the prepared response for a request line. Returns `None` if there is none, or if it may not be served to
     /// `client` without contacting upstream.
-    pub fn fast_path_hit(
-        &self,
-        line: RequestLineRef<'_>,
-        client: ClientConnection,
-        now: Timestamp,
-    ) -> Option<FastPathHit> {
-        let entry = self.0.fast_path_entries.get(&line)?;
+    pub fn find_hit(&self, line: RequestLineRef<'_>, client: ClientConnection, now: Timestamp) -> Option<FastPathHit> {
+        let entry = self.entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry
-            .top_level
-            .is_some_and(|top_level| !self.0.snapshots.refreshes.is_top_level_confirmed(top_level, client, now))
-            || entry.needed.listed.change_count != self.0.generations.checksum_change_count()
+        if entry.top_level.is_some_and(|top_level| !self.refreshes.is_top_level_confirmed(top_level, client, now))
+            || entry.needed.listed.change_count != self.generations.checksum_change_count()
         {
             return None;
         }
@@ -232,17 +240,17 @@ impl Proxy {
     }
 
     /// Returns the revalidation of top-level metadata for which the prepared response to `line` must wait, if any.
-    pub fn confirm_metadata_for_fast_path(
+    pub fn confirm_metadata(
         &self,
         line: RequestLineRef<'_>,
         client: ClientConnection,
         now: Timestamp,
     ) -> Option<BoxFuture<'static, ()>> {
-        let entry = self.0.fast_path_entries.get(&line)?;
-        if self.0.snapshots.refreshes.is_top_level_confirmed(entry.top_level?, client, now) {
+        let entry = self.entries.get(&line)?;
+        if self.refreshes.is_top_level_confirmed(entry.top_level?, client, now) {
             return None;
         }
-        let refreshes = self.0.snapshots.refreshes.clone();
+        let refreshes = self.refreshes.clone();
         let top_level = entry.needed.listed.top_level.clone()?;
         Some(Box::pin(async move {
             let named_mirror = if entry.names_mirror { Some(&entry.url) } else { None };
@@ -258,20 +266,20 @@ impl Proxy {
         if entry.age_when_last_touched.load(Ordering::Relaxed) != *age {
             // Look the file up once per second to mark it as recently used, so that the cache keeps it open.
             entry.age_when_last_touched.store(*age, Ordering::Relaxed);
-            self.0.store.lookup_open_object(&hot.entry.key);
+            self.store.lookup_open_object(&hot.entry.key);
         }
-        self.0.store.record_repeated_hit(&hot.entry, now);
-        self.0.site.count_client_request(&entry.request_counter);
+        self.store.record_repeated_hit(&hot.entry, now);
+        self.site.count_client_request(&entry.request_counter);
     }
 
     /// Drops the prepared responses whose file the store has closed or removed. They cannot be served again, and the limit
     /// on their number would keep those of replaced packages for years.
-    pub fn drop_unusable_fast_path_entries(&self) {
-        self.0.fast_path_entries.retain(|_, entry| entry.hot.strong_count() > 0);
+    pub fn drop_unusable(&self) {
+        self.entries.retain(|_, entry| entry.hot.strong_count() > 0);
     }
 
     /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
-    pub(super) fn cache_fast_path_entry(
+    pub(super) fn insert(
         &self,
         request: &ClientRequest,
         needed: &Requirement,
@@ -290,12 +298,12 @@ impl Proxy {
             return;
         }
         // Requests for an unverified package must be counted until its index is loaded.
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         if needed.expected.digest().is_none() && !generations.unparsed_indexes_for_package(&request.key).is_empty() {
             return;
         }
         let expected = &needed.expected;
-        let now = self.0.clock.now();
+        let now = self.clock.now();
         let top_level = if expected.class == ContentClass::Package { needed.listed.top_level.as_ref() } else { None };
         // Count requests by the content's digest, whichever URL they use.
         let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
@@ -317,7 +325,7 @@ impl Proxy {
             headers: copy_headers_into_one_buffer(&headers),
             text: OnceLock::new(),
         };
-        self.0.fast_path_entries.insert(line.clone(), Arc::new(entry));
+        self.entries.insert(line.clone(), Arc::new(entry));
     }
 }
 

@@ -52,10 +52,9 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use http::header::{IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, RANGE, USER_AGENT};
 use http::{HeaderMap, Method, StatusCode};
-use quick_cache::sync::Cache;
 
 pub use crate::snapshots::ClientConnection;
-pub use fast_path::{FastPathEntry, FastPathHit, RequestLine, RequestLineRef};
+pub use fast_path::{FastPathCache, FastPathEntry, FastPathHit, RequestLine, RequestLineRef};
 pub(crate) use generated::GeneratedCacheEntryKind;
 pub use range::{BodySegment, RemainingBodySegments};
 pub use response::{ProxyResponse, ResponseContent, StoredContent};
@@ -85,7 +84,6 @@ use crate::store::Store;
 use crate::telemetry::{Outcome, Telemetry};
 use crate::upstream::{HostHealth, RequestBody, Requester, UplinkChecks, UpstreamClient, package_manager_user_agent};
 use fail_fast::fail_fast_for_ostree;
-use fast_path::FAST_PATH_ENTRIES_MAX;
 use stated_digest::ComputedDigests;
 
 /// A client request whose target has been resolved to a cache key and upstream URLs.
@@ -160,8 +158,7 @@ struct ProxyInner {
     mirror_client: Arc<MirrorClient>,
     rfc9111: Arc<Rfc9111Fetcher>,
     snapshots: RepositorySnapshots,
-    /// The prepared responses for repeated cache hits, by request line.
-    fast_path_entries: Cache<RequestLine, Arc<FastPathEntry>>,
+    fast_path: FastPathCache,
     computed_digests: ComputedDigests,
 }
 
@@ -191,10 +188,14 @@ impl Proxy {
             peers: fetch.peers.clone(),
             mirror_client: fetch.mirror_client.clone(),
             rfc9111: fetch.rfc9111.clone(),
+            fast_path: FastPathCache::new(node, snapshots.refreshes.clone()),
             snapshots,
-            fast_path_entries: Cache::new(FAST_PATH_ENTRIES_MAX),
             computed_digests: ComputedDigests::default(),
         }))
+    }
+
+    pub fn fast_path(&self) -> &FastPathCache {
+        &self.0.fast_path
     }
 
     /// Builds the fetch for a request for repository content, assuming that nothing is cached.

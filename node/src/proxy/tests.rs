@@ -230,14 +230,14 @@ async fn prepared_response_is_dropped_once_its_file_has_left_the_cache() {
             lab.proxy.handle(ClientRequest { line, ..lab.client_request(path, HeaderMap::new()) }, None).await;
         }
     }
-    assert_eq!(lab.proxy.0.fast_path_entries.len(), 2);
+    assert_eq!(lab.proxy.0.fast_path.entries.len(), 2);
 
     let url = lab.client_request(&paths[1], HeaderMap::new()).key;
     let key = classify_url(&url).expected_content().cache_lookup_key(&url);
     assert!(lab.proxy.0.store.remove(key).await.unwrap());
-    lab.proxy.drop_unusable_fast_path_entries();
+    lab.proxy.fast_path().drop_unusable();
 
     let remaining: Vec<_> =
-        lab.proxy.0.fast_path_entries.iter().map(|(_, entry)| entry.url.path().to_owned()).collect();
+        lab.proxy.0.fast_path.entries.iter().map(|(_, entry)| entry.url.path().to_owned()).collect();
     assert_eq!(remaining, paths[..1]);
 }

@@ -321,8 +321,8 @@ impl ClientConnectionState {
         }
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())?;
         let now = self.service.clock.now();
-        let hit = self.service.proxy.fast_path_hit(line, self.connection.for_request(request.headers()), now)?;
-        self.service.proxy.record_hit_statistics(&hit, now);
+        let hit = self.service.proxy.fast_path().find_hit(line, self.connection.for_request(request.headers()), now)?;
+        self.service.proxy.fast_path().record_hit_statistics(&hit, now);
         let mut recorder =
             ResponseRecorder::start(self, now, request.method(), |name| request.headers().get(name).cloned());
         recorder.record_fast_path_hit(&hit);

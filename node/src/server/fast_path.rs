@@ -201,8 +201,8 @@ impl<'a> FastPathConnection<'a> {
         let service = &self.client.service;
         let now = service.clock.now();
         let client = self.client.connection.for_user_agent(find_header(request.headers, USER_AGENT.as_str()));
-        let Some(hit) = service.proxy.fast_path_hit(request.line, client, now) else {
-            self.confirming = service.proxy.confirm_metadata_for_fast_path(request.line, client, now);
+        let Some(hit) = service.proxy.fast_path().find_hit(request.line, client, now) else {
+            self.confirming = service.proxy.fast_path().confirm_metadata(request.line, client, now);
             return match self.confirming {
                 Some(_) => FastPathRequestOutcome::NeedsConfirmation,
                 None => FastPathRequestOutcome::NeedsHyper,
@@ -216,7 +216,7 @@ impl<'a> FastPathConnection<'a> {
         let Some(location) = blob.locate_verified_bytes(&(0..len), now) else {
             return FastPathRequestOutcome::NeedsHyper;
         };
-        service.proxy.record_hit_statistics(&hit, now);
+        service.proxy.fast_path().record_hit_statistics(&hit, now);
         self.client.mark_request_received();
         self.timeout.idle_since = now;
         let mut recorder = ResponseRecorder::start(self.client, now, &Method::GET, |name| request.header(&name));

@@ -173,7 +173,7 @@ impl RequestPipeline {
         let service = &self.client.service;
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers());
         let client = self.client.connection.for_request(request.headers());
-        line.is_none_or(|line| service.proxy.fast_path_hit(line, client, service.clock.now()).is_none())
+        line.is_none_or(|line| service.proxy.fast_path().find_hit(line, client, service.clock.now()).is_none())
             && is_anonymous_repository_get(request)
     }
 

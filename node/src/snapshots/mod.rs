@@ -30,7 +30,6 @@ use fetcher::MetadataFetcher;
 use indexes::IndexLoader;
 use package_signatures::SubstituteSignatures;
 use rechecks::DamageRechecks;
-use refreshes::ClientRefreshes;
 use signatures::SignatureFinder;
 use switch::MetadataSwitch;
 use verification::SignatureVerifier;
@@ -39,7 +38,7 @@ use withdrawal::WithdrawalCheck;
 pub(crate) use checksums::ChecksumMismatchDecision;
 pub use clients::ClientConnection;
 pub use indexes::imported_package_url;
-pub(crate) use refreshes::{ServedMetadata, WaitingRequest};
+pub(crate) use refreshes::{ClientRefreshes, ServedMetadata, WaitingRequest};
 pub(crate) use signatures::SignatureOutcome;
 
 /// The components that other modules use. Each owns its state, and uses only components that are created before it.
