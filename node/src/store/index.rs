@@ -3,6 +3,7 @@
 
 mod database;
 mod entry_bytes;
+mod migration;
 mod overlay;
 mod pending;
 mod shares;
@@ -124,6 +125,7 @@ impl Index {
     }
 
     fn with_saved_totals(self) -> Self {
+        self.migrate_totals();
         self.read_usage_by_category();
         self.load_entry_bytes();
         self

@@ -5,9 +5,8 @@ use std::sync::atomic::Ordering;
 
 use redb::{ReadableTable, Table};
 
-use super::database::{ENTRIES_TABLE, TOTALS_TABLE};
-use super::{Index, parse_entry};
-use crate::content::KeyHash;
+use super::database::TOTALS_TABLE;
+use super::{Index, migration};
 
 /// The database key of the total. It must never change.
 const TOTAL_KEY: &str = "entry bytes";
@@ -18,15 +17,11 @@ impl Index {
         self.entry_bytes.load(Ordering::Relaxed)
     }
 
-    /// Loads the total from the index file. An index from an earlier version of imirror has no total, so its entries
-    /// are added up.
+    /// Loads the total from the index file.
     pub(super) fn load_entry_bytes(&self) {
         let total = self.with_read_transaction(|read| match read.open_table(TOTALS_TABLE)?.get(TOTAL_KEY)? {
             Some(total) => Ok(total.value()),
-            None => read.open_table(ENTRIES_TABLE)?.iter()?.try_fold(0, |total, item| {
-                let (key, entry) = item?;
-                Ok(total + parse_entry(&KeyHash(*key.value()), entry.value()).map_or(0, |it| it.entry_disk_usage()))
-            }),
+            None => migration::sum_entry_bytes(read),
         });
         self.entry_bytes.store(total.unwrap_or(0), Ordering::Relaxed);
     }

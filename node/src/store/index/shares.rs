@@ -2,21 +2,15 @@
 //! digest. The index stores a total for each type except distributions, and all remaining bytes count as distributions.
 //! An index from an earlier version of imirror, which has no such totals, therefore remains valid.
 
-use std::collections::HashMap;
-
 use imirror_common::by_digest::DigestRequest;
-use redb::{Database, ReadableTable, Table};
+use redb::{ReadableTable, Table};
 
-use super::database::{ENTRIES_TABLE, TOTALS_TABLE};
-use super::{Index, parse_entry};
-use crate::content::{Algorithm, KeyHash, Url};
+use super::database::TOTALS_TABLE;
+use super::{Index, migration};
+use crate::content::{Algorithm, Url};
 use crate::family::{Family, classify_url};
 
-const BY_DIGEST_TOTAL_KEY: &str = "bytes by digest";
-
-/// This key is in the table of totals once the total of [`DiskUsageCategory::ByDigest`] excludes distribution packages,
-/// which earlier versions included.
-const PACKAGES_EXCLUDED_KEY: &str = "by digest excludes packages";
+pub(super) const BY_DIGEST_TOTAL_KEY: &str = "bytes by digest";
 
 /// The kind of content under which an object's disk usage is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,25 +66,6 @@ fn is_distribution_package_by_digest(cache_url: &str) -> bool {
     })
 }
 
-/// Counts the bytes of [`DiskUsageCategory::ByDigest`] again from the entries.
-fn recount_bytes_by_digest(db: &Database) -> Result<(), redb::Error> {
-    let mut write = db.begin_write()?;
-    write.set_quick_repair(true);
-    let mut sizes = HashMap::new();
-    for row in write.open_table(ENTRIES_TABLE)?.iter()? {
-        let (key, entry) = row?;
-        let entry = parse_entry(&KeyHash(*key.value()), entry.value())?;
-        if DiskUsageCategory::from_url(&entry.url) == DiskUsageCategory::ByDigest {
-            sizes.insert(entry.object, entry.size);
-        }
-    }
-    let mut totals = write.open_table(TOTALS_TABLE)?;
-    totals.insert(BY_DIGEST_TOTAL_KEY, sizes.values().sum::<u64>())?;
-    totals.insert(PACKAGES_EXCLUDED_KEY, 1)?;
-    drop(totals);
-    Ok(write.commit()?)
-}
-
 /// The number of bytes that a batch of index changes adds to or removes from each disk usage category.
 #[derive(Default)]
 pub(super) struct UsageDeltasByCategory([i64; CATEGORIES_WITH_STORED_TOTALS.len()]);
@@ -106,9 +81,7 @@ impl UsageDeltasByCategory {
     /// Adds these byte counts to the per-category totals in the index, and returns the new totals.
     pub(super) fn write(&self, totals: &mut Table<'_, &str, u64>) -> Result<CategoryTotals, redb::Error> {
         let mut sums = read_bytes_per_category(totals)?;
-        if !needs_recount(totals)? {
-            totals.insert(PACKAGES_EXCLUDED_KEY, 1)?;
-        }
+        migration::mark_if_current(totals)?;
         for (((_, name), change), sum) in CATEGORIES_WITH_STORED_TOTALS.iter().zip(self.0).zip(&mut sums) {
             *sum = sum.saturating_add_signed(change);
             totals.insert(name, *sum)?;
@@ -128,21 +101,9 @@ fn read_bytes_per_category(totals: &impl ReadableTable<&'static str, u64>) -> Re
     Ok(sums)
 }
 
-fn needs_recount(totals: &impl ReadableTable<&'static str, u64>) -> Result<bool, redb::Error> {
-    let has_bytes = totals.get(BY_DIGEST_TOTAL_KEY)?.is_some_and(|bytes| bytes.value() > 0);
-    Ok(has_bytes && totals.get(PACKAGES_EXCLUDED_KEY)?.is_none())
-}
-
 impl Index {
     /// Loads the disk usage of each content category from the index file.
     pub(super) fn read_usage_by_category(&self) {
-        let is_outdated = self.with_read_transaction(|read| needs_recount(&read.open_table(TOTALS_TABLE)?));
-        if is_outdated == Ok(true) && rustix::fs::access(&self.path, rustix::fs::Access::WRITE_OK).is_ok() {
-            let _guard = self.lock_commits();
-            if self.with_db(recount_bytes_by_digest, || ()).is_err() {
-                self.reopen_after_failure();
-            }
-        }
         if let Ok(sums) = self.with_read_transaction(|read| read_bytes_per_category(&read.open_table(TOTALS_TABLE)?)) {
             *self.category_totals.lock() = sums;
         }
