@@ -20,7 +20,7 @@ pub enum UplinkState {
     /// Nothing points to an outage of the uplink.
     Up,
     Down,
-    /// The node knows only one host behind its uplink. If that host is unreachable, either the host or the uplink is down.
+    /// The node knows only one host. If that host is unreachable, either the host or the uplink is down.
     Unknown,
 }
 

@@ -253,20 +253,6 @@ fn stale_metadata_of_the_only_host_is_served_while_the_parent_proxy_cannot_reach
 }
 
 #[test]
-fn stale_metadata_of_the_only_host_is_served_although_an_internal_mirror_works() {
-    let [proxy, internal] = [(); 2].map(|()| Origin::start());
-    let url = format!("http://192.0.2.1{DATABASE_PATH}");
-    let node = Node::start(&["127.0.0.1"], &format!("proxy = 'http://{}'\nno_proxy = ['127.0.0.1']", proxy.address()));
-    proxy.put(&url, Page::new(b"database".into()));
-    assert_eq!(node.get(&url).status, 200);
-    node.wait_for_objects(1);
-    publish_deb_repository(&internal, 1, &[("tool", b"build")]);
-    fetch_metadata(&node, &internal);
-    proxy.put(&url, Page::new(Vec::new()).with_status(503));
-    assert_eq!(node.get(&url).body, b"database");
-}
-
-#[test]
 fn named_repository_serves_stale_metadata_although_another_host_works() {
     let [dead, other] = [(); 2].map(|()| Origin::start());
     let node = start_node_with_unreachable_mirror(&dead, &format!("[repos.lab]\nupstreams = ['{}']", dead.url("")));

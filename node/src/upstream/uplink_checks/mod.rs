@@ -188,8 +188,7 @@ impl UplinkChecks {
         if unreachable_servers > 1 || self.lacks_route_to(failed, deadline).await {
             UplinkState::Down
         } else {
-            // All other servers are on the site's own network.
-            UplinkState::Unknown
+            UplinkState::Up
         }
     }
 
