@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use http::header::CONTENT_ENCODING;
 use http::{HeaderMap, Method, StatusCode};
+use percent_encoding::percent_decode_str;
 
 use super::{AccessRules, Admitted, Route, is_private_address, normalise};
 use crate::config::ClientNetwork;
@@ -29,6 +30,9 @@ const PATH_PATTERNS: &str = "/v2/ /-/health */repo/config */repo/summary */repo/
                              */delta-indexes/*.index */deltas/*/superblock */@v/*.zip */@v/*.mod */@v/*.info \
                              */linux-*/*-*.tar.bz2 */noarch/*-*.tar.bz2 */packages/*-*.tar.gz */simple/*/*-*.tar.gz \
                              */+f/*-*.tar.gz */@v/list */dist-upgrader-all/* */api/gpg/key/public";
+
+/// The same for paths that lead to a script. `.pl` and `.py` are missing, because mirrors name directories after hosts.
+const SCRIPT_PATTERNS: &str = "*/cgi-bin/* *.cgi/* *.fcgi/* *.php/* *.asp/* *.aspx/* *.ashx/* *.jsp/*";
 
 /// The query parameters of mirror lists and registries. With any other, a web application could select a page.
 const QUERY_PARAMETERS: &str = "repo arch release infra content protocol country countme cookies ns n last";
@@ -176,6 +180,9 @@ fn is_repository_file(url: &Url) -> bool {
     if name.contains("%2f") || name.contains("%5c") || name.contains(['\\', ';']) {
         return false;
     }
+    if continues_after_script(url) {
+        return false;
+    }
     if may_leave_its_directory(url) {
         // Metadata can list packages outside its repository's directory.
         let is_of_distribution = matches!(classified.family, Some(Family::Rpm | Family::Deb | Family::Arch));
@@ -193,6 +200,12 @@ fn is_repository_file(url: &Url) -> bool {
         || is_python_project_page(url)
         || matches(NAME_PATTERNS, &name)
         || matches(PATH_PATTERNS, url.path())
+}
+
+/// Returns whether a directory in `url` is really a script. A web server runs it whatever the rest of the path is.
+fn continues_after_script(url: &Url) -> bool {
+    let path = percent_decode_str(url.path()).decode_utf8_lossy().to_ascii_lowercase();
+    SCRIPT_PATTERNS.split(' ').any(|pattern| matches_wildcard_pattern(pattern, &path))
 }
 
 /// The node sends a field of the response to the registry, which any client can run. Other URLs must not qualify.
