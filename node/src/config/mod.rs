@@ -146,7 +146,7 @@ section! {
         Site connect_ports: Vec<u16> = [443, 8443], ConfigKeyReader::parse_ports;
         /// Allow CONNECT tunnels only to these hosts, for example ["apt.example.org", "*.example.net"]. An empty list
         /// allows every host, or none if repositories_only is set. If the parent proxy has a login, only these hosts get
-        /// tunnels and requests for other content than repository files. The same holds in front of a central proxy.
+        /// tunnels and requests for other content than repository files. The same holds in a site with a central proxy.
         Site connect_hosts: Vec<String> = [], ConfigKeyReader::parse_host_patterns;
         /// Serve only the files of package repositories. Web pages and uploads are refused, and so are tunnels to hosts
         /// that are not in connect_hosts.

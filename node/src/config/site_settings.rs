@@ -27,6 +27,9 @@ pub struct SiteSettings {
     /// Always true. A node of 0.15.0 would otherwise keep its copy of `upstream.no_proxy`.
     #[serde(default)]
     supports_no_proxy: bool,
+    /// Whether the server is in front of a central proxy.
+    #[serde(default)]
+    pub has_central_proxy: bool,
     /// The site-wide keys that are set on this machine, where a copy would not change them.
     #[serde(skip)]
     pub local: BTreeSet<String>,
@@ -46,6 +49,7 @@ impl SiteSettings {
         let defaults = RawSettings::defaults().settings;
         let mut site =
             Self { name: config.name.clone(), own: config.own_settings(), supports_no_proxy: true, ..Self::default() };
+        site.has_central_proxy = config.central_proxy.address.is_some();
         for (key, setting) in raw.settings.iter().filter(|(key, _)| is_site_wide(key)) {
             site.local.extend(setting.origin.is_administrator().then(|| key.clone()));
             let depends_on_machine = match (key.as_str(), &setting.value) {

@@ -20,6 +20,9 @@ use crate::rules::access::MissingRestriction;
 
 const FILE_NAME: &str = "missing-restrictions";
 
+/// A server that lacks this key still serves repositories, but nothing to which the central proxy's rules could apply.
+const CENTRAL_PROXY_KEY: &str = "central_proxy.address";
+
 /// How long a starting server keeps its clients waiting for the settings of another server, which may be down.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -86,7 +89,8 @@ impl RestrictionWatcher {
             self.queried_at.insert(node, Instant::now());
             let address = servers.iter().find(|server| server.node == node).and_then(|server| server.address);
             let server = address.map_or_else(|| "ADDRESS".into(), |address| address.to_string());
-            let keys = self.components.site_settings.missing_restrictions(&settings);
+            let mut keys = self.components.site_settings.missing_restrictions(&settings);
+            keys.extend(settings.has_central_proxy.then(|| CENTRAL_PROXY_KEY.into()));
             missing.retain(|it| it.node != node);
             missing.extend(keys.into_iter().map(|key| MissingKey { key, node, server: server.clone() }));
         }
@@ -112,7 +116,9 @@ impl RestrictionWatcher {
         let routes = &self.components.upstream.routes;
         let previous = routes.refusal_of_all_clients();
         // The administrator may have set a saved key before this start.
-        let first = self.missing.iter().find(|it| self.components.site_settings.has_default(&it.key)).cloned();
+        let mut missing = self.missing.iter().filter(|it| self.components.site_settings.has_default(&it.key));
+        routes.set_site_has_central_proxy(missing.clone().any(|it| it.key == CENTRAL_PROXY_KEY));
+        let first = missing.find(|it| it.key != CENTRAL_PROXY_KEY).cloned();
         routes.set_missing_restriction(first.map(|MissingKey { key, server, .. }| MissingRestriction { key, server }));
         if let Some(reason) = routes.refusal_of_all_clients().filter(|reason| Some(reason) != previous.as_ref()) {
             tracing::warn!("{reason}.");

@@ -7,6 +7,7 @@ mod internal;
 mod sandbox;
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::{HeaderMap, Method};
 use serde::{Deserialize, Serialize};
@@ -175,6 +176,8 @@ pub struct AccessRules {
     allowed_destinations: Vec<AllowedDestination>,
     unsupported_proxy_variable: Option<&'static str>,
     has_central_proxy: bool,
+    /// Whether another server is in front of a central proxy. This is the only rule that changes while the node runs.
+    site_has_central_proxy: AtomicBool,
 }
 
 impl AccessRules {
@@ -193,6 +196,7 @@ impl AccessRules {
             allowed_destinations: config.upstream.allow.clone(),
             unsupported_proxy_variable: config.unsupported_proxy_variable,
             has_central_proxy: config.central_proxy.address.is_some(),
+            site_has_central_proxy: AtomicBool::default(),
         }
     }
 
@@ -214,6 +218,7 @@ impl AccessRules {
             repository_urls: Vec::new(),
             unsupported_proxy_variable: None,
             has_central_proxy: false,
+            site_has_central_proxy: AtomicBool::default(),
             allowed_destinations: ["0.0.0.0/0", "::/0"]
                 .into_iter()
                 .filter_map(units::parse_upstream_allow_entry)
@@ -317,13 +322,18 @@ impl AccessRules {
         is_administrators_choice || is_download || matches_any(&self.clients.connect_hosts, host)
     }
 
+    pub fn set_site_has_central_proxy(&self, has_one: bool) {
+        self.site_has_central_proxy.store(has_one, Ordering::Relaxed);
+    }
+
     fn check_bypass_of_central_proxy(&self, request: &AccessRequest, host: &str) -> Result<(), String> {
-        if !self.has_central_proxy || self.is_exempt_from_proxy_rules(request, host) {
+        let has_central_proxy = self.has_central_proxy || self.site_has_central_proxy.load(Ordering::Relaxed);
+        if !has_central_proxy || self.is_exempt_from_proxy_rules(request, host) {
             return Ok(());
         }
         Err(format!(
-            "in front of a central proxy, the node's own port is only for downloads from repositories (use the port in \
-             `[central_proxy] listen`, or the administrator can add \"{host}\" to `[clients] connect_hosts`)"
+            "in a site with a central proxy, a node's own port is only for downloads from repositories (use that proxy, \
+             or the administrator can add \"{host}\" to `[clients] connect_hosts`)"
         ))
     }
 

@@ -75,6 +75,10 @@ impl Routes {
         Self { config, access_rules, listen_address, resolver, detour_site, blocked, refusals, missing_restriction }
     }
 
+    pub fn set_site_has_central_proxy(&self, has_one: bool) {
+        self.access_rules.set_site_has_central_proxy(has_one);
+    }
+
     pub(super) fn access_rules(&self) -> &AccessRules {
         &self.access_rules
     }

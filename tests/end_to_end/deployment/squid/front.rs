@@ -9,6 +9,7 @@ use std::time::Duration;
 use imirror_tests::http::{Connection, Response, connect_from};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::site::start_site_at_addresses;
 use imirror_tests::squid::{Squid, generated_squid_config};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use rustix::net::{AddressFamily, SocketType};
@@ -575,4 +576,17 @@ fn own_port_serves_only_repository_content_and_the_hosts_that_the_administrator_
 
     let node = start("'127.0.0.1'");
     assert_body(&node.get(&origin.url("/news")), b"news");
+}
+
+#[test]
+fn server_without_a_central_proxy_is_no_way_around_that_of_its_site() {
+    let origin = Origin::start();
+    let central = FakeCentralProxy::new();
+    let body = publish_numbered_package(&origin, 1);
+    origin.put("/news", Page::new(b"news".to_vec()));
+    let front = format!("[central_proxy]\nlisten = '{}'\naddress = '{}'", reserve_loopback_port(), central.address());
+    let settings = |index| if index == 0 { front.clone() } else { String::new() };
+    let site = start_site_at_addresses(&[(); 2].map(|()| reserve_loopback_port()), &[origin.address()], settings);
+    site[1].wait_for(|| site[1].get(&origin.url("/news")).status == 403);
+    assert_body(&site[1].get(&origin.url(&numbered_package_path(1))), &body);
 }
