@@ -85,7 +85,7 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
     publish_file(&origin, IN_RELEASE_PATH, 4, signed(4, &key));
     assert_eq!(get(&node, &origin, IN_RELEASE_PATH).body, published_body(&origin, IN_RELEASE_PATH));
     origin.set_down(true);
-    assert_eq!(get(&node, &origin, IN_RELEASE_PATH).status, 200);
+    assert_eq!(get_by_name(&node, IN_RELEASE_PATH).status, 200);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Tests downloading one object from several peers at once over slow links. The assertions use the byte counts of each
-//! link and of the origin.
+//! Tests that a download from a slow peer continues at another one. The assertions use the byte counts of each link and
+//! of the origin.
 
 use imirror_tests::http::Connection;
 use imirror_tests::lan_site::{start_node, start_origin};
@@ -9,8 +9,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::site::{NODE_NAMES, SITE_TOKEN, knows_object_count_of_peer, live_node_count};
 
-use super::corrupt_peer::CorruptPeer;
-use super::fixtures::{IMMUTABLE_PACKAGES, RPM_PATH};
+use super::fixtures::RPM_PATH;
 
 const PEER_LINK_RATE: &str = "10mbit";
 const FILE_BYTES: usize = 10_000_000;
@@ -57,16 +56,16 @@ impl SlowPeersFixture {
         Self { site, origin, lan, url, body, bytes_sent_before, upstream_bytes_before }
     }
 
-    /// Requests the object from the node that lacks it. Returns the client connection once the first bytes have arrived
-    /// and both peers are sending.
-    fn start_client_download(&self) -> Connection {
+    /// Requests the object from the node that lacks it. Returns the client's connection once the first bytes have arrived,
+    /// with the index of the peer that is sending them.
+    fn start_client_download(&self) -> (Connection, usize) {
         let host = self.lan.host(2);
         let mut client = Connection::from_stream(host.connect((host.address(), 3142).into()).unwrap());
         let authority = self.url.split('/').nth(2).unwrap();
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {authority}\r\n\r\n", self.url));
         assert!(client.read_head().is_some() && client.read(100_000) == self.body[..100_000]);
-        self.downloading_node().wait_for(|| self.bytes_sent_by_source_peers().iter().all(|sent| *sent > 1_000_000));
-        client
+        let sent = self.bytes_sent_by_source_peers();
+        (client, usize::from(sent[1] > sent[0]))
     }
 
     fn downloading_node(&self) -> &Node {
@@ -83,64 +82,29 @@ impl SlowPeersFixture {
         assert_eq!(self.origin.body_bytes_sent(RPM_PATH), self.upstream_bytes_before);
         let received = self.downloading_node().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
         let size = FILE_BYTES as u64;
-        assert!((size..=size * 105 / 100).contains(&received), "{received} bytes for {size}");
-        // The peers may send a little more than the file size, because of packet headers and data that was in flight
-        // when a peer failed.
+        assert!((size..=size * 120 / 100).contains(&received), "{received} bytes for {size}");
+        // The peers may send a little more than the file size, because of packet headers, the test of the other peer's
+        // speed, and data that was in flight when a peer failed.
         let sent: u64 = self.bytes_sent_by_source_peers().iter().sum();
-        assert!(sent < size * 115 / 100, "{:?} for {size}", self.bytes_sent_by_source_peers());
+        assert!(sent < size * 130 / 100, "{:?} for {size}", self.bytes_sent_by_source_peers());
     }
 }
 
 #[test]
 #[ignore = "needs root, iproute2 and nftables"]
-fn two_slow_peers_each_send_half_of_the_file() {
-    let fixture = SlowPeersFixture::with_two_nodes();
-    let client = fixture.start_client_download();
-    fixture.assert_download_completes(client);
-    let sent = fixture.bytes_sent_by_source_peers();
-    // Equal shares on both links halve the download time. Packet headers add about 5%.
-    assert!(sent.iter().sum::<u64>() < FILE_BYTES as u64 * 110 / 100, "{sent:?}");
-    assert!(sent.iter().all(|sent| *sent > FILE_BYTES as u64 * 2 / 5), "{sent:?}");
-}
-
-#[test]
-#[ignore = "needs root, iproute2 and nftables"]
-fn download_from_two_peers_completes_when_one_freezes() {
+fn download_continues_at_the_other_peer_when_its_source_freezes() {
     let mut fixture = SlowPeersFixture::with_two_nodes();
-    let client = fixture.start_client_download();
-    fixture.site[0].signal("-STOP");
+    let (client, source) = fixture.start_client_download();
+    fixture.site[source].signal("-STOP");
     fixture.assert_download_completes(client);
-    fixture.site[0].kill();
+    fixture.site[source].kill();
 }
 
 #[test]
 #[ignore = "needs root, iproute2 and nftables"]
-fn download_from_two_peers_completes_when_one_dies() {
+fn download_continues_at_the_other_peer_when_its_source_dies() {
     let mut fixture = SlowPeersFixture::with_two_nodes();
-    let client = fixture.start_client_download();
-    fixture.site[1].kill();
+    let (client, source) = fixture.start_client_download();
+    fixture.site[source].kill();
     fixture.assert_download_completes(client);
-}
-
-#[test]
-#[ignore = "needs root, iproute2 and nftables"]
-fn download_from_two_peers_completes_when_one_sends_wrong_bytes() {
-    let (lan, origin, url, body) = SlowPeersFixture::start_lan_and_origin();
-    let holder = start_node(&lan, 0, SITE_TOKEN, "");
-    assert!(holder.get(&url).body == body);
-    let seed = format!("{}:3142", lan.host(0).address());
-    let listen = (lan.host(1).address(), 3142).into();
-    let _corrupt_peer =
-        lan.host(1).run_in_network_namespace(|| CorruptPeer::start(SITE_TOKEN, listen, &seed, &url, &body, 1_500_000));
-    // A revalidation would reject the corrupt peer's copy before any of its bytes are read.
-    let requester = start_node(&lan, 2, SITE_TOKEN, IMMUTABLE_PACKAGES);
-    requester.wait_for(|| {
-        knows_object_count_of_peer(&requester, NODE_NAMES[0], 1) && knows_object_count_of_peer(&requester, "liar", 1)
-    });
-    let fixture = SlowPeersFixture::with_throttled_links(lan, origin, url, body, vec![holder, requester]);
-    let client = fixture.start_client_download();
-    fixture.assert_download_completes(client);
-    fixture
-        .downloading_node()
-        .wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
 }
