@@ -162,24 +162,8 @@ add_servers() {
   servers=''
 }
 
-# Reads $database_directory, $original_settings. Sets $sync_directory, which holds the databases.
-find_sync_directory() {
-  sync_directory=${original_settings#*"${newline}DBPath = "}
-  sync_directory=${database_directory:-${sync_directory%%"$newline"*}}/sync
-}
-
-# Succeeds if the command would downgrade packages to match an unchecked old copy from an earlier command.
-# Reads $flags and the variables of `read_settings`. Sets those of `read_settings` and `find_sync_directory`.
-downgrades_to_unchecked_copy() {
-  case $flags in *y*) return 1 ;; *u*u*) ;; *) return 1 ;; esac
-  read_settings && find_sync_directory || return
-  stat -L -c %Y "$sync_directory"/*.db | grep -qx $UNCHECKED_COPY_TIME
-} 2>/dev/null
-
-missing_databases=' '
 # Finds the time of this machine's own database, which pacman takes from the mirror's `Last-Modified`.
-# Reads $flags, $has_targets, $database_directory, $original_settings, $section. Sets $kept_since, $sync_directory and
-# $missing_databases, which includes those that are unchecked old copies.
+# Reads $flags, $has_targets, $database_directory, $original_settings, $section. Sets $kept_since.
 limit_old_copies() {
   case $flags in *y*) ;; *) return 0 ;; esac
   kept_since=$NO_OLD_COPY
@@ -191,12 +175,15 @@ limit_old_copies() {
     *) [ -z "$database_directory" ] || return 0 ;;
   esac
 
-  find_sync_directory
-  own_database=$sync_directory/$section
-  case $flags in *F*) own_database=$own_database.files ;; *) own_database=$own_database.db ;; esac
-  kept_since=''
-  [ ! -e "$own_database" ] || kept_since=$(exec stat -L -c %Y "$own_database") || kept_since=$NO_OLD_COPY
-  case $kept_since in '' | "$UNCHECKED_COPY_TIME") missing_databases="$missing_databases${own_database##*/} " ;; esac
+  databases=${original_settings#*"${newline}DBPath = "}
+  databases=${database_directory:-${databases%%"$newline"*}}
+  case $flags in *F*) own_database=$databases/sync/$section.files ;; *) own_database=$databases/sync/$section.db ;; esac
+  if [ -e "$own_database" ]; then
+    kept_since=$(exec stat -L -c %Y "$own_database") || kept_since=$NO_OLD_COPY
+  # Without a database to compare, a copy can be older than the installed packages, and `-S PACKAGE` would downgrade.
+  elif [ -z "$(find "$databases/local" -mindepth 1 -maxdepth 1 -type d -print -quit 2>/dev/null)" ]; then
+    kept_since=''
+  fi
 }
 
 port_spellings=' ' next_zeros='' names_run=''
@@ -253,7 +240,7 @@ needs_early_signature() { # SIGLEVEL
 }
 
 # Runs pacman with the generated configuration. `--config` is dropped, because that file has already been read.
-# Reads $settings and the variables of `parse_arguments` and `limit_old_copies`.
+# Reads $settings and the variables of `parse_arguments`.
 exec_with_settings() { # ARGUMENT…
   previous=''
   for word; do
@@ -274,7 +261,6 @@ exec_with_settings() { # ARGUMENT…
   for url in $(print_old_copies "$run_id"); do
     url=${url##*/}
     print_stale_warning "repository ${url%.*}" >&2
-    case $missing_databases in *" $url "*) touch -c -d @$UNCHECKED_COPY_TIME "$sync_directory/$url" ;; esac
   done
   exit "$status"
 }
@@ -360,11 +346,6 @@ case $1 in
 esac
 parse_arguments "$@"
 if may_download; then
-  if downgrades_to_unchecked_copy; then
-    echo 'imirror: A database is an old copy that could downgrade packages, so pacman refreshes first.' >&2
-    flags=${flags}y
-    set -- --refresh "$@"
-  fi
   unset_node_proxy
   if [ -d /dev/fd ] && generate_settings; then exec_with_settings "$@"; fi
 fi

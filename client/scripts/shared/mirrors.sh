@@ -15,7 +15,7 @@ run_id=''
 # whether updates exist, to those that downgrade to whatever the metadata lists, and to services, which show no warning.
 kept_since='' NO_OLD_COPY=9999999999999
 # An old copy is unchecked if the machine had no metadata of its own to compare it with. It can be older than the
-# installed packages, so no later command may downgrade to it. The hooks for pacman and apk give it this modification
+# installed packages, so no later command may downgrade to it. apk's hook gives it this modification
 # time, which also makes the next refresh replace it.
 UNCHECKED_COPY_TIME=1
 

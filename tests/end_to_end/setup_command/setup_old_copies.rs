@@ -124,7 +124,6 @@ fn later_command_does_not_downgrade_to_an_old_copy_that_replaced_no_metadata() {
     lab.client.sh("zypper modifyrepo --no-refresh lab");
     for ((refresh, path), metadata, downgrade) in [
         (REFRESH_COMMANDS[2], "/var/cache/zypp/raw/lab", "zypper --non-interactive --no-gpg-checks dup"),
-        (REFRESH_COMMANDS[3], "/var/lib/pacman/sync/lab.db", "pacman -Suu --noconfirm"),
         (REFRESH_COMMANDS[4], "/var/cache/apk/APKINDEX.*", "(apk upgrade --available; ls /var/cache/apk/APKINDEX.*)"),
     ] {
         let page = lab.origin.page(path);
@@ -159,4 +158,16 @@ fn packagekit_gets_no_old_copy_from_the_hooks_inside_apt_and_dnf() {
         assert_gets_old_copy(&lab, command);
         assert_fails_without_old_copy(&lab, as_packagekit);
     }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn pacman_without_a_database_gets_an_old_copy_only_if_nothing_is_installed() {
+    let lab = HooksFixture::new("dash");
+    let (refresh, path) = REFRESH_COMMANDS[3];
+    refresh_and_break_mirror(&lab, refresh, path);
+    lab.client.sh("rm -rf /var/lib/pacman/sync/lab.db /var/lib/pacman/local/*/");
+    assert_gets_old_copy(&lab, refresh);
+    lab.client.sh("cd /var/lib/pacman; rm sync/lab.db; mkdir local/a-1-1");
+    assert_fails_without_old_copy(&lab, refresh);
 }
