@@ -15,8 +15,8 @@ my $BRIEF_FAILURE_MAX = 7;
 # When the attempt for each URL of top-level metadata began, and how often each URL has had a transient error.
 my (%attempt_times, %failure_counts);
 
-# The time of the first transient error since this host's last download.
-my $first_failure_time;
+# When this host's present series of transient errors began, and when the last of their retries is due.
+my ($first_failure_time, $last_retry_time);
 
 my $apt_version;
 
@@ -80,9 +80,15 @@ sub seconds_until_retry {
   return if $count > retries_max();
 
   my $now = uptime();
-  my $seconds = ($first_failure_time //= $now) - $now;
-  $seconds += delay_of_retry($_) for 1 .. $count;
-  return $seconds < delay_of_retry($count) ? $seconds : delay_of_retry($count);
+  my $earlier_delays = 0;
+  $earlier_delays += delay_of_retry($_) for 1 .. $count - 1;
+  # An error long after the last retry begins a new series.
+  $first_failure_time = $now - $earlier_delays if !defined $first_failure_time || $now > $last_retry_time + 1;
+  my $seconds = $first_failure_time + $earlier_delays + delay_of_retry($count) - $now;
+  $seconds = delay_of_retry($count) if $seconds > delay_of_retry($count);
+  my $due = $now + ($seconds > 0 ? $seconds : 0);
+  $last_retry_time = $due if $due > ($last_retry_time // 0);
+  return $seconds;
 }
 
 # Returns whether an error is withheld from apt: until its retry is due, or because an old copy can take its place.
