@@ -28,8 +28,9 @@ list_repositories() {
 
   case $listing in *'<message type="error">'*) return 1 ;; esac
   [ -n "$refreshes_services" ] || has_unrefreshed_service || return 0
-  query_zypper '' refresh-services ${is_forced:+--force} >/dev/null &&
-    listing=$(query_zypper '' services --with-repos --uri)
+  listing=$(query_zypper '' refresh-services ${is_forced:+--force}) || return
+  case $listing in *'<message type="error">'*) return 1 ;; esac
+  listing=$(query_zypper '' services --with-repos --uri)
 }
 
 # Succeeds if zypper has listed a service without its automatic refresh.
