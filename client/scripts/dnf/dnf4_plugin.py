@@ -40,7 +40,7 @@ def list_plugin_code(conf: Any) -> 'list[str]':
     """Returns dnf's plugin directories, and the files of the other loaded modules in which a plugin can add headers."""
     modules = [module for name, module in list(sys.modules.items()) if name.split('.')[0] not in ('dnf', 'libdnf')]
     files = [str(getattr(module, '__file__', '')) for module in modules]
-    return [*conf.pluginpath, *(file for file in files if '-packages/' in file and file.endswith('.py'))]
+    return [*conf.pluginpath, *(file for file in files if file.endswith('.py'))]
 
 
 class Imirror(dnf.Plugin):
