@@ -35,6 +35,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct MissingKey {
     key: String,
+    site: String,
     node: NodeId,
     /// The other server's `HOST:PORT`.
     server: String,
@@ -56,7 +57,8 @@ impl Components {
             (fs::read(path).unwrap_or_default(), has_saved_peers || !discovery.seeds.is_empty())
         };
         let (saved, knows_peers) = tasks::run_blocking("load the site's restrictions", read).await.unwrap_or_default();
-        let missing = serde_json::from_slice(&saved).unwrap_or_default();
+        let mut missing: Vec<MissingKey> = serde_json::from_slice(&saved).unwrap_or_default();
+        missing.retain(|it| it.site == self.site.site_id().to_string());
         let mut watcher = RestrictionWatcher { components: self, queried_at: BTreeMap::new(), missing };
         watcher.apply();
 
@@ -92,7 +94,12 @@ impl RestrictionWatcher {
             let mut keys = self.components.site_settings.missing_restrictions(&settings);
             keys.extend(settings.has_central_proxy.then(|| CENTRAL_PROXY_KEY.into()));
             missing.retain(|it| it.node != node);
-            missing.extend(keys.into_iter().map(|key| MissingKey { key, node, server: server.clone() }));
+            missing.extend(keys.into_iter().map(|key| MissingKey {
+                key,
+                site: site.site_id().to_string(),
+                node,
+                server: server.clone(),
+            }));
         }
         missing.sort_by_key(|it| it.node);
 
