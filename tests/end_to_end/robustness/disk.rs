@@ -459,9 +459,10 @@ fn node_with_a_full_disk_passes_through_a_file_from_a_peer() {
     let body = pseudo_random_bytes(1, 5_000_000);
     publish_and_download(&origin, &holder, "/a_1.deb", &body);
     (0..2).for_each(|_| assert_complete_download(&origin, &full, "/a_1.deb", &body));
+    assert_eq!(origin.body_bytes_sent("/a_1.deb"), body.len(), "{}", full.log());
+    // The node has no complete file, so it forwards a range.
     let ranges = full.get_with_headers(&origin.url("/a_1.deb"), &["Range: bytes=3000000-3999999"]);
     assert!(ranges.status == 206 && ranges.body == body[3_000_000..4_000_000], "{}", ranges.status);
-    assert_eq!(origin.body_bytes_sent("/a_1.deb"), body.len(), "{}", full.log());
     // Metadata also comes from the peer; upstream only revalidates it.
     let path = "/dists/stable/InRelease";
     let list = pseudo_random_bytes(2, 200_000);
