@@ -121,7 +121,7 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
     }
     text += &format!("\nIf imirror is already installed on the new machine, run this on it:\n\nsudo {join}\n");
     text += &format!(
-        "\nTo add a workstation, run this on it. Its token cannot admit a server:\n\nsudo {workstation_join}\n"
+        "\nTo add a workstation that has imirror, run this on it. Its token cannot admit a server:\n\nsudo {workstation_join}\n"
     );
     for (label, command) in [
         ("To set up a client, run this on it", &lines.client),
