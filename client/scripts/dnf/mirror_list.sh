@@ -21,7 +21,8 @@ map_list() {
   [ -z "$list_text" ] && server_of "$list" && node_reaches "$server" && map_list_within 30 30
 }
 
-# Succeeds if dnf has loaded its metadata, and has saved the list with it. dnf then does not download the list again.
+# Succeeds if dnf has loaded its metadata, and has saved the list with it. dnf then needs the list only if it
+# downloads a package from this repository, so the saved one replaces a list that is slow or fails.
 # Reads $stage, $cachedir, $id, $list. Sets $saved_list, which is empty if it fails.
 find_saved_list() {
   saved_list=''
@@ -40,11 +41,8 @@ map_list_within() { # CONNECT_SECONDS SECONDS
   # A final dot protects the newlines at the end of the list, which dnf saves in its cache.
   url_of_file "$list_on_node" ''
   lists=$(print_response "$2" "$file_url" | {
-    if [ -n "$saved_list" ]; then
-      text=$(cat "$saved_list" && echo .)
-    else
-      text=$(exec_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 -w . "$list")
-    fi || text=''
+    text=$(exec_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 -w . "$list") ||
+      text=$([ -n "$saved_list" ] && cat "$saved_list" && echo .) || text=''
     print_node_mirrors && printf '|%s' "$text"
   })
   node_mirrors=${lists%%|*} list_text=${lists#*|} list_text=${list_text%.}
