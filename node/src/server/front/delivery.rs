@@ -9,6 +9,7 @@ use imirror_common::redirect::{is_followed_redirect, parse_location};
 use super::head::RawMessageHeaders;
 use super::login::{copied_headers, has_connection_bound_login};
 use crate::content::Url;
+use crate::upstream::host_and_port;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DeliveryCheckResult {
@@ -39,7 +40,27 @@ pub(super) fn build_delivery_check_request(request: &RawMessageHeaders<'_>, url:
     // The access check has completed a login such as NTLM, which must not be repeated.
     let omitted: &[&str] =
         if has_connection_bound_login(request) { &["host", "proxy-authorization"] } else { &["host"] };
-    let host = format!("\r\nHost: {}\r\n", url.authority());
+    // A client would open a tunnel, and the proxy may be unable to speak TLS itself.
+    let tunnel = url.is_https().then(|| host_and_port(url));
+    let start =
+        tunnel.as_ref().map_or_else(|| format!("HEAD {} ", url.as_str()), |server| format!("CONNECT {server} "));
+    let host = format!("\r\nHost: {}\r\n", tunnel.as_deref().unwrap_or(url.authority()));
     let headers = copied_headers(request, omitted);
-    [b"HEAD ", url.as_str().as_bytes(), b" ", version, host.as_bytes(), &headers, b"\r\n"].concat().into()
+    [start.as_bytes(), version, host.as_bytes(), &headers, b"\r\n"].concat().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn https_target_is_checked_with_a_tunnel() {
+        let (request, _) = RawMessageHeaders::parse(b"GET http://example.org/a.deb HTTP/1.1\r\n\r\n").unwrap();
+        let check = |url| build_delivery_check_request(&request, &Url::parse(url).unwrap());
+        assert!(check("http://example.net/a.deb").starts_with(b"HEAD http://example.net/a.deb HTTP/1.1\r\n"));
+        assert!(
+            check("https://example.net/a.deb")
+                .starts_with(b"CONNECT example.net:443 HTTP/1.1\r\nHost: example.net:443")
+        );
+    }
 }
