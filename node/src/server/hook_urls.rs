@@ -24,6 +24,7 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::proxy::hook_target::{HookRun, HookTarget};
 use crate::proxy::{ClientRequest, ProxyResponse};
+use crate::repository::signature::MetadataSignature;
 use crate::repository::{ResolvedUrl, root};
 use crate::rules::access::Route;
 use crate::rules::packages::RequestDirectives;
@@ -154,7 +155,8 @@ impl ClientService {
         }
         Ok(match self.admit_client_request(request, file.upstream_url(), file, recorder) {
             Ok((request, _)) => {
-                let needs_new_confirmation = root::locate_top_level_metadata(&url).is_some();
+                let needs_new_confirmation = root::locate_top_level_metadata(&url).is_some()
+                    || MetadataSignature::metadata_url_for_signature(&url).is_some();
                 let request = ClientRequest { needs_new_confirmation, ..request };
                 let handling = Box::pin(self.serve_live_metadata(&request, &url, run));
                 let response = if has_timeout && classification.family == Some(Family::Arch) {

@@ -54,6 +54,15 @@ impl SignatureFinder {
         Arc::new(Self { store, telemetry, clock, planner, verifier, withdrawals, metadata, refreshes })
     }
 
+    /// Returns whether the stored metadata at `top_level` has come from another mirror than that of the client of `fetch`.
+    pub(crate) async fn has_other_supplier(&self, top_level: &Url, fetch: &FetchRequest) -> bool {
+        let Some(own) = fetch.deciding_mirror().and_then(MetadataSignature::metadata_url_for_signature) else {
+            return false;
+        };
+        let Ok(Some(metadata)) = self.store.lookup(top_level.key_hash()).await else { return false };
+        find_supplier(&metadata.head.headers, &metadata_urls(fetch)).is_some_and(|supplier| *supplier != own)
+    }
+
     /// Returns the detached signature of the stored metadata at `top_level`, unless that has been replaced during the
     /// client's refresh. The signature is revalidated with `fetch`, because upstream may publish it late, replace it or
     /// delete it. That of the fallback for outages is served from the cache.

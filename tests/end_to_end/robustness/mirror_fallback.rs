@@ -558,3 +558,21 @@ fn cached_package_is_recognised_under_a_new_mirror_after_a_restart() {
     assert_eq!(node.get(&mirrors[1].url(&package)).body, b"build");
     assert!(mirrors[1].requests(&package).iter().all(|request| request.method == "HEAD"));
 }
+
+#[test]
+fn hook_gets_its_own_mirrors_signature_after_another_hook_has_changed_the_stored_version() {
+    let mirrors = [(); 2].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"old build");
+    publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
+    let signature = format!("{RELEASE_PATH}.gpg");
+    let get = |mirror: &Origin, path: &str| node.get(&format!("/-/live/{}{path}", mirror.address())).body;
+    for mirror in &mirrors {
+        mirror.put(&signature, Page::new(mirror.address().into()));
+    }
+    for (own, other) in [(&mirrors[0], &mirrors[1]), (&mirrors[1], &mirrors[0])] {
+        assert_eq!(get(own, RELEASE_PATH), *own.page(RELEASE_PATH).body);
+        assert_eq!(get(other, RELEASE_PATH), *other.page(RELEASE_PATH).body);
+        assert_eq!(get(other, &signature), other.address().as_bytes());
+        assert_eq!(get(own, &signature), own.address().as_bytes());
+    }
+}
