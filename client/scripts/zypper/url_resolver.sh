@@ -147,7 +147,8 @@ resolve_with_node() {
     direct)
       # The mirror's `live` entry comes first and redirects, but libzypp would follow that without its proxy. If
       # that entry sends 404 or nothing, an old libzypp takes the repository for an empty directory.
-      case $has_node_failed${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:$live_urls in
+      # A mirror list gets only one URL, so its packages could not leave the node.
+      case $list$has_node_failed${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:$live_urls in
         :http://"$node"/-/live/*"${working_url#*://}"*) ;;
         *) line=$working_url && add_upstream_url && return ;;
       esac
