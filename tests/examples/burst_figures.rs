@@ -10,6 +10,7 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::thread;
@@ -28,6 +29,8 @@ const PIECE_BYTES: usize = 128 << 10;
 const PIECE_COUNT: u32 = 20;
 const CACHED_FILE_COUNT: usize = 300;
 const CACHED_FILE_BYTES: usize = 50_000;
+const HIT_INTERVAL: Duration = Duration::from_millis(50);
+const WATCHER_MODE: &str = "--time-hits";
 const RELEASE_PATH: &str = "/debian/dists/stable/InRelease";
 const INDEX_PATH: &str = "/debian/dists/stable/main/binary-amd64/Packages";
 
@@ -43,6 +46,11 @@ struct Mirror {
 }
 
 fn main() {
+    if let [_, mode, node, urls @ ..] = &Vec::from_iter(std::env::args())[..]
+        && mode == WATCHER_MODE
+    {
+        return time_hits(node, urls);
+    }
     let argument = |place, default| std::env::args().nth(place).map_or(default, |word| word.parse().expect("a number"));
     let (node_count, client_count, seconds): (usize, usize, usize) =
         (argument(1, 1), argument(2, 1000), argument(3, 0));
@@ -51,7 +59,7 @@ fn main() {
     let mirror = Mirror::start(package_count, Duration::from_secs(seconds as u64));
     let nodes = start_nodes(node_count, &mirror);
 
-    let start = Barrier::new(package_count + 1);
+    let start = Barrier::new(package_count + node_count + 1);
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let download = |package: usize| {
@@ -63,7 +71,8 @@ fn main() {
             mirror.download_and_check(stream, package).inspect_err(|error| eprintln!("p{package}: {error}")).is_ok()
         };
         let downloads: Vec<_> = (0..package_count).map(|package| scope.spawn(move || download(package))).collect();
-        let watchers: Vec<_> = nodes.iter().map(|node| scope.spawn(|| watch(node, &mirror, &is_over))).collect();
+        let watchers: Vec<_> =
+            nodes.iter().map(|node| scope.spawn(|| watch(node, &mirror, &start, &is_over))).collect();
         start.wait();
         let started_at = Instant::now();
 
@@ -100,28 +109,41 @@ fn start_nodes(count: usize, mirror: &Mirror) -> Vec<Node> {
 }
 
 /// Requests cached files from `node` until the burst is over, and describes their times and the node's resources.
-fn watch(node: &Node, mirror: &Mirror, is_over: &AtomicBool) -> String {
-    let mut waits = Vec::new();
+fn watch(node: &Node, mirror: &Mirror, start: &Barrier, is_over: &AtomicBool) -> String {
+    // A thread of this process would also wait for the locks that its thousands of other threads hold.
+    let mut command = Command::new("setsid");
+    command.arg(std::env::current_exe().unwrap()).args([WATCHER_MODE, &node.address()]);
+    command.args((0..CACHED_FILE_COUNT).map(|file| mirror.cached_url(file)));
+    let client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    start.wait();
+
     let mut anonymous_mib = 0;
     while !is_over.load(Ordering::Relaxed) {
-        let url = mirror.cached_url(waits.len());
-        let started_at = Instant::now();
-        let stream = TcpStream::connect(node.address()).unwrap();
-        let mut response = mirror.get(stream, &url).unwrap();
-        waits.push(started_at.elapsed());
-        response.read_exact(&mut vec![0; CACHED_FILE_BYTES]).unwrap();
         anonymous_mib = anonymous_mib.max(node.memory_mib("RssAnon"));
-        thread::sleep(Duration::from_millis(50));
+        thread::sleep(HIT_INTERVAL);
     }
-    waits.sort_unstable();
     format!(
-        "memory: {anonymous_mib} MiB anonymous, {} MiB in all; CPU time: {:.1} s; first byte of {} hits: {} ms (median), {} ms at most",
+        "memory: {anonymous_mib} MiB anonymous, {} MiB in all; CPU time: {:.1} s; {}",
         node.memory_mib("VmHWM"),
         cpu_time(node.pid()).as_secs_f64(),
-        waits.len(),
-        waits[waits.len() / 2].as_millis(),
-        waits[waits.len() - 1].as_millis()
+        String::from_utf8(client.wait_with_output().unwrap().stdout).unwrap()
     )
+}
+
+/// Requests `urls` from `node` until standard input ends, and prints the times to their first bytes.
+fn time_hits(node: &str, urls: &[String]) {
+    let input = thread::spawn(|| io::stdin().read_to_end(&mut Vec::new()));
+    let mut waits = Vec::new();
+    for url in urls.iter().cycle().take_while(|_| !input.is_finished()) {
+        let started_at = Instant::now();
+        let mut response = get(TcpStream::connect(node).unwrap(), url).unwrap();
+        waits.push(started_at.elapsed().as_millis());
+        response.read_exact(&mut vec![0; CACHED_FILE_BYTES]).unwrap();
+        thread::sleep(HIT_INTERVAL);
+    }
+    waits.sort_unstable();
+    let (median, longest) = (waits[waits.len() / 2], waits[waits.len() - 1]);
+    print!("first byte of {} hits: {median} ms (median), {longest} ms at most", waits.len());
 }
 
 impl Mirror {
@@ -139,6 +161,9 @@ impl Mirror {
 
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         rustix::net::listen(&listener, 4096).unwrap();
+        // A real mirror's unsent data is on another machine. Here it would exhaust `tcp_mem`, and the kernel would then
+        // drop the packets of all connections.
+        rustix::net::sockopt::set_socket_send_buffer_size(&listener, 64 << 10).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let cached_path = |file| format!("/debian/dists/old/by-hash/SHA256/{}", sha256_hex(file));
         let cached_paths = piece.windows(CACHED_FILE_BYTES).take(CACHED_FILE_COUNT).map(cached_path).collect();
@@ -193,18 +218,8 @@ impl Mirror {
         format!("http://{}{}", self.address, self.cached_paths[number % CACHED_FILE_COUNT])
     }
 
-    /// Requests `url` through the node at the other end of `stream`, and returns the body of a successful response.
-    fn get(&self, mut stream: TcpStream, url: &str) -> io::Result<BufReader<TcpStream>> {
-        // This is how long apt and dnf wait for the next byte.
-        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-        stream.write_all(format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", self.address).as_bytes())?;
-        let mut response = BufReader::new(stream);
-        let head = read_head(&mut response)?;
-        if head.starts_with("HTTP/1.1 200 ") { Ok(response) } else { Err(io::Error::other(head)) }
-    }
-
     fn download_and_check(&self, stream: TcpStream, number: usize) -> io::Result<()> {
-        let mut body = self.get(stream, &format!("http://{}/debian/pool/p{number}_1_all.deb", self.address))?;
+        let mut body = get(stream, &format!("http://{}/debian/pool/p{number}_1_all.deb", self.address))?;
         let mut buffer = vec![0; PIECE_BYTES];
         let end = number.to_le_bytes();
         for expected in std::iter::repeat_n(&self.piece[..], PIECE_COUNT as usize).chain([&end[..]]) {
@@ -216,6 +231,17 @@ impl Mirror {
         }
         Ok(())
     }
+}
+
+/// Requests `url` through the node at the other end of `stream`, and returns the body of a successful response.
+fn get(mut stream: TcpStream, url: &str) -> io::Result<BufReader<TcpStream>> {
+    // This is how long apt and dnf wait for the next byte.
+    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    let host = url.split('/').nth(2).unwrap();
+    stream.write_all(format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes())?;
+    let mut response = BufReader::new(stream);
+    let head = read_head(&mut response)?;
+    if head.starts_with("HTTP/1.1 200 ") { Ok(response) } else { Err(io::Error::other(head)) }
 }
 
 /// Lowers the priority of this thread and its later children, so that a hit's time is not spent waiting for them.
