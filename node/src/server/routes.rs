@@ -172,7 +172,7 @@ impl ClientService {
                 // that uses the node as its proxy needs the original links.
                 if is_addressed_to_node && python_index::is_python_index_request(&url, headers) {
                     let (client_request, _) = self.admit_client_request(request, url, file, recorder)?;
-                    return Ok(self.python_pages.serve_python_index_page(&client_request).await);
+                    return Ok(Box::pin(self.python_pages.serve_python_index_page(&client_request)).await);
                 }
                 if is_addressed_to_node {
                     self.serve_mirror_url(request, file, recorder).await
@@ -200,7 +200,11 @@ impl ClientService {
                     // Setting `line` to `None` keeps container registry content off the fast path, which serves
                     // repeated cache hits with pre-rendered headers. Those headers lack `Docker-Content-Digest`, which
                     // some clients require.
-                    Ok(self.registries.handle_registry_request(ClientRequest { line: None, ..client_request }).await)
+                    // Without the box, every waiting request would take the memory of this large future.
+                    Ok(Box::pin(
+                        self.registries.handle_registry_request(ClientRequest { line: None, ..client_request }),
+                    )
+                    .await)
                 }
                 None => self.forward_path_outside_repository(request, client, &path, recorder).await,
             },

@@ -97,7 +97,7 @@ impl MetadataFetcher {
         }
         let repo = self.repos.find_by_repomd_url(&fetch.url);
         if let Some(permitted) = repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
-            return self.fetch_repomd_listed_in_metalink(fetch, &permitted).await;
+            return Box::pin(self.fetch_repomd_listed_in_metalink(fetch, &permitted)).await;
         }
         self.switch.fetch_file_or_switch_metadata(fetch).await
     }
