@@ -40,7 +40,7 @@ const NODE_UNREAD_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// A connection counts as clogged once this many received bytes are waiting for their readers.
 const CLOGGED_CONNECTION_BYTES_MIN: usize = 512 * 1024;
 
-/// The number of bytes that are read from the socket while no stream is waiting for data.
+/// The number of bytes that are read from the socket before a stream must ask for more.
 const UNREQUESTED_BYTES_MAX: usize = 256 * 1024;
 
 /// How long a stream can be silent while other streams receive data. On a slow link, streams take turns.
@@ -146,11 +146,18 @@ impl Http2Connection {
         // Without this header, a server should send its responses one after another (RFC 9218 section 10).
         request.headers_mut().insert("priority", HeaderValue::from_static("i"));
         let is_head = request.method() == Method::HEAD;
-        let _waiting = WaitingStream::new(&self.gate);
         if self.received.total() > 0 {
             self.received.expect_acknowledgement();
         }
-        let response = self.sender.clone().send_request(request, true)?.0.await?;
+        let (mut response, _) = self.sender.clone().send_request(request, true)?;
+        let response = poll_fn(|cx| {
+            let polled = Pin::new(&mut response).poll(cx);
+            if polled.is_pending() {
+                self.gate.lock().open_for(cx.waker());
+            }
+            polled
+        })
+        .await?;
         let has_body = !is_head && !matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
         let response = response.map(|stream| {
             if has_body { BodySource::Http2(Http2Body::new(stream, self.clone())) } else { BodySource::Ended }
@@ -200,26 +207,26 @@ pub(in crate::upstream) fn is_routine_failure(error: &h2::Error) -> bool {
 pub(in crate::upstream) struct Http2Body {
     stream: RecvStream,
     pub(in crate::upstream) connection: Http2Connection,
-    waiting: Option<WaitingStream>,
+    is_waiting: bool,
 }
 
 impl Http2Body {
     fn new(mut stream: RecvStream, connection: Http2Connection) -> Self {
         connection.gate.lock().bodies.insert(stream.stream_id(), stream.flow_control().clone());
-        Self { stream, connection, waiting: None }
+        Self { stream, connection, is_waiting: false }
     }
 
     pub(in crate::upstream) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         let mut polled = self.stream.poll_data(cx);
-        if polled.is_pending() && self.waiting.is_none() {
+        if polled.is_pending() && !self.is_waiting {
             self.connection.read_arrived_frames();
             polled = self.stream.poll_data(cx);
         }
+        self.is_waiting = polled.is_pending();
         let Poll::Ready(data) = polled else {
-            self.waiting.get_or_insert_with(|| WaitingStream::new(&self.connection.gate));
+            self.connection.gate.lock().open_for(cx.waker());
             return Poll::Pending;
         };
-        self.waiting = None;
         if let Some(Ok(data)) = &data {
             // This fails only for more bytes than the stream has received.
             let _ = self.stream.flow_control().release_capacity(data.len());
@@ -233,6 +240,7 @@ impl Drop for Http2Body {
         let mut gate = self.connection.gate.lock();
         gate.bodies.remove(&self.stream.stream_id());
         gate.count_unread_bytes();
+        gate.unrequested_bytes = 0;
         if let Some(reader) = gate.reader.take() {
             reader.wake();
         }
@@ -243,8 +251,10 @@ impl Drop for Http2Body {
 /// client then slows down the server through TCP, as with HTTP/1.1, instead of filling its window in memory.
 #[derive(Default)]
 struct ReadGate {
-    waiting_streams: usize,
-    /// The number of bytes that have been read since a stream last waited for data.
+    /// The tasks that were waiting for data. They are woken when the gate closes, and open it again if they still wait.
+    /// A task that is slow to collect its response therefore cannot keep the gate open.
+    waiters: Vec<Waker>,
+    /// The number of bytes that have been read since a stream last asked for data.
     unrequested_bytes: usize,
     reader: Option<Waker>,
     /// The flow-control state of each response body that has not been dropped.
@@ -255,6 +265,16 @@ struct ReadGate {
 }
 
 impl ReadGate {
+    fn open_for(&mut self, waiter: &Waker) {
+        self.unrequested_bytes = 0;
+        if !self.waiters.iter().any(|known| known.will_wake(waiter)) {
+            self.waiters.push(waiter.clone());
+        }
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+    }
+
     fn count_unread_bytes(&mut self) {
         let unread_bytes = self.bodies.values().map(FlowControl::used_capacity).sum();
         self.node_unread_bytes.fetch_add(unread_bytes, Ordering::Relaxed);
@@ -270,27 +290,6 @@ impl ReadGate {
             return true;
         }
         self.is_clogged() && self.node_unread_bytes.load(Ordering::Relaxed) >= NODE_UNREAD_BYTES_MAX
-    }
-}
-
-/// Keeps a [`ReadGate`] open for as long as this value exists.
-struct WaitingStream(Arc<Mutex<ReadGate>>);
-
-impl WaitingStream {
-    fn new(gate: &Arc<Mutex<ReadGate>>) -> Self {
-        let mut state = gate.lock();
-        state.waiting_streams += 1;
-        state.unrequested_bytes = 0;
-        if let Some(reader) = state.reader.take() {
-            reader.wake();
-        }
-        Self(gate.clone())
-    }
-}
-
-impl Drop for WaitingStream {
-    fn drop(&mut self) {
-        self.0.lock().waiting_streams -= 1;
     }
 }
 
@@ -311,8 +310,9 @@ impl AsyncRead for GatedStream {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         let mut gate = self.gate.lock();
-        if gate.waiting_streams == 0 {
-            gate.unrequested_bytes += buf.filled().len() - before;
+        gate.unrequested_bytes += buf.filled().len() - before;
+        if gate.unrequested_bytes >= UNREQUESTED_BYTES_MAX {
+            gate.waiters.drain(..).for_each(Waker::wake);
         }
         Poll::Ready(Ok(()))
     }
