@@ -300,8 +300,7 @@ mod tests {
     /// Computes the digest as Go does: from the files that the central directory lists.
     fn digest_as_go_computes_it(archive: &[u8]) -> Option<[u8; 32]> {
         let mut archive = zip::ZipArchive::new(Cursor::new(archive)).ok()?;
-        let mut names: Vec<_> =
-            archive.file_names().map(|name| Some(name.ok()?.into_owned())).collect::<Option<_>>()?;
+        let mut names: Vec<_> = archive.file_names().map(str::to_owned).collect();
         names.sort();
         let mut listing = String::new();
         for name in names {
