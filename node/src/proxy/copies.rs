@@ -262,11 +262,15 @@ impl Proxy {
     ) -> Option<Result<ProxyResponse, Fault>> {
         let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
         let fetch = self.fetch_past_damaged_copies(request, needed);
-        // A hook has its own mirror's metadata, which can differ from the stored version.
-        if request.needs_new_confirmation && self.0.snapshots.signatures.has_other_supplier(&top_level, &fetch).await {
+        let signatures = &self.0.snapshots.signatures;
+        let has_other_supplier =
+            request.needs_new_confirmation && signatures.has_other_supplier(&top_level, &fetch).await;
+        let found = signatures.find_signature(&top_level, fetch, request.client).await;
+        // Another mirror's version has replaced the one that this hook has received.
+        if found.is_none() && has_other_supplier {
             return Some(self.fetch_for_client_uncached(request, needed).await);
         }
-        match self.0.snapshots.signatures.find_signature(&top_level, fetch, request.client).await? {
+        match found? {
             SignatureOutcome::Paired(entry, upstream, outcome) => {
                 let stored = StoredContent { blob: self.0.store.open_blob(&entry).await.ok()?, entry };
                 self.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)

@@ -1,6 +1,6 @@
 //! Tests that a file is delivered and cached as long as one mirror of its repository works.
 
-use imirror_tests::http::Connection;
+use imirror_tests::http::{Connection, connect_from};
 use imirror_tests::metadata::{
     PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
 };
@@ -565,7 +565,16 @@ fn hook_gets_its_own_mirrors_signature_after_another_hook_has_changed_the_stored
     let node = start_node_for_mirrors(&mirrors, b"old build");
     publish_deb_repository(&mirrors[1], 2, &[("tool", b"new build")]);
     let signature = format!("{RELEASE_PATH}.gpg");
-    let get = |mirror: &Origin, path: &str| node.get(&format!("/-/live/{}{path}", mirror.address())).body;
+    let get = |mirror: &Origin, path: &str| {
+        let client = [127, 0, 0, if mirror.address() == mirrors[0].address() { 8 } else { 9 }];
+        let mut connection = Connection::from_stream(connect_from(client, node.address().parse().unwrap()));
+        connection.send(&format!(
+            "GET /-/live/{}{path} HTTP/1.1\r\nHost: {}\r\n\r\n",
+            mirror.address(),
+            node.address()
+        ));
+        connection.read_response(false).unwrap().body
+    };
     for mirror in &mirrors {
         mirror.put(&signature, Page::new(mirror.address().into()));
     }
