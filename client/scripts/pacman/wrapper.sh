@@ -181,7 +181,7 @@ limit_old_copies() {
   if [ -e "$own_database" ]; then
     kept_since=$(exec stat -L -c %Y "$own_database") || kept_since=$NO_OLD_COPY
   # Without a database to compare, a copy can be older than the installed packages, and `-S PACKAGE` would downgrade.
-  elif [ -z "$(find "$databases/local/" -mindepth 1 -maxdepth 1 -type d -print -quit 2>/dev/null)" ]; then
+  elif ! (set +f && set -- "$databases"/local/*/ && [ -d "$1" ]); then
     kept_since=''
   fi
 }
