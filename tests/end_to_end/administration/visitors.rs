@@ -84,7 +84,8 @@ fn why_lookup_and_purge_find_a_file_in_the_spelling_of_any_client() {
         }
         assert_eq!(run_with_json(&site[0], &["lookup", &typed])["stored"]["bytes"], 1000);
         assert_eq!(run_with_json(&site[0], &["why", "g++"])["found"].as_array().unwrap().len(), 1);
-        assert_eq!(run_with_json(&site[0], arguments)["forgotten"], 2, "{arguments:?}");
+        let summary = run_with_json(&site[0], arguments);
+        assert_eq!(summary["forgotten"], 2, "{arguments:?}: {summary}");
         site.iter().for_each(|node| node.wait_for_objects(0));
     }
 }

@@ -276,6 +276,8 @@ fn package_from_an_unknown_mirror_matches_the_clients_metadata() {
             Page::new(body.clone()).without_validators().with_header("Cache-Control: max-age=600"),
         );
         fetch_metadata(&node, &one);
+        // The node parses an index in the background, and cannot know that the other mirror's request depends on it.
+        node.wait_for(|| node.status()["repos"].to_string().contains("\"lists\":1"));
         assert!(node.get(&two.url(&pool_path("hello"))).body == body, "day {day}");
     }
 }
