@@ -67,22 +67,19 @@ pub(super) fn compare_with_direct_runs(world: &World) {
         assert_eq!(hooked, direct, "{script}");
     }
     if world.tool.name == "dnf" {
-        let [direct, hooked] = machines.map(|machine| list_requests_of_installation(world, machine));
-        assert!(hooked <= direct, "the hook has downloaded a mirror list that dnf does not need");
+        machines.into_iter().for_each(|machine| install_while_another_list_fails(world, machine));
     }
 }
 
-/// Returns how often an installation with fresh metadata downloads the mirror list of another repository.
-fn list_requests_of_installation(world: &World, machine: &ClientMachine) -> usize {
+/// Asserts that an installation with fresh metadata does not depend on the mirror list of another repository.
+fn install_while_another_list_fails(world: &World, machine: &ClientMachine) {
     let server = Origin::start();
     server.put("/list", Page::new(world.mirrors[0].origin.url("/extra\n").into()));
-    let requests = || server.requests("/list").iter().filter(|seen| !seen.headers.contains_key("via")).count();
     machine.sh(&format!(
         r"printf '[listed]\nmirrorlist={}\n' >/etc/yum.repos.d/listed.repo
           touch -d '1 hour ago' /etc/yum.repos.d/*; dnf makecache",
         server.url("/list")
     ));
-    let before = requests();
+    server.put("/list", Page::new(Vec::new()).with_status(404));
     machine.sh("dnf -y install --downloadonly core0; rm /etc/yum.repos.d/listed.repo");
-    requests() - before
 }
