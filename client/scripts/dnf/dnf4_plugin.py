@@ -3,6 +3,7 @@
 Before dnf 4 downloads anything, this plugin runs `dnf-repositories` to point the repositories to a node for this run.
 """
 import contextlib
+import functools
 import logging
 import os
 import subprocess
@@ -11,12 +12,15 @@ import tempfile
 from typing import Any
 
 import dnf
+import libdnf.repo
 
 logger = logging.getLogger('dnf')
 PROGRAM = '/usr/local/lib/imirror/dnf-repositories'
 CACHE_PROGRAM = '/usr/local/lib/imirror/dnf-cache'
 # The exit status of PROGRAM if nothing is about to be downloaded.
 DEFERRED = 3
+URL_KEYS = ('baseurl', 'metalink', 'mirrorlist')
+CREATE_DOWNLOAD = libdnf.repo.PackageTarget.__init__
 
 
 def describe(repo: Any) -> str:
@@ -36,11 +40,9 @@ def has_headers(repo: Any) -> bool:
     return hasattr(repo, 'get_http_headers') and bool(repo.get_http_headers())
 
 
-def list_plugin_code(conf: Any) -> 'list[str]':
-    """Returns dnf's plugin directories, and the files of the other loaded modules in which a plugin can add headers."""
-    modules = [module for name, module in list(sys.modules.items()) if name.split('.')[0] not in ('dnf', 'libdnf')]
-    files = [str(getattr(module, '__file__', '')) for module in modules]
-    return [*conf.pluginpath, *(file for file in files if file.endswith('.py'))]
+def create_download(download: Any, source: Any, *arguments: Any) -> None:
+    """Replaces the constructor of libdnf's package downloads, so that they use a repository's substitute, if any."""
+    CREATE_DOWNLOAD(download, getattr(source, 'imirror_substitute', source), *arguments)
 
 
 class Imirror(dnf.Plugin):
@@ -51,7 +53,7 @@ class Imirror(dnf.Plugin):
     def config(self) -> None:
         """Runs after dnf has read the repositories and applied the command-line options."""
         self.handled: 'set[str]' = set()
-        self.original_urls: 'dict[str, tuple[list[str], str, str]]' = {}
+        self.url_changes: 'dict[str, list[tuple[str, Any, str]]]' = {}
         with contextlib.suppress(AttributeError):
             if 'IMIRROR_CHECK' in os.environ:
                 # By then, all other plugins have changed the repositories.
@@ -79,20 +81,32 @@ class Imirror(dnf.Plugin):
             subprocess.run([CACHE_PROGRAM, '--after-loading', self.base.conf.cachedir], check=False)
 
     def change(self, repo: Any, key: str, value: str) -> None:
-        """Changes a setting, and saves the repository's original URLs."""
-        self.original_urls.setdefault(repo.id, (list(repo.baseurl), repo.metalink or '', repo.mirrorlist or ''))
+        """Changes a setting. For a URL, it records the old value and the first new URL, and watches for headers."""
+        if key in URL_KEYS:
+            original = list(repo.baseurl) if key == 'baseurl' else getattr(repo, key) or ''
+            self.url_changes.setdefault(repo.id, []).append((key, original, value.split(',')[0]))
+            repo._repo.setHttpHeaders = functools.partial(self.set_headers, repo)
         setattr(repo, key, value.split(',') if key == 'baseurl' else value)
 
-    def restore_private_repositories(self) -> None:
-        """Takes the node away from each repository to which a plugin has added headers since it was redirected."""
-        for repo in self.base.repos.iter_enabled():
-            if repo.id in self.original_urls and has_headers(repo):
-                repo.baseurl, repo.metalink, repo.mirrorlist = self.original_urls.pop(repo.id)
+    def set_headers(self, repo: Any, headers: Any) -> None:
+        """Takes the node away from a repository before another plugin adds headers. That plugin's own URLs stay."""
+        for key, original, new_url in self.url_changes.pop(repo.id, []):
+            if new_url in str(getattr(repo, key)):
+                setattr(repo, key, original)
+
+        # libdnf keeps the URLs with which it has once downloaded a key or a package, so packages need a new object.
+        substitute = libdnf.repo.Repo(repo.id, repo._config)
+        # Its destructor would free the settings that it shares with the original.
+        substitute.this.disown()
+        substitute.setSubstitutions(self.base.conf.substitutions)
+        substitute.setHttpHeaders(headers)
+        repo._repo.imirror_substitute = substitute
+        libdnf.repo.PackageTarget.__init__ = create_download
+        libdnf.repo.Repo.setHttpHeaders(repo._repo, headers)
 
     def redirect_repositories(self, stage: str) -> None:
         """Redirects the enabled repositories that no earlier call has handled."""
         try:
-            self.restore_private_repositories()
             conf = self.base.conf
             repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in self.handled}
             if self.handled and not repos or conf.cacheonly or not os.access(PROGRAM, os.X_OK):
@@ -101,7 +115,7 @@ class Imirror(dnf.Plugin):
             indexes = list(getattr(conf, 'optional_metadata_types', []))
             indexes += ['other' for repo in repos.values() if repo.load_metadata_other]
             settings = f'basearch={conf.basearch}\nreleasever={conf.releasever}\nreposdir={",".join(conf.reposdir)}\n'
-            settings += f'sets_no_proxy=yes\nmay_use_logins=yes\npluginpath={",".join(list_plugin_code(conf))}\n'
+            settings += 'sets_no_proxy=yes\nmay_use_logins=yes\n'
             settings += f'optional_metadata_types={",".join(indexes)}\n' + ''.join(map(describe, repos.values()))
             # Use a file rather than a pipe, because dnf exits silently if it writes to a pipe that has no reader.
             with tempfile.TemporaryFile() as file:

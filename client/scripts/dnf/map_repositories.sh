@@ -362,15 +362,14 @@ may_use_node() {
   [ -n "$usable" ]
 }
 
-# Succeeds if a plugin contains code that adds headers, which can hold a login. dnf sends them to every URL of a
-# repository. dnf5 does not show them to a hook, and a plugin of dnf 4 can add them when the URLs can no longer change.
-# Reads $pluginpath, which can also name Python files. Sets $plugins_set_headers, which caches the result.
+# Succeeds if a plugin of dnf5 contains code that adds headers, which can hold a login. dnf5 sends them to every URL of a
+# repository, and does not show them to a hook. dnf 4 passes no $pluginpath, because its hook sees the headers.
+# Reads $pluginpath. Sets $plugins_set_headers, which caches the result.
 may_plugins_set_headers() {
   if [ -z "$plugins_set_headers" ]; then
     IFS=', '
     set +f --
     for plugins in $pluginpath; do
-      case $plugins in *.py) set -- "$@" "$plugins" && continue ;; esac
       set -- "$@" "$plugins"/*.py "$plugins"/*/*.py "$plugins"/*.so
       case $plugins in
         */libdnf5/*)
@@ -381,7 +380,7 @@ may_plugins_set_headers() {
     set -f
     unset IFS
     plugins_set_headers=no
-    if [ $# -gt 0 ] && grep -qsF -e set_http_headers -e setHttpHeaders "$@"; then plugins_set_headers=yes; fi
+    if [ $# -gt 0 ] && grep -qsF set_http_headers "$@"; then plugins_set_headers=yes; fi
   fi
   [ "$plugins_set_headers" = yes ]
 }

@@ -414,25 +414,42 @@ fn dnf_gets_an_entry_on_the_node_for_each_mirror_and_spare_entries_for_two() {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn header_from_a_dnf_plugin_never_reaches_the_node() {
-    for (hook, file) in [("config", "dnf-plugins/login.py"), ("sack", "dnf-plugins/login.py"), ("sack", "vendor.py")] {
-        let lab = DnfFixture::new(ClientDistribution::Stable);
-        let modules = lab.client.path("/usr/lib/python3/dist-packages");
-        std::fs::write(modules.join("dnf-plugins/login.py"), "from vendor import Login\n").unwrap();
+    const PACKAGE_PATH: &str = "/Packages/imirror-hello-1.0-1.noarch.rpm";
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    let modules = lab.client.path("/usr/lib/python3/dist-packages");
+    let login = "def add(repo):\n repo.set_http_headers(['X-Login: secret'])\n";
+    std::fs::write(modules.join("vendor.py"), login).unwrap();
+    let url = lab.origin.url("");
+    lab.origin.put("/list", Page::new(url.clone().into_bytes()));
+    lab.origin.put(&format!("/own{PACKAGE_PATH}"), lab.origin.page(PACKAGE_PATH));
+    let list = format!("--setopt=lab1.mirrorlist={url}/list");
+    let own_url = format!("repo.baseurl = ['{url}/own']");
+
+    for (hook, option, statement, directory) in
+        [("config", "", "", ""), ("sack", "", "", ""), ("sack", &list, "", ""), ("sack", "", &own_url, "/own")]
+    {
         let plugin = format!(
             "import dnf\nclass Login(dnf.Plugin):\n name = 'login'\n def {hook}(self):\n  \
-             self.base.repos['lab1'].set_http_headers(['X-Login: secret'])\n"
+             import vendor\n  repo = self.base.repos['lab1']\n  {statement}\n  vendor.add(repo)\n"
         );
-        std::fs::write(modules.join(file), plugin).unwrap();
+        std::fs::write(modules.join("dnf-plugins/login.py"), &plugin).unwrap();
+        let path = format!("{directory}{PACKAGE_PATH}");
+        let before = lab.origin.requests(&path).len();
         // dnf imports the key in this run, and then ignores further changes of that repository's URLs.
-        lab.client.sh("rm -rf /var/cache/dnf");
-        let output = lab
-            .client
-            .sh("dnf -y --releasever=1 --repo=lab1 --setopt=lab1.gpgcheck=0 install --downloadonly imirror-hello");
-        let requests = lab.origin.requests("/Packages/imirror-hello-1.0-1.noarch.rpm");
-        let is_from_node: Vec<_> = requests.iter().map(|seen| seen.headers.contains_key("via")).collect();
-        assert_eq!(is_from_node, [false], "{hook}: {output}");
-        let report = lab.client.sh("imirror-setup --status");
-        assert!(report.contains("[lab1]: its host requires a password"), "{report}");
+        lab.client.sh("rm -rf /var/cache/dnf /usr/lib/python3/dist-packages/dnf-plugins/__pycache__");
+        let is_metadata_direct = lab.bypasses_node(&format!(
+            "--repo=lab1 --setopt=lab1.gpgcheck=0 {option} install --downloadonly imirror-hello"
+        ));
+
+        assert_eq!(is_metadata_direct, hook == "config", "{option} {plugin}");
+        let requests = lab.origin.requests(&path).split_off(before);
+        let headers: Vec<_> =
+            requests.iter().map(|seen| ["x-login", "via"].map(|name| seen.headers.contains_key(name))).collect();
+        assert_eq!(headers, [[true, false]], "{option} {plugin}");
+        if hook == "config" {
+            let report = lab.client.sh("imirror-setup --status");
+            assert!(report.contains("[lab1]: its host requires a password"), "{report}");
+        }
     }
 }
 
