@@ -218,7 +218,7 @@ copy_root_metadata() (
 # old copy for hours after an outage. It takes the age of the metadata from the modification time of the primary index.
 # Reads $id, $cachedir, $metadata_expire.
 expire_unconfirmed_metadata() {
-  [ -s "$cachedir/imirror-$id" ] && read -r _ _ marked_directory <"$cachedir/imirror-$id" || return 0
+  [ -s "$cachedir/imirror-$id" ] && read -r _ _ marked_directory _ <"$cachedir/imirror-$id" || return 0
   set +f
   set -- "$cachedir/$marked_directory"/repodata/*primary*
   set -f
@@ -416,8 +416,9 @@ choose_node_with_login() {
 
 # dnf uses a separate cache directory for each repository URL. This links the directory for the new URL to the directory
 # for the upstream URL, so that dnf still finds the downloaded files when it runs without the node. The file imirror-ID
-# names the node, the run and that directory until `dnf-cache` has found no old copy in the node's report.
-# Reads $id, $cachedir, $original, $entries, $list_copy, $node, $run_id, $stage.
+# names the node, the run, that directory and the time of its metadata, or `none`, until `dnf-cache` has found no old copy
+# in the node's report.
+# Reads $id, $cachedir, $original, $entries, $list_copy, $node, $run_id, $stage, $kept_since.
 link_cache_directory() {
   [ -n "$cachedir" ] || return 0
   url=${list_copy:+file://$list_copy}
@@ -426,7 +427,7 @@ link_cache_directory() {
   [ -d "$cachedir/$original_directory" ] || mkdir -p "$cachedir/$original_directory" || return 0
   [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   if [ "$stage" != packages ] && [ -z "${IMIRROR_CHECK:-}" ]; then
-    printf '%s\n' "$node $run_id $original_directory"
+    printf '%s\n' "$node $run_id $original_directory ${kept_since:-none}"
   fi >"$cachedir/imirror-$id"
 } 2>/dev/null
 

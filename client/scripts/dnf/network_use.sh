@@ -65,7 +65,7 @@ is_cache_usable() { # DIRECTORY
   set +f
   set -- "$1" "$1"/repodata/*primary*
   set -f
-  [ -e "$2" ] && has_optional_metadata "$1/repodata" || return
+  [ -e "$2" ] && [ -e "$1/$REPOMD" ] && has_optional_metadata "$1/repodata" || return
   [ "$sync" != lazy ] || return 0
   [ "$sync" != expired ] && [ ! -e "$1/attrs/expired" ] || return
   case $metadata_expire in -1) return 0 ;; '' | *[!0-9]*) [ -n "${needs_certain_expiry:-}" ] || return ;; esac

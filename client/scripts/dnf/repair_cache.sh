@@ -6,11 +6,11 @@
 downloads=$2/temporary_files.toml
 
 # Runs COMMAND for each file from `link_cache_directory` that is not empty.
-# Sets $file, $node, $run, $directory.
+# Sets $file, $node, $run, $directory, $own_metadata.
 for_each_run() { # CACHE COMMAND
   for file in "$1"/imirror-*; do
     case $file in *.list | *.list.* | *.solv | *.solvx) continue ;; esac
-    if [ -f "$file" ] && read -r node run directory <"$file"; then "$2"; fi
+    if [ -f "$file" ] && read -r node run directory own_metadata <"$file"; then "$2"; fi
   done
 }
 
@@ -28,15 +28,20 @@ examine_run() {
   if [ "$statuses" = "$empty_reports" ] || { copies=$(print_old_copies "$run") && [ -z "$copies" ]; }; then
     true >"$file"
   else
-    printf '%s\n' "$node - $directory" >"$file"
+    printf '%s\n' "$node - $directory ${copies:+$own_metadata}" >"$file"
     [ -z "$copies" ] || print_stale_warning "repository ${file##*/imirror-}" >&3
   fi
 }
 
 # Makes the metadata of a run look expired. A user's dnf5 starts from root's metadata, and does not read root's files.
+# An unchecked old copy serves only the command that has warned of it. `dnf -C check-update` would otherwise succeed on
+# a machine that has never had current metadata.
 # Reads the variables of `for_each_run`.
 age_metadata() {
   touch -c -d '1 month ago' "${file%/*}/$directory"/repodata/*primary*
+  [ "$own_metadata" = none ] || return 0
+  rm -f "${file%/*}/$directory/$REPOMD"
+  printf '%s\n' "$node - $directory" >"$file"
 } 2>/dev/null
 
 # Examines the runs of all repositories. One process normally shows that all their reports are empty.

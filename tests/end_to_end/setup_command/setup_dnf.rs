@@ -398,6 +398,34 @@ fn dnf_follows_its_mirror_list_through_the_node_and_gets_an_old_copy_in_an_outag
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn cache_only_check_for_updates_exits_as_it_does_directly_after_an_old_copy() {
+    for system in ClientDistribution::BOTH {
+        let lab = DnfFixture::new(system);
+        let dnf = "dnf -y --releasever=1 --repo=lab1 --setopt=skip_if_unavailable=0 --setopt=lab1.gpgcheck=0";
+        lab.client.sh(&format!("{dnf} install --downloadonly imirror-hello; cp -a /var/cache /own-cache"));
+        lab.origin.set_down(true);
+        lab.node
+            .wait_for(|| lab.node.get(&format!("/-/live/HTTPS///{}{REPOMD_PATH}", lab.origin.address())).status == 302);
+
+        for (prepare, expected) in [("cp -a /own-cache/*dnf* /var/cache", "0\n"), (":", "1\n")] {
+            for (option, warnings) in [("--noplugins", 0), ("", 2)] {
+                let output = lab.client.sh(&format!(
+                    "rm -rf /var/cache/*dnf*; {prepare}
+                     {dnf} {option} --refresh makecache 2>&1 || :
+                     {dnf} {option} --refresh install --downloadonly imirror-hello 2>&1 || echo no package"
+                ));
+                assert_eq!(output.matches("Updates may be missing").count(), warnings, "{system:?}: {output}");
+                assert_eq!(output.contains("no package"), warnings == 0, "{system:?}: {output}");
+                let status =
+                    lab.client.sh(&format!("{dnf} {option} -C check-update >/dev/null 2>&1 && echo 0 || echo $?"));
+                assert_eq!(status, expected, "{system:?}: {prepare} {option}");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_gets_an_entry_on_the_node_for_each_mirror_and_spare_entries_for_two() {
     let lab = DnfFixture::new(ClientDistribution::Stable);
     let list: String = (1..=8).map(|number| lab.origin.url(&format!("/m{number}\n"))).collect();
