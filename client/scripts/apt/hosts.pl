@@ -5,8 +5,8 @@
 # Caches the results of `find_address_conflict` by node and host.
 my %address_conflicts;
 
-# The seconds that each name server gets, and whether none has responded in time.
-my ($DNS_TIMEOUT, $is_dns_silent) = (1, 0);
+# The directory for the hosts' files. It is chosen before `drop_privileges`.
+my $RUN = $> == 0 ? '/run/imirror-client' : ($ENV{XDG_RUNTIME_DIR} // '/nonexistent') . '/imirror-client';
 
 # Returns an explanation if this machine has an address to compare for the lower-case host, and the node does not confirm
 # that address.
@@ -27,10 +27,8 @@ sub find_addresses_to_compare {
   my @addresses = index($text, $host) < 0 ? () : $text =~ /^\h*([^\s#]+)[^#\n]*\h\Q$host\E(?![^\s#])/gm;
   return ('/etc/hosts has an address for', @addresses) if @addresses;
 
-  @addresses = look_up_addresses($host) or return;
-  my @private_addresses = grep { is_private_address($_) } @addresses;
-  return ('DNS has a private address for', @private_addresses) if @private_addresses;
-  return node_confirms_addresses($host, 'private') ? ('DNS has a public address for', @addresses) : ();
+  (my $kind, @addresses) = split /,/, look_up_host($host);
+  return ($kind ? 'DNS has a public address for' : 'DNS has a private address for', @addresses);
 }
 
 sub node_confirms_addresses {
@@ -38,16 +36,44 @@ sub node_confirms_addresses {
   return query_node("/-/resolves/$host?" . join(q{,}, @addresses), qr/\A\S+ 200/);
 }
 
-# Returns the addresses of a host name. The system's resolver tries up to three name servers, one after another.
-sub look_up_addresses {
+# Returns the addresses to compare, each after a comma, and updates the host's file. Public addresses come after the word
+# `public`.
+sub look_up_host {
   my ($host) = @_;
-  return if $is_dns_silent || $host !~ /\A[\w.-]*[a-z][\w.-]*\z/a;
-  my $server_count = () = read_file('/etc/resolv.conf') =~ /^nameserver\h/gm;
-  my $timeout = $DNS_TIMEOUT * ($server_count > 3 ? 3 : $server_count || 1);
-  local $ENV{RES_OPTIONS} = "timeout:$DNS_TIMEOUT attempts:2";
-  my $addresses = run_probe(sub { join q{,}, resolve($host) }, $timeout);
-  $is_dns_silent = $? != 0;
-  return split /,/, $addresses;
+  return q{} if $host !~ /\A(?!-)[\w.-]*[a-z][\w.-]*\z/a;
+  my $path = "$RUN/dns-$host";
+  my $recorded = -e $path && -M $path < (-M '/etc/resolv.conf' // 0) ? read_file($path) =~ s/\n//r : q{};
+  my $addresses = $recorded =~ s/\Asilent //r;
+  return $addresses if $addresses ne $recorded && is_still_silent($host, $path);
+
+  my $began_at = time;
+  my @found = split /,/, run_probe(sub { join q{,}, resolve($host) }, 0);
+  $addresses = select_addresses($host, @found) if @found;
+  my $silence = !@found && time - $began_at >= 2 ? 'silent ' : q{};
+  save_lookup($path, "$silence$addresses") if "$silence$addresses" ne $recorded;
+  return $addresses;
+}
+
+sub is_still_silent {
+  my ($host, $path) = @_;
+  local $ENV{PATH} = '/usr/bin:/bin';
+  run_probe(sub { exec '/bin/sh', '-c', '(getent ahosts "$1" && rm -f "$2") >/dev/null & sleep 0.1', 'sh', $host, $path });
+  return -e $path;
+}
+
+sub select_addresses {
+  my ($host, @addresses) = @_;
+  my @private_addresses = grep { is_private_address($_) } @addresses;
+  return join q{,}, q{}, @private_addresses if @private_addresses;
+  return node_confirms_addresses($host, 'private') ? join(q{,}, 'public', @addresses) : q{};
+}
+
+sub save_lookup {
+  my ($path, $text) = @_;
+  chmod 0755, $RUN if mkdir $RUN;
+  open my $file, '>', $path or return;
+  print {$file} "$text\n";
+  return close $file;
 }
 
 sub resolve {

@@ -41,6 +41,8 @@ sub start_session {
   # Start the upstream transport before dropping privileges. A transport opens apt's password files at startup, and only
   # root can read them.
   upstream() if %authenticated_prefixes;
+  # Only root can save the result of the host's lookup.
+  route_request(field(without_mark($request), 'URI'), $request);
   drop_privileges();
   return handle_apt_message($request);
 }

@@ -28,9 +28,9 @@ case ${BASH_VERSINFO+bash}:$- in bash:*p*) ;; bash:*) exec "$BASH" --posix -p "$
       '' | [0-9]* | *[!A-Za-z0-9_]* | imirror_*) ;;
       # Keep the variables that the shell itself maintains.
       _ | BASH* | SHELLOPTS | *UID | PPID | OPTIND | PWD | OLDPWD | SHLVL) ;;
-      # Keep the variables that set the package manager's proxy, CA certificates and configuration paths.
+      # Keep the variables that set the package manager's proxy, CA certificates, configuration paths and resolver.
       *_proxy | *_PROXY | SSL_CERT_* | CURL_CA_BUNDLE | HOME | XDG_RUNTIME_DIR | APK_CONFIG | ZYPP_CONF) ;;
-      IMIRROR_CHECK | _imirror_no_node) ;;
+      RES_OPTIONS | LOCALDOMAIN | IMIRROR_CHECK | _imirror_no_node) ;;
       *) unset "${imirror_word%%=*}" ;;
     esac
   done

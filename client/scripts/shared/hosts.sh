@@ -3,15 +3,18 @@
 # another address than the node does, the node would download from another server. An entry in /etc/hosts is always
 # compared. Addresses from DNS are compared only if this machine or the node has a private one, because the public
 # addresses of a CDN vary between queries. apt/hosts.pl implements the same rule, and src/hosts_file.rs its first half.
+#
+# A lookup takes as long as the system's resolver allows, as it does for the package manager. The file dns-HOST holds the
+# addresses to compare from the last successful lookup, which apply until the next one. If a lookup has timed out, the
+# file begins with `silent`, and later commands do not wait for theirs. A change of resolv.conf invalidates the file.
 
 HOSTS_FILE=/etc/hosts
 # `read` makes a system call for each byte, so starting grep is faster for a file with more lines, such as a block list.
 HOSTS_LINES_MAX=100
 hosts_text='' hosts_lines=0 checked_hosts=' '
-# The seconds that each name server gets. If none responds, this machine can download only through the node.
-DNS_TIMEOUT=1 RESOLVER_FILE=/etc/resolv.conf
-# Each looked-up host has a line with its name and the addresses to compare, or `silent` after a timeout. Public
-# addresses come after the word `public`.
+RESOLVER_FILE=/etc/resolv.conf
+# Each looked-up host has a line with its name and the addresses to compare. Public addresses come after the word
+# `public`.
 dns_results=$newline
 
 # Succeeds unless this machine has an address to compare for the host of a URL, and the node does not confirm it.
@@ -34,7 +37,7 @@ compare_hosts() { # URL…
       case $dns_results in *"$newline$checked_host "*) ;; *) continue ;; esac
       addresses=${dns_results#*"$newline$checked_host "} && addresses=${addresses%%"$newline"*}
       case $addresses in public,*) address_source='DNS has a public address for' ;; esac
-      addresses=${addresses#silent} && addresses=${addresses#public} && addresses=${addresses#,}
+      addresses=${addresses#public} && addresses=${addresses#,}
     fi
 
     case $checked_hosts in
@@ -52,10 +55,9 @@ compare_hosts() { # URL…
   done
 }
 
-# Looks up the hosts of the first URLs in parallel. After a timeout, this run sends no more queries.
+# Looks up the hosts of the first URLs in parallel.
 # Reads $node. Sets $dns_results and the variables of `find_addresses`.
 look_up_hosts() { # URL…
-  case $dns_results in *" silent$newline"*) return 0 ;; esac
   new_hosts=' ' url_number=0
   for checked_url; do
     [ $((url_number += 1)) -le "$LIVE_ENTRIES_MAX" ] || break
@@ -66,33 +68,69 @@ look_up_hosts() { # URL…
     [ -n "$addresses" ] || new_hosts="$new_hosts$checked_host "
   done
   [ "$new_hosts" != ' ' ] || return 0
-  count_name_servers
-  dns_results=$dns_results$(for new_host in $new_hosts; do print_addresses_to_compare "$new_host" & done)$newline
+  # shellcheck disable=SC2086
+  dns_results=$dns_results$(print_lookups $new_hosts)$newline
 }
 
-# Sets $name_server_count to the number of name servers that the system's resolver tries, one after another.
-count_name_servers() {
-  name_server_count=0
-  [ ! -r "$RESOLVER_FILE" ] || while read -r resolver_key _ || [ -n "$resolver_key" ]; do
-    case $resolver_key:$name_server_count in nameserver:[012]) name_server_count=$((name_server_count + 1)) ;; esac
-  done <"$RESOLVER_FILE"
-  [ "$name_server_count" != 0 ] || name_server_count=1
+# Prints the lines for $dns_results. The last host needs no further process. Call it in a subshell.
+print_lookups() { # HOST…
+  while [ $# -gt 1 ]; do
+    print_addresses_to_compare "$1" &
+    shift
+  done
+  print_addresses_to_compare "$1"
 }
 
-# Prints a host's line for $dns_results. The system's resolver applies this machine's search domains.
-# Reads $node, $name_server_count. Sets $addresses, $public_addresses.
+# Prints a host's line for $dns_results, and updates the host's file.
+# Reads $node, $RUN. Sets the variables of `query_resolver`.
 print_addresses_to_compare() { # HOST
-  addresses='' public_addresses=''
-  dns_response=$(
-    export RES_OPTIONS="timeout:$DNS_TIMEOUT attempts:2"
-    exec timeout $((DNS_TIMEOUT * name_server_count)) getent ahosts "$1"
-  )
-  case $? in 124 | 143) addresses=silent ;; *) for_each_line "$dns_response" add_address ;; esac
-  if [ -z "$addresses" ] && [ -n "$public_addresses" ] && node_confirms "/-/resolves/$1?private"; then
-    addresses=public$public_addresses
+  # shellcheck disable=SC3067 # Every supported shell has -O.
+  if [ -w "${RUN%/*}" ]; then
+    record=$RUN/dns-$1
+  elif [ -O "${XDG_RUNTIME_DIR:-}" ]; then
+    record=$XDG_RUNTIME_DIR/imirror-client/dns-$1
+  else
+    record=/dev/null
+  fi
+  recorded=''
+  # shellcheck disable=SC3013 # Every supported shell has -nt.
+  [ ! "$record" -nt "$RESOLVER_FILE" ] || IFS= read -r recorded <"$record"
+  addresses=${recorded#silent }
+
+  if [ "$addresses" = "$recorded" ] || ! is_still_silent "$1" "$record"; then
+    query_resolver "$1"
+    if [ "$silence$addresses" != "$recorded" ]; then
+      [ -d "${record%/*}" ] || mkdir "${record%/*}"
+      printf '%s\n' "$silence$addresses" >"$record"
+    fi
   fi
   printf '%s %s\n' "$1" "$addresses"
 } </dev/null 2>/dev/null
+
+# Starts a lookup that outlives this command, and that deletes FILE if it succeeds. Succeeds unless that happens at once,
+# as it does when a nearby name server is back. The lookup must not keep any of the caller's pipes open.
+# Uses no variables.
+is_still_silent() { # HOST FILE
+  /bin/sh -c '(getent ahosts "$1" && rm -f "$2") & sleep 0.1' sh "$@" >/dev/null 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-
+  [ -e "$2" ]
+}
+
+# Looks up a host with the system's resolver, which applies this machine's search domains. getent has one exit status for
+# all failures, so the duration tells a timeout from a refusal.
+# Reads $node. Sets $addresses if the lookup succeeds, and $silence to `silent ` after a timeout.
+query_resolver() { # HOST
+  silence=''
+  read_uptime && lookup_began_at=$uptime
+  if ! dns_response=$(exec getent ahosts "$1"); then
+    read_uptime
+    [ $((uptime - lookup_began_at)) -lt 2 ] || silence='silent '
+    return 0
+  fi
+
+  addresses='' public_addresses=''
+  for_each_line "$dns_response" add_address
+  if [ -z "$addresses" ] && node_confirms "/-/resolves/$1?private"; then addresses=public$public_addresses; fi
+}
 
 # Appends a comma and the address at the start of a line to the private or the public addresses, if it is new.
 # Reads $line. Sets $addresses, $public_addresses.

@@ -241,8 +241,6 @@ has_chosen_node=yes
 if [ -z "$node$mirror_number" ] || ! load_result; then
   results=''
   use_zypper_proxy
-  # Each repository has its own resolver process, and only one should wait for a silent name server.
-  [ ! -e "$work/no-dns" ] || dns_results="$newline- silent$newline"
   if [ -n "$mirror_number" ]; then
     resolve_opensuse_mirrors
   else
@@ -250,7 +248,6 @@ if [ -z "$node$mirror_number" ] || ! load_result; then
     load_postponed_run
     case ${node:+node}:$url in node:*\?*) resolve_with_login ;; node:*) resolve_with_node ;; esac
     [ -n "$results" ] || resolve_to_upstream
-    case $dns_results in *" silent$newline"*) true >"$work/no-dns" ;; esac
   fi
   [ -z "$node$mirror_number" ] || printf '%s\t%s\t%s\n' "$requested_url" "${results:- }" "$why" >>"$work/results"
 fi 2>/dev/null

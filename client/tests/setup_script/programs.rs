@@ -129,27 +129,26 @@ fn shell_and_perl_query_the_node_once_and_only_about_hosts_with_an_entry() {
 
 #[test]
 #[ignore = "needs dash and busybox"]
-fn hooks_compare_public_addresses_only_with_private_ones_and_wait_for_a_silent_name_server_once() {
+fn hooks_compare_public_addresses_only_with_private_ones() {
     let directory = tempfile::tempdir().unwrap();
     let getent = directory.path().join("getent");
     let responses = "case $2 in
           public.* | split.*) echo 203.0.113.1 STREAM ;;
           mixed.*) printf '%s STREAM\\n' 203.0.113.1 10.0.0.1 10.0.0.1 fd00::1 ;;
-          silent.*) exit 124 ;;
-          later.*) echo 10.0.0.2 STREAM ;;
+          *) exit 2 ;;
         esac";
     fs::write(&getent, format!("#!/bin/sh\n{responses}")).unwrap();
     fs::set_permissions(&getent, fs::Permissions::from_mode(0o755)).unwrap();
     let code = format!(
-        "{}PATH={}:$PATH HOSTS_FILE=/dev/null DNS_TIMEOUT=60 node=node:1; exec 3>&2
+        "{}PATH={}:$PATH HOSTS_FILE=/dev/null RUN=/nonexistent/run node=node:1; exec 3>&2
          node_confirms() {{ printf '%s ' \"$1\" >&3; [ \"$1\" = '/-/resolves/split.example.org?private' ]; }}
-         for name in public split mixed unknown silent later; do node_resolves_alike http://$name.example.org; printf $?; done",
+         for name in public split mixed unknown; do node_resolves_alike http://$name.example.org; printf $?; done",
         installable_script_text("client.sh"),
         directory.path().display()
     );
     for shell in SHELLS {
         let output = run_with_interpreter(shell, &code, Stdio::null());
-        let expected = "011000/-/resolves/public.example.org?private /-/resolves/split.example.org?private \
+        let expected = "0110/-/resolves/public.example.org?private /-/resolves/split.example.org?private \
                         /-/resolves/split.example.org?203.0.113.1 /-/resolves/mixed.example.org?10.0.0.1,fd00::1 ";
         assert_eq!(output, expected, "{shell:?}");
     }

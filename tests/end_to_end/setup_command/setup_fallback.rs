@@ -3,6 +3,7 @@
 //! installed safely.
 
 use std::net::{Ipv4Addr, UdpSocket};
+use std::time::Duration;
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Page};
@@ -253,6 +254,12 @@ fn bind_name_server(number: u32) -> (UdpSocket, Ipv4Addr) {
 /// Starts a name server that gives every name the address `result`, and returns its own address.
 fn start_name_server(number: u32, result: [u8; 4]) -> Ipv4Addr {
     let (socket, address) = bind_name_server(number);
+    serve_names(socket, result, Duration::ZERO);
+    address
+}
+
+/// Responds to each query after `delay`, with the address `result`.
+fn serve_names(socket: UdpSocket, result: [u8; 4], delay: Duration) {
     std::thread::spawn(move || {
         let mut query = [0; 512];
         let ipv4_record = [&b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04"[..], &result].concat();
@@ -260,20 +267,36 @@ fn start_name_server(number: u32, result: [u8; 4]) -> Ipv4Addr {
             let is_for_ipv4 = query[length - 3] == 1;
             let header = [0x81, 0x80, 0, 1, 0, u8::from(is_for_ipv4), 0, 0, 0, 0];
             let record: &[u8] = if is_for_ipv4 { &ipv4_record } else { b"" };
-            socket.send_to(&[&query[..2], &header, &query[12..length], record].concat(), client).unwrap();
+            let response = [&query[..2], &header, &query[12..length], record].concat();
+            let socket = socket.try_clone().unwrap();
+            std::thread::spawn(move || {
+                std::thread::sleep(delay);
+                socket.send_to(&response, client).unwrap();
+            });
         }
     });
-    address
 }
 
-/// Gives all repositories the host name `host`, and makes the client resolve it with these name servers.
-fn use_name_servers(lab: &HooksFixture, host: &str, servers: &[Ipv4Addr]) {
+/// Starts a lab whose node resolves `split.invalid` to the mirror.
+fn lab_with_internal_host() -> (HooksFixture, tempfile::NamedTempFile) {
+    let mut lab = HooksFixture::new("dash");
+    let hosts = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&hosts, "127.0.0.1 localhost split.invalid\n").unwrap();
+    lab.node.stop();
+    lab.node = lab.node.with_hosts_file(hosts.path());
+    lab.node.run();
+    (lab, hosts)
+}
+
+/// Gives all repositories the host name `host`, and makes the client resolve it with these name servers, each of
+/// which gets `timeout` seconds.
+fn use_name_servers(lab: &HooksFixture, host: &str, servers: &[Ipv4Addr], timeout: u32) {
     let servers: Vec<_> = servers.iter().map(Ipv4Addr::to_string).collect();
     lab.client.sh(&format!(
         "sed -i s,//127.0.0.1,//{host}, /etc/apt/sources.list /etc/yum.repos.d/* /etc/zypp/repos.d/* \
            /etc/pacman.conf /etc/apk/repositories
          echo 'hosts: dns' >/etc/nsswitch.conf; rm -f /etc/resolv.conf /etc/hosts
-         printf 'nameserver %s\\n' {} >/etc/resolv.conf",
+         printf 'nameserver %s\\n' {} >/etc/resolv.conf; echo options timeout:{timeout} attempts:1 >>/etc/resolv.conf",
         servers.join(" ")
     ));
 }
@@ -281,14 +304,9 @@ fn use_name_servers(lab: &HooksFixture, host: &str, servers: &[Ipv4Addr]) {
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn repository_bypasses_the_node_if_only_the_node_gives_it_a_private_address_even_with_a_silent_first_name_server() {
-    let mut lab = HooksFixture::new("dash");
-    let hosts = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&hosts, "127.0.0.1 localhost split.invalid\n").unwrap();
-    lab.node.stop();
-    lab.node = lab.node.with_hosts_file(hosts.path());
-    lab.node.run();
+    let (lab, _hosts) = lab_with_internal_host();
     let (_socket, silent_server) = bind_name_server(1);
-    use_name_servers(&lab, "split.invalid", &[silent_server, start_name_server(2, [203, 0, 113, 1])]);
+    use_name_servers(&lab, "split.invalid", &[silent_server, start_name_server(2, [203, 0, 113, 1])], 1);
 
     let status = lab.client.sh("imirror-setup --status");
     // The three repositories that are named `lab` share a line.
@@ -299,7 +317,7 @@ fn repository_bypasses_the_node_if_only_the_node_gives_it_a_private_address_even
 #[ignore = "needs root and tests/install-dependencies"]
 fn repository_bypasses_the_node_if_only_the_clients_name_server_gives_it_a_private_address() {
     let lab = HooksFixture::new("dash");
-    use_name_servers(&lab, "staging.invalid", &[start_name_server(0, [127, 0, 0, 1])]);
+    use_name_servers(&lab, "staging.invalid", &[start_name_server(0, [127, 0, 0, 1])], 5);
     let status = lab.client.sh("imirror-setup --status");
     // The three repositories that are named `lab` share a line.
     assert_eq!(status.matches("DNS has a private address for staging.invalid").count(), 3, "{status}");
@@ -307,6 +325,55 @@ fn repository_bypasses_the_node_if_only_the_clients_name_server_gives_it_a_priva
         let before = direct_downloads(&lab, path);
         lab.client.sh(command);
         assert!(direct_downloads(&lab, path) > before, "{command}");
+    }
+}
+
+/// Returns the setup's reasons for a bypass from the shell's implementation, and apt's from Perl's.
+fn explain_bypasses(lab: &HooksFixture) -> [String; 2] {
+    ["pacman --imirror", "apt-get -o Debug::Acquire::imirror=1 -o Acquire::Retries=0 update 2>&1 || :"]
+        .map(|command| lab.client.sh(command))
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn hooks_wait_for_a_slow_name_server_and_keep_its_response_while_it_fails() {
+    let (lab, _hosts) = lab_with_internal_host();
+    let (socket, address) = bind_name_server(0);
+    serve_names(socket, [127, 0, 0, 2], Duration::from_millis(1500));
+    use_name_servers(&lab, "split.invalid", &[address], 30);
+    for prepare in [":", "echo 'hosts: files' >/etc/nsswitch.conf"] {
+        lab.client.sh(prepare);
+        for output in explain_bypasses(&lab) {
+            assert!(output.contains("DNS has a private address for split.invalid"), "{prepare}: {output}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn hooks_wait_for_a_silent_name_server_once_and_notice_its_return() {
+    let (lab, _hosts) = lab_with_internal_host();
+    let (socket, address) = bind_name_server(0);
+    use_name_servers(&lab, "split.invalid", &[address], 2);
+    let record = lab.client.path("/run/imirror-client/dns-split.invalid");
+    for (command, _) in [REFRESH_COMMANDS[0], REFRESH_COMMANDS[3]] {
+        lab.client.sh(&format!("rm -f /run/imirror-client/dns-*; {command}"));
+        assert_eq!(lab.client.sh("cat /run/imirror-client/dns-*"), "silent \n", "{command}");
+    }
+
+    // rpm looks up the machine's own name.
+    lab.client.sh("echo 'hosts: files dns' >/etc/nsswitch.conf; echo 127.0.0.1 localhost $(uname -n) >/etc/hosts");
+    // A command that waited for a lookup, or whose output a lookup kept open, would now take a minute.
+    for (command, path) in REFRESH_COMMANDS {
+        let before = lab.origin.requests(path).len();
+        lab.client.sh(&format!("RES_OPTIONS='timeout:30 attempts:2' timeout 50 sh -c '{command} 2>&1 | cat'"));
+        assert!(lab.origin.requests(path).len() > before, "{command}");
+    }
+
+    serve_names(socket, [127, 0, 0, 2], Duration::ZERO);
+    lab.node.wait_for(|| !record.exists());
+    for output in explain_bypasses(&lab) {
+        assert!(output.contains("DNS has a private address for split.invalid"), "{output}");
     }
 }
 
