@@ -106,7 +106,6 @@ map_and_print() {
   [ ! -w "$RUN/step-directories" ] || printf '%s\n' "$cachedir" >>"$RUN/step-directories"
   # Each repository has its own ID, so that the node's report concerns only that repository.
   command_id=$run_id run_id=$run_id$repository_count
-  limit_old_copies
   # shellcheck disable=SC2086
   if [ -n "$public_url" ]; then
     map_with_login
@@ -168,8 +167,9 @@ map_with_login() {
 
 # Translates a list of mirrors. After a timeout, librepo swaps the entry with the last one. That must be the last
 # mirror, as without a node, and not the old copy.
-# Sets $entries, separated by spaces, $kept_url, and $why if it fails.
+# Sets $entries, separated by spaces, $kept_url, $kept_since, and $why if it fails.
 translate_mirrors() { # MIRROR…
+  limit_old_copies
   entries='' live_count=0
   for_each_entry add_entry "$@" && entries="${entries# } $last_mirror"
 }

@@ -103,11 +103,12 @@ state_repomd_digest() {
 # Makes the node the only source of a repository whose list this machine cannot download. Fails if a mirror works for
 # this machine, because dnf must then not lose the metalink's checksum. The metadata is an old copy unless a mirror works
 # for the node.
-# Reads $upstream_urls, $base_urls, $list_entry, $kept_since.
-# Sets $entries, $upstream_urls, and $run_id to `-` for an old copy.
+# Reads $upstream_urls, $base_urls, $list_entry.
+# Sets $entries, $upstream_urls, $kept_since, and $run_id to `-` for an old copy.
 use_only_node() {
   metadata_path=$REPOMD
   ! printf '%s\n' "$upstream_urls" | sed 8q | find_first_passing mirror_serves || return
+  limit_old_copies
   # The list can have another order each time, so begin with the mirrors that this machine has used.
   find_list_copy_path
   earlier_mirrors=$(print_mirrors "$(sed '/^# imirror$/{N;d;}' "$list_copy_path" 2>/dev/null)" | sed 4q)
