@@ -62,8 +62,8 @@ sub request_early {
   return syswrite $socket, "GET /-/early$path HTTP/1.1\r\n$headers\r\n";
 }
 
-# Returns the node's report about the metadata that it has just served: `held` for the version before an incomplete
-# update, and `moved URL TARGET` if the mirror redirects the file to another host.
+# Returns the node's report about the metadata that it has just served, which has `moved URL TARGET` if the mirror
+# redirects the file to another host.
 sub query_report {
   my ($node_url) = @_;
   my ($run_id) = path_on_node($node_url) =~ m{\A/-/live/run-(\w+)} or return q{};
@@ -76,7 +76,6 @@ sub handle_metadata {
   my $uri = field($request, 'URI');
   my $report = query_report($node_url);
   debug("$uri: from $node");
-  warn_of_stale_metadata($uri, 'has an update that is not fully cached yet') if $report =~ /^held\b/m;
 
   # apt takes all indexes from the mirror to which the Release file is redirected, so that they match each other.
   my ($scheme, $name) = $uri =~ m{\A(\w+).*/(.*)};
@@ -125,12 +124,7 @@ sub accept_old_copy {
   delete $held_errors{$uri};
   $index_sources{directory_of($uri)} = directory_of($node_url);
   debug("$uri: from $node");
-  warn_of_stale_metadata($uri, 'is unavailable');
-  return reply($response);
-}
-
-sub warn_of_stale_metadata {
-  my ($uri, $reason) = @_;
-  return reply("104 Warning\nURI: $uri\nMessage: imirror: The repository $reason, so an old copy of its metadata from "
+  reply("104 Warning\nURI: $uri\nMessage: imirror: The repository is unavailable, so an old copy of its metadata from "
       . "$node is used. Updates may be missing.\n");
+  return reply($response);
 }
